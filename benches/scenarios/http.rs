@@ -112,7 +112,7 @@ fn add_access_keys(catalog: &mut Catalog) -> Token {
             created_at_us: 1,
             limits: RateLimits::default(),
             is_revoked: false,
-            keeps_children: false,
+            child_keys_stay_valid: false,
             signing_secret: None,
         };
         let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };

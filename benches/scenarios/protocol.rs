@@ -153,7 +153,7 @@ pub fn ring_scenarios() -> Vec<Scenario> {
             move |()| {
                 // A large odd stride visits every partition without cache locality.
                 partition = (partition + 40_503) % 65_536;
-                ring.preference(Partition(partition)).len()
+                ring.preference_list(Partition(partition)).len()
             },
         ),
     ]

@@ -257,7 +257,7 @@ fn warn_about_unconfirmed_nodes(response: &Value, consequence: &str) {
 /// `t1` also matches `t10`, which is rarely intended.
 fn warn_about_broad_prefixes(allow: &[String]) {
     for grant in allow {
-        if grant.parse::<Grant>().is_ok_and(|grant| grant.ends_within_word()) {
+        if grant.parse::<Grant>().is_ok_and(|grant| grant.prefix_ends_with_alphanumeric()) {
             logging::print_to_stderr(&format!(
                 "kinfold: warning: {grant} also matches longer names (t1 matches t10); end the \
                  prefix with your key separator, such as t1%2F"

@@ -150,15 +150,16 @@ pub async fn run(global_args: &GlobalArgs, args: BackupArgs) -> Result<(), CliEr
         file: file.clone(),
         tables: args.table,
         retention_us: keep_ms.map(|keep_ms| keep_ms.saturating_mul(1_000)),
-        full: args.full,
-        r: args.r,
+        is_full_backup: args.full,
+        read_quorum: args.r,
         tables_to_remove: args.forget,
     };
     let sources = cluster_clients(global_args)?;
     let mut on_progress = progress_reporter(&output);
     let stopwatch = Stopwatch::start();
     let report =
-        run_blocking(move || kinfold_backup::run::run(&plan, &sources, &mut on_progress)).await?;
+        run_blocking(move || kinfold_backup::run::run_backup(&plan, &sources, &mut on_progress))
+            .await?;
     let elapsed_ms = stopwatch.elapsed_ns() / 1_000_000;
     if let Some(path) = &args.metrics {
         let text = format_metrics(&file, report.finished_us / 1_000_000, report.items, elapsed_ms);
@@ -259,10 +260,10 @@ async fn verify_backup(
             "file": file,
             "finished_at": report.finished_at,
             "age_seconds": age.as_secs(),
-            "backups": report.backups,
-            "tables": report.tables,
-            "items": report.items,
-            "earlier_items": report.archived_items,
+            "backups": report.run_count,
+            "tables": report.table_count,
+            "items": report.item_count,
+            "earlier_items": report.archived_item_count,
             "damaged": corrupt_items.collect::<Vec<Value>>(),
             "damaged_count": report.corrupt_count,
         }))?;
@@ -273,10 +274,10 @@ async fn verify_backup(
         output.line(&format!(
             "{}: {} of {}, and {} earlier ones; the newest of {} was finished at {}",
             file.display(),
-            pluralize(report.items, "item"),
-            pluralize(report.tables, "table"),
-            report.archived_items,
-            pluralize(report.backups, "backup"),
+            pluralize(report.item_count, "item"),
+            pluralize(report.table_count, "table"),
+            report.archived_item_count,
+            pluralize(report.run_count, "backup"),
             report.finished_at,
         ))?;
     }

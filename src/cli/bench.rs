@@ -249,7 +249,7 @@ impl BenchArgs {
             authorization: access.authorization().cloned(),
             table: self.table.clone(),
             has_sort_keys,
-            query: query.path()[1..].to_owned(),
+            query_string: query.path()[1..].to_owned(),
             workload,
             batch_size: self.batch,
             distribution: self
@@ -261,9 +261,9 @@ impl BenchArgs {
             threads: threads.min(self.connections as usize),
             duration: Duration::from_secs(self.seconds),
             warmup: Duration::from_secs(self.warmup),
-            rate: self.rate.map(|per_second| OpenLoopRate {
-                per_second,
-                arrivals: match self.arrivals {
+            rate: self.rate.map(|requests_per_second| OpenLoopRate {
+                requests_per_second,
+                arrival_process: match self.arrivals {
                     ArrivalsArg::Poisson => ArrivalProcess::Poisson,
                     ArrivalsArg::Even => ArrivalProcess::Even,
                 },
@@ -273,7 +273,7 @@ impl BenchArgs {
             seed: self.seed,
             run_id: format!("{:08x}", SeededRng::from_system().next_u64() >> RUN_ID_BITS),
             timeout,
-            pids: self.pids.clone(),
+            monitored_pids: self.pids.clone(),
         }
     }
 }
@@ -370,7 +370,7 @@ pub async fn run(global_args: &GlobalArgs, args: BenchArgs) -> Result<(), CliErr
         return Err(CliError::from(BenchError::NoOperationsStarted));
     }
     if let Some(plot_file) = plot_file {
-        plot_file.write(&plot::draw(&plan, &measurement))?;
+        plot_file.write(&plot::render_svg(&plan, &measurement))?;
     }
     print_results(&plan, load_summary.as_ref(), &measurement, cluster_info.live_members, &output)?;
     if measurement.recorder.operation_count(Outcome::is_success) == 0 {
@@ -481,6 +481,6 @@ fn print_results(
     if let Some(load_summary) = load_summary {
         output.line(&report::format_load_summary(load_summary))?;
     }
-    output.numeric_table(&summary.header, summary.rows, summary.label_columns)?;
-    summary.lines.iter().try_for_each(|line| output.line(line))
+    output.numeric_table(&summary.column_names, summary.rows, summary.label_column_count)?;
+    summary.summary_lines.iter().try_for_each(|line| output.line(line))
 }

@@ -41,11 +41,12 @@ pub struct CopyArgs {
 
 pub async fn run(global_args: &GlobalArgs, args: CopyArgs) -> Result<(), CliError> {
     let output = global_args.output();
-    let plan = CopyPlan { from: args.old, to: args.new, switch: args.switch };
+    let plan = CopyPlan { from: args.old, to: args.new, switch_over: args.switch };
     let sources = cluster_clients(global_args)?;
     let mut on_progress = progress_reporter(&output);
     let task_plan = plan.clone();
-    let result = run_blocking(move || copy::copy(&task_plan, &sources, &mut on_progress)).await;
+    let result =
+        run_blocking(move || copy::copy_table(&task_plan, &sources, &mut on_progress)).await;
     if let Err(CliError::Backup(error)) = &result {
         print_conflicts(&output, error)?;
     }
@@ -79,9 +80,9 @@ fn print_result(output: &Output, plan: &CopyPlan, result: &CopyReport) -> Result
             "from": from,
             "to": to,
             "items": result.items,
-            "sent": result.sent,
+            "sent": result.sent_items,
             "resumed": result.resumed,
-            "switched": result.switched,
+            "switched": result.is_switched_over,
             "closed_ms": result.write_downtime.as_millis() as u64,
         }));
     }
@@ -89,7 +90,7 @@ fn print_result(output: &Output, plan: &CopyPlan, result: &CopyReport) -> Result
         return output.line(&format!("{to} has already replaced {from}"));
     }
     let items = pluralize(result.items, "item");
-    output.line(&if result.switched {
+    output.line(&if result.is_switched_over {
         format!(
             "{to} has the {items} of {from}, and has replaced it; writes were blocked for {:.1} s",
             result.write_downtime.as_secs_f64()

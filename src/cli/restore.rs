@@ -82,7 +82,7 @@ pub async fn run(global_args: &GlobalArgs, args: RestoreArgs) -> Result<(), CliE
     let plan = RestorePlan {
         file: args.file.clone(),
         table: args.table.zip(args.new_name),
-        only_keys: args.keys,
+        only_access_keys: args.keys,
         at_us: parse_restore_time(args.at.as_deref())?,
         never_expires: args.expires.is_some(),
         skip_corrupt: args.skip_damaged,
@@ -174,8 +174,8 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
     for (name, reason) in report.tables.iter().flat_map(|table| &table.rejected_items) {
         output.line(&format!("skipped: {name}: {reason}"))?;
     }
-    for TableRestoreFailure { name, reason, is_closed, .. } in &report.failed_tables {
-        let remedy = if *is_closed {
+    for TableRestoreFailure { name, reason, is_closed_to_clients, .. } in &report.failed_tables {
+        let remedy = if *is_closed_to_clients {
             "the table stays closed; rerun the command to resume".to_owned()
         } else {
             format!("--table {name} --as {name} retries only this table")

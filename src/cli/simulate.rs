@@ -123,13 +123,13 @@ impl SimulateArgs {
         };
         let mut plan = SimulationPlan::from_seed(seed, tempo);
         if self.strict {
-            plan = plan.with_strict();
+            plan = plan.with_strict_table();
         }
         if let Some(minutes) = self.minutes {
             plan.duration_ms = (minutes * MS_PER_MINUTE) as u64;
         }
         if let Some(nodes) = self.nodes {
-            plan.settings.nodes = nodes as usize;
+            plan.settings.node_count = nodes as usize;
         }
         if let Some(faults) = self.faults {
             plan = plan.with_faults(faults);
@@ -291,14 +291,14 @@ struct FailedSeed {
 impl FailedSeed {
     fn shrink(seed: u64, plan: SimulationPlan, result: &RunResult) -> Self {
         let violation = result.violation.as_ref().expect("a failed run has a violation");
-        let plan = explore::shrink(seed, plan, violation);
+        let plan = explore::shrink_plan(seed, plan, violation);
         let rerun = explore::run_seed(seed, plan);
         let description = rerun.violation.as_ref().unwrap_or(violation).to_string();
         FailedSeed { seed, plan, description, command: explore::replay_command(seed, &plan) }
     }
 
     fn print_trace(&self, output: &Output) -> Result<(), CliError> {
-        let plan = SimulationPlan { tracing: true, ..self.plan };
+        let plan = SimulationPlan { records_trace: true, ..self.plan };
         if output.json {
             return Ok(());
         }
@@ -339,8 +339,8 @@ fn print_report(
     let simulated_hours = stats.simulated_ms as f64 / MS_PER_HOUR;
     let hours_per_hour = stats.simulated_ms as f64 / elapsed_real_ms as f64;
     let faults: BTreeMap<&str, u64> =
-        stats.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
-    let (detection, coverage) = (&stats.detection, &stats.coverage);
+        stats.fault_counts.iter().map(|(kind, count)| (kind.name(), *count)).collect();
+    let (detection, coverage) = (&stats.failure_detector_stats, &stats.coverage);
     if output.json {
         let failed: Vec<Value> = failures
             .iter()
@@ -352,11 +352,11 @@ fn print_report(
             "seeds": totals.seed_count,
             "simulated_hours": simulated_hours,
             "simulated_hours_per_hour": hours_per_hour,
-            "events": stats.events,
-            "operations": stats.operations,
+            "events": stats.event_count,
+            "operations": stats.operation_count,
             "acknowledged": stats.acknowledged_writes,
             "unavailable": stats.rejected_requests,
-            "strict_answers": stats.strict_responses,
+            "strict_answers": stats.strict_response_count,
             "faults": faults,
             "checks": coverage.checks().collect::<BTreeMap<_, _>>(),
             "exemptions": coverage.exemptions().collect::<BTreeMap<_, _>>(),
@@ -372,14 +372,14 @@ fn print_report(
     }
     output.line(&format!(
         "{} seeds, {simulated_hours:.2} simulated hours ({hours_per_hour:.0} per hour), {} events",
-        totals.seed_count, stats.events
+        totals.seed_count, stats.event_count
     ))?;
     output.line(&format!(
         "{} operations: {} writes acknowledged, {} rejected; {} responses from strict tables",
-        stats.operations,
+        stats.operation_count,
         stats.acknowledged_writes,
         stats.rejected_requests,
-        stats.strict_responses
+        stats.strict_response_count
     ))?;
     let counts: Vec<String> =
         faults.iter().map(|(name, count)| format!("{name} {count}")).collect();

@@ -42,23 +42,24 @@ pub const DIR_LOCATION_RECORD: &str = "place";
 /// Store metadata key for the format version of the release that created the data directory.
 /// Release 0.1 did not write it.
 pub const INITIAL_FORMAT_RECORD: &str = "born";
-/// Store metadata key of the flag that says whether this node abandons its single-node cluster to
-/// join its seed nodes' cluster. The flag is set at bootstrap from the seed list, and is absent in
-/// releases up to 0.2.
+/// Store metadata key of a flag: whether this node should leave its single-node cluster if its seed
+/// nodes turn out to belong to another cluster. Written at bootstrap; absent in releases up to 0.2.
 pub const JOINS_SEED_CLUSTER_RECORD: &str = "yields";
 const JOINS_SEED_CLUSTER_YES: &str = "yes";
-/// Store metadata key for the cluster that `--as-new-cluster` forked from a copied data directory.
+/// Store metadata key for the id and name of a cluster created from a copied data directory with
+/// `--as-new-cluster`.
 pub const FORKED_CLUSTER_RECORD: &str = "apart";
 /// Name prefix of directories that hold the data of an abandoned cluster until its items are
 /// imported into the current cluster.
 pub const ABANDONED_CLUSTER_DIR_PREFIX: &str = "left-cluster-";
-/// Delay before querying peers again after a temporary rejection.
+/// Delay before a starting node asks its peers again whether it may join the cluster, after a
+/// temporary rejection.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between the admission checks of a running node, unless the gossip interval is shorter.
-/// A changed decision must be noticed within seconds, but each check opens a connection.
+/// Maximum interval at which a running node rechecks with its peers that it may stay in the
+/// cluster. A change must be noticed within seconds, but each check opens a connection.
 const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of periodic admission checks to wait before querying a peer on release 0.1 again.
+/// Number of periodic membership checks that skip a peer after it is found to run kinfold 0.1.
 const LEGACY_PEER_SKIP_ROUNDS: u32 = 60;
 
 /// A cluster that was created from a copied data directory with `--as-new-cluster`.
@@ -69,30 +70,31 @@ pub struct ForkedCluster {
 }
 
 impl StartupState {
-    /// Returns the value to store under [`JOINS_SEED_CLUSTER_RECORD`].
+    /// Returns "yes" if this node may leave its cluster for that of its seed nodes, and "no"
+    /// otherwise. Stored under [`JOINS_SEED_CLUSTER_RECORD`].
     pub fn joins_seed_cluster(&self) -> &'static str {
-        if self.keeps_own_cluster { "no" } else { JOINS_SEED_CLUSTER_YES }
+        if self.is_pinned_to_cluster { "no" } else { JOINS_SEED_CLUSTER_YES }
     }
 }
 
-/// The result of a successful admission check, from which the node starts.
+/// The state from which a node starts once its peers have confirmed that it may join the cluster.
 pub struct StartupState {
     /// Membership state that overrides the record in the store, if set.
     pub membership: Option<MembershipRecord>,
     /// The configured seeds, with aliases of this node replaced by its advertised address.
     pub seeds: Vec<Address>,
     /// Whether the data directory is older than the state that peers last saw from this node.
-    pub is_stale: bool,
-    pub fork: Option<ForkedCluster>,
+    pub is_data_dir_stale: bool,
+    pub forked_cluster: Option<ForkedCluster>,
     /// Whether the node stays in its own cluster instead of joining the cluster of its seeds; see
     /// [`AdmissionCheck::is_standalone`].
-    pub keeps_own_cluster: bool,
-    /// The membership state and heartbeat lease that were read from the data directory for the
-    /// admission check.
+    pub is_pinned_to_cluster: bool,
+    /// The node's identity and membership state as read from the data directory at startup, for
+    /// comparison with its peers' records.
     pub stored_identity: Option<StoredIdentity>,
-    pub original_location: String,
-    /// Controls the peer connections accepted during the admission check. Each connection waits
-    /// until this channel provides a transport or tells it to close.
+    pub original_dir_location: String,
+    /// Tells peer connections that arrived during startup how to proceed: keep waiting, attach to
+    /// the transport, or close.
     pub peer_connection_policy: watch::Sender<PeerConnectionPolicy>,
     /// Whether kinfold 0.1 created the data directory.
     pub created_by_v0_1: bool,
@@ -101,14 +103,14 @@ pub struct StartupState {
 /// Metadata read from the data directory before the store is opened.
 struct DataDirState {
     membership: Option<MembershipRecord>,
-    lease: Option<HeartbeatLease>,
-    fork: Option<ForkedCluster>,
+    heartbeat_lease: Option<HeartbeatLease>,
+    forked_cluster: Option<ForkedCluster>,
     /// Whether the node abandons its single-node cluster to join the cluster of its seeds. `None`
     /// if not recorded.
     joins_seed_cluster: Option<bool>,
     /// The path and inode at which the data directory was created, if recorded.
-    original_location: Option<String>,
-    current_location: String,
+    original_dir_location: Option<String>,
+    current_dir_location: String,
     created_by_v0_1: bool,
     /// Whether a full disk prevented the node from saving its metadata before it stopped.
     disk_was_full: bool,
@@ -123,11 +125,12 @@ pub struct AdmissionController {
     peer_identity: http::TransportIdentity,
     clock: Arc<dyn Clock>,
     incarnation: ProcessInstance,
-    /// The decision of a periodic admission check, to be applied once the running node has stopped.
+    /// The result of a periodic check of whether this node may stay in the cluster. Applied once
+    /// the running node has stopped.
     pending_decision: Option<AdmissionDecision>,
     /// Whether to keep the strict (Raft) tables of a stale data directory. True if the directory
     /// holds their only replica, or if a full disk explains the staleness.
-    keeps_strict_data: bool,
+    should_keep_strict_tables: bool,
 }
 
 /// Returns `path#inode` for a directory, to detect copies: a copied directory has a different path
@@ -145,15 +148,18 @@ fn read_data_dir(dir: &Path) -> anyhow::Result<DataDirState> {
         Machine::decode_membership_record(bytes)
             .with_context(|| format!("the membership record in {} cannot be used", dir.display()))
     });
-    let text = |name| records.get(name).and_then(|bytes| std::str::from_utf8(bytes).ok());
+    let record_text = |name| records.get(name).and_then(|bytes| std::str::from_utf8(bytes).ok());
     Ok(DataDirState {
         membership: membership.transpose()?,
-        lease: records.get(LEASE_RECORD).and_then(|bytes| HeartbeatLease::from_bytes(bytes)),
-        fork: text(FORKED_CLUSTER_RECORD).and_then(|text| serde_json::from_str(text).ok()),
-        joins_seed_cluster: text(JOINS_SEED_CLUSTER_RECORD)
-            .map(|text| text == JOINS_SEED_CLUSTER_YES),
-        original_location: text(DIR_LOCATION_RECORD).map(str::to_owned),
-        current_location: dir_location(dir),
+        heartbeat_lease: records
+            .get(LEASE_RECORD)
+            .and_then(|bytes| HeartbeatLease::from_bytes(bytes)),
+        forked_cluster: record_text(FORKED_CLUSTER_RECORD)
+            .and_then(|record_text| serde_json::from_str(record_text).ok()),
+        joins_seed_cluster: record_text(JOINS_SEED_CLUSTER_RECORD)
+            .map(|record_text| record_text == JOINS_SEED_CLUSTER_YES),
+        original_dir_location: record_text(DIR_LOCATION_RECORD).map(str::to_owned),
+        current_dir_location: dir_location(dir),
         disk_was_full: sqlite::has_disk_full_marker(dir),
         created_by_v0_1: !records.is_empty() && !records.contains_key(INITIAL_FORMAT_RECORD),
     })
@@ -166,30 +172,35 @@ impl DataDirState {
         let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
         let is_same_fork =
             |fork: &ForkedCluster| fork.name == name && Some(fork.cluster) == cluster;
-        if self.fork.as_ref().is_some_and(is_same_fork) {
+        if self.forked_cluster.as_ref().is_some_and(is_same_fork) {
             return Ok(false);
         }
-        let forked =
+        let was_forked =
             self.membership.as_mut().is_some_and(|membership| membership.fork_cluster(name));
         anyhow::ensure!(
-            forked,
+            was_forked,
             "--as-new-cluster {name} requires a copy of a node's data directory, but this \
              directory belongs to no cluster; omit the option, or check data_dir"
         );
         let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
-        self.fork = cluster.map(|cluster| ForkedCluster { cluster, name: name.to_owned() });
+        self.forked_cluster =
+            cluster.map(|cluster| ForkedCluster { cluster, name: name.to_owned() });
         Ok(true)
     }
 
-    /// Returns whether the node stays in its stored cluster instead of joining the cluster of its
-    /// seeds. True if the cluster was bootstrapped without other seeds, or has had other members or
-    /// strict tables. Also true if nothing was recorded, because merging clusters cannot be undone.
-    fn keeps_own_cluster(&self) -> bool {
+    /// Returns whether the node must stay in its stored cluster even if its seed nodes belong to
+    /// another one. True if any of these holds:
+    ///
+    /// - The cluster has had other members, or has strict tables.
+    /// - The cluster was bootstrapped without other seed nodes.
+    /// - The data directory does not record how the cluster was bootstrapped. Staying is the safe
+    ///   default, because merging clusters cannot be undone.
+    fn is_pinned_to_cluster(&self) -> bool {
         let membership = self.membership.as_ref();
         let had_other_members = membership.is_some_and(|membership| membership.members.len() > 1);
-        let has_strict =
+        let has_strict_tables =
             membership.is_some_and(|membership| membership.catalog.has_strict_tables());
-        had_other_members || has_strict || self.joins_seed_cluster != Some(true)
+        had_other_members || has_strict_tables || self.joins_seed_cluster != Some(true)
     }
 
     /// Returns whether the cluster's replication factor is 1.
@@ -200,7 +211,7 @@ impl DataDirState {
 
     fn is_forked(&self) -> bool {
         let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
-        self.fork.as_ref().is_some_and(|fork| Some(fork.cluster) == cluster)
+        self.forked_cluster.as_ref().is_some_and(|fork| Some(fork.cluster) == cluster)
     }
 }
 
@@ -237,7 +248,7 @@ impl AdmissionController {
             clock,
             incarnation,
             pending_decision: None,
-            keeps_strict_data: false,
+            should_keep_strict_tables: false,
         }
     }
 
@@ -256,19 +267,21 @@ impl AdmissionController {
         NodeIdentity { seeds: seeds.to_vec(), ..self.identity.clone() }
     }
 
-    /// Returns the status that this node reports to the admission checks of its peers.
+    /// Returns the status that this node reports to peers that are checking whether they may join
+    /// the cluster.
     pub fn admission_status(&self, startup_state: &StartupState) -> AdmissionStatus {
         AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster: None,
-            keeps_own_cluster: startup_state.fork.is_some() || startup_state.keeps_own_cluster,
+            is_pinned_to_cluster: startup_state.forked_cluster.is_some()
+                || startup_state.is_pinned_to_cluster,
         }
     }
 
     fn admission_check<'a>(
         &'a self,
         stored_identity: Option<&'a StoredIdentity>,
-        (is_forked, keeps_own_cluster): (bool, bool),
+        (is_forked, is_pinned_to_cluster): (bool, bool),
         is_serving: bool,
     ) -> AdmissionCheck<'a> {
         AdmissionCheck {
@@ -276,7 +289,7 @@ impl AdmissionController {
             process: self.incarnation,
             stored_identity,
             is_forked,
-            is_standalone: keeps_own_cluster,
+            is_standalone: is_pinned_to_cluster,
             tombstone_grace_us: self.config.cluster.reap_after.as_micros() as u64,
             now_us: self.clock.now().wall_us,
             is_serving,
@@ -284,15 +297,18 @@ impl AdmissionController {
     }
 
     /// Waits until the node may join the cluster. Never returns if the rejection is permanent.
-    pub async fn admit(&mut self, listener: &Listener) -> anyhow::Result<StartupState> {
+    pub async fn wait_for_admission(
+        &mut self,
+        listener: &Listener,
+    ) -> anyhow::Result<StartupState> {
         let dir = self.config.node.data_dir.clone();
         let mut dir_state = tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??;
-        let moved = dir_state
-            .original_location
+        let was_dir_moved = dir_state
+            .original_dir_location
             .as_ref()
-            .is_some_and(|original_location| *original_location != dir_state.current_location);
-        self.incarnation.moved = moved;
-        self.keeps_strict_data |= dir_state.disk_was_full || dir_state.has_single_replica();
+            .is_some_and(|original_location| *original_location != dir_state.current_dir_location);
+        self.incarnation.moved = was_dir_moved;
+        self.should_keep_strict_tables |= dir_state.disk_was_full || dir_state.has_single_replica();
         let mut is_newly_forked = false;
         if let Some(name) = self.config.node.as_new_cluster.clone() {
             is_newly_forked = dir_state.fork_cluster(&name)?;
@@ -300,7 +316,7 @@ impl AdmissionController {
         let stored_identity = dir_state
             .membership
             .as_ref()
-            .map(|membership| StoredIdentity::from_record(membership, dir_state.lease));
+            .map(|membership| StoredIdentity::from_record(membership, dir_state.heartbeat_lease));
         let removed_membership = dir_state.membership.clone().filter(|membership| {
             let is_removed =
                 |stored_identity: &StoredIdentity| stored_identity.status == MemberStatus::Removed;
@@ -312,45 +328,51 @@ impl AdmissionController {
             stored_identity.as_ref().and_then(|stored_identity| stored_identity.cluster);
         let placeholder =
             self.start_placeholder(&dir_state, expected_cluster, removed_membership, listener)?;
-        // Report admission rejections only for current members: a node that left or was removed
-        // already reports its removal.
-        let report = |fault: MembershipFault| {
+        // Report why the node may not join the cluster, unless the node has left or was removed:
+        // such a node already reports its removal.
+        let report_rejection = |fault: MembershipFault| {
             if !was_removed {
                 placeholder.report_rejection(fault);
             }
         };
-        let standalone_flags = (dir_state.is_forked(), dir_state.keeps_own_cluster());
-        let (decision, responses) =
-            self.wait_until_admitted(stored_identity.as_ref(), standalone_flags, report).await;
+        let standalone_flags = (dir_state.is_forked(), dir_state.is_pinned_to_cluster());
+        let (decision, responses) = self
+            .wait_until_admitted(stored_identity.as_ref(), standalone_flags, report_rejection)
+            .await;
         let is_forked = dir_state.is_forked();
         let peer_connection_policy = placeholder.close().await?;
         let admission_check = self.admission_check(None, (false, false), false);
-        let aliases: Vec<Address> = admission_check.aliases(&responses).cloned().collect();
-        let seeds = self.resolve_seed_aliases(&aliases);
+        let self_aliases: Vec<Address> =
+            admission_check.own_address_aliases(&responses).cloned().collect();
+        let seeds = self.resolve_seed_aliases(&self_aliases);
         let has_cluster = stored_identity
             .as_ref()
             .is_some_and(|stored_identity| stored_identity.cluster.is_some());
         let has_seeds = seeds.iter().any(|seed| *seed != self.identity.address);
         let mut startup_state = StartupState {
-            keeps_own_cluster: if has_cluster { dir_state.keeps_own_cluster() } else { !has_seeds },
+            is_pinned_to_cluster: if has_cluster {
+                dir_state.is_pinned_to_cluster()
+            } else {
+                !has_seeds
+            },
             membership: dir_state.membership.take().filter(|_| is_newly_forked),
             seeds,
-            is_stale: decision == AdmissionDecision::Start { is_stale: true },
-            fork: dir_state.fork.take().filter(|_| is_forked),
+            is_data_dir_stale: decision == AdmissionDecision::Start { is_stale: true },
+            forked_cluster: dir_state.forked_cluster.take().filter(|_| is_forked),
             stored_identity,
-            original_location: dir_state
-                .original_location
+            original_dir_location: dir_state
+                .original_dir_location
                 .take()
-                .unwrap_or(dir_state.current_location),
+                .unwrap_or(dir_state.current_dir_location),
             peer_connection_policy,
             created_by_v0_1: dir_state.created_by_v0_1,
         };
         self.apply_decision(decision, &mut startup_state).await?;
         if let Some(stored_identity) =
-            startup_state.stored_identity.as_mut().filter(|_| startup_state.is_stale)
+            startup_state.stored_identity.as_mut().filter(|_| startup_state.is_data_dir_stale)
         {
-            // Clear the outdated heartbeat lease, so that later admission checks do not report the
-            // data directory as stale again.
+            // Clear the stored heartbeat lease, which peers found outdated, so that later checks do
+            // not report the data directory as stale again.
             stored_identity.lease = None;
         }
         Ok(startup_state)
@@ -366,7 +388,7 @@ impl AdmissionController {
         let admission_status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
-            keeps_own_cluster: dir_state.is_forked() || dir_state.keeps_own_cluster(),
+            is_pinned_to_cluster: dir_state.is_forked() || dir_state.is_pinned_to_cluster(),
         };
         PlaceholderNode::open(
             &self.identity,
@@ -379,16 +401,16 @@ impl AdmissionController {
         )
     }
 
-    /// Queries peers until the node is admitted, and returns the decision and their responses. Logs
-    /// and reports each new rejection reason.
+    /// Queries peers until this node may join the cluster, and returns the decision and the peers'
+    /// responses. Logs and reports each new rejection reason.
     async fn wait_until_admitted(
         &mut self,
         stored_identity: Option<&StoredIdentity>,
         standalone_flags: (bool, bool),
-        report: impl Fn(MembershipFault),
+        report_rejection: impl Fn(MembershipFault),
     ) -> (AdmissionDecision, QueryOutcomes) {
         let mut responses = QueryOutcomes::new();
-        let mut last_reported = None;
+        let mut last_reported_fault = None;
         loop {
             let pending_decision = self.pending_decision.take();
             let admission_check = self.admission_check(stored_identity, standalone_flags, false);
@@ -409,10 +431,10 @@ impl AdmissionController {
                 AdmissionDecision::Reject(fault) => (fault, false),
                 decision => return (decision, responses),
             };
-            if last_reported.as_ref() != Some(&fault) {
+            if last_reported_fault.as_ref() != Some(&fault) {
                 tracing::error!(node = %self.identity.name, "{fault}");
-                report(fault.clone());
-                last_reported = Some(fault);
+                report_rejection(fault.clone());
+                last_reported_fault = Some(fault);
             }
             if !is_temporary {
                 std::future::pending::<()>().await;
@@ -422,7 +444,8 @@ impl AdmissionController {
         }
     }
 
-    /// Returns the seeds, with each alias of this node replaced by its advertised address.
+    /// Returns the seed addresses, replacing any that refer to this node with this node's
+    /// advertised address.
     fn resolve_seed_aliases(&self, aliases: &[Address]) -> Vec<Address> {
         let canonicalize = |seed: &Address| {
             if aliases.contains(seed) { self.identity.address.clone() } else { seed.clone() }
@@ -430,8 +453,8 @@ impl AdmissionController {
         self.identity.seeds.iter().map(canonicalize).collect()
     }
 
-    /// Applies an admission decision, moving any data that the node must not start with into a
-    /// subdirectory.
+    /// Carries out the decision on how this node joins the cluster. Moves outdated data, or the
+    /// data of an abandoned cluster, into a subdirectory.
     async fn apply_decision(
         &self,
         decision: AdmissionDecision,
@@ -444,7 +467,7 @@ impl AdmissionController {
                     %node,
                     "data directory is older than its peers expect (it is an older copy, or the disk was full); rebuilding from peers, no action needed"
                 );
-                if !self.keeps_strict_data {
+                if !self.should_keep_strict_tables {
                     self.quarantine_strict_data().await?;
                 }
             }
@@ -454,7 +477,7 @@ impl AdmissionController {
                     tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??.membership;
                 let quarantine_dir =
                     self.quarantine_data(&format!("outdated-{:016x}", self.incarnation.id)).await?;
-                if self.keeps_strict_data {
+                if self.should_keep_strict_tables {
                     let (dir, quarantine_dir) =
                         (self.config.node.data_dir.clone(), quarantine_dir.clone());
                     tokio::task::spawn_blocking(move || {
@@ -469,11 +492,11 @@ impl AdmissionController {
                     "data directory predates tombstones that may have been purged. Its items are set aside and the node is rebuilding from peers; delete them when the rebuild has finished"
                 );
                 startup_state.membership = membership;
-                startup_state.is_stale = true;
+                startup_state.is_data_dir_stale = true;
             }
             AdmissionDecision::Join { address, peer_cluster: theirs } => {
                 // The node joins the cluster of its seeds as a new member.
-                startup_state.keeps_own_cluster = false;
+                startup_state.is_pinned_to_cluster = false;
                 let own_cluster_id = startup_state
                     .stored_identity
                     .take()
@@ -516,9 +539,9 @@ impl AdmissionController {
         Ok(())
     }
 
-    /// Repeats the admission check periodically. Returns when the running node must stop and be
-    /// admitted again.
-    pub async fn monitor(&mut self, node: &Node, startup_state: &StartupState) {
+    /// Periodically checks with peers that this node may stay in the cluster. Returns when the node
+    /// must stop and repeat its startup check.
+    pub async fn monitor_admission(&mut self, node: &Node, startup_state: &StartupState) {
         let mut rng = SeededRng::from_system();
         let interval = self.config.cluster.gossip_interval.min(MAX_RECHECK_INTERVAL);
         // Track peers on release 0.1 in order to query them rarely: that release logs each query as
@@ -527,23 +550,24 @@ impl AdmissionController {
         loop {
             tokio::time::sleep(interval).await;
             if node.is_strict_outdated() {
-                self.keeps_strict_data = false;
+                self.should_keep_strict_tables = false;
                 self.pending_decision = Some(AdmissionDecision::Start { is_stale: true });
                 return;
             }
             let stored_identity = node.identity_record(startup_state.stored_identity.as_ref());
             let identity = self.identity(&startup_state.seeds);
-            let keeps_own_cluster = startup_state.keeps_own_cluster || node.has_strict_groups();
+            let is_pinned_to_cluster =
+                startup_state.is_pinned_to_cluster || node.has_strict_groups();
             let admission_check = AdmissionCheck {
                 identity: &identity,
                 ..self.admission_check(
                     Some(&stored_identity),
-                    (startup_state.fork.is_some(), keeps_own_cluster),
+                    (startup_state.forked_cluster.is_some(), is_pinned_to_cluster),
                     true,
                 )
             };
-            skipped_peers.values_mut().for_each(|rounds| *rounds -= 1);
-            skipped_peers.retain(|_, rounds| *rounds > 0);
+            skipped_peers.values_mut().for_each(|rounds_left| *rounds_left -= 1);
+            skipped_peers.retain(|_, rounds_left| *rounds_left > 0);
             let mut addresses = admission_check.initial_addresses();
             addresses.retain(|address| !skipped_peers.contains_key(address));
             if stored_identity.cluster.is_some() && !stored_identity.peer_addresses.is_empty() {
@@ -571,7 +595,7 @@ impl AdmissionController {
             skipped_peers.extend(
                 legacy_peers.map(|(address, _)| (address.clone(), LEGACY_PEER_SKIP_ROUNDS)),
             );
-            let seed_is_self = admission_check.aliases(&responses).next().is_some();
+            let seed_is_self = admission_check.own_address_aliases(&responses).next().is_some();
             if stored_identity.cluster.is_none() && seed_is_self {
                 tracing::info!("a seed address resolves to this node");
                 return;
@@ -584,8 +608,8 @@ impl AdmissionController {
     }
 }
 
-/// Queries peers until there is an admission decision. Terminates because no peer is queried twice
-/// and the number of queried peers is bounded.
+/// Queries peers until it is decided whether this node may join the cluster. Terminates because no
+/// peer is queried twice and the number of queried peers is bounded.
 async fn query_peers(
     peer_identity: &http::TransportIdentity,
     admission_check: &AdmissionCheck<'_>,
@@ -602,7 +626,7 @@ async fn query_peers(
         }
         let new_responses: BTreeMap<_, _> = queries.join_all().await.into_iter().collect();
         responses.extend(new_responses);
-        match admission_check.evaluate(responses) {
+        match admission_check.decide_admission(responses) {
             AdmissionDecision::QueryMore(next_addresses) => addresses = next_addresses,
             decision => return decision,
         }

@@ -153,7 +153,7 @@ pub async fn serve(
 ) {
     // If the file limit is unknown, rely on the accept backoff when descriptors run out.
     let max_connections =
-        max_open_files().map_or(MAX_CONNECTIONS, |files| connection_limit(files as usize));
+        max_open_files().map_or(MAX_CONNECTIONS, |max_files| connection_limit(max_files as usize));
     if max_connections < MAX_CONNECTIONS {
         tracing::info!(connections = max_connections, "the limit on open files bounds connections");
     }
@@ -182,11 +182,11 @@ pub async fn serve(
             let connection_gauge_guard = api.metrics().track_connection();
             tokio::spawn(async move {
                 if let Some(stream) = negotiate_tls(stream, &secrets).await {
-                    let binding = stream.channel_binding();
+                    let channel_binding = stream.channel_binding();
                     serve_connection(
                         stream,
                         Some(remote_addr),
-                        (binding, pause_detector),
+                        (channel_binding, pause_detector),
                         api,
                         shutdown_rx,
                     )
@@ -265,7 +265,7 @@ async fn run_until_shutdown<T>(
         }
         let waker = context.waker();
         let is_registered =
-            registered_waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
+            registered_waker.as_ref().is_some_and(|previous_waker| previous_waker.will_wake(waker));
         // Skip polling the shutdown receiver unless the waker changed, the shutdown flag changed,
         // or the sender was dropped.
         if is_registered && matches!(shutdown_flag.has_changed(), Ok(false)) {
@@ -317,8 +317,8 @@ pub async fn serve_connection<S>(
                 ctx.api.handle(request, remote_addr).await
             };
             let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            // After a stale request, or while stopping or draining, close the keep-alive connection
-            // so that the client reconnects to another node.
+            // Close the keep-alive connection, so that the client reconnects to another node, if
+            // this node is stopping or draining or the request was queued during a process pause.
             let should_close = is_stale || *ctx.shutdown_flag.borrow() || ctx.api.is_draining();
             if should_close && !is_upgrade {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -390,7 +390,7 @@ mod tests {
     #[tokio::test]
     async fn busy_connection_sees_shutdown_signal() {
         for signal in [Some(true), None] {
-            let (stop, mut shutdown_rx) = watch::channel(false);
+            let (shutdown_tx, mut shutdown_rx) = watch::channel(false);
             let shutdown_flag = shutdown_rx.clone();
             let mut remaining_wakes = 5;
             let busy_future = pin!(poll_fn(|context| {
@@ -406,7 +406,7 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
                 if let Some(signal) = signal {
-                    stop.send(signal).expect("the receiver is alive");
+                    shutdown_tx.send(signal).expect("the receiver is alive");
                     std::future::pending::<()>().await;
                 }
             };
@@ -420,8 +420,9 @@ mod tests {
             let outcome = tokio::time::timeout(Duration::from_secs(60), outcome).await;
             assert_eq!(outcome.expect("shutdown is noticed"), None, "{signal:?}");
         }
-        // A task that has exhausted its cooperative budget must still see the signal.
-        let (stop, mut shutdown_rx) = watch::channel(false);
+        // A task that has exhausted its Tokio cooperative scheduling budget must still see the
+        // shutdown signal.
+        let (shutdown_tx, mut shutdown_rx) = watch::channel(false);
         let shutdown_flag = shutdown_rx.clone();
         let outcome = tokio::spawn(async move {
             let busy_future = pin!(poll_fn(|context| {
@@ -436,12 +437,15 @@ mod tests {
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
-        stop.send(true).expect("the receiver is alive");
+        shutdown_tx.send(true).expect("the receiver is alive");
         let outcome = tokio::time::timeout(Duration::from_secs(60), outcome).await;
         assert_eq!(outcome.expect("shutdown is noticed").expect("the task finishes"), None);
         let (_stop, mut shutdown_rx) = watch::channel(false);
         let shutdown_flag = shutdown_rx.clone();
-        let done = pin!(std::future::ready(7));
-        assert_eq!(run_until_shutdown(done, &shutdown_flag, &mut shutdown_rx).await, Some(7));
+        let ready_future = pin!(std::future::ready(7));
+        assert_eq!(
+            run_until_shutdown(ready_future, &shutdown_flag, &mut shutdown_rx).await,
+            Some(7)
+        );
     }
 }

@@ -54,11 +54,11 @@ fn clock_offsets(view: &ClusterView) -> Vec<(&MemberView, i64)> {
     let reachable_members =
         reachable_members.filter_map(|member| Some((member, member.clock_offset_us?)));
     let mut clock_offsets: Vec<(&MemberView, i64)> = reachable_members.collect();
-    clock_offsets.sort_by_key(|(_, ahead_us)| *ahead_us);
+    clock_offsets.sort_by_key(|(_, offset_us)| *offset_us);
     let median_index = clock_offsets.len().saturating_sub(1) / 2;
-    let median_us = clock_offsets.get(median_index).map_or(0, |(_, ahead_us)| *ahead_us);
-    for (_, ahead_us) in &mut clock_offsets {
-        *ahead_us = ahead_us.saturating_sub(median_us);
+    let median_us = clock_offsets.get(median_index).map_or(0, |(_, offset_us)| *offset_us);
+    for (_, offset_us) in &mut clock_offsets {
+        *offset_us = offset_us.saturating_sub(median_us);
     }
     clock_offsets
 }
@@ -81,13 +81,13 @@ fn current_problems(view: &ClusterView) -> BTreeMap<HealthProblem, String> {
             },
         ));
     }
-    for (MemberView { node, .. }, ahead_us) in clock_offsets(view) {
-        if ahead_us.saturating_abs() > MAX_CLOCK_SKEW_US {
-            let seconds = ahead_us as f64 / 1e6;
+    for (MemberView { node, .. }, clock_offset_us) in clock_offsets(view) {
+        if clock_offset_us.saturating_abs() > MAX_CLOCK_SKEW_US {
+            let offset_seconds = clock_offset_us as f64 / 1e6;
             let message = format!(
                 "the clock of {node} is {:.1} s {} the members' median: check its NTP setup",
-                seconds.abs(),
-                if seconds > 0.0 { "ahead of" } else { "behind" },
+                offset_seconds.abs(),
+                if offset_seconds > 0.0 { "ahead of" } else { "behind" },
             );
             problems.insert(HealthProblem::ClockSkew(node.clone()), message);
         }
@@ -106,20 +106,20 @@ struct HealthMonitor {
 impl HealthMonitor {
     /// Runs one health check. Returns the log messages for new problems and for resolved problems.
     fn check(&mut self, view: &ClusterView) -> (Vec<String>, Vec<String>) {
-        let current = current_problems(view);
+        let active_problems = current_problems(view);
         let resolved_messages =
-            self.logged_problems.iter().filter(|problem| !current.contains_key(problem));
+            self.logged_problems.iter().filter(|problem| !active_problems.contains_key(problem));
         let resolved_messages = resolved_messages.map(HealthProblem::resolved_message).collect();
-        self.logged_problems.retain(|problem| current.contains_key(problem));
+        self.logged_problems.retain(|problem| active_problems.contains_key(problem));
         let mut new_warnings = Vec::new();
-        for (problem, message) in &current {
+        for (problem, message) in &active_problems {
             if self.previous_problems.contains(problem)
                 && self.logged_problems.insert(problem.clone())
             {
                 new_warnings.push(message.clone());
             }
         }
-        self.previous_problems = current.into_keys().collect();
+        self.previous_problems = active_problems.into_keys().collect();
         (new_warnings, resolved_messages)
     }
 }
@@ -131,12 +131,13 @@ fn ignored_setting_warnings(config: &Config, partitions: u32, replicas: u32) -> 
         ("cluster.partitions", config.cluster.partitions, partitions),
         ("cluster.replicas", config.cluster.replicas, replicas),
     ];
-    let mismatched_settings =
-        settings.into_iter().filter(|(_, configured, actual)| configured != actual);
+    let mismatched_settings = settings
+        .into_iter()
+        .filter(|(_, configured_value, actual_value)| configured_value != actual_value);
     let explicit_mismatches = mismatched_settings.filter(|(key, ..)| config.is_set(key));
-    explicit_mismatches.map(|(key, configured, actual)| {
+    explicit_mismatches.map(|(key, configured_value, actual_value)| {
         format!(
-            "{key} is {configured} in the config but has no effect: the cluster was bootstrapped with {actual}, which cannot change"
+            "{key} is {configured_value} in the config but has no effect: the cluster was bootstrapped with {actual_value}, which cannot change"
         )
     })
     .collect()
@@ -181,18 +182,18 @@ mod tests {
 
     /// Builds node `a`'s cluster view from tuples of member name, liveness and clock offset in
     /// seconds.
-    fn view(members: &[(&str, bool, i64)]) -> ClusterView {
-        let members = members.iter().map(|(name, up, ahead_s)| MemberView {
+    fn cluster_view(members: &[(&str, bool, i64)]) -> ClusterView {
+        let members = members.iter().map(|(name, is_up, clock_offset_s)| MemberView {
             node: (*name).into(),
             address: "10.0.0.9:8101".into(),
             release: "0.2",
             status: "up",
-            is_up: *up,
+            is_up: *is_up,
             zone: "default".into(),
             weight: 1.0,
             partition_count: 0,
             hint_count: 0,
-            clock_offset_us: Some(ahead_s * 1_000_000),
+            clock_offset_us: Some(clock_offset_s * 1_000_000),
             security_status: Default::default(),
         });
         ClusterView {
@@ -211,12 +212,12 @@ mod tests {
     /// Asserts that each warning is logged once and later resolved.
     fn logged_warnings(members: &[(&str, bool, i64)]) -> Vec<String> {
         let mut monitor = HealthMonitor::default();
-        assert_eq!(monitor.check(&view(members)), Default::default(), "too early");
-        let (new_warnings, resolved_messages) = monitor.check(&view(members));
+        assert_eq!(monitor.check(&cluster_view(members)), Default::default(), "too early");
+        let (new_warnings, resolved_messages) = monitor.check(&cluster_view(members));
         assert!(resolved_messages.is_empty(), "{resolved_messages:?}");
-        assert_eq!(monitor.check(&view(members)), Default::default(), "twice");
-        let healthy = view(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
-        let (repeated_warnings, resolved_messages) = monitor.check(&healthy);
+        assert_eq!(monitor.check(&cluster_view(members)), Default::default(), "twice");
+        let healthy_view = cluster_view(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
+        let (repeated_warnings, resolved_messages) = monitor.check(&healthy_view);
         assert_eq!(
             (repeated_warnings.len(), resolved_messages.len()),
             (0, new_warnings.len()),
@@ -227,23 +228,32 @@ mod tests {
 
     #[test]
     fn each_problem_is_logged_once() {
-        let healthy = logged_warnings(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
-        assert_eq!(healthy, [""; 0]);
-        let one_down = logged_warnings(&[("a", true, 0), ("b", false, 0), ("c", true, 0)]);
-        assert!(one_down.len() == 1 && one_down[0].contains("member b at"), "{one_down:?}");
-        let isolated = logged_warnings(&[("a", true, 0), ("b", false, 0), ("c", false, 0)]);
-        assert!(isolated.len() == 1 && isolated[0].contains("cut off"), "{isolated:?}");
+        let healthy_warnings = logged_warnings(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
+        assert_eq!(healthy_warnings, [""; 0]);
+        let one_down_warnings = logged_warnings(&[("a", true, 0), ("b", false, 0), ("c", true, 0)]);
+        assert!(
+            one_down_warnings.len() == 1 && one_down_warnings[0].contains("member b at"),
+            "{one_down_warnings:?}"
+        );
+        let isolated_warnings =
+            logged_warnings(&[("a", true, 0), ("b", false, 0), ("c", false, 0)]);
+        assert!(
+            isolated_warnings.len() == 1 && isolated_warnings[0].contains("cut off"),
+            "{isolated_warnings:?}"
+        );
         assert_eq!(logged_warnings(&[("a", true, 0)]), [""; 0], "a cluster of one");
     }
 
     #[test]
     fn clock_skew_is_attributed_to_the_outlier() {
-        let peer_skewed = logged_warnings(&[("a", true, 0), ("b", true, 300), ("c", true, 0)]);
-        assert_eq!(peer_skewed.len(), 1, "{peer_skewed:?}");
-        assert!(peer_skewed[0].contains("of b is 300.0 s ahead"), "{peer_skewed:?}");
-        let self_skewed = logged_warnings(&[("a", true, 0), ("b", true, -300), ("c", true, -300)]);
-        assert_eq!(self_skewed.len(), 1, "{self_skewed:?}");
-        assert!(self_skewed[0].contains("of a is 300.0 s ahead"), "{self_skewed:?}");
+        let peer_skew_warnings =
+            logged_warnings(&[("a", true, 0), ("b", true, 300), ("c", true, 0)]);
+        assert_eq!(peer_skew_warnings.len(), 1, "{peer_skew_warnings:?}");
+        assert!(peer_skew_warnings[0].contains("of b is 300.0 s ahead"), "{peer_skew_warnings:?}");
+        let own_skew_warnings =
+            logged_warnings(&[("a", true, 0), ("b", true, -300), ("c", true, -300)]);
+        assert_eq!(own_skew_warnings.len(), 1, "{own_skew_warnings:?}");
+        assert!(own_skew_warnings[0].contains("of a is 300.0 s ahead"), "{own_skew_warnings:?}");
     }
 
     #[test]

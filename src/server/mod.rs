@@ -65,6 +65,7 @@ fn transport_metrics(stats: &TransportStats) -> Vec<MetricFamily> {
 /// Checks that the data directory, secret and certificate named in the config are usable.
 ///
 /// # Errors
+///
 /// Fails if `data_dir` is a file, or if the secret or certificate cannot be loaded.
 pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
     let data_dir = &config.node.data_dir;
@@ -83,10 +84,11 @@ pub fn certificate_problem(config: &Config) -> Option<String> {
     secrets.certificate_problem((SystemClock::new().now().wall_us / 1_000_000) as i64)
 }
 
-/// Runs a node on `listener` until `shutdown` completes, then drains it. The reloadable settings of
-/// each config from `reloads` take effect immediately.
+/// Runs a node on `listener` until `shutdown` completes, then drains the node's requests. Each
+/// config received on `reloads` updates the reloadable settings immediately.
 ///
 /// # Errors
+///
 /// Fails if the data directory is unusable, a table in the config file refers to something that
 /// does not exist, or the listener fails.
 pub async fn run(
@@ -115,7 +117,7 @@ async fn serve(
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
         let startup_state = tokio::select! {
-            startup_state = admission.admit(&listener) => startup_state?,
+            startup_state = admission.wait_for_admission(&listener) => startup_state?,
             () = &mut shutdown => return Ok(()),
             () = supervisor::notify_waiting() => unreachable!("the notification loop never returns"),
         };
@@ -193,31 +195,31 @@ async fn run_admitted_node(
     };
     let accept_task =
         tokio::spawn(connections::serve(acceptor, api, secrets, stop_rx, stop_accepting_rx));
-    let is_shutdown = tokio::select! {
+    let is_shutdown_requested = tokio::select! {
         () = shutdown => true,
-        () = admission.monitor(node, startup_state) => false,
+        () = admission.monitor_admission(node, startup_state) => false,
     };
     reload_task.abort();
     notify_task.abort();
-    if is_shutdown {
+    if is_shutdown_requested {
         supervisor::notify_stopping();
     }
     let delay = reloads.borrow().serving.stop_delay;
-    if is_shutdown && !delay.is_zero() {
+    if is_shutdown_requested && !delay.is_zero() {
         tracing::info!(node = %config.node.name, ?delay, "stopping soon: /readyz now reports not ready");
         node.announce_shutdown();
         tokio::time::sleep(delay).await;
     }
-    if is_shutdown {
+    if is_shutdown_requested {
         node.transfer_leadership().await;
     }
     drop(stop_accepting_tx);
     accept_task.await.context("accepting connections")?;
-    if is_shutdown {
+    if is_shutdown_requested {
         listener.shutdown();
     }
     components.stop(stop_tx).await?;
-    Ok(is_shutdown)
+    Ok(is_shutdown_requested)
 }
 
 impl NodeComponents {
@@ -226,9 +228,9 @@ impl NodeComponents {
     async fn stop(self, stop: watch::Sender<bool>) -> anyhow::Result<()> {
         let node = self.node;
         tracing::info!(node = %node.name(), "draining");
-        node.drain();
+        node.begin_shutdown();
         stop.send_replace(true);
-        let drained = async {
+        let wait_for_drain = async {
             while node.in_flight_requests() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -236,7 +238,7 @@ impl NodeComponents {
             // be in transit.
             stop.closed().await;
         };
-        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, wait_for_drain).await.is_err() {
             tracing::warn!("some requests were not finished in {DRAIN_TIMEOUT:?}");
         }
         // Keep peer connections open briefly, so that requests already forwarded to this node get a

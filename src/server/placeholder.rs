@@ -31,11 +31,11 @@ use super::secrets::NodeSecrets;
 #[derive(Clone, Copy, Debug)]
 pub struct AdmissionStatus {
     pub incarnation: ProcessInstance,
-    /// The cluster recorded in the node's data directory. Only set while the node has not been
-    /// admitted.
+    /// The cluster id recorded in the node's data directory. Set only while the node is still
+    /// checking whether it may join that cluster.
     pub expected_cluster: Option<ClusterId>,
     /// Whether the node never abandons its cluster to join another one.
-    pub keeps_own_cluster: bool,
+    pub is_pinned_to_cluster: bool,
 }
 
 /// Determines how incoming peer connections are handled.
@@ -48,8 +48,8 @@ pub enum PeerConnectionPolicy {
     Accept(Arc<HttpTransport>),
 }
 
-/// Returns the handler for `GET /internal/v1/peer`, which serves admission queries and accepts peer
-/// connections.
+/// Returns the handler for `GET /internal/v1/peer`, which accepts peer connections and responds to
+/// nodes that ask whether they may join the cluster.
 pub fn peer_handler(
     node: &Arc<Node>,
     peer_policy: &watch::Sender<PeerConnectionPolicy>,
@@ -80,7 +80,7 @@ pub fn peer_handler(
                 let mut report = node.peer_report(&name);
                 report.life = Some(status.incarnation);
                 report.cluster = report.cluster.or(status.expected_cluster);
-                if status.keeps_own_cluster {
+                if status.is_pinned_to_cluster {
                     report.would_join.clear();
                 }
                 peer_report::peer_report_response(&report)
@@ -124,7 +124,8 @@ fn create_in_memory_node(
     (node, initial_effects)
 }
 
-/// An in-memory node that responds to requests until the real node is admitted.
+/// An in-memory node that serves health checks and peer queries while the real node waits for
+/// permission to join the cluster.
 pub struct PlaceholderNode {
     node: Arc<Node>,
     transport: Arc<HttpTransport>,
@@ -170,8 +171,8 @@ impl PlaceholderNode {
         } else {
             PeerConnectionPolicy::Wait
         });
-        let peer = peer_handler(&node, &peer_policy, status, handler_identity);
-        let api = Api::new(node.clone(), metrics, clock, peer);
+        let handle_peer_request = peer_handler(&node, &peer_policy, status, handler_identity);
+        let api = Api::new(node.clone(), metrics, clock, handle_peer_request);
         let api = api.with_dynamodb(kinfold_dynamodb::start_placeholder(&node));
         let api = Arc::new(api.with_access_control(secrets.access_control(created_by_v0_1)));
         let acceptor = listener.acceptor(secrets.certificate());
@@ -206,8 +207,9 @@ impl PlaceholderNode {
         self.node.deny_admission(reason);
     }
 
-    /// Stops the placeholder and releases the listener for the real node. Connected clients get
-    /// their responses first. Waiting peers are held until the returned sender sets a new policy.
+    /// Stops the placeholder node and releases the listener for the real node. Connected clients
+    /// get their responses first. Pending peer connections wait until the caller accepts or rejects
+    /// them through the returned channel.
     pub async fn close(self) -> anyhow::Result<watch::Sender<PeerConnectionPolicy>> {
         drop(self.stop_accepting_tx);
         self.accept_task.await.context("accepting connections")?;

@@ -87,16 +87,16 @@ async fn import_store(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
     let record =
         store.read_metadata(MEMBERSHIP_RECORD)?.context("the store has no membership record")?;
     let membership = Machine::decode_membership_record(&record)?;
-    let partitions = membership.layouts.last().map_or(0, |layout| layout.partitions());
+    let partition_count = membership.layouts.last().map_or(0, |layout| layout.partitions());
     node.import_catalog(&membership.catalog);
-    let tables = map_tables(&membership.catalog, &node.tables());
+    let table_mappings = map_tables(&membership.catalog, &node.tables());
     let (mut imported_count, mut skipped_count) = (0_u64, 0_u64);
-    for partition in (0..partitions).map(Partition) {
+    for partition in (0..partition_count).map(Partition) {
         let reader = store.clone();
         let rows = tokio::task::spawn_blocking(move || reader.scan(partition)).await??;
         for (key, row) in rows {
             let values = row.set.siblings().filter(|(_, version)| !version.is_tombstone());
-            let mapping = tables.iter().find(|mapping| mapping.source.id == key.table());
+            let mapping = table_mappings.iter().find(|mapping| mapping.source.id == key.table());
             for (_, version) in values {
                 let Some(value) = version.value.clone() else {
                     continue;

@@ -21,8 +21,9 @@ pub fn apply(scheduling: Scheduling) {
     }
 }
 
-/// Switches the calling thread, and the threads it spawns, to `SCHED_IDLE`. Used by commands that
-/// may share a machine with a node. Keeps a non-default policy, such as one set with chrt(1).
+/// Switches the calling thread, and the threads it spawns, to `SCHED_IDLE`, so that a CLI command
+/// does not take CPU time from a node on the same machine. Does nothing if a non-default policy is
+/// already set, for example with chrt(1).
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub fn use_idle_priority() {

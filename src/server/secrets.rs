@@ -40,7 +40,8 @@ pub struct NodeSecrets {
     certificate: Option<Certificate>,
     authorities: Option<TrustStore>,
     peer_tls: Option<PeerTls>,
-    /// Number of plaintext connections accepted although this node has a certificate.
+    /// Number of incoming connections that did not use TLS even though this node has TLS
+    /// configured.
     plaintext_connections: AtomicU64,
 }
 
@@ -52,8 +53,8 @@ impl NodeSecrets {
         let secrets = secrets.transpose()?.map(SharedSecrets::new);
         let certificate = match (&tls.certificate, &tls.key) {
             (Some(certificate), Some(key)) => {
-                let read = Certificate::read(certificate, key);
-                Some(read.context("the [tls] section")?)
+                let read_result = Certificate::read(certificate, key);
+                Some(read_result.context("the [tls] section")?)
             }
             _ => None,
         };
@@ -96,9 +97,9 @@ impl NodeSecrets {
     /// `None` if the certificate is acceptable. `now_s` is Unix time in seconds.
     pub fn certificate_problem(&self, now_s: i64) -> Option<String> {
         let (certificate, authorities) = (self.certificate.as_ref()?, self.authorities.as_ref()?);
-        let advertised = self.config.node.advertise.as_deref();
-        let advertised = advertised.and_then(|address| address.rsplit_once(':'));
-        let host = match advertised {
+        let advertised_address = self.config.node.advertise.as_deref();
+        let advertised_address = advertised_address.and_then(|address| address.rsplit_once(':'));
+        let host = match advertised_address {
             Some((host, _)) => host.trim_matches(['[', ']']).to_owned(),
             None => self.listen_addr.ip().to_string(),
         };
@@ -117,8 +118,9 @@ impl NodeSecrets {
             .with_security(self.peer_auth.clone(), self.peer_tls.clone())
     }
 
-    /// Builds the access control settings for client requests. If kinfold 0.1 created the data
-    /// directory, unknown `Host` headers only cause a warning.
+    /// Builds the access control settings for client requests. For compatibility, if kinfold 0.1
+    /// created the data directory, a request with an unknown `Host` header is logged instead of
+    /// rejected.
     pub fn access_control(&self, created_by_v0_1: bool) -> AccessControl {
         let access = &self.config.access;
         let configured_hosts = access.hosts.iter().map(|host| host.to_ascii_lowercase());
@@ -155,7 +157,8 @@ impl NodeSecrets {
         self.certificate.clone()
     }
 
-    /// Counts a plaintext connection. Returns true if it must be rejected because TLS is required.
+    /// Counts an incoming plaintext connection. Returns true if the connection must be rejected
+    /// because TLS is required.
     pub fn record_plaintext_connection(&self) -> bool {
         if self.certificate.is_some() {
             self.plaintext_connections.fetch_add(1, Ordering::Relaxed);
@@ -168,26 +171,31 @@ impl NodeSecrets {
         let mut metric_families = Vec::new();
         let mut add_family =
             |name, help, samples| metric_families.push(MetricFamily { name, help, samples });
-        let counter = |value| MetricSamples::Counter(vec![(Vec::new(), value)]);
+        let unlabelled_counter = |value| MetricSamples::Counter(vec![(Vec::new(), value)]);
         if self.secrets.is_some() {
             let help = "Peer connections that were not authenticated with the cluster secret";
-            let unauthenticated = self.peer_auth.unauthenticated_count();
-            add_family("kinfold_unproven_peers", help, counter(unauthenticated));
+            let unauthenticated_count = self.peer_auth.unauthenticated_count();
+            add_family("kinfold_unproven_peers", help, unlabelled_counter(unauthenticated_count));
         }
         if let Some(certificate) = &self.certificate {
             let labelled_sample = |from: &str, value| (vec![("from", from.to_owned())], value);
-            let outgoing_count = self.peer_tls.as_ref().map_or(0, PeerTls::plaintext_count);
+            let outgoing_count =
+                self.peer_tls.as_ref().map_or(0, PeerTls::plaintext_fallback_count);
             let incoming_count = self.plaintext_connections.load(Ordering::Relaxed);
-            let counts = vec![
+            let connection_counts = vec![
                 labelled_sample("others", incoming_count),
                 labelled_sample("this_node", outgoing_count),
             ];
             let help = "Connections without TLS, by initiator";
-            add_family("kinfold_plain_connections", help, MetricSamples::Counter(counts));
+            add_family(
+                "kinfold_plain_connections",
+                help,
+                MetricSamples::Counter(connection_counts),
+            );
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
-            let days = (certificate.expires_at_s() - now_s) as f64 / 86_400.0;
+            let days_until_expiry = (certificate.expires_at_s() - now_s) as f64 / 86_400.0;
             let help = "Days until this node's certificate expires";
-            let samples = MetricSamples::Gauge(vec![(Vec::new(), days)]);
+            let samples = MetricSamples::Gauge(vec![(Vec::new(), days_until_expiry)]);
             add_family("kinfold_certificate_days_left", help, samples);
         }
         metric_families
@@ -230,9 +238,9 @@ impl NodeSecrets {
         let mut logged_errors = Vec::new();
         let mut warned_of_expiry = false;
         loop {
-            let this = self.clone();
+            let node_secrets = self.clone();
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
-            let result = tokio::task::spawn_blocking(move || this.reload(now_s)).await;
+            let result = tokio::task::spawn_blocking(move || node_secrets.reload(now_s)).await;
             let errors = result.unwrap_or_default();
             for error_message in
                 errors.iter().filter(|error_message| !logged_errors.contains(*error_message))

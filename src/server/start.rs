@@ -101,9 +101,9 @@ impl ModuleRegistry for RegistryModules {
     }
 }
 
-/// Logs the error and exits, because the page cache cannot be trusted after a failed fsync. The
-/// write was never acknowledged. After a restart, the node reads its state from disk and gets the
-/// rest from its peers.
+/// Logs a failed commit and exits the process, because the page cache cannot be trusted after a
+/// failed fsync. The failed write was never acknowledged. After a restart, the node recovers
+/// missing data from its peers.
 fn exit_after_failed_commit(node: &str, error: &StoreError) {
     logging::print_to_stderr(&format!(
         "kinfold: node {node} is exiting because its disk failed to persist a write ({error}); \
@@ -160,12 +160,16 @@ async fn record_rebuild_completion(node: Arc<Node>, store: Arc<SqliteStore>) {
 }
 
 /// Writes a node metadata record and blocks until it is durable.
-fn put_record(store: &SqliteStore, name: &'static str, bytes: Vec<u8>) -> anyhow::Result<()> {
+fn put_metadata_record(
+    store: &SqliteStore,
+    name: &'static str,
+    bytes: Vec<u8>,
+) -> anyhow::Result<()> {
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     let bytes = bytes.into();
     let callback = Box::new(move |reply| {
         // The send cannot fail, because this function blocks on the receiver.
-        let _sent = sender.send(reply);
+        let _send_result = sender.send(reply);
     });
     store.submit(StoreRequest::PutMeta { name, bytes }, callback);
     let reply = receiver.recv().context("the store was closed")?;
@@ -179,7 +183,8 @@ fn put_record(store: &SqliteStore, name: &'static str, bytes: Vec<u8>) -> anyhow
     Ok(())
 }
 
-/// Logs a warning if a node whose config defines tables has bootstrapped an empty cluster.
+/// Logs a warning if this node bootstrapped a new, empty cluster although its config file defines
+/// tables, which may mean that the data directory or the seeds are wrong.
 fn warn_if_bootstrapped(config: &Config, node: &Node) {
     if node.has_bootstrapped() && config.node.warn_on_bootstrap && !config.tables.is_empty() {
         let data_dir = std::path::absolute(&config.node.data_dir).unwrap_or_default();
@@ -210,7 +215,7 @@ fn load_membership(
         if store.needs_rebuild() {
             tracing::warn!("this node's store lost items; rebuilding from the other replicas");
         }
-        if store.needs_rebuild() || startup_state.is_stale {
+        if store.needs_rebuild() || startup_state.is_data_dir_stale {
             persisted_membership.mark_data_lost();
         }
     }
@@ -260,31 +265,31 @@ async fn open_sandbox(config: &Config) -> anyhow::Result<SandboxComponents> {
 /// Persists the metadata that the next startup needs to check that this node may rejoin the
 /// cluster.
 ///
-/// This must happen before any peer learns of this start of the node. Otherwise peers could know of
-/// a start that the data directory has no record of, and would consider the directory stale.
+/// Must be called before the node contacts any peer. Otherwise peers could record a restart that is
+/// missing from the data directory, and would later consider the directory stale.
 async fn persist_startup_records(
     store: Arc<SqliteStore>,
     membership: Vec<u8>,
     startup_state: &StartupState,
-    is_new: bool,
+    is_new_node: bool,
 ) -> anyhow::Result<()> {
     let mut records = vec![
         (MEMBERSHIP_RECORD, membership),
-        (admission::DIR_LOCATION_RECORD, startup_state.original_location.clone().into_bytes()),
+        (admission::DIR_LOCATION_RECORD, startup_state.original_dir_location.clone().into_bytes()),
         (
             admission::JOINS_SEED_CLUSTER_RECORD,
             startup_state.joins_seed_cluster().as_bytes().to_vec(),
         ),
     ];
-    if let Some(fork) = &startup_state.fork {
+    if let Some(fork) = &startup_state.forked_cluster {
         records.push((admission::FORKED_CLUSTER_RECORD, serde_json::to_vec(fork)?));
     }
-    if is_new {
+    if is_new_node {
         records.push((admission::INITIAL_FORMAT_RECORD, format::NEWEST.to_string().into_bytes()));
     }
     let write_task = tokio::task::spawn_blocking(move || {
         let mut records = records.into_iter();
-        records.try_for_each(|(name, bytes)| put_record(&store, name, bytes))
+        records.try_for_each(|(name, bytes)| put_metadata_record(&store, name, bytes))
     });
     write_task.await?
 }
@@ -316,10 +321,10 @@ pub(super) async fn start(
     let store = open_store(config, &mut rng).await?;
     let (registry, workers, built_in_modules) = open_sandbox(config).await?;
     let persisted_membership = load_membership(&store, startup_state, &data_dir)?;
-    let is_new = persisted_membership.is_none();
+    let is_new_node = persisted_membership.is_none();
     let catalog =
         persisted_membership.as_ref().map(|persisted_membership| &persisted_membership.catalog);
-    let digests = catalog.map(Catalog::digests).unwrap_or_default();
+    let digests = catalog.map(Catalog::module_digests).unwrap_or_default();
     let seed = rng.next_u64();
     let identity = admission.identity(&startup_state.seeds);
     let address = identity.address.clone();
@@ -339,7 +344,7 @@ pub(super) async fn start(
         store.clone(),
         machine.encode_membership_record(),
         startup_state,
-        is_new,
+        is_new_node,
     )
     .await?;
     load_modules(registry.clone(), digests).await?;
@@ -355,7 +360,7 @@ pub(super) async fn start(
     };
     let node = Node::new(config.node.name.clone(), machine, services);
     node.set_security_status(admission.secrets().security_status());
-    let transport = connect(config, admission, &node, &address, initial_effects);
+    let transport = start_with_transport(config, admission, &node, &address, initial_effects);
     node.propose_built_ins(built_in_modules).await?;
     node.apply_config_tables(reload::config_tables(config))
         .await
@@ -371,21 +376,23 @@ pub(super) async fn start(
     Ok(NodeComponents { node, store, transport, workers, metrics })
 }
 
-/// Creates the peer transport and starts the node with its initial effects.
-fn connect(
+/// Creates the peer transport and starts the node, executing the effects that the state machine
+/// produced at initialization.
+fn start_with_transport(
     config: &Config,
     admission: &AdmissionController,
     node: &Arc<Node>,
     address: &str,
     initial_effects: Vec<Effect>,
 ) -> Arc<HttpTransport> {
-    let receiver = Arc::downgrade(node);
-    let deliver: DeliverFn = Arc::new(move |inputs: &mut Vec<Input>| match receiver.upgrade() {
-        Some(node) => node.step_with_inbox(inputs),
-        None => inputs.clear(),
-    });
+    let receiving_node = Arc::downgrade(node);
+    let deliver_inputs: DeliverFn =
+        Arc::new(move |inputs: &mut Vec<Input>| match receiving_node.upgrade() {
+            Some(node) => node.step_with_inbox(inputs),
+            None => inputs.clear(),
+        });
     let identity = admission.secrets().identity(&config.node.name, address);
-    let transport = Arc::new(HttpTransport::new(identity.clone(), deliver));
+    let transport = Arc::new(HttpTransport::new(identity.clone(), deliver_inputs));
     let (node_config, weak_node) = (config.clone(), Arc::downgrade(node));
     node.start(transport.clone(), initial_effects, move |cluster| {
         identity.join_cluster(cluster);

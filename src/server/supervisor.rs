@@ -16,7 +16,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between readiness checks of a starting node.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-fn notify(states: &[NotifyState<'_>]) {
+fn notify_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "failed to notify systemd");
     }
@@ -25,13 +25,13 @@ fn notify(states: &[NotifyState<'_>]) {
 /// Notifies systemd once the node is serving. If that takes longer than `READY_TIMEOUT`, first
 /// reports that the node is waiting for peers.
 pub async fn notify_when_ready(node: Weak<Node>) {
-    let ready = async {
+    let wait_until_ready = async {
         while node.upgrade().is_some_and(|node| node.readiness().is_err()) {
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     };
     tokio::select! {
-        () = ready => notify(&[NotifyState::Ready, NotifyState::Status("serving")]),
+        () = wait_until_ready => notify_systemd(&[NotifyState::Ready, NotifyState::Status("serving")]),
         () = notify_waiting() => unreachable!("notify_waiting never returns"),
     }
 }
@@ -40,15 +40,15 @@ pub async fn notify_when_ready(node: Weak<Node>) {
 /// Never returns.
 pub async fn notify_waiting() {
     tokio::time::sleep(READY_TIMEOUT).await;
-    let waiting = NotifyState::Status("waiting for other nodes; /readyz reports the reason");
-    notify(&[NotifyState::Ready, waiting]);
+    let waiting_status = NotifyState::Status("waiting for other nodes; /readyz reports the reason");
+    notify_systemd(&[NotifyState::Ready, waiting_status]);
     std::future::pending().await
 }
 
 /// Notifies systemd that a config reload has started.
 pub fn notify_reloading() {
     match NotifyState::monotonic_usec_now() {
-        Ok(now) => notify(&[NotifyState::Reloading, now]),
+        Ok(now) => notify_systemd(&[NotifyState::Reloading, now]),
         Err(error) => {
             tracing::debug!(%error, "failed to read the monotonic clock; not notifying systemd")
         }
@@ -57,11 +57,11 @@ pub fn notify_reloading() {
 
 /// Notifies systemd that a config reload has finished.
 pub fn notify_reloaded() {
-    notify(&[NotifyState::Ready]);
+    notify_systemd(&[NotifyState::Ready]);
 }
 
 /// Notifies systemd that the node is shutting down.
 pub fn notify_stopping() {
     let status = NotifyState::Status("finishing in-flight requests");
-    notify(&[NotifyState::Stopping, status]);
+    notify_systemd(&[NotifyState::Stopping, status]);
 }

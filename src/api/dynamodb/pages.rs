@@ -135,7 +135,7 @@ impl ScanTarget {
             return Ok(ScanTarget::from_table(table));
         };
         let index = table.shape().indexes.iter().find(|index| index.name == name);
-        let index = index.cloned().zip(derivations::index(&table, name));
+        let index = index.cloned().zip(derivations::index_definition(&table, name));
         let (index, stored_index) = index.ok_or_else(|| error::no_index(name))?;
         let index = match node.backfill_progress(&table, &stored_index).await {
             Ok(None) => Some((index, stored_index)),
@@ -207,7 +207,7 @@ impl ScanTarget {
                 if !index.is_local {
                     partition = stored_index.lookup_partition(&lookup, node.partition_count());
                 }
-                stored_index.range(table.id, &lookup)
+                stored_index.query_range(table.id, &lookup)
             }
         };
         Paginator { partitions: partition.0..=partition.0, range, ..self.scan(node, None) }

@@ -113,7 +113,7 @@ impl RequestContext<'_> {
         start: ChangeQueryStart,
         limit: u32,
     ) -> Result<ChangeBatch> {
-        let prefix = derivations::history(table).ok_or_else(error::trimmed)?.key_prefix;
+        let prefix = derivations::history_definition(table).ok_or_else(error::trimmed)?.key_prefix;
         let request = ChangeQuery { start, limit, max_bytes: MAX_PAGE_BYTES };
         match self
             .node

@@ -138,7 +138,7 @@ async fn execute_request(
 /// ms, and tables that the node has not learned of yet would appear to be missing.
 async fn wait_until_ready(node: &Node, timeout_ms: u64) -> Result<()> {
     let ready = async {
-        while node.readiness().is_err() && !node.is_draining() {
+        while node.readiness().is_err() && !node.is_shutting_down() {
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     };

@@ -435,7 +435,7 @@ impl Caller<'_> {
             return None;
         };
         let limits = self.key()?.limits;
-        (!limits.is_none()).then_some((id, limits))
+        (!limits.is_unlimited()).then_some((id, limits))
     }
 
     /// Returns true if the caller may perform `action` on `scope`. Does not log or update metrics.

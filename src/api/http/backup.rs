@@ -19,7 +19,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::merkle::MerkleHash;
-use kinfold_causality::restore::restored;
+use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action, Scope as AccessScope};
 use kinfold_cluster::catalog::Table;
@@ -269,7 +269,7 @@ async fn read_page(
         include_deleted: false,
         r: quorum.r,
         strict_quorum: quorum.strict,
-        background: is_in_background(&query)?,
+        low_priority: is_in_background(&query)?,
         timeout_ms: quorum.timeout_ms,
     };
     if !hashes_only {
@@ -299,7 +299,7 @@ async fn encode_page(page: ScanPage, hashes_only: bool, scope: &CursorScope<'_>)
         };
         backup_stream::write(record, &mut document);
     }
-    let cursor = page.next.as_ref().map(|position| scope.encode(position));
+    let cursor = page.next_position.as_ref().map(|position| scope.encode(position));
     backup_stream::write(BackupRecord::End(cursor), &mut document);
     document
 }
@@ -428,7 +428,7 @@ async fn restore_items(
             continue;
         }
         let to_request = |(key, set): &(&ItemKey, &_)| {
-            let set = restored(set, &restore_id);
+            let set = rewrite_for_restore(set, &restore_id);
             item_request(node, table, key, ItemOperation::Restore { set }, quorum)
         };
         let requests: Vec<ItemRequest> = chunk.iter().map(to_request).collect::<Result<_, _>>()?;

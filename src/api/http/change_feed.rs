@@ -243,7 +243,8 @@ impl ChangeFeedReader {
         let feed_request = self.feed_request.clone();
         let Some(history) = self.history else {
             let ChangeFeedPage { items, cursor, .. } = node.read_changes(feed_request).await?;
-            let without_history = |new| HistoryEvent { new, old: None, transaction: None };
+            let without_history =
+                |new_item| HistoryEvent { new_item, old_item: None, transaction_id: None };
             let changes = items.into_iter().map(without_history).collect();
             return Ok(ChangePage { changes, cursor });
         };
@@ -259,11 +260,11 @@ impl ChangeFeedReader {
 
     fn items<'a>(&'a self, page: &'a ChangePage) -> impl Iterator<Item = ItemJson<'a>> {
         page.changes.iter().map(|change| {
-            let mut item = ItemJson::from_change(&self.table, &change.new);
-            let old = change.old.as_ref();
+            let mut item = ItemJson::from_change(&self.table, &change.new_item);
+            let old = change.old_item.as_ref();
             item.old = old.map(|old| Box::new(ItemJson::from_page_item(&self.table, old, false)));
             let transaction_id =
-                change.transaction.map(|transaction_id| u128::from_be_bytes(transaction_id.0));
+                change.transaction_id.map(|transaction_id| u128::from_be_bytes(transaction_id.0));
             item.transaction =
                 transaction_id.map(|transaction_id| format!("{transaction_id:032x}"));
             item
@@ -317,7 +318,7 @@ impl ChangeFeedReader {
 /// Returns the table's history settings if `every` is set, and otherwise `None`. Fails if the table
 /// does not retain the requested kind of changes.
 fn resolve_history(table: &Table, every: bool) -> Result<Option<HistoryDefinition>, Problem> {
-    let history = derivations::history(table).filter(|_| every);
+    let history = derivations::history_definition(table).filter(|_| every);
     let (description, flag) = match (every, table.definition.is_strict()) {
         (true, _) if history.is_some() => return Ok(history),
         (false, _) if table.definition.changes.is_some() => return Ok(None),

@@ -167,7 +167,7 @@ fn transfer_to_json(transfer: &TransferView) -> Value {
         "from": transfer.from.as_ref(),
         "to": transfer.to.as_ref(),
         "partitions_done": transfer.partitions_done,
-        "partitions": transfer.partitions,
+        "partitions": transfer.partition_count,
     })
 }
 
@@ -579,7 +579,7 @@ mod tests {
             from: "a".into(),
             to: "b".into(),
             partitions_done: 3,
-            partitions: 4,
+            partition_count: 4,
         });
         let expected = json!({"from": "a", "to": "b", "partitions_done": 3, "partitions": 4});
         assert_eq!(actual, expected);

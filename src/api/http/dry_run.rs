@@ -91,7 +91,7 @@ async fn parse_plan(
 ) -> Result<DryRunPlan, Problem> {
     let value = headers::request_content_type(&request.parts.headers)?.unwrap_or_default();
     let media_type = value.split(';').next().unwrap_or_default().trim();
-    let (candidate, limit, examples) = if media_type.eq_ignore_ascii_case(WASM_MEDIA_TYPE) {
+    let (candidate, item_limit, examples) = if media_type.eq_ignore_ascii_case(WASM_MEDIA_TYPE) {
         let query = Query::parse(request.parts.uri.query(), &["limit", "examples"])?;
         let parse_number = |param: &NumericParam| match query.get(param.name) {
             None => Ok(param.default),
@@ -118,9 +118,9 @@ async fn parse_plan(
         let body = json_body::read_object(request, MAX_JSON_BYTES).await?;
         parse_json_request(&node.catalog(), body)?
     };
-    LIMIT_PARAM.check(limit)?;
+    LIMIT_PARAM.check(item_limit)?;
     EXAMPLES_PARAM.check(examples)?;
-    Ok(DryRunPlan { table, candidate, limit, max_examples: examples as usize })
+    Ok(DryRunPlan { table, candidate, item_limit, max_examples: examples as usize })
 }
 
 /// The name, default and maximum of a numeric request parameter.
@@ -219,7 +219,7 @@ fn progress_line(progress: DryRunProgress, stage: &str) -> Bytes {
         "event": "progress",
         "stage": stage,
         "partitions_done": progress.partitions_done,
-        "partitions": progress.partitions,
+        "partitions": progress.partition_count,
         "items": progress.items_scanned,
         "found": progress.items_selected,
         "tried": progress.items_tested,
@@ -235,7 +235,7 @@ async fn stream_progress(
     let DryRunHandle { mut progress, mut report } = run_handle;
     let outcome = loop {
         let current = *progress.borrow_and_update();
-        let stage = if current.checking_laws { "laws" } else { "folding" };
+        let stage = if current.is_checking_merge_laws { "laws" } else { "folding" };
         if line_sender.send(progress_line(current, stage)).await.is_err() {
             return;
         }
@@ -338,8 +338,8 @@ fn example_to_json(table: &str, names: &explain::NodeNames, entry: &DryRunExampl
     let siblings: Vec<Value> =
         entry.sibling_previews.iter().map(|entry| sibling_to_json(names, entry)).collect();
     document.insert("siblings".into(), json!(siblings));
-    document.insert("present".into(), result_to_json(&entry.current));
-    document.insert("candidate".into(), result_to_json(&entry.candidate));
+    document.insert("present".into(), result_to_json(&entry.current_result));
+    document.insert("candidate".into(), result_to_json(&entry.candidate_result));
     Value::Object(document)
 }
 
@@ -440,7 +440,7 @@ fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
     let results = &report.results;
     let table = &*report.table.name;
     let replicas: Vec<Value> = report
-        .replicas
+        .reads_by_replica
         .iter()
         .map(|(node_id, (partitions, items)): (&NodeId, &(u64, u64))| {
             json!({ "node": names.name_of(*node_id), "partitions": partitions, "items": items })
@@ -461,14 +461,14 @@ fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
         "present": current_module_to_json(&report.table),
         "candidate": candidate_to_json(report),
         "sample": report.is_sample,
-        "limit": report.limit,
+        "limit": report.item_limit,
         "complete": report.is_complete(),
         "stopped": report.stop_reason.map(|stopped| match stopped {
             StopReason::ItemLimit => "limit",
             StopReason::Timeout => "time",
         }),
         "partitions": {
-            "all": report.partitions,
+            "all": report.partition_count,
             "read": report.partitions_read,
             "unread": report.partitions_unread,
         },
@@ -476,15 +476,15 @@ fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
         "items": report.items_scanned,
         "sibling_sets": results.conflicting_items,
         "states": results.single_sibling_items,
-        "deleted": results.deleted,
-        "same": results.same,
-        "different": results.different,
-        "newly_folded": results.newly_merged,
-        "failed": results.failed,
-        "unresolved": results.unresolved,
-        "unreadable": results.unreadable,
+        "deleted": results.deleted_items,
+        "same": results.same_result_items,
+        "different": results.different_result_items,
+        "newly_folded": results.newly_merged_items,
+        "failed": results.failed_items,
+        "unresolved": results.unresolved_items,
+        "unreadable": results.unreadable_items,
         "lost": results.regressions,
-        "present_failed": results.current_failed,
+        "present_failed": results.current_module_failures,
         "failures": failures_to_json(results),
         "costs": { "present": costs_to_json(&results.current_costs), "candidate": costs_to_json(&results.candidate_costs) },
         "elapsed_ms": report.elapsed_ms,

@@ -50,7 +50,7 @@ impl Endpoint {
 async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let (node, _permit) = (&api.node, api.background_limiter.try_acquire()?);
     let table = items::resolve_table(node, name)?;
-    let history = derivations::history(&table);
+    let history = derivations::history_definition(&table);
     let history = history
         .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, "the table keeps no history"))?;
     let (key_prefix, body) = (history.key_prefix, request.body.read(MAX_BODY_BYTES).await?);

@@ -126,7 +126,7 @@ async fn handle(
 
 fn find_index(table: &Table, segment: &str) -> Result<SecondaryIndex, Problem> {
     let name = path::decode_string(segment)?.unwrap_or_default();
-    derivations::index(table, &name).ok_or_else(|| {
+    derivations::index_definition(table, &name).ok_or_else(|| {
         let index_names: Vec<&str> =
             table.definition.indexes.0.keys().map(|entry| &**entry).collect();
         let hint = if index_names.is_empty() {
@@ -202,7 +202,7 @@ fn index_scan_range(
     } else {
         index.lookup_partition(lookup, node.partition_count().max(1))
     };
-    let range = index.range(table.id, lookup);
+    let range = index.query_range(table.id, lookup);
     let bounds = [range.start(), range.end().unwrap_or_default()];
     let mut cursor_scope = bounds.map(<[u8]>::to_vec).to_vec();
     cursor_scope.push(vec![u8::from(query.flag("reverse")?)]);

@@ -296,7 +296,7 @@ impl<'a> ItemJson<'a> {
         let mut item_json = Self::from_page_item(table, item, false);
         if let Response::Absent { context } = &item.response {
             item_json.deleted = true;
-            item_json.expired = item.expired;
+            item_json.expired = item.is_expired;
             let context = if table.definition.is_strict() {
                 // Give the client a context token that makes its next write conditional on the item
                 // being absent.

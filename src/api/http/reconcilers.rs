@@ -85,7 +85,7 @@ fn health_to_json(
         "refusals": stats.rejections,
         "fuel": stats.fuel,
         "spared": status.short_circuit_count,
-        "failing_items": status.failing_items,
+        "failing_items": status.failing_item_count,
         "regressed_items": status.regressed_items.len(),
         "quarantined_since": status.quarantined_since_us.map(rfc3339),
     });
@@ -299,21 +299,21 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     let options = UploadOptions {
         accept_unlawful,
-        confirmed: query.get("confirm") == Some(name.as_str()),
-        keep_current: query.get("current").is_some() && !query.flag("current")?,
+        is_confirmed: query.get("confirm") == Some(name.as_str()),
+        keep_current_version: query.get("current").is_some() && !query.flag("current")?,
     };
     let upload = node
         .add_reconciler(&name, bytes, options, timeout_ms)
         .await
         .map_err(|error| dry_run::rejection_with_reports(node, error))?;
-    if upload.created {
+    if upload.was_changed {
         let digest = upload.module.digest;
         tracing::info!(
             by = request.describe_client(),
             "a client uploaded {digest} as reconciler {name}"
         );
     }
-    let status = if upload.created { StatusCode::CREATED } else { StatusCode::OK };
+    let status = if upload.was_changed { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
     Ok(crate::json_response(
         status,

@@ -329,7 +329,7 @@ impl Scan {
                 include_deleted: false,
                 r: quorum.r,
                 strict_quorum: quorum.strict,
-                background: query.flag("background")?,
+                low_priority: query.flag("background")?,
                 timeout_ms: quorum.timeout_ms,
             },
             table,
@@ -354,7 +354,7 @@ impl Scan {
         is_streaming: bool,
     ) -> Result<Response<ResponseBody>, Problem> {
         node.require_scan_support("lists and batches")?;
-        self.rate_limits = if self.page_request.background {
+        self.rate_limits = if self.page_request.low_priority {
             RateLimitScope::for_background_work(caller, &self.table)
         } else {
             RateLimitScope::new(caller, &self.table)
@@ -375,8 +375,10 @@ impl Scan {
             tokio::spawn(stream_pages(page_stream, self, page, reservation));
             ResponseBody::Streaming(rx)
         } else {
-            let text =
-                pagination::to_json_page(self.items(&page), self.encode_cursor(page.next.as_ref()));
+            let text = pagination::to_json_page(
+                self.items(&page),
+                self.encode_cursor(page.next_position.as_ref()),
+            );
             let cost = usage::for_page(page.items.len(), text.len());
             self.rate_limits.charge(node, cost);
             ResponseBody::Buffered(limiter.track_with_reservation(text, reservation).into())
@@ -500,8 +502,10 @@ async fn stream_pages(
     mut reservation: MemoryReservation,
 ) {
     loop {
-        let lines =
-            pagination::to_ndjson(scan.items(&page), scan.encode_cursor(page.next.as_ref()));
+        let lines = pagination::to_ndjson(
+            scan.items(&page),
+            scan.encode_cursor(page.next_position.as_ref()),
+        );
         if !page_stream.send_with_reservation(lines, page.items.len(), reservation).await {
             return;
         }
@@ -512,7 +516,7 @@ async fn stream_pages(
             }
             scan.page_request.limit = (*remaining_items).min(MAX_LIMIT.into()) as u32;
         }
-        let Some(next) = page.next else {
+        let Some(next) = page.next_position else {
             return;
         };
         scan.page_request.position = next;

@@ -75,7 +75,7 @@ fn faults(text: &str) -> Result<FaultSet, String> {
     let set: FaultSet = text
         .parse()
         .map_err(|error: kinfold_simulation::faults::UnknownFault| error.to_string())?;
-    let supported_faults = FaultSet::of(&ALLOWED_FAULTS);
+    let supported_faults = FaultSet::from_kinds(&ALLOWED_FAULTS);
     match set.kinds().find(|kind| !supported_faults.contains(*kind)) {
         None => Ok(set),
         Some(kind) => Err(format!(
@@ -123,7 +123,7 @@ impl SimulationTotals {
         self.attempted_writes += result.writes_sent;
         self.acknowledged_writes += result.writes_acknowledged;
         self.rejected_writes += result.writes_rejected;
-        for (kind, count) in &result.faults {
+        for (kind, count) in &result.fault_counts {
             *self.faults.entry(*kind).or_default() += count;
         }
     }
@@ -176,7 +176,7 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
                 }
                 shrink(&module_under_test, plan, result)
             };
-            let trace = build_report(&module_under_test, &result, plan.nodes);
+            let trace = build_report(&module_under_test, &result, plan.node_count);
             if show_progress {
                 eprint!("\x1b[K");
             }
@@ -201,7 +201,7 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
 fn print_progress(totals: &SimulationTotals, cluster_count: usize) {
     eprint!(
         "\r{} of {cluster_count} clusters, {} writes, {} conflicts merged\x1b[K\r",
-        totals.clusters, totals.acknowledged_writes, totals.stats.merges
+        totals.clusters, totals.acknowledged_writes, totals.stats.merge_count
     );
     // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
@@ -217,7 +217,7 @@ fn repro_command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
         "kinfold reconciler simulate {}{samples} --seed {} --nodes {} --minutes {} --faults {}",
         args.file.display(),
         plan.seed,
-        plan.nodes,
+        plan.node_count,
         minutes.trim_end_matches('0').trim_end_matches('.'),
         plan.faults
     )
@@ -239,8 +239,8 @@ fn totals_to_json(totals: &SimulationTotals) -> serde_json::Value {
             "unavailable": totals.rejected_writes,
         },
         "folds": {
-            "conflicts": merge_stats.merges, "most_siblings": merge_stats.max_siblings,
-            "unresolved": merge_stats.unresolved, "refused": merge_stats.rejected,
+            "conflicts": merge_stats.merge_count, "most_siblings": merge_stats.max_siblings,
+            "unresolved": merge_stats.unresolved_count, "refused": merge_stats.rejected_count,
             "compared": merge_stats.pairs_compared, "max_fuel": merge_stats.max_fuel,
         },
         "faults": faults,
@@ -274,13 +274,13 @@ fn report_divergence(
         } else {
             format!("required faults: {}", plan.faults)
         };
-        let omitted = trace.original_write_count.saturating_sub(trace.steps.len());
+        let omitted = trace.original_write_count.saturating_sub(trace.write_steps.len());
         let omitted = match omitted {
             0 => String::new(),
             count => format!("; {count} irrelevant writes omitted"),
         };
         output.line(&format!("  {required_faults}{omitted}"))?;
-        if let Some(law) = trace.law {
+        if let Some(law) = trace.violated_law {
             output.line(&format!(
                 "  the module is not {law}: kinfold reconciler check {module} tests the law \
                  directly"
@@ -288,7 +288,7 @@ fn report_divergence(
         }
         output.line(&format!("  reproduce: {command}"))?;
         if args.trace {
-            let traced_plan = ClusterPlan { trace: true, ..*plan };
+            let traced_plan = ClusterPlan { records_trace: true, ..*plan };
             output.line("")?;
             for line in run_round(module_under_test, traced_plan).trace {
                 output.line(&format!("  {line}"))?;
@@ -300,13 +300,15 @@ fn report_divergence(
 
 /// Formats the numbers of merged, unresolved and rejected conflicts.
 fn format_conflicts(merge_stats: &MergeStats) -> String {
-    let mut conflicts =
-        format!("{} merged, with up to {} siblings", merge_stats.merges, merge_stats.max_siblings);
-    if merge_stats.unresolved > 0 {
-        conflicts.push_str(&format!("; {} left to clients", merge_stats.unresolved));
+    let mut conflicts = format!(
+        "{} merged, with up to {} siblings",
+        merge_stats.merge_count, merge_stats.max_siblings
+    );
+    if merge_stats.unresolved_count > 0 {
+        conflicts.push_str(&format!("; {} left to clients", merge_stats.unresolved_count));
     }
-    if merge_stats.rejected > 0 {
-        conflicts.push_str(&format!("; {} rejected by the module", merge_stats.rejected));
+    if merge_stats.rejected_count > 0 {
+        conflicts.push_str(&format!("; {} rejected by the module", merge_stats.rejected_count));
     }
     conflicts
 }
@@ -328,7 +330,7 @@ fn report_convergence(
 ) -> Result<(), CliError> {
     let module = args.file.display().to_string();
     let merge_stats = &totals.stats;
-    let is_inconclusive = merge_stats.merges == 0 || merge_stats.pairs_compared == 0;
+    let is_inconclusive = merge_stats.merge_count == 0 || merge_stats.pairs_compared == 0;
     let verdict = if is_inconclusive { "undecided" } else { "converges" };
     if output.json {
         output.json(&json!({

@@ -85,18 +85,18 @@ impl Comparison {
         let (Some(left), Some(right)) = (left.evaluate(item), right.evaluate(item)) else {
             return self == Comparison::NotEqual;
         };
-        let ordering_is =
+        let ordering_satisfies =
             |predicate: fn(Ordering) -> bool| left.compare(&right).is_some_and(predicate);
         match self {
             Comparison::Equal => left == right,
             Comparison::NotEqual => left != right,
-            Comparison::Less => ordering_is(Ordering::is_lt),
-            Comparison::LessOrEqual => ordering_is(Ordering::is_le),
-            Comparison::Greater => ordering_is(Ordering::is_gt),
-            Comparison::GreaterOrEqual => ordering_is(Ordering::is_ge),
+            Comparison::Less => ordering_satisfies(Ordering::is_lt),
+            Comparison::LessOrEqual => ordering_satisfies(Ordering::is_le),
+            Comparison::Greater => ordering_satisfies(Ordering::is_gt),
+            Comparison::GreaterOrEqual => ordering_satisfies(Ordering::is_ge),
             Comparison::BeginsWith => {
                 let operand_bytes = left.bytes().zip(right.bytes());
-                ordering_is(|_| true)
+                ordering_satisfies(|_| true)
                     && operand_bytes.is_some_and(|(bytes, prefix)| bytes.starts_with(prefix))
             }
             Comparison::Contains => contains(&left, &right),

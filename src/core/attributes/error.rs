@@ -19,7 +19,7 @@ pub enum AttributeError {
     EmptySet(String),
     /// A set has duplicate elements. Holds the set's type and elements.
     Duplicates(String, String),
-    /// The string does not parse as a number.
+    /// The text of a number attribute is not a valid decimal number.
     NoNumber(String),
     /// A number has more than 38 significant digits.
     TooManyDigits,

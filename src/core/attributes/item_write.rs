@@ -32,7 +32,7 @@ pub enum WriteAction {
     /// Updates the item, creating it from these key attributes if it does not exist.
     Update(Attributes, Update),
     Delete,
-    /// Only evaluates the condition.
+    /// Evaluates the write's condition without changing the item.
     ConditionCheck,
     /// Recomputes the item's expiry time from the table's current TTL setting.
     RecomputeExpiry,
@@ -60,7 +60,7 @@ pub struct WriteCapacity {
 /// The return values and consumed capacity of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WriteReport {
-    /// The requested attributes as JSON, or `None` if there are none.
+    /// The attributes selected by `ReturnValues`, as JSON; `None` if there are none.
     pub attributes: Option<String>,
     pub consumed_capacity: WriteCapacity,
 }
@@ -94,13 +94,15 @@ impl AttributeError {
 }
 
 impl WriteReport {
-    /// Decodes a report from the leader. Returns `None` if it is malformed.
+    /// Decodes the write report that the Raft leader returned. Returns `None` if the bytes are
+    /// malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 }
 
-/// Decodes a write encoded by [`ItemWrite::encode`] and executes it against the `stored` item JSON.
+/// Decodes a write encoded by [`ItemWrite::encode`] and executes the write against the stored item,
+/// `stored_json`.
 pub fn execute(write: &[u8], stored_json: Option<&[u8]>, now_us: u64) -> ItemWriteOutcome {
     let write = postcard::from_bytes::<ItemWrite>(write);
     let write = write.map_err(|error| AttributeError::Malformed(error.to_string()));
@@ -195,24 +197,24 @@ impl ItemWrite {
         if !self.returns_capacity {
             return WriteCapacity::default();
         }
-        let units = |item: Option<&Attributes>| {
+        let capacity_units = |item: Option<&Attributes>| {
             item.map_or(0, |item| size_of_item(item).div_ceil(WRITE_UNIT_BYTES))
         };
-        let index_units = |index: &Index| {
+        let index_capacity_units = |index: &Index| {
             let entries = [old, new].map(|item| self.schema.index_entry(index, item?));
             let [old, new] = entries.each_ref().map(Option::as_ref);
             let key_changed =
                 |(old, new)| index.keys.iter().any(|key| key.value_in(old) != key.value_in(new));
-            let units = if old.zip(new).is_some_and(key_changed) {
-                units(old) + units(new)
+            let capacity_units = if old.zip(new).is_some_and(key_changed) {
+                capacity_units(old) + capacity_units(new)
             } else {
-                units(old).max(units(new))
+                capacity_units(old).max(capacity_units(new))
             };
-            (old != new).then(|| (index.name.clone(), units))
+            (old != new).then(|| (index.name.clone(), capacity_units))
         };
         WriteCapacity {
-            table: units(old).max(units(new)).max(1),
-            indexes: self.schema.indexes.iter().filter_map(index_units).collect(),
+            table: capacity_units(old).max(capacity_units(new)).max(1),
+            indexes: self.schema.indexes.iter().filter_map(index_capacity_units).collect(),
         }
     }
 }

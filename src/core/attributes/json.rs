@@ -20,7 +20,8 @@ use crate::{AttributeError, Attributes, Value};
 
 /// The content type of stored items.
 pub const CONTENT_TYPE: &str = "application/json";
-/// Maximum size of an item as JSON. A 400 KB item of empty lists takes 2.9 MB.
+/// Maximum size of an item encoded as JSON. Leaves room for the encoding overhead: for example, a
+/// 400 KB item of empty lists becomes 2.9 MB of JSON.
 pub const MAX_JSON_BYTES: u64 = 4 << 20;
 /// Maximum size of an attribute name.
 const MAX_NAME_BYTES: usize = 65_535;
@@ -44,9 +45,9 @@ fn parse<'j, S: DeserializeSeed<'j>>(
     seed: S,
     validation_error: &Cell<Option<AttributeError>>,
 ) -> Result<S::Value, AttributeError> {
-    let mut reader = serde_json::Deserializer::from_slice(json);
-    let parse = seed.deserialize(&mut reader);
-    let parse = parse.and_then(|parse| reader.end().map(|()| parse));
+    let mut deserializer = serde_json::Deserializer::from_slice(json);
+    let parse = seed.deserialize(&mut deserializer);
+    let parse = parse.and_then(|parse| deserializer.end().map(|()| parse));
     parse.map_err(|error| {
         validation_error.take().unwrap_or(AttributeError::Malformed(error.to_string()))
     })
@@ -102,32 +103,33 @@ impl<'f> ValueVisitor<'f> {
         descriptor: TypeDescriptor,
         map: &mut A,
     ) -> Result<Option<Value>, A::Error> {
-        let child = ValueVisitor { depth: self.depth + 1, ..self };
+        let child_visitor = ValueVisitor { depth: self.depth + 1, ..self };
         let value = match descriptor {
             TypeDescriptor::S => {
                 (map.next_value::<Option<String>>()?).map(|text| Ok(Value::String(text)))
             }
-            TypeDescriptor::N => {
-                (map.next_value::<Option<String>>()?).map(|inner| inner.parse().map(Value::Number))
-            }
+            TypeDescriptor::N => (map.next_value::<Option<String>>()?)
+                .map(|raw_value| raw_value.parse().map(Value::Number)),
             TypeDescriptor::B => (map.next_value::<Option<String>>()?)
-                .map(|inner| decode_base64(&inner).map(Value::Binary)),
+                .map(|raw_value| decode_base64(&raw_value).map(Value::Binary)),
             TypeDescriptor::Bool => {
-                (map.next_value::<Option<bool>>()?).map(|inner| Ok(Value::Boolean(inner)))
+                (map.next_value::<Option<bool>>()?).map(|raw_value| Ok(Value::Boolean(raw_value)))
             }
-            TypeDescriptor::Null => (map.next_value::<Option<bool>>()?)
-                .map(|inner| inner.then_some(Value::Null).ok_or(AttributeError::NullIsFalse)),
+            TypeDescriptor::Null => (map.next_value::<Option<bool>>()?).map(|raw_value| {
+                raw_value.then_some(Value::Null).ok_or(AttributeError::NullIsFalse)
+            }),
             TypeDescriptor::Ss => (map.next_value::<Option<Vec<String>>>()?).map(|elements| {
-                parse_set("SS", &elements, |inner| Ok(inner.to_owned())).map(Value::StringSet)
+                parse_set("SS", &elements, |raw_value| Ok(raw_value.to_owned()))
+                    .map(Value::StringSet)
             }),
             TypeDescriptor::Ns => (map.next_value::<Option<Vec<String>>>()?)
                 .map(|elements| parse_set("NS", &elements, str::parse).map(Value::NumberSet)),
             TypeDescriptor::Bs => (map.next_value::<Option<Vec<String>>>()?)
                 .map(|elements| parse_set("BS", &elements, decode_base64).map(Value::BinarySet)),
-            TypeDescriptor::L => (map.next_value_seed(Nullable(ListVisitor(child)))?)
-                .map(|inner| Ok(Value::List(inner))),
-            TypeDescriptor::M => (map.next_value_seed(Nullable(MapVisitor(child)))?)
-                .map(|inner| Ok(Value::Map(inner))),
+            TypeDescriptor::L => (map.next_value_seed(Nullable(ListVisitor(child_visitor)))?)
+                .map(|raw_value| Ok(Value::List(raw_value))),
+            TypeDescriptor::M => (map.next_value_seed(Nullable(MapVisitor(child_visitor)))?)
+                .map(|raw_value| Ok(Value::Map(raw_value))),
             TypeDescriptor::Unknown => map.next_value::<IgnoredAny>().map(|_| None)?,
         };
         value.transpose().map_err(|validation_error| self.reject(validation_error))
@@ -176,15 +178,15 @@ impl<'j> Visitor<'j> for ValueVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'j>>(self, mut map: A) -> Result<Value, A::Error> {
-        let mut parsed = None;
+        let mut parsed_value = None;
         while let Some(descriptor) = map.next_key()? {
             if let Some(value) = self.parse_typed_value(descriptor, &mut map)?
-                && parsed.replace(value).is_some()
+                && parsed_value.replace(value).is_some()
             {
                 return Err(self.reject(AttributeError::SeveralTypes));
             }
         }
-        parsed.ok_or_else(|| self.reject(AttributeError::NoType))
+        parsed_value.ok_or_else(|| self.reject(AttributeError::NoType))
     }
 }
 
@@ -273,18 +275,18 @@ fn write_map(json: &mut String, map: &Attributes) {
 
 fn write_value(json: &mut String, value: &Value) {
     let write_number =
-        |json: &mut String, inner: &crate::Number| write_string(json, &inner.to_string());
+        |json: &mut String, scalar: &crate::Number| write_string(json, &scalar.to_string());
     let write_binary =
-        |json: &mut String, inner: &Vec<u8>| write_string(json, &STANDARD.encode(inner));
+        |json: &mut String, scalar: &Vec<u8>| write_string(json, &STANDARD.encode(scalar));
     json.extend(["{\"", value.type_name(), "\":"]);
     match value {
         Value::String(text) => write_string(json, text),
-        Value::Number(inner) => write_number(json, inner),
-        Value::Binary(inner) => write_binary(json, inner),
+        Value::Number(scalar) => write_number(json, scalar),
+        Value::Binary(scalar) => write_binary(json, scalar),
         Value::Boolean(false) => json.push_str("false"),
         Value::Boolean(true) | Value::Null => json.push_str("true"),
         Value::StringSet(set) => {
-            write_delimited(json, ['[', ']'], set, |json, inner| write_string(json, inner))
+            write_delimited(json, ['[', ']'], set, |json, scalar| write_string(json, scalar))
         }
         Value::NumberSet(set) => write_delimited(json, ['[', ']'], set, write_number),
         Value::BinarySet(set) => write_delimited(json, ['[', ']'], set, write_binary),
@@ -296,25 +298,26 @@ fn write_value(json: &mut String, value: &Value) {
 
 fn write_delimited<T>(
     json: &mut String,
-    [open, close]: [char; 2],
+    [open_bracket, close_bracket]: [char; 2],
     elements: impl IntoIterator<Item = T>,
-    write: impl Fn(&mut String, T),
+    write_element: impl Fn(&mut String, T),
 ) {
-    json.push(open);
+    json.push(open_bracket);
     for (index, element) in elements.into_iter().enumerate() {
         if index > 0 {
             json.push(',');
         }
-        write(json, element);
+        write_element(json, element);
     }
-    json.push(close);
+    json.push(close_bracket);
 }
 
 fn write_string(json: &mut String, text: &str) {
     // Check for bytes that need escaping with `|` instead of `||`, so that the compiler can
     // vectorize the loop.
-    let needs_escape =
-        |found: bool, byte: u8| found | (byte < b' ') | (byte == b'"') | (byte == b'\\');
+    let needs_escape = |found_escape: bool, byte: u8| {
+        found_escape | (byte < b' ') | (byte == b'"') | (byte == b'\\')
+    };
     if text.bytes().fold(false, needs_escape) {
         json.push_str(&serde_json::Value::from(text).to_string())
     } else {

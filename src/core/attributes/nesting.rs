@@ -5,8 +5,9 @@ use std::cell::Cell;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-/// Maximum nesting depth of a write's expressions and values. The parser accepts 300 levels of
-/// parentheses, each of which can hold an `OR` and an `AND`, and a value adds up to 32.
+/// Maximum nesting depth of a write's expressions and values. Covers the deepest input that the
+/// parser accepts: 300 levels of parentheses with an `OR` and an `AND` each, plus a value nested 32
+/// levels deep.
 const MAX_EXPRESSION_DEPTH: u32 = 700;
 
 thread_local! {

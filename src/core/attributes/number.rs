@@ -84,24 +84,24 @@ impl Number {
 
     /// Returns the exact sum, or an error if it exceeds the range or precision.
     pub fn checked_add(&self, other: &Self) -> Result<Self, AttributeError> {
-        let (large, small) = match self.compare_magnitudes(other) {
+        let (larger_operand, smaller_operand) = match self.compare_magnitudes(other) {
             Ordering::Less => (other, self),
             _ => (self, other),
         };
-        if small.digits.is_empty() {
-            return Ok(large.clone());
+        if smaller_operand.digits.is_empty() {
+            return Ok(larger_operand.clone());
         }
         let lowest_power = |number: &Self| i64::from(number.exponent) - number.digits.len() as i64;
-        let sign = if large.is_negative == small.is_negative { 1 } else { -1 };
-        let exponent = i64::from(large.exponent) + 1;
+        let sign = if larger_operand.is_negative == smaller_operand.is_negative { 1 } else { -1 };
+        let exponent = i64::from(larger_operand.exponent) + 1;
         let (mut digits, mut carry) = (Vec::new(), 0);
-        for power in lowest_power(large).min(lowest_power(small))..exponent {
-            let sum = large.digit(power) + sign * small.digit(power) + carry;
+        for power in lowest_power(larger_operand).min(lowest_power(smaller_operand))..exponent {
+            let sum = larger_operand.digit(power) + sign * smaller_operand.digit(power) + carry;
             digits.push(char::from(b'0' + sum.rem_euclid(10) as u8));
             carry = sum.div_euclid(10);
         }
         let digits: String = digits.into_iter().rev().collect();
-        Number::new(large.is_negative, &digits, exponent)
+        Number::new(larger_operand.is_negative, &digits, exponent)
     }
 
     /// Returns the digit with place value `10^power`.
@@ -112,9 +112,9 @@ impl Number {
     }
 
     fn compare_magnitudes(&self, other: &Self) -> Ordering {
-        let rank = |number: &Self| (!number.digits.is_empty(), number.exponent);
-        let by_rank = rank(self).cmp(&rank(other));
-        by_rank.then_with(|| self.digits.cmp(&other.digits))
+        let magnitude_rank = |number: &Self| (!number.digits.is_empty(), number.exponent);
+        let rank_ordering = magnitude_rank(self).cmp(&magnitude_rank(other));
+        rank_ordering.then_with(|| self.digits.cmp(&other.digits))
     }
 
     /// Multiplies by 1,000,000 and truncates. Returns `None` if the number is negative or the
@@ -185,9 +185,9 @@ impl fmt::Display for Number {
         if digits.is_empty() {
             f.write_str("0")
         } else if exponent.max(digit_count).max(digit_count - exponent) > MAX_DIGITS as i64 {
-            let (first, rest) = digits.split_at(1);
-            let dot = if rest.is_empty() { "" } else { "." };
-            write!(f, "{first}{dot}{rest}E{:+}", exponent - 1)
+            let (first_digit, remaining_digits) = digits.split_at(1);
+            let decimal_point = if remaining_digits.is_empty() { "" } else { "." };
+            write!(f, "{first_digit}{decimal_point}{remaining_digits}E{:+}", exponent - 1)
         } else if exponent <= 0 {
             write!(f, "0.{digits:0>width$}", width = (digit_count - exponent) as usize)
         } else if exponent >= digit_count {

@@ -84,13 +84,13 @@ impl Path {
 pub fn project<'p>(item: &Attributes, paths: impl IntoIterator<Item = &'p Path>) -> Attributes {
     let mut paths: Vec<&Path> = paths.into_iter().collect();
     paths.sort_unstable();
-    let attributes = paths.chunk_by(|a, b| a.attribute == b.attribute);
-    let projected = attributes.filter_map(|paths| {
+    let paths_by_attribute = paths.chunk_by(|a, b| a.attribute == b.attribute);
+    let projected_attributes = paths_by_attribute.filter_map(|paths| {
         let name = &paths[0].attribute;
         let subpaths: Vec<&[PathSegment]> = paths.iter().map(|path| &path.segments[..]).collect();
         Some((name.clone(), project_value(item.get(name)?, &subpaths)?))
     });
-    projected.collect()
+    projected_attributes.collect()
 }
 
 /// Projects a value onto `subpaths`, which must be sorted. Returns `None` if none of them exists.
@@ -100,13 +100,17 @@ fn project_value(value: &Value, subpaths: &[&[PathSegment]]) -> Option<Value> {
     }
     let (mut map, mut list) = (Attributes::new(), Vec::new());
     for subpaths in subpaths.chunk_by(|a, b| a[0] == b[0]) {
-        let (segment, tails) = (&subpaths[0][0], subpaths.iter().map(|segments| &segments[1..]));
-        let tails: Vec<&[PathSegment]> = tails.collect();
-        match (segment, segment.get(value).and_then(|value| project_value(value, &tails))) {
-            (PathSegment::MapKey(name), Some(projected)) => {
-                drop(map.insert(name.clone(), projected))
+        let (segment, remaining_subpaths) =
+            (&subpaths[0][0], subpaths.iter().map(|segments| &segments[1..]));
+        let remaining_subpaths: Vec<&[PathSegment]> = remaining_subpaths.collect();
+        match (
+            segment,
+            segment.get(value).and_then(|value| project_value(value, &remaining_subpaths)),
+        ) {
+            (PathSegment::MapKey(name), Some(projected_value)) => {
+                drop(map.insert(name.clone(), projected_value))
             }
-            (_, projected) => list.extend(projected),
+            (_, projected_value) => list.extend(projected_value),
         }
     }
     match (map.is_empty(), list.is_empty()) {

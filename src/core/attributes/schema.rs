@@ -12,8 +12,8 @@ use crate::{AttributeError, Attributes, Value};
 
 /// Maximum sizes of a partition key and a sort key.
 pub const MAX_KEY_BYTES: [usize; 2] = [2_048, 1_024];
-/// A TTL attribute more than five years in the past is ignored, because it is probably not a
-/// timestamp. In microseconds.
+/// Maximum age of a TTL timestamp, in microseconds (five years). An older value is ignored, because
+/// it is probably not a timestamp.
 const MAX_TTL_AGE_US: u64 = 5 * 365 * 86_400 * 1_000_000;
 /// Minimum lifetime of a written item, in microseconds. Applications expect to read their writes
 /// even if the TTL has already passed.
@@ -134,8 +134,8 @@ pub fn encode_sort_key(value: &Value) -> Vec<u8> {
 }
 
 impl ItemSchema {
-    /// Checks the types and sizes of an item's index keys. Skips values that are unchanged from
-    /// `old`, since they may predate the index.
+    /// Checks the types and sizes of an item's index keys. Skips values that are unchanged from the
+    /// previous item, because those values may predate the index.
     pub fn validate_index_keys(
         &self,
         item: &Attributes,
@@ -143,10 +143,10 @@ impl ItemSchema {
     ) -> Result<(), AttributeError> {
         for index in &self.indexes {
             for (key, max_bytes) in index.keys.iter().zip(MAX_KEY_BYTES) {
-                let is_new = |value: &&Value| {
+                let is_changed_value = |value: &&Value| {
                     old.and_then(|old_item| old_item.get(&key.name)) != Some(*value)
                 };
-                let Some(value) = item.get(&key.name).filter(is_new) else {
+                let Some(value) = item.get(&key.name).filter(is_changed_value) else {
                     continue;
                 };
                 let type_matches = value.type_name() == key.type_name;
@@ -181,20 +181,21 @@ impl ItemSchema {
         if !index.keys.iter().all(|key| key.value_in(item).is_some()) {
             return None;
         }
-        let projected = item.iter().filter(|(name, _)| self.is_projected(index, name));
-        Some(projected.map(|(name, value)| (name.clone(), value.clone())).collect())
+        let projected_attributes = item.iter().filter(|(name, _)| self.is_projected(index, name));
+        Some(projected_attributes.map(|(name, value)| (name.clone(), value.clone())).collect())
     }
 
     /// Returns whether the index projects `attribute`.
     pub fn is_projected(&self, index: &Index, attribute: &str) -> bool {
-        let is_listed = |projected: &Vec<String>| projected.iter().any(|name| name == attribute);
-        index.shows.as_ref().is_none_or(is_listed)
+        let lists_attribute =
+            |projected_names: &Vec<String>| projected_names.iter().any(|name| name == attribute);
+        index.shows.as_ref().is_none_or(lists_attribute)
             || index.keys.contains(attribute)
             || self.keys.contains(attribute)
     }
 
     /// Returns whether the stored expiry time matches the item's TTL attribute. If the TTL has
-    /// passed, any time up to the end of the grace period matches.
+    /// already passed, accepts any expiry time up to [`EXPIRY_GRACE_US`] from now.
     pub fn has_correct_expiry(
         &self,
         item: &Attributes,
@@ -215,8 +216,8 @@ impl ItemSchema {
         let Value::Number(seconds) = item.get(self.expires_by.as_ref()?)? else {
             return None;
         };
-        let is_plausible =
+        let is_plausible_expiry =
             |at_us: &u64| (now_us.saturating_sub(MAX_TTL_AGE_US)..1 << 62).contains(at_us);
-        Some(seconds.to_millionths().filter(is_plausible)?.max(now_us + EXPIRY_GRACE_US))
+        Some(seconds.to_millionths().filter(is_plausible_expiry)?.max(now_us + EXPIRY_GRACE_US))
     }
 }

@@ -142,7 +142,7 @@ impl Update {
         sizes.sum()
     }
 
-    /// Applies the update to `old` and returns the new item.
+    /// Applies the update to `old_item` and returns the new item.
     pub fn apply(&self, old_item: &Attributes) -> Result<Attributes, AttributeError> {
         let mut changes: Vec<&(Path, UpdateAction)> = self.0.iter().collect();
         changes.sort_unstable_by_key(|(path, _)| path);

@@ -24,7 +24,8 @@ use crate::sorted_map::SortedMap;
 pub struct ActorCounters {
     /// All counters in `1..=contiguous` have been seen.
     pub contiguous: u64,
-    /// Seen counters above `contiguous + 1`, in ascending order.
+    /// The actor's write counters that were seen out of order (above `contiguous + 1`), sorted
+    /// ascending.
     pub dot_cloud: Vec<u64>,
     /// Timestamp of the actor's latest seen write, in microseconds since the Unix epoch.
     pub newest_us: u64,
@@ -61,7 +62,8 @@ impl ActorCounters {
 
     /// Merges the counters of `other` into `self`. Returns whether `self` changed.
     fn join(&mut self, other: &ActorCounters) -> bool {
-        let mut changed = other.newest_us > self.newest_us || other.contiguous > self.contiguous;
+        let mut has_changed =
+            other.newest_us > self.newest_us || other.contiguous > self.contiguous;
         self.newest_us = self.newest_us.max(other.newest_us);
         self.contiguous = self.contiguous.max(other.contiguous);
         for counter in &other.dot_cloud {
@@ -69,39 +71,40 @@ impl ActorCounters {
                 && let Err(index) = self.dot_cloud.binary_search(counter)
             {
                 self.dot_cloud.insert(index, *counter);
-                changed = true;
+                has_changed = true;
             }
         }
-        if changed {
+        if has_changed {
             self.compact();
         }
-        changed
+        has_changed
     }
 
     /// Moves counters that have become contiguous from the dot cloud into the version vector entry.
     fn compact(&mut self) {
-        let mut keep_from = 0;
+        let mut first_kept_index = 0;
         for &counter in &self.dot_cloud {
             if counter > self.contiguous {
                 match self.contiguous.checked_add(1) {
-                    Some(next) if next == counter => self.contiguous = counter,
+                    Some(next_counter) if next_counter == counter => self.contiguous = counter,
                     _ => break,
                 }
             }
-            keep_from += 1;
+            first_kept_index += 1;
         }
-        self.dot_cloud.drain(..keep_from);
+        self.dot_cloud.drain(..first_kept_index);
     }
 
     /// Returns whether the entry is non-empty, sorted and compact. Decoders use this to validate
     /// untrusted input.
     fn is_well_formed(&self) -> bool {
-        let ascending = self.dot_cloud.windows(2).all(|pair| pair[0] < pair[1]);
-        let has_gap = self
-            .dot_cloud
-            .first()
-            .is_none_or(|&first| self.contiguous.checked_add(1).is_some_and(|next| next < first));
-        ascending && has_gap && self.max_counter() > 0
+        let is_ascending = self.dot_cloud.windows(2).all(|pair| pair[0] < pair[1]);
+        let has_gap = self.dot_cloud.first().is_none_or(|&first_cloud_counter| {
+            self.contiguous
+                .checked_add(1)
+                .is_some_and(|next_counter| next_counter < first_cloud_counter)
+        });
+        is_ascending && has_gap && self.max_counter() > 0
     }
 }
 
@@ -132,8 +135,8 @@ impl Context {
         other.actors.iter().all(|(actor, other_counters)| {
             let own_counters = self.actors.get(actor);
             if *actor != dot.actor {
-                // Treat a missing idempotency key as covered: such an entry identifies no sibling
-                // and may have been evicted.
+                // If this context lacks an entry for an idempotency key, treat the entry as
+                // covered: it may have been evicted, and it identifies no sibling.
                 return own_counters.map_or(is_idempotency_key(*actor), |own_counters| {
                     own_counters.covers_all(other_counters)
                 });
@@ -155,8 +158,8 @@ impl Context {
         self.idempotency_keys().next().is_some()
     }
 
-    /// Returns the idempotency key last used at `written_at_us`, or `None` unless exactly one
-    /// matches.
+    /// Returns the idempotency key that was last used at `written_at_us`. Returns `None` if no key
+    /// or several keys have that timestamp.
     pub fn unique_idempotency_key_at(&self, written_at_us: u64) -> Option<Actor> {
         let mut keys = self.actors.iter().filter(|(actor, counters)| {
             is_idempotency_key(**actor) && counters.newest_us == written_at_us
@@ -174,17 +177,17 @@ impl Context {
 
     /// Merges `other` into this context. Returns whether this context changed.
     pub fn join(&mut self, other: &Context) -> bool {
-        let mut changed = false;
+        let mut has_changed = false;
         for (actor, other_counters) in other.actors.iter() {
             match self.actors.get_mut(actor) {
-                Some(own_counters) => changed |= own_counters.join(other_counters),
+                Some(own_counters) => has_changed |= own_counters.join(other_counters),
                 None => {
                     self.actors.insert(*actor, other_counters.clone());
-                    changed = true;
+                    has_changed = true;
                 }
             }
         }
-        changed
+        has_changed
     }
 
     /// Returns the causal context to report once the item has expired. The result covers the same
@@ -254,8 +257,8 @@ impl Context {
             let mut actors_by_age: Vec<(u64, Actor)> =
                 actors.map(|(actor, counters)| (counters.newest_us, *actor)).collect();
             actors_by_age.sort_unstable();
-            let excess = actors_by_age.len().saturating_sub(limit);
-            for (_, actor) in &actors_by_age[..excess] {
+            let excess_actor_count = actors_by_age.len().saturating_sub(limit);
+            for (_, actor) in &actors_by_age[..excess_actor_count] {
                 if !is_live(*actor) {
                     self.actors.remove(actor);
                 }
@@ -269,8 +272,8 @@ impl Context {
     /// one dot per write, and all but the last are long superseded.
     pub fn truncate_dot_clouds(&mut self, max_dots: usize) {
         for counters in self.actors.values_mut() {
-            let excess = counters.dot_cloud.len().saturating_sub(max_dots);
-            counters.dot_cloud.drain(..excess);
+            let excess_dot_count = counters.dot_cloud.len().saturating_sub(max_dots);
+            counters.dot_cloud.drain(..excess_dot_count);
         }
     }
 
@@ -359,7 +362,8 @@ mod tests {
             }
         }
 
-        /// Truncating before a join, after it, or both gives the same result.
+        /// Truncating causal contexts before merging them, after merging them, or both gives the
+        /// same result.
         #[test]
         fn truncation_commutes_with_join(a in dots(), b in dots(), c in dots(), max_actors in 1usize..4) {
             let truncate = |mut context: Context| {
@@ -384,8 +388,8 @@ mod tests {
     fn truncation_keeps_live_actors() {
         let mut context = context(&BTreeSet::from([dot(0, 1), dot(1, 2), dot(2, 3), dot(3, 4)]));
         context.truncate(1, |actor| actor.node == NodeId(0));
-        let remaining: Vec<u64> = context.iter().map(|(actor, _)| actor.node.0).collect();
-        assert_eq!(remaining, [0, 3]);
+        let remaining_node_ids: Vec<u64> = context.iter().map(|(actor, _)| actor.node.0).collect();
+        assert_eq!(remaining_node_ids, [0, 3]);
     }
 
     #[test]

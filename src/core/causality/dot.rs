@@ -40,8 +40,8 @@ impl Actor {
 
     /// Decodes the output of [`Actor::to_bytes`].
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
-        let packed = u128::from_be_bytes(bytes);
-        Actor { node: NodeId((packed >> 64) as u64), epoch: Epoch(packed as u64) }
+        let node_and_epoch = u128::from_be_bytes(bytes);
+        Actor { node: NodeId((node_and_epoch >> 64) as u64), epoch: Epoch(node_and_epoch as u64) }
     }
 }
 

@@ -20,9 +20,9 @@ use crate::siblings::{SiblingSet, StateHash, Version};
 /// seconds, or for a few minutes if their requests are queued.
 pub const RETENTION_MS: u64 = 10 * 60 * 1_000;
 
-/// Number of periods that [`RETENTION_MS`] is divided into. The store purges evicted idempotency
-/// keys one period at a time, so they may be kept for one extra period. Periods count only the
-/// node's running time, so clock errors and pauses cannot shorten the retention.
+/// Number of time buckets that [`RETENTION_MS`] is divided into. The store purges evicted
+/// idempotency keys a whole bucket at a time, so a key may be kept for one extra bucket. Buckets
+/// measure node uptime, so clock errors and pauses cannot shorten the retention.
 pub const RETENTION_PERIODS: u64 = 2;
 
 /// An idempotency key that was evicted from an item's context.
@@ -46,21 +46,21 @@ fn keys_in_context(context: &Context) -> impl Iterator<Item = EvictedKey> + '_ {
 }
 
 /// Returns whether the context has reached its limit of idempotency keys.
-fn may_have_evicted(set: &SiblingSet) -> bool {
+fn may_have_evicted_keys(set: &SiblingSet) -> bool {
     !is_planted(PlantedBug::EvictedKeysIgnored)
         && set.context().idempotency_keys().count() >= MAX_IDEMPOTENCY_KEYS
 }
 
-/// Returns whether the store must search the evicted keys to find out if this idempotency key was
-/// used before.
+/// Returns whether this idempotency key may have been evicted from the item's causal context, so
+/// that the store must look it up to detect a retry.
 pub fn needs_lookup(set: &SiblingSet, idempotency: IdempotencyRecord) -> bool {
-    may_have_evicted(set) && !idempotency.is_key_in(set.context())
+    may_have_evicted_keys(set) && !idempotency.is_key_in(set.context())
 }
 
 /// Returns the hashes of the idempotency keys that the store must look up before it applies
 /// `mutation`.
 pub fn keys_to_look_up(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
-    if !may_have_evicted(set) {
+    if !may_have_evicted_keys(set) {
         return Vec::new();
     }
     let incoming = match mutation {
@@ -105,7 +105,7 @@ pub fn apply_with_evicted_keys(
     evicted: &[EvictedKey],
     mutation: Mutation,
 ) -> (Option<Row>, MutationOutcome, Vec<EvictedKey>) {
-    if all_keys_fit(row.as_ref(), &mutation) {
+    if is_below_idempotency_key_limit(row.as_ref(), &mutation) {
         let (result, outcome) = apply(row, mutation);
         return (result, outcome, Vec::new());
     }
@@ -144,7 +144,7 @@ fn incoming_context(mutation: &Mutation) -> &Context {
 
 /// Returns whether the context stays within the idempotency key limit, so that no eviction has
 /// happened or will happen.
-fn all_keys_fit(row: Option<&Row>, mutation: &Mutation) -> bool {
+fn is_below_idempotency_key_limit(row: Option<&Row>, mutation: &Mutation) -> bool {
     let existing_key_count = row.map_or(0, |row| row.set.context().idempotency_keys().count());
     // Use `<` to leave room for the write's own idempotency key.
     existing_key_count + incoming_context(mutation).idempotency_keys().count()
@@ -178,8 +178,8 @@ fn apply_and_collect_evictions(
         // The mutation was rejected, so report no evicted idempotency keys.
         return (None, outcome, Vec::new());
     }
-    // Report no new row if the mutation only evicted the idempotency keys that were added back
-    // above.
+    // Report the row as unchanged if it equals the stored row. This happens when the mutation only
+    // evicts the temporarily restored idempotency keys again.
     let new_row = new_row.filter(|new_row| *new_row != old_row);
     let outcome = match outcome {
         MutationOutcome::Synced { .. } => MutationOutcome::Synced { changed: new_row.is_some() },

@@ -32,12 +32,12 @@ pub struct Expiry {
     pub created_at_us: u64,
 }
 
-/// An item's two candidate expiry times, in microseconds since the Unix epoch. The table's conflict
-/// resolution decides which one applies.
+/// An item's expiry time computed in two ways: the latest among all siblings, and that of the most
+/// recent write (for last-write-wins tables). Both are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ItemExpiry {
-    /// Latest expiry time among the item's values; `None` if it has no value or one that never
-    /// expires.
+    /// Latest expiry time among the item's siblings; `None` if all siblings are tombstones or any
+    /// value never expires.
     pub latest_expiry_us: Option<u64>,
     /// Expiry time of the most recent write; `None` if that write is a tombstone or has no TTL.
     pub last_write_expiry_us: Option<u64>,
@@ -104,8 +104,8 @@ impl ClusterClock {
         self.offset_us = offset_us.or(self.offset_us);
     }
 
-    /// Returns the cluster time in microseconds since the Unix epoch. Returns 0 while it is
-    /// unknown, so that nothing expires.
+    /// Returns the cluster time in microseconds since the Unix epoch. Returns 0 until the cluster
+    /// time is known, so that no item expires.
     pub fn time_us(&self, now: Now) -> u64 {
         self.offset_us
             .map_or(0, |offset_us| monotonic_us(now).saturating_add(offset_us).max(0) as u64)
@@ -172,9 +172,9 @@ mod tests {
 
     #[test]
     fn durations_parse_and_round_trip() {
-        let day = 86_400_000;
+        let day_ms = 86_400_000;
         for text in ["1d", "1 day", "24h", "1D", " 1 Days ", "23h 60m", "86400s"] {
-            assert_eq!(parse_duration_ms(text), Some(day), "{text}");
+            assert_eq!(parse_duration_ms(text), Some(day_ms), "{text}");
         }
         for text in ["", "30", "d", "1x", "-1d", "5M", "1h 5 M"] {
             assert_eq!(parse_duration_ms(text), None, "{text}");
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn merge_takes_latest_expiry_unless_last_write_wins() {
-        let node = |number| Actor { node: NodeId(number), epoch: Epoch(1) };
+        let actor_for_node = |number| Actor { node: NodeId(number), epoch: Epoch(1) };
         let expiry_of = |versions: &[(u64, bool, Option<u64>)], last_write_wins| {
             let mut set = SiblingSet::new();
             for ((written_at_us, has_value, expires_at_us), number) in versions.iter().zip(1..) {
@@ -197,26 +197,26 @@ mod tests {
                     expires: expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 }),
                     ..Version::new(value, "".into(), *written_at_us)
                 };
-                let actor = node(number);
+                let actor = actor_for_node(number);
                 set.put(&Context::new(), Dot { actor, counter: 1 }, version);
             }
             merged_expiry(&set, last_write_wins).map(|expiry| expiry.at_us)
         };
-        let (long, short) = ((1, true, Some(90)), (2, true, Some(10)));
-        assert_eq!(expiry_of(&[long, short], false), Some(90));
-        assert_eq!(expiry_of(&[long, short], true), Some(10));
-        let (never, deleted) = ((2, true, None), (3, false, None));
-        assert_eq!(expiry_of(&[long, never], false), Some(NEVER_EXPIRES_US));
-        assert_eq!(expiry_of(&[(1, true, None), never], false), None);
+        let (long_ttl_write, short_ttl_write) = ((1, true, Some(90)), (2, true, Some(10)));
+        assert_eq!(expiry_of(&[long_ttl_write, short_ttl_write], false), Some(90));
+        assert_eq!(expiry_of(&[long_ttl_write, short_ttl_write], true), Some(10));
+        let (write_without_ttl, tombstone) = ((2, true, None), (3, false, None));
+        assert_eq!(expiry_of(&[long_ttl_write, write_without_ttl], false), Some(NEVER_EXPIRES_US));
+        assert_eq!(expiry_of(&[(1, true, None), write_without_ttl], false), None);
         // The older write expires later, but last-write-wins uses the newer write's expiry.
-        assert_eq!(expiry_of(&[(1, true, None), short], true), Some(10));
-        assert_eq!(expiry_of(&[(1, true, None), short], false), Some(NEVER_EXPIRES_US));
+        assert_eq!(expiry_of(&[(1, true, None), short_ttl_write], true), Some(10));
+        assert_eq!(expiry_of(&[(1, true, None), short_ttl_write], false), Some(NEVER_EXPIRES_US));
         // On equal timestamps, the write with the greater dot wins.
-        assert_eq!(expiry_of(&[(2, true, Some(90)), short], true), Some(10));
-        assert_eq!(expiry_of(&[short, (2, true, Some(90))], true), Some(90));
+        assert_eq!(expiry_of(&[(2, true, Some(90)), short_ttl_write], true), Some(10));
+        assert_eq!(expiry_of(&[short_ttl_write, (2, true, Some(90))], true), Some(90));
         // A tombstone has no expiry time, so the item expires with its concurrent value, if there
         // is one.
-        assert_eq!(expiry_of(&[long, deleted], true), Some(90));
-        assert_eq!(expiry_of(&[deleted], true), None);
+        assert_eq!(expiry_of(&[long_ttl_write, tombstone], true), Some(90));
+        assert_eq!(expiry_of(&[tombstone], true), None);
     }
 }

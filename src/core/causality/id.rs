@@ -36,7 +36,8 @@ fn md5_u64(parts: &[&[u8]]) -> u64 {
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// Placeholder id. In a message sent to a bare address, it means whichever node listens there.
+    /// Placeholder node id, used as the recipient when the sender knows only a peer's address.
+    /// Matches any node at that address.
     pub const UNSPECIFIED: NodeId = NodeId(0);
 
     /// Derives a node's id from its name.
@@ -122,8 +123,12 @@ impl RingPosition {
     /// `partitions` must be a power of two, at most 2^31.
     pub fn partition(self, partitions: u32) -> Partition {
         debug_assert!(partitions.is_power_of_two());
-        let bits = partitions.trailing_zeros();
-        if bits == 0 { Partition(0) } else { Partition((self.0 >> (128 - bits)) as u32) }
+        let partition_bits = partitions.trailing_zeros();
+        if partition_bits == 0 {
+            Partition(0)
+        } else {
+            Partition((self.0 >> (128 - partition_bits)) as u32)
+        }
     }
 }
 
@@ -335,10 +340,10 @@ mod tests {
             for partition_key in [key_without_zeros, with_trailing_zero] {
                 for sort_key in [None, Some(vec![9]), Some(vec![0; STACK_KEY_BYTES / 2])] {
                     let key = ItemKey::new(TableId(5), &partition_key, sort_key.as_deref());
-                    let zeros = partition_key.iter().filter(|byte| **byte == 0).count();
+                    let zero_byte_count = partition_key.iter().filter(|byte| **byte == 0).count();
                     let sort_key_len = sort_key.as_ref().map_or(0, Vec::len);
-                    let expected = 8 + partition_key.len() + zeros + 2 + sort_key_len;
-                    assert_eq!(key.as_bytes().len(), expected);
+                    let expected_len = 8 + partition_key.len() + zero_byte_count + 2 + sort_key_len;
+                    assert_eq!(key.as_bytes().len(), expected_len);
                     assert_eq!(key.parts(), (TableId(5), partition_key.clone(), sort_key));
                 }
             }

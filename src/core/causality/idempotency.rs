@@ -37,21 +37,20 @@ use crate::dot::{Actor, Dot, Epoch};
 use crate::id::{ItemKey, NodeId};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
-/// Maximum number of idempotency keys in an item's context. Each adds about 40 bytes to every row,
-/// message and token. Clients usually retry only their last write, so this covers as many
-/// concurrent clients, and lookups of evicted keys are rare.
+/// Maximum number of idempotency keys in an item's causal context. Each adds about 40 bytes to
+/// every row, message and token. Clients usually retry only their last write, so the limit is
+/// enough for 16 concurrent writers of one item.
 pub const MAX_IDEMPOTENCY_KEYS: usize = 16;
 
-/// Minimum time that a deleted item retains its idempotency keys, in microseconds: one day, as in
-/// other services.
+/// Minimum time that a deleted item retains its idempotency keys, in microseconds (one day).
 pub const RETENTION_AFTER_DELETE_US: u64 = 24 * 3600 * 1_000_000;
 
 /// Lower bound for a request hash. The hash is stored as a counter in a causal context, where
 /// counter 1 would be folded into the version vector.
 const MIN_REQUEST_HASH: u64 = 2;
 
-/// The counter of the marker dot, which tags a sibling as the result of an operation that the merge
-/// module deduplicates. No causal context covers this counter.
+/// Reserved write counter that tags a sibling as the result of a CRDT operation that the merge
+/// module deduplicates itself. Never appears in a causal context.
 const MARKER_COUNTER: u64 = MIN_REQUEST_HASH - 1;
 
 /// 64-bit hashes of a write's idempotency key and of its request.
@@ -123,7 +122,7 @@ impl IdempotencyRecord {
         Dot { actor: self.actor(), counter: MARKER_COUNTER }
     }
 
-    /// Returns whether `context` has this idempotency key, for any request.
+    /// Returns whether `context` records this idempotency key, regardless of the request hash.
     pub fn is_key_in(self, context: &Context) -> bool {
         context.max_counter(self.actor()) > 0
     }
@@ -178,7 +177,7 @@ mod tests {
         ItemKey::new(TableId(1), b"cart", None)
     }
 
-    fn idempotency(key: &str, request: &str) -> Option<IdempotencyRecord> {
+    fn idempotency_record(key: &str, request: &str) -> Option<IdempotencyRecord> {
         Some(IdempotencyRecord::new(&item(), key.as_bytes(), &[request.as_bytes()]))
     }
 
@@ -223,7 +222,7 @@ mod tests {
             *row = new_row;
         }
         match outcome {
-            MutationOutcome::Written(written) => written,
+            MutationOutcome::Written(applied_write) => applied_write,
             other => panic!("{other:?}"),
         }
     }
@@ -233,42 +232,45 @@ mod tests {
         let (mut a, mut b) = (Row::default(), Row::default());
         put(&mut b, "b", &Context::new(), "earlier", None);
         let empty_context = Context::new();
-        let first = put(&mut a, "a", &empty_context, "milk", idempotency("k", "milk"));
-        let retry = put(&mut b, "b", &empty_context, "milk", idempotency("k", "milk"));
-        assert_ne!(first.dot, retry.dot);
+        let first_attempt =
+            put(&mut a, "a", &empty_context, "milk", idempotency_record("k", "milk"));
+        let retry_attempt =
+            put(&mut b, "b", &empty_context, "milk", idempotency_record("k", "milk"));
+        assert_ne!(first_attempt.dot, retry_attempt.dot);
         a.set.sync(&b.set);
         b.set.sync(&a.set);
         assert_eq!(a.set, b.set);
         assert_eq!(a.set.len(), 2);
         // A write that uses the causal context of either attempt supersedes the retried write.
-        for context in [first.delta.context(), retry.delta.context()] {
-            let mut after = a.clone();
-            let next = put(&mut after, "a", context, "bread", None);
-            assert_eq!(after.set.len(), 2, "milk is gone, the earlier one is not");
+        for context in [first_attempt.delta.context(), retry_attempt.delta.context()] {
+            let mut updated_row = a.clone();
+            let next_write = put(&mut updated_row, "a", context, "bread", None);
+            assert_eq!(updated_row.set.len(), 2, "milk is gone, the earlier one is not");
             // A replica that receives only the delta reaches the same state.
             let mut other_replica = b.clone();
-            other_replica.set.sync(&next.delta);
-            assert_eq!(other_replica.set, after.set);
+            other_replica.set.sync(&next_write.delta);
+            assert_eq!(other_replica.set, updated_row.set);
         }
     }
 
     #[test]
     fn retry_does_not_resurrect_superseded_write() {
         let mut row = Row::default();
-        let first = put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
-        put(&mut row, "a", first.delta.context(), "bread", None);
-        let before = row.clone();
-        let retry = put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
-        assert_eq!(row, before);
-        assert_eq!(retry.delta, before.set, "a retry replicates the current state");
+        let first_attempt =
+            put(&mut row, "a", &Context::new(), "milk", idempotency_record("k", "milk"));
+        put(&mut row, "a", first_attempt.delta.context(), "bread", None);
+        let row_before_retry = row.clone();
+        let retry = put(&mut row, "a", &Context::new(), "milk", idempotency_record("k", "milk"));
+        assert_eq!(row, row_before_retry);
+        assert_eq!(retry.delta, row_before_retry.set, "a retry replicates the current state");
     }
 
     #[test]
     fn key_reuse_with_different_request_is_rejected() {
         let mut row = Row::default();
-        put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
+        put(&mut row, "a", &Context::new(), "milk", idempotency_record("k", "milk"));
         let conflicting_write =
-            write_mutation(&row, "a", &Context::new(), "bread", idempotency("k", "bread"));
+            write_mutation(&row, "a", &Context::new(), "bread", idempotency_record("k", "bread"));
         assert_eq!(apply(Some(row.clone()), conflicting_write), (None, MutationOutcome::KeyReused));
     }
 
@@ -278,14 +280,15 @@ mod tests {
         let mut context = Context::new();
         for number in 0..3 * MAX_IDEMPOTENCY_KEYS {
             let key = number.to_string();
-            context
-                .join(put(&mut row, "a", &context, &key, idempotency(&key, &key)).delta.context());
+            context.join(
+                put(&mut row, "a", &context, &key, idempotency_record(&key, &key)).delta.context(),
+            );
             let node = format!("n{}", number % 4);
             context.join(put(&mut row, &node, &context, &key, None).delta.context());
         }
         let is_retained = |number: usize| {
             let key = number.to_string();
-            idempotency(&key, &key).expect("a key").status_in(row.set.context())
+            idempotency_record(&key, &key).expect("a key").status_in(row.set.context())
                 == IdempotencyStatus::AlreadyApplied
         };
         assert!((2 * MAX_IDEMPOTENCY_KEYS..3 * MAX_IDEMPOTENCY_KEYS).all(is_retained));
@@ -293,8 +296,8 @@ mod tests {
         assert_eq!(row.set.context().len(), MAX_IDEMPOTENCY_KEYS + 4);
     }
 
-    /// Applies an operation to a node's row. As in `pn-counter`, the state has one entry per actor:
-    /// its latest counter and all operations that it has applied.
+    /// Applies a test CRDT operation to a node's row. The CRDT state maps each actor to that
+    /// actor's latest counter and applied operations.
     fn apply_operation(
         row: &mut Row,
         node: &str,
@@ -330,9 +333,9 @@ mod tests {
         for (_, version) in set.siblings() {
             let state = version.value.as_ref().expect("nothing is deleted");
             let state: OperationsByActor = postcard::from_bytes(state).expect("a state");
-            for (actor, incoming) in state {
-                let current = merged.entry(actor).or_default();
-                *current = incoming.max(std::mem::take(current));
+            for (actor, incoming_entry) in state {
+                let current_entry = merged.entry(actor).or_default();
+                *current_entry = incoming_entry.max(std::mem::take(current_entry));
             }
         }
         merged
@@ -350,24 +353,24 @@ mod tests {
     fn operation_is_deduplicated_when_primary_crashes_before_replicating() {
         for (first_node, retry_node) in [("a", "b"), ("b", "a")] {
             let mut crashed_row = Row::default();
-            apply_operation(&mut crashed_row, first_node, 1, 1, idempotency("1", "+1"));
+            apply_operation(&mut crashed_row, first_node, 1, 1, idempotency_record("1", "+1"));
             let mut survivor_row = Row::default();
             survivor_row.set.sync(&crashed_row.set);
-            apply_operation(&mut crashed_row, first_node, 2, 2, idempotency("2", "+2"));
-            apply_operation(&mut survivor_row, retry_node, 3, 2, idempotency("2", "+2"));
+            apply_operation(&mut crashed_row, first_node, 2, 2, idempotency_record("2", "+2"));
+            apply_operation(&mut survivor_row, retry_node, 3, 2, idempotency_record("2", "+2"));
             let mut later_row = survivor_row.clone();
-            apply_operation(&mut later_row, retry_node, 4, 3, idempotency("3", "+3"));
+            apply_operation(&mut later_row, retry_node, 4, 3, idempotency_record("3", "+3"));
             for (other_replica, expected) in
                 [(survivor_row, vec![1, 2]), (later_row, vec![1, 2, 3])]
             {
-                let (mut local, mut remote) = (crashed_row.clone(), other_replica.clone());
-                assert!(local.set.sync(&other_replica.set));
-                assert!(remote.set.sync(&crashed_row.set));
-                assert_eq!(local.set, remote.set);
-                assert_eq!(operations(&local.set), expected);
-                apply_operation(&mut local, first_node, 5, 4, None);
-                remote.set.sync(&local.set);
-                assert_eq!(operations(&remote.set), [expected, vec![4]].concat());
+                let (mut local_row, mut remote_row) = (crashed_row.clone(), other_replica.clone());
+                assert!(local_row.set.sync(&other_replica.set));
+                assert!(remote_row.set.sync(&crashed_row.set));
+                assert_eq!(local_row.set, remote_row.set);
+                assert_eq!(operations(&local_row.set), expected);
+                apply_operation(&mut local_row, first_node, 5, 4, None);
+                remote_row.set.sync(&local_row.set);
+                assert_eq!(operations(&remote_row.set), [expected, vec![4]].concat());
             }
         }
     }
@@ -402,7 +405,7 @@ mod tests {
                     Step::ApplyOperation(node, keyed) => {
                         sent += 1;
                         let key = sent.to_string();
-                        let idempotency = idempotency(&key, &key).filter(|_| keyed);
+                        let idempotency = idempotency_record(&key, &key).filter(|_| keyed);
                         last = idempotency.map(|idempotency| (sent, idempotency)).or(last);
                         apply_operation(&mut rows[node], ["a", "b", "c"][node], now_us, sent, idempotency);
                     }

@@ -47,7 +47,7 @@ impl<'de> Deserialize<'de> for MerkleHash {
 
 /// Returns the number of buckets per tree for a ring of this many partitions. Always a power of
 /// [`FANOUT`].
-pub fn width(partitions: u32) -> u32 {
+pub fn buckets_per_tree(partitions: u32) -> u32 {
     let mut width = MAX_WIDTH;
     while width > MIN_WIDTH && width.saturating_mul(partitions) > MAX_TOTAL_BUCKETS {
         width /= FANOUT;
@@ -117,7 +117,7 @@ impl MerkleTree {
         MerkleHash(self.hashes[0])
     }
 
-    /// Returns the level of the buckets. The root is level 0.
+    /// Returns the tree level that holds the leaf buckets. The root is level 0.
     pub fn depth(&self) -> u32 {
         self.depth
     }
@@ -146,12 +146,13 @@ impl MerkleTree {
         new_hash: Option<StateHash>,
     ) {
         let key = digest(&[key.as_bytes()]);
-        let hash = |state: Option<StateHash>| state.map_or(0, |state| leaf_hash(key, state));
-        let difference = hash(new_hash).wrapping_sub(hash(old_hash));
+        let leaf_hash_or_zero =
+            |state: Option<StateHash>| state.map_or(0, |state| leaf_hash(key, state));
+        let hash_delta = leaf_hash_or_zero(new_hash).wrapping_sub(leaf_hash_or_zero(old_hash));
         let mut index = (key % u128::from(self.width())) as usize;
         for level in (0..=self.depth).rev() {
             let node_hash = &mut self.hashes[level_offset(level) + index];
-            *node_hash = node_hash.wrapping_add(difference);
+            *node_hash = node_hash.wrapping_add(hash_delta);
             index /= FANOUT as usize;
         }
         // Decrement with saturation: a corrupt row may never have been counted, so the count can be
@@ -183,11 +184,11 @@ mod tests {
 
     #[test]
     fn width_shrinks_as_partition_count_grows() {
-        assert_eq!(width(1), 4096);
-        assert_eq!(width(256), 4096);
-        assert_eq!(width(512), 256);
-        assert_eq!(width(4096), 256);
-        assert_eq!(width(65_536), 16);
+        assert_eq!(buckets_per_tree(1), 4096);
+        assert_eq!(buckets_per_tree(256), 4096);
+        assert_eq!(buckets_per_tree(512), 256);
+        assert_eq!(buckets_per_tree(4096), 256);
+        assert_eq!(buckets_per_tree(65_536), 16);
         assert_eq!(MerkleTree::new(4096).depth(), 3);
     }
 

@@ -63,8 +63,8 @@ impl<K, V> PendingMap<K, V> {
 impl<K: Copy + Eq + Into<u64>, V> PendingMap<K, V> {
     /// Returns the slot that the key hashes to.
     fn home_slot(&self, key: K) -> usize {
-        let bits = self.slots.len().trailing_zeros();
-        (key.into().wrapping_mul(HASH_MULTIPLIER) >> (u64::BITS - bits)) as usize
+        let slot_index_bits = self.slots.len().trailing_zeros();
+        (key.into().wrapping_mul(HASH_MULTIPLIER) >> (u64::BITS - slot_index_bits)) as usize
     }
 
     fn next_slot(&self, slot: usize) -> usize {
@@ -123,19 +123,19 @@ impl<K: Copy + Eq + Into<u64>, V> PendingMap<K, V> {
 
     /// Removes an entry and returns its value, if any.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let mut hole = self.find_slot(*key).ok()?;
-        let (_, value) = self.slots[hole].take()?;
+        let mut empty_slot = self.find_slot(*key).ok()?;
+        let (_, value) = self.slots[empty_slot].take()?;
         self.len -= 1;
         // Backward-shift deletion: probing stops at an empty slot, so move displaced entries into
         // the hole.
         let mask = self.slots.len() - 1;
-        let mut slot = self.next_slot(hole);
+        let mut slot = self.next_slot(empty_slot);
         while let Some((key, _)) = &self.slots[slot] {
             let probe_distance = slot.wrapping_sub(self.home_slot(*key)) & mask;
-            let distance_to_hole = slot.wrapping_sub(hole) & mask;
+            let distance_to_hole = slot.wrapping_sub(empty_slot) & mask;
             if probe_distance >= distance_to_hole {
-                self.slots.swap(hole, slot);
-                hole = slot;
+                self.slots.swap(empty_slot, slot);
+                empty_slot = slot;
             }
             slot = self.next_slot(slot);
         }

@@ -20,26 +20,27 @@ use crate::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::siblings::{SiblingSet, StateHash, Version};
 
-/// A node's stored record of an item: the replicated sibling set, and the last dot minted locally,
-/// which is not replicated.
+/// A node's stored record of an item: the replicated sibling set, plus the last dot (write id) that
+/// this node issued for the item. That dot is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Row {
     pub last_minted: Option<LastMintedDot>,
     pub set: SiblingSet,
 }
 
-/// The last dot that this node minted for an item. Stored outside the context, because truncation
-/// can drop the node's own entry.
+/// The last dot (write id) that this node issued for an item. Stored outside the causal context,
+/// because context truncation can drop the node's own entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LastMintedDot {
     epoch: [u8; 8],
     counter: u64,
-    /// The store's incarnation when the dot was minted. Under another incarnation the row may be
-    /// stale, so the counter is not continued.
+    /// The store's incarnation number when this dot (write id) was issued. If the incarnation has
+    /// changed since, the row may be stale, so the node starts a new write counter.
     incarnation: u64,
 }
 
-/// The inputs for minting a dot: node id, store incarnation, current time and a random epoch.
+/// The inputs for generating a dot (write id): node id, store incarnation, current time and a
+/// random actor epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MintParams {
     pub node: NodeId,
@@ -51,9 +52,9 @@ pub struct MintParams {
     pub fresh_epoch: Epoch,
 }
 
-/// Total sibling size above which a write that adds a sibling is rejected; fits two maximum-size
-/// values. An item must fit in one peer message, whose limit is higher to allow for concurrent
-/// writes by other coordinators.
+/// Maximum total size of an item's siblings; enough for two maximum-size values. A write that adds
+/// a sibling beyond this size is rejected, so that the item still fits in one peer message even
+/// after concurrent writes by other coordinators.
 pub const MAX_SIBLING_SET_BYTES: usize = 40 << 20;
 
 /// A table's per-item limits on siblings and context size.
@@ -68,7 +69,7 @@ pub struct SiblingLimits {
     pub max_actors: usize,
 }
 
-/// A client's write that has not been assigned a dot yet.
+/// A client's write that has not been assigned a dot (write id) yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientWrite {
     /// The client's causal context. The write supersedes exactly the siblings that this context
@@ -96,9 +97,8 @@ pub enum Mutation {
     Write { write: ClientWrite, mint_params: MintParams, limits: SiblingLimits },
     /// Merges a delta or a full sibling set from a peer.
     Sync { set: SiblingSet, max_actors: usize },
-    /// Replaces a corrupt row with a peer's full state. Must not carry a delta, which would be
-    /// mistaken for the full state. The last minted dot is lost with the row, so the next write
-    /// uses a new epoch.
+    /// Replaces a corrupt row with a peer's full sibling set, which must not be a delta. The local
+    /// write counter is lost with the row, so the next write starts a new actor epoch.
     Repair { set: SiblingSet, max_actors: usize },
     /// Compare-and-swap: stores `row` if the current state hash equals `expected`.
     Replace { expected: StateHash, row: Row },
@@ -118,7 +118,8 @@ pub enum MutationOutcome {
     KeyReused,
     /// Not stored: the caller must merge this row's siblings first, then submit a `Replace`.
     NeedsMerge(Row),
-    /// Rejected: the item would have this many siblings.
+    /// The write was rejected because the item's siblings would exceed the count or size limit.
+    /// Holds the resulting sibling count.
     TooManySiblings(usize),
     /// The peer's state was merged. `changed` is false if the local row stayed the same.
     Synced { changed: bool },
@@ -128,7 +129,7 @@ pub enum MutationOutcome {
     Conflict(Row),
 }
 
-/// The dot of a stored write, and the delta that replicates it.
+/// A stored write's dot (write id), and the delta to send to the other replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppliedWrite {
     pub dot: Dot,
@@ -240,8 +241,8 @@ pub fn plan_merge(
     (row, dot)
 }
 
-/// Mints the dot and timestamp for an operation. Also returns the updated row, to pass to
-/// [`plan_operation`].
+/// Generates the dot (write id) and timestamp for a CRDT operation. Also returns the updated row,
+/// to pass to [`plan_operation`].
 pub fn mint_operation_dot(mut row: Row, mint_params: &MintParams) -> (Row, Dot, u64) {
     let (dot, written_at_us) = mint_dot(&mut row, &Context::new(), mint_params);
     (row, dot, written_at_us)
@@ -271,8 +272,8 @@ pub fn plan_operation(
     row
 }
 
-/// Applies [`plan_operation`] for a module that deduplicates operations itself, and tags the
-/// version with the idempotency key's marker dot.
+/// Stores a CRDT operation's result like [`plan_operation`], for a merge module that deduplicates
+/// retries itself. Tags the new sibling with the operation's idempotency key.
 pub fn plan_deduplicated_operation(
     mut row: Row,
     dot_and_timestamp: (Dot, u64),
@@ -289,14 +290,14 @@ pub fn plan_deduplicated_operation(
 
 /// Merges the precomputed row `planned` into the current row. Reports a conflict if another write
 /// may already have used the dot (write id) of `planned`.
-fn join(
+fn join_planned_row(
     row: Row,
     last_minted: Option<LastMintedDot>,
     planned_row: &Row,
     max_actors: usize,
 ) -> (Option<Row>, MutationOutcome) {
-    // Report a conflict if the planned dot may have been used, either by another local write or by
-    // a lost local write that a peer sent back.
+    // Report a conflict if the planned write's dot may already be in use: either this node has
+    // written the item since, or a peer has replicated back a write that this node had lost.
     let is_dot_used = |(dot, _)| row.set.context().covers(dot);
     if row.last_minted != last_minted || planned_row.set.siblings().any(is_dot_used) {
         return (None, MutationOutcome::Conflict(row));
@@ -330,7 +331,7 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
                 }
             }
             let old_row = row.clone();
-            let (mut new_row, written) = plan_write(row, &write, &mint_params);
+            let (mut new_row, applied_write) = plan_write(row, &write, &mint_params);
             let sibling_count = new_row.set.len();
             if sibling_count > 1
                 && limits.merge_threshold.is_some_and(|threshold| sibling_count > threshold)
@@ -349,7 +350,7 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
             if !is_planted(PlantedBug::WriteSkipsTruncation) {
                 new_row.set.truncate(limits.max_actors);
             }
-            (Some(new_row), MutationOutcome::Written(written))
+            (Some(new_row), MutationOutcome::Written(applied_write))
         }
         Mutation::Sync { set, max_actors } | Mutation::Repair { set, max_actors } => {
             let mut new_row = row.clone();
@@ -366,7 +367,7 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
             }
         }
         Mutation::Join { last_minted, planned, max_actors } => {
-            join(row, last_minted, &planned, max_actors)
+            join_planned_row(row, last_minted, &planned, max_actors)
         }
     }
 }

@@ -13,8 +13,9 @@ use crate::dot::{Actor, Dot, Epoch};
 use crate::id::NodeId;
 use crate::siblings::{SiblingSet, Version};
 
-/// Returns the sibling set that the restore with id `run` stores for the backed-up `set`.
-pub fn restored(set: &SiblingSet, run_id: &str) -> SiblingSet {
+/// Returns a copy of the backed-up `set` whose siblings have new dots (write ids), derived from the
+/// restore's `run_id`.
+pub fn rewrite_for_restore(set: &SiblingSet, run_id: &str) -> SiblingSet {
     // Derive the epoch from the state hash, so that different backups of an item get different
     // dots.
     let actor = Actor {
@@ -60,10 +61,10 @@ mod tests {
     proptest! {
         #[test]
         fn restore_preserves_values_and_order(row in arbitrary_rows()) {
-            let restored_set = restored(&row.set, "run");
+            let restored_set = rewrite_for_restore(&row.set, "run");
             prop_assert!(restored_set.is_well_formed());
             prop_assert_eq!(values(&restored_set), values(&row.set));
-            prop_assert_eq!(&restored_set, &restored(&row.set, "run"), "a restore must be deterministic");
+            prop_assert_eq!(&restored_set, &rewrite_for_restore(&row.set, "run"), "a restore must be deterministic");
             // The old dots must stay covered, so that no node reuses a dot that a CRDT state refers
             // to.
             let mut context = restored_set.context().clone();
@@ -73,14 +74,14 @@ mod tests {
         #[test]
         fn second_restore_recovers_deleted_item(row in arbitrary_rows()) {
             prop_assume!(!row.set.is_absent());
-            let first = restored(&row.set, "first");
+            let first = rewrite_for_restore(&row.set, "first");
             // Simulate a delete whose context covers both the original item and the first restore.
             let mut stored = row.set.clone();
             stored.sync(&first);
             let mut stored = stored.without_versions();
             stored.sync(&first);
             prop_assert!(stored.is_absent());
-            stored.sync(&restored(&row.set, "second"));
+            stored.sync(&rewrite_for_restore(&row.set, "second"));
             prop_assert_eq!(values(&stored), values(&row.set));
         }
     }

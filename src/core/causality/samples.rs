@@ -8,7 +8,7 @@ use crate::id::NodeId;
 use crate::replica::{ClientWrite, MintParams, Row, plan_write};
 use crate::siblings::{SiblingSet, Version};
 
-/// Returns fixed parameters for minting dots on node 1.
+/// Returns fixed test parameters for generating dots (write ids) on node 1.
 pub fn mint_params(fresh_epoch: u64) -> MintParams {
     MintParams { node: NodeId(1), incarnation: 7, now_us: 1_000, fresh_epoch: Epoch(fresh_epoch) }
 }
@@ -26,8 +26,8 @@ pub fn peer_delta(counter: u64, value: &'static str) -> SiblingSet {
     SiblingSet::delta(&Context::new(), dot, version)
 }
 
-/// Builds a row from a sequence of writes. Each is a tuple: whether another node made it, whether
-/// its client had read the row, the other node's counter, and the value (empty for a delete).
+/// Builds a test row from writes given as `(is_from_peer, client_read_row_first, peer_counter,
+/// value)`. An empty value is a delete.
 pub fn row_from_writes(writes: Vec<(bool, bool, u64, String)>) -> Row {
     let mut row = Row::default();
     for (is_from_peer, has_read, counter, value) in writes {

@@ -43,7 +43,7 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
     /// - For an operation with an idempotency key, the key's marker dot if the module deduplicates
     ///   operations, and otherwise the version's own dot.
     pub origin_dot: Option<Dot>,
-    /// Expiry metadata, present if this version or a predecessor had a TTL.
+    /// Expiry metadata, present if this item version or an earlier version of the item had a TTL.
     #[serde(
         skip_serializing_if = "crate::format::needs::<4, _>",
         deserialize_with = "crate::format::since::<4, _, _>"
@@ -72,8 +72,8 @@ impl Version {
         }
     }
 
-    /// Returns the dot of the write's idempotency key, or `None` unless this is a client write that
-    /// had one.
+    /// Returns the synthetic dot (write id) that encodes the write's idempotency key. Returns
+    /// `None` unless this sibling is a client write with an idempotency key.
     pub fn idempotency_dot(&self) -> Option<Dot> {
         self.origin_dot.filter(|dot| is_idempotency_key(dot.actor) && !is_marker_dot(*dot))
     }
@@ -133,7 +133,8 @@ impl fmt::Display for StateHash {
     }
 }
 
-/// States up to this encoded size, which is nearly all, are hashed without allocating.
+/// Size of the stack buffer for hashing an item's state. Nearly all states fit, so hashing rarely
+/// allocates.
 const STACK_BUFFER_BYTES: usize = 512;
 
 /// Serializes only the dots of a sibling map.
@@ -233,7 +234,8 @@ impl SiblingSet {
         latest_expiry_us.filter(|latest_expiry_us| *latest_expiry_us != NEVER_EXPIRES_US)
     }
 
-    /// Returns the item's expiry times, with and without last-write-wins.
+    /// Returns both the latest expiry time among the siblings and the expiry time of the most
+    /// recent write, which last-write-wins tables use.
     pub fn expiry(&self) -> ItemExpiry {
         ItemExpiry::from_versions(self.siblings.iter().map(|(dot, version)| VersionExpiry {
             write_order: (version.written_at_us, version.effective_dot(*dot)),
@@ -347,25 +349,26 @@ impl SiblingSet {
     /// A version survives if both sides have it, or if one has it and the other has not seen it.
     /// Versions that expired before the item was re-created are dropped.
     pub fn sync(&mut self, other: &SiblingSet) -> bool {
-        let mut duplicates = self.duplicate_operations_in(other);
-        duplicates.append(&mut other.duplicate_operations_in(self));
+        let mut duplicate_dots = self.duplicate_operations_in(other);
+        duplicate_dots.append(&mut other.duplicate_operations_in(self));
         let new_siblings: Vec<(Dot, Version)> = other
             .siblings
             .iter()
             .filter(|(dot, version)| {
                 !self.siblings.contains_key(dot)
-                    && self.should_keep(**dot, version)
-                    && !duplicates.contains(dot)
+                    && self.should_keep_sibling(**dot, version)
+                    && !duplicate_dots.contains(dot)
             })
             .map(|(dot, version)| (*dot, version.clone()))
             .collect();
-        let count_before = self.siblings.len();
+        let previous_sibling_count = self.siblings.len();
         self.siblings.retain(|dot, version| {
             other.siblings.contains_key(dot)
-                || (other.should_keep(*dot, version) && !duplicates.contains(dot))
+                || (other.should_keep_sibling(*dot, version) && !duplicate_dots.contains(dot))
                 || is_planted(PlantedBug::SyncKeepsDominated)
         });
-        let changed = self.siblings.len() != count_before || !new_siblings.is_empty();
+        let siblings_changed =
+            self.siblings.len() != previous_sibling_count || !new_siblings.is_empty();
         for (dot, version) in new_siblings {
             self.siblings.insert(dot, version);
         }
@@ -373,19 +376,19 @@ impl SiblingSet {
         if created_at_us > 0 && !is_planted(PlantedBug::ExpiredValueResurrected) {
             self.siblings.retain(|_, version| version.expires_at_us() > created_at_us);
         }
-        self.context.join(&other.context) || changed
+        self.context.join(&other.context) || siblings_changed
     }
 
     /// Returns whether a sibling that only the other replica has survives a merge with this set. If
     /// two siblings are attempts of the same write, the one with the lower dot survives.
-    fn should_keep(&self, dot: Dot, version: &Version) -> bool {
+    fn should_keep_sibling(&self, dot: Dot, version: &Version) -> bool {
         if self.context.covers(dot) {
             return false;
         }
         match version.idempotency_dot() {
-            Some(key) if self.context.covers(key) => {
-                self.find_by_idempotency_dot(key).is_some_and(|other| dot < other)
-            }
+            Some(idempotency_dot) if self.context.covers(idempotency_dot) => self
+                .find_by_idempotency_dot(idempotency_dot)
+                .is_some_and(|existing_dot| dot < existing_dot),
             _ => true,
         }
     }
@@ -402,7 +405,7 @@ impl SiblingSet {
         let duplicates = other.siblings.iter().filter(|(dot, version)| {
             let is_duplicate = match version.origin_dot.filter(|dot| is_marker_dot(*dot)) {
                 Some(marker) => self.is_absent() && self.context.max_counter(marker.actor) > 0,
-                None => (other.operation_key(**dot, version))
+                None => (other.operation_idempotency_key(**dot, version))
                     .is_some_and(|key| self.context.last_write_us(key) > version.written_at_us),
             };
             is_duplicate && self.dominates_except(**dot, other)
@@ -418,15 +421,15 @@ impl SiblingSet {
     fn dominates_except(&self, dot: Dot, other: &SiblingSet) -> bool {
         let mut versions = self.siblings.iter();
         versions.all(|(dot, version)| {
-            let is_latest_attempt =
-                version.origin_dot != Some(*dot) || self.operation_key(*dot, version).is_some();
+            let is_latest_attempt = version.origin_dot != Some(*dot)
+                || self.operation_idempotency_key(*dot, version).is_some();
             is_latest_attempt && (other.siblings.contains_key(dot) || !other.context.covers(*dot))
         }) && self.context.covers_all_except(dot, &other.context)
     }
 
-    /// Returns the idempotency key of the operation that produced this version, matched by
-    /// timestamp. Returns `None` if there was none or the match is ambiguous.
-    fn operation_key(&self, dot: Dot, version: &Version) -> Option<Actor> {
+    /// Returns the idempotency key of the CRDT operation that produced this sibling, matched by
+    /// timestamp. Returns `None` if the operation had no idempotency key or several keys match.
+    fn operation_idempotency_key(&self, dot: Dot, version: &Version) -> Option<Actor> {
         let has_idempotency_key = version.origin_dot == Some(dot);
         has_idempotency_key
             .then(|| self.context.unique_idempotency_key_at(version.written_at_us))?
@@ -438,10 +441,10 @@ impl SiblingSet {
         let is_live = |actor: Actor| {
             let lowest_dot = Dot { actor, counter: 0 };
             let next_sibling = siblings.lower_bound(&lowest_dot);
-            let has_this_key =
+            let uses_idempotency_key =
                 |version: &Version| version.idempotency_dot().is_some_and(|key| key.actor == actor);
             next_sibling.is_some_and(|(dot, _)| dot.actor == actor)
-                || (is_idempotency_key(actor) && siblings.values().any(has_this_key))
+                || (is_idempotency_key(actor) && siblings.values().any(uses_idempotency_key))
         };
         self.context.truncate(max_actors, is_live);
     }
@@ -457,10 +460,10 @@ impl fmt::Debug for SiblingSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} [", self.context)?;
         for (index, (dot, version)) in self.siblings.iter().enumerate() {
-            let comma = if index == 0 { "" } else { ", " };
+            let separator = if index == 0 { "" } else { ", " };
             match &version.value {
-                Some(value) => write!(f, "{comma}{dot:?}={}", value.escape_ascii())?,
-                None => write!(f, "{comma}{dot:?}=tombstone")?,
+                Some(value) => write!(f, "{separator}{dot:?}={}", value.escape_ascii())?,
+                None => write!(f, "{separator}{dot:?}=tombstone")?,
             }
         }
         f.write_str("]")

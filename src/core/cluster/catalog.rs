@@ -76,16 +76,16 @@ pub const MAX_TABLES: usize = 1024;
 const LAST_WRITE_WINS: &str = "lww";
 /// Maximum number of reconcilers, which bounds the size of catalog messages.
 pub const MAX_RECONCILERS: usize = 1024;
-/// Number of module versions kept per reconciler for rollback. Adding another evicts the oldest
-/// that is not current, pinned by a table or built in.
+/// Number of module versions kept per reconciler for rollback. At the limit, an upload evicts the
+/// oldest version; current, pinned and built-in versions are exempt.
 pub const MAX_MODULE_VERSIONS: usize = 64;
 /// Number of other merge module versions to try when the current module rejects an item's siblings.
 /// Operators usually roll back one or two versions, and each attempt costs another merge.
 pub const MAX_FALLBACK_MODULES: usize = 3;
 /// Maximum length of a table or reconciler name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
-/// Maximum number of dropped tables of the same name whose ids the catalog still reports. Nodes
-/// delete a dropped table's rows promptly, so earlier ids are not needed.
+/// Maximum number of dropped table ids that the catalog reports per table name. Older ids are not
+/// needed, because nodes delete a dropped table's rows promptly.
 const MAX_DROPPED_GENERATIONS: u64 = 64;
 
 /// A read or write quorum: a fixed count, a majority of N, or all N replicas.
@@ -111,7 +111,8 @@ impl QuorumSize {
 /// A versioned register: a value with the metadata that resolves concurrent updates.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Register<T> {
-    /// Starts at 1 and increases each time the name is recreated after a deletion.
+    /// Creation counter: starts at 1 and increases each time a deleted entry is recreated under the
+    /// same name.
     pub generation: u64,
     /// Counts changes since the entry was last created. 0 marks an initial value from a config
     /// file, which loses to any change by an operator.
@@ -165,8 +166,8 @@ pub struct Table {
     pub definition: TableDefinition,
     /// The module that merges the table's siblings, if any.
     pub module: Option<ModuleInfo>,
-    /// Up to [`MAX_FALLBACK_MODULES`] other versions of the module, most recently current first.
-    /// They may accept siblings that the current version rejects.
+    /// Up to [`MAX_FALLBACK_MODULES`] other versions of the merge module, most recently deployed
+    /// first. Tried when the current version rejects an item's siblings.
     pub fallback_modules: Arc<[Digest]>,
     /// Whether the table refers to a reconciler that was deleted.
     pub reconciler_deleted: bool,
@@ -182,8 +183,8 @@ impl Table {
     pub fn limits(&self) -> SiblingLimits {
         let merge_threshold = self.module.as_ref().and_then(|module| {
             let violates_merge_laws = matches!(module.lawfulness, LawCheckResult::Unlawful { .. });
-            let default = if module.merges_eagerly() { 1 } else { 16 };
-            let fold_above = self.definition.fold_above.unwrap_or(default);
+            let default_threshold = if module.merges_eagerly() { 1 } else { 16 };
+            let fold_above = self.definition.fold_above.unwrap_or(default_threshold);
             // Cap the merge threshold, so that a write that can be merged is never rejected for too
             // many siblings.
             (!violates_merge_laws).then(|| fold_above.min(self.definition.max_siblings) as usize)
@@ -210,27 +211,28 @@ impl Table {
         set.is_expired(now_us) || expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us)
     }
 
-    /// Returns whether the table's module is a data type, so that clients send operations instead
-    /// of values.
+    /// Returns whether the table's module implements a data type, for which clients send operations
+    /// instead of whole values.
     pub fn is_data_type(&self) -> bool {
         self.module.as_ref().is_some_and(|module| module.kind.takes_operations())
     }
 }
 
 fn merge_registers<T: Serialize + Clone + PartialEq>(
-    local: &mut BTreeMap<Arc<str>, Register<T>>,
-    remote: &BTreeMap<Arc<str>, Register<T>>,
+    local_registers: &mut BTreeMap<Arc<str>, Register<T>>,
+    remote_registers: &BTreeMap<Arc<str>, Register<T>>,
 ) -> bool {
-    let mut changed = false;
-    for (name, register) in remote {
-        let remote_wins =
-            local.get(name).is_none_or(|existing| existing.precedence() < register.precedence());
+    let mut has_changed = false;
+    for (name, register) in remote_registers {
+        let remote_wins = local_registers
+            .get(name)
+            .is_none_or(|existing| existing.precedence() < register.precedence());
         if remote_wins {
-            local.insert(name.clone(), register.clone());
-            changed = true;
+            local_registers.insert(name.clone(), register.clone());
+            has_changed = true;
         }
     }
-    changed
+    has_changed
 }
 
 /// Sets a register's value. Increments `generation` if the name is being created or recreated, and
@@ -260,11 +262,11 @@ impl Catalog {
     /// Merges `other` into this catalog. Returns whether anything changed.
     pub fn merge(&mut self, other: &Catalog) -> bool {
         let mut tables_changed = false;
-        for (name, remote) in &other.tables {
+        for (name, remote_entry) in &other.tables {
             match self.tables.get_mut(name) {
-                Some(local) => tables_changed |= local.merge(remote),
+                Some(local_entry) => tables_changed |= local_entry.merge(remote_entry),
                 None => {
-                    self.tables.insert(name.clone(), remote.clone());
+                    self.tables.insert(name.clone(), remote_entry.clone());
                     tables_changed = true;
                 }
             }
@@ -306,8 +308,8 @@ impl Catalog {
         settings.is_some_and(|settings| settings.contains_key(setting))
     }
 
-    /// Returns whether any strict table exists. A cluster with strict tables never dissolves to
-    /// join another cluster, because its acknowledged results must stay valid.
+    /// Returns whether any strict (linearizable) table exists. Such a cluster must never be
+    /// abandoned to join another cluster, because acknowledged writes must stay valid.
     pub fn has_strict_tables(&self) -> bool {
         self.tables().any(|(_, definition)| definition.is_strict())
     }
@@ -340,13 +342,13 @@ impl Catalog {
     pub fn next_generation(&self, table: &str, definition: &TableDefinition) -> u64 {
         match self.generation(table) {
             0 => first_generation(definition),
-            last => last + 1,
+            last_generation => last_generation + 1,
         }
     }
 
-    /// Records a table whose generation (creation counter of the name) was assigned outside this
-    /// catalog. Does nothing unless `generation` exceeds the local one. A `definition` of `None`
-    /// means that the table was dropped.
+    /// Inserts a table with a caller-supplied `generation`, the counter that distinguishes
+    /// recreated tables of the same name. Does nothing unless `generation` exceeds the stored
+    /// generation. A `definition` of `None` records a dropped table.
     pub fn adopt_table(
         &mut self,
         name: &str,
@@ -405,13 +407,13 @@ impl Catalog {
         }
     }
 
-    /// Creates a table declared in a config file, if its name is unknown. The entry has version 0,
-    /// so it loses to any change made on another node.
+    /// Creates a table declared in a config file, unless the catalog already has an entry for that
+    /// name. The new entry has version 0, so any explicit change to the table takes precedence.
     pub fn propose_table(&mut self, name: &str, definition: TableDefinition) {
         if !self.tables.contains_key(name) {
             self.require_format_version_for(&definition);
-            let proposal = TableEntry::new(1, 0, Some(definition));
-            self.tables.insert(name.into(), proposal);
+            let initial_entry = TableEntry::new(1, 0, Some(definition));
+            self.tables.insert(name.into(), initial_entry);
         }
     }
 
@@ -453,7 +455,7 @@ impl Catalog {
                     || self.is_pinned(name, module.digest)
             };
             match modules.iter().position(|module| !must_keep(module)) {
-                Some(oldest) => modules.remove(oldest),
+                Some(oldest_evictable_index) => modules.remove(oldest_evictable_index),
                 None => return false,
             };
         }
@@ -487,16 +489,17 @@ impl Catalog {
     /// Does nothing if the name is in use; a deleted name is reused.
     pub fn propose_reconciler(&mut self, name: &str, module: ModuleInfo) {
         let definition = ReconcilerDefinition { current: module.digest, modules: vec![module] };
-        let existing = self.reconcilers.get(name);
-        if existing.is_some_and(|existing| existing.value.is_some()) {
+        let existing_register = self.reconcilers.get(name);
+        if existing_register.is_some_and(|existing_register| existing_register.value.is_some()) {
             return;
         }
-        let proposal = Register {
-            generation: existing.map_or(0, |deleted| deleted.generation) + 1,
+        let initial_register = Register {
+            generation: existing_register.map_or(0, |deleted_register| deleted_register.generation)
+                + 1,
             version: 0,
             value: Some(definition),
         };
-        self.reconcilers.insert(name.into(), proposal);
+        self.reconcilers.insert(name.into(), initial_register);
     }
 
     /// Makes an earlier module version current again. Returns false if the reconciler has no such
@@ -559,18 +562,21 @@ impl Catalog {
         resolved_tables
     }
 
-    /// Returns other versions of the reconciler that have the same kind as `module`, most recently
-    /// current first.
+    /// Returns the digests of the reconciler's other module versions that have the same
+    /// [`ModuleKind`] as `module`, most recently deployed first.
     fn fallback_digests(&self, reconciler: &str, module: &ModuleInfo) -> Vec<Digest> {
         let Some(definition) = self.reconciler(reconciler) else {
             return Vec::new();
         };
         let previously_current_digests = self.history(reconciler).rev().map(|entry| entry.digest);
-        let newest_first = definition.modules.iter().rev().map(|module| module.digest);
+        let digests_newest_first = definition.modules.iter().rev().map(|module| module.digest);
         let mut fallbacks = Vec::new();
-        for digest in previously_current_digests.chain(newest_first) {
-            let other = definition.module(digest).filter(|other| other.kind == module.kind);
-            if other.is_some() && digest != module.digest && !fallbacks.contains(&digest) {
+        for digest in previously_current_digests.chain(digests_newest_first) {
+            let same_kind_module = definition
+                .module(digest)
+                .filter(|same_kind_module| same_kind_module.kind == module.kind);
+            if same_kind_module.is_some() && digest != module.digest && !fallbacks.contains(&digest)
+            {
                 fallbacks.push(digest);
             }
         }
@@ -579,7 +585,7 @@ impl Catalog {
     }
 
     /// Returns the digests of all module versions that the catalog references and nodes must keep.
-    pub fn digests(&self) -> Vec<Digest> {
+    pub fn module_digests(&self) -> Vec<Digest> {
         let mut digests: Vec<Digest> = self
             .reconcilers()
             .flat_map(|(_, definition)| definition.modules.iter().map(|module| module.digest))

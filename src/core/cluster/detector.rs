@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::NodeId;
 
-/// The threshold phi = 8 (one false positive in 10^8 normally distributed arrivals), expressed in
-/// standard deviations above the mean: the normal quantile of 1 − 10^−8. Comparing against this
-/// value avoids a logarithm, whose last bit differs between C libraries.
+/// Number of standard deviations above the mean heartbeat interval at which the phi accrual
+/// detector reaches phi = 8 (one false positive in 10^8). Precomputed to avoid a logarithm, whose
+/// result differs slightly between C libraries.
 const PHI_THRESHOLD_DEVIATIONS: f64 = 5.612;
 /// Number of heartbeat intervals kept per peer: enough for a stable mean, and few enough to adapt
 /// to network changes within minutes.
@@ -110,22 +110,25 @@ impl PeerState {
         }
     }
 
-    /// Returns the length of silence at which phi reaches its threshold.
+    /// Returns how long the peer may stay silent before the phi accrual detector marks it down, in
+    /// milliseconds.
     fn silence_threshold_ms(&self, expected_interval_ms: u64) -> u64 {
-        let (mean, variance) = if self.intervals_ms.is_empty() {
+        let (mean_interval_ms, variance) = if self.intervals_ms.is_empty() {
             (expected_interval_ms as f64, 0.0)
         } else {
-            let count = self.intervals_ms.len() as f64;
-            let mean = self.intervals_ms.iter().sum::<u64>() as f64 / count;
-            let squared_deviation =
-                |interval: &u64| (*interval as f64 - mean) * (*interval as f64 - mean);
+            let sample_count = self.intervals_ms.len() as f64;
+            let mean_interval_ms = self.intervals_ms.iter().sum::<u64>() as f64 / sample_count;
+            let squared_deviation = |interval: &u64| {
+                (*interval as f64 - mean_interval_ms) * (*interval as f64 - mean_interval_ms)
+            };
             let sum_of_squares: f64 = self.intervals_ms.iter().map(squared_deviation).sum();
-            (mean, sum_of_squares / count)
+            (mean_interval_ms, sum_of_squares / sample_count)
         };
         // Use a deviation of at least a quarter of the mean: gossip partners are random, so a few
         // samples underestimate the variance.
-        let deviation = variance.sqrt().max(MIN_DEVIATION_MS).max(mean / 4.0);
-        ACCEPTABLE_PAUSE_MS + (mean + PHI_THRESHOLD_DEVIATIONS * deviation) as u64
+        let std_deviation_ms = variance.sqrt().max(MIN_DEVIATION_MS).max(mean_interval_ms / 4.0);
+        ACCEPTABLE_PAUSE_MS
+            + (mean_interval_ms + PHI_THRESHOLD_DEVIATIONS * std_deviation_ms) as u64
     }
 }
 
@@ -203,9 +206,8 @@ impl FailureDetector {
     /// unresponsive and still count as up; callers should prefer another node if they can.
     pub fn is_unresponsive(&self, peer: NodeId, now_ms: u64) -> bool {
         match self.peers.get(&peer).map(|entry| entry.state) {
-            Some(PeerHealth::Suspect { probe_times_ms }) => {
-                probe_times_ms.is_some_and(|(first_ms, _)| now_ms >= first_ms + PROBE_TIMEOUT_MS)
-            }
+            Some(PeerHealth::Suspect { probe_times_ms }) => probe_times_ms
+                .is_some_and(|(first_probe_ms, _)| now_ms >= first_probe_ms + PROBE_TIMEOUT_MS),
             Some(PeerHealth::Down { .. }) => true,
             Some(PeerHealth::Up) | None => false,
         }
@@ -221,13 +223,14 @@ impl FailureDetector {
         self.peers.values().map(|peer| peer.last_seen_ms).max()
     }
 
-    /// Marks peers down after too long a silence or suspicion. Call every few tens of milliseconds.
+    /// Marks a peer down if it has been silent beyond the phi threshold, or has not answered probes
+    /// for [`SUSPICION_TIMEOUT_MS`]. Call every few tens of milliseconds.
     pub fn tick(&mut self, now_ms: u64) {
         let tick_gap_ms = now_ms.saturating_sub(self.last_tick_ms.unwrap_or(now_ms));
         self.last_tick_ms = Some(now_ms);
         if tick_gap_ms > LOCAL_PAUSE_THRESHOLD_MS {
-            // Exclude this process's own pause from each peer's silence: the peers' messages may
-            // still be buffered.
+            // This process was paused. Do not count the pause as peer silence, because the peers'
+            // messages may still be buffered.
             for peer in self.peers.values_mut() {
                 peer.last_seen_ms += tick_gap_ms;
                 peer.last_heartbeat_ms = None;
@@ -247,8 +250,11 @@ impl FailureDetector {
                     silence_ms > ACCEPTABLE_PAUSE_MS
                         && silence_ms > peer.silence_threshold_ms(expected_ms)
                 }
-                PeerHealth::Suspect { probe_times_ms } => probe_times_ms
-                    .is_some_and(|(first_ms, _)| now_ms >= first_ms + SUSPICION_TIMEOUT_MS),
+                PeerHealth::Suspect { probe_times_ms } => {
+                    probe_times_ms.is_some_and(|(first_probe_ms, _)| {
+                        now_ms >= first_probe_ms + SUSPICION_TIMEOUT_MS
+                    })
+                }
                 PeerHealth::Down { .. } => false,
             })
             .map(|(&node, _)| node)
@@ -263,11 +269,13 @@ impl FailureDetector {
         for (&node, peer) in &mut self.peers {
             match &mut peer.state {
                 PeerHealth::Suspect { probe_times_ms }
-                    if probe_times_ms
-                        .is_none_or(|(_, last_ms)| now_ms >= last_ms + PROBE_TIMEOUT_MS) =>
+                    if probe_times_ms.is_none_or(|(_, last_probe_ms)| {
+                        now_ms >= last_probe_ms + PROBE_TIMEOUT_MS
+                    }) =>
                 {
-                    let first_ms = probe_times_ms.map_or(now_ms, |(first_ms, _)| first_ms);
-                    *probe_times_ms = Some((first_ms, now_ms));
+                    let first_probe_ms =
+                        probe_times_ms.map_or(now_ms, |(first_probe_ms, _)| first_probe_ms);
+                    *probe_times_ms = Some((first_probe_ms, now_ms));
                     due_peers.push(node);
                 }
                 PeerHealth::Down { next_probe_ms, backoff_ms } if *next_probe_ms <= now_ms => {
@@ -348,10 +356,12 @@ mod tests {
         let mut detector = detector_with_heartbeats(60_000);
         assert_eq!(detector.take_events(), [LivenessEvent::CameUp(PEER)]);
         assert_eq!(tick_until_down(&mut detector, 60_000, 62_900), None);
-        let down_ms = tick_until_down(&mut detector, 62_900, 90_000).expect("silence is noticed");
-        assert!((64_000..67_000).contains(&down_ms), "{down_ms}");
+        let marked_down_at_ms =
+            tick_until_down(&mut detector, 62_900, 90_000).expect("silence is noticed");
+        assert!((64_000..67_000).contains(&marked_down_at_ms), "{marked_down_at_ms}");
         assert_eq!(detector.take_events(), [LivenessEvent::WentDown(PEER)]);
-        // A relayed heartbeat does not mark the peer up. Direct messages do, and emit one event.
+        // A heartbeat relayed by another member does not mark the peer up. Two direct messages mark
+        // the peer up and emit a single `CameUp` event.
         detector.on_heartbeat(PEER, 70_000);
         assert!(!detector.is_up(PEER));
         detector.on_message_from(PEER, 70_000);

@@ -40,7 +40,8 @@ mod tests;
 pub const MAX_PARTITIONS: u32 = 1 << 16;
 /// Maximum number of replicas per partition.
 pub const MAX_REPLICAS: u32 = 16;
-/// Maximum number of nodes in a layout. Members beyond it, in id order, get no data.
+/// Maximum number of nodes in a layout. If there are more members, those with the highest ids get
+/// no data.
 pub const MAX_NODES: usize = u16::MAX as usize;
 
 /// A member that is eligible to hold data.
@@ -109,18 +110,19 @@ impl Layout {
         let Some(plan) = shares::PlacementPlan::new(self.partitions, self.replicas, members) else {
             return next;
         };
-        // Map the current holders to the plan's node indexes, marking those that left the cluster.
+        // Translate the current replica assignment to indexes into `plan.nodes`, using `NO_NODE`
+        // for nodes that left the cluster.
         let plan_index =
             |node| plan.nodes.binary_search(node).map_or(rebalance::NO_NODE, |index| index as u16);
         let index_map: Vec<u16> = self.nodes.iter().map(plan_index).collect();
-        let current_holders: Vec<u16> =
-            self.holders.iter().map(|&holder| index_map[holder as usize]).collect();
-        let holders = rebalance::assign_replicas(&plan, &current_holders);
+        let current_replicas: Vec<u16> =
+            self.holders.iter().map(|&replica_index| index_map[replica_index as usize]).collect();
+        let holders = rebalance::assign_replicas(&plan, &current_replicas);
 
-        // Omit nodes that got no replica, because their weight is tiny or there are more nodes than
-        // replicas.
+        // Omit nodes that were assigned no partition, which happens with a tiny weight or with more
+        // nodes than replica slots.
         let mut holds_replica = vec![false; plan.nodes.len()];
-        holders.iter().for_each(|&holder| holds_replica[holder as usize] = true);
+        holders.iter().for_each(|&replica_index| holds_replica[replica_index as usize] = true);
         let mut index_map = vec![0; plan.nodes.len()];
         next.nodes.clear();
         for (index, &node) in
@@ -129,7 +131,8 @@ impl Layout {
             index_map[index] = next.nodes.len() as u16;
             next.nodes.push(node);
         }
-        next.holders = holders.iter().map(|&holder| index_map[holder as usize]).collect();
+        next.holders =
+            holders.iter().map(|&replica_index| index_map[replica_index as usize]).collect();
         next
     }
 
@@ -161,8 +164,11 @@ impl Layout {
     /// # Panics
     ///
     /// Panics if the partition is out of range.
-    pub fn holders(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + '_ {
-        self.holder_indices(partition).iter().map(|&index| self.nodes[index as usize])
+    pub fn replica_nodes(
+        &self,
+        partition: Partition,
+    ) -> impl ExactSizeIterator<Item = NodeId> + '_ {
+        self.replica_indices(partition).iter().map(|&index| self.nodes[index as usize])
     }
 
     /// Returns the nodes that hold at least one replica, sorted by id.
@@ -174,7 +180,7 @@ impl Layout {
     pub fn partitions_of(&self, node: NodeId) -> impl Iterator<Item = Partition> + '_ {
         let index = self.nodes.binary_search(&node).ok();
         (0..self.partitions).map(Partition).filter(move |&partition| {
-            index.is_some_and(|index| self.holder_indices(partition).contains(&(index as u16)))
+            index.is_some_and(|index| self.replica_indices(partition).contains(&(index as u16)))
         })
     }
 
@@ -187,14 +193,14 @@ impl Layout {
         hash.update(self.replicas.to_be_bytes());
         hash.update((self.nodes.len() as u64).to_be_bytes());
         self.nodes.iter().for_each(|node| hash.update(node.0.to_be_bytes()));
-        self.holders.iter().for_each(|holder| hash.update(holder.to_be_bytes()));
+        self.holders.iter().for_each(|replica_index| hash.update(replica_index.to_be_bytes()));
         let mut bytes = [0; 16];
         bytes.copy_from_slice(&hash.finalize());
         u128::from_be_bytes(bytes)
     }
 
     /// Returns a partition's replicas as indexes into `nodes()`.
-    pub fn holder_indices(&self, partition: Partition) -> &[u16] {
+    pub fn replica_indices(&self, partition: Partition) -> &[u16] {
         let replicas_per_partition = self.replicas_per_partition();
         &self.holders[partition.0 as usize * replicas_per_partition..][..replicas_per_partition]
     }
@@ -228,11 +234,13 @@ impl Layout {
         for (partition_index, holders) in
             self.holders.chunks_exact(replicas_per_partition).enumerate()
         {
-            for (position, &holder) in holders.iter().enumerate() {
-                if holder as usize >= self.nodes.len() || holders[..position].contains(&holder) {
+            for (position, &replica_index) in holders.iter().enumerate() {
+                if replica_index as usize >= self.nodes.len()
+                    || holders[..position].contains(&replica_index)
+                {
                     return Err(LayoutError::InvalidHolders(Partition(partition_index as u32)));
                 }
-                holds_replica[holder as usize] = true;
+                holds_replica[replica_index as usize] = true;
             }
         }
         if holds_replica.contains(&false) {
@@ -266,11 +274,11 @@ fn fair_shares(
     let Some(plan) = shares::PlacementPlan::new(partitions, replicas, members) else {
         return Vec::new();
     };
-    let unit = f64::from(1u32 << shares::FRACTION_BITS);
+    let fixed_point_scale = f64::from(1u32 << shares::FRACTION_BITS);
     plan.nodes
         .iter()
         .zip(&plan.node_shares)
-        .map(|(&node, &share)| (node, share as f64 / unit))
+        .map(|(&node, &share)| (node, share as f64 / fixed_point_scale))
         .collect()
 }
 

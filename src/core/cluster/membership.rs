@@ -74,7 +74,7 @@ pub const MAX_REPORTED_FAULTS: usize = 64;
 /// The membership state that a node persists across restarts.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct MembershipRecord {
-    /// The node that wrote this record. Any other node must reject it.
+    /// The node that wrote this record. A node must reject a record with another node's id.
     pub node: NodeId,
     pub incarnation: u64,
     pub cluster: Option<ClusterId>,
@@ -102,13 +102,13 @@ impl MembershipRecord {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct CatalogDigest {
     /// The digest that nodes running 0.1 compare.
-    legacy: u64,
-    current: u64,
+    legacy_digest: u64,
+    root_digest: u64,
 }
 
 impl CatalogDigest {
     fn of(catalog: &Catalog) -> Self {
-        CatalogDigest { legacy: catalog.legacy_digest(), current: catalog.root_digest() }
+        CatalogDigest { legacy_digest: catalog.legacy_digest(), root_digest: catalog.root_digest() }
     }
 }
 
@@ -129,8 +129,8 @@ pub enum MembershipEffect {
         address: Address,
         message: GossipMessage,
     },
-    /// Store `to_record()` durably, then call `on_persisted` with `revision`. Emitted at most once
-    /// per call.
+    /// Asks the runtime to store `to_record()` durably and then call `on_persisted` with
+    /// `revision`. Appears at most once in each batch of effects.
     Persist {
         revision: u64,
     },
@@ -156,9 +156,9 @@ pub struct Membership {
     bootstrap: BootstrapState,
     /// All members, including this node.
     members: BTreeMap<NodeId, Member>,
-    history: LayoutHistory,
+    layout_history: LayoutHistory,
     /// Whether this process started with an empty data directory.
-    started_empty: bool,
+    started_with_empty_data_dir: bool,
     /// Whether this node has reported itself ready for clients since it started.
     has_been_ready: bool,
     /// The first gossip round that announces this node's departure. Cleared once a member responds
@@ -167,17 +167,17 @@ pub struct Membership {
     catalog: Catalog,
     catalog_digest: CatalogDigest,
     detector: FailureDetector,
-    clocks: BTreeMap<NodeId, ClockFilter>,
+    peer_clocks: BTreeMap<NodeId, ClockFilter>,
     /// For each member that restarted: the previous incarnation number and that incarnation's last
     /// known heartbeat.
     previous_incarnations: BTreeMap<NodeId, (u64, u64)>,
     gossip: gossip::GossipSchedule,
-    placement: placement::ProposalDebouncer,
+    proposal_debouncer: placement::ProposalDebouncer,
     /// Counts the membership changes that must be persisted. `requested_revision` holds this
     /// counter's value at the last `Persist` effect.
     revision: u64,
-    requested_revision: u64,
-    faults: BTreeSet<MembershipFault>,
+    persist_requested_revision: u64,
+    reported_faults: BTreeSet<MembershipFault>,
     /// The fault, if any, that prevents this node from serving.
     fatal_fault: Option<MembershipFault>,
     /// Number of times since startup that another node has claimed this node's identity.
@@ -206,12 +206,17 @@ impl Membership {
         let mut members: BTreeMap<NodeId, Member> =
             entries.into_iter().map(|member| (member.node, member)).collect();
         let previous_entry = members.remove(&node);
-        let read_version = previous_entry.as_ref().map_or(0, |entry| entry.layout_read);
-        let history = LayoutHistory::from_persisted(layouts, read_version);
-        let seen_version = history.newest().map_or(0, |entry| entry.id.0);
-        let me = Member::at_startup(&identity, incarnation, seen_version, previous_entry.as_ref());
-        let is_removed = me.status == MemberStatus::Removed;
-        members.insert(node, me);
+        let read_layout_version = previous_entry.as_ref().map_or(0, |entry| entry.layout_read);
+        let layout_history = LayoutHistory::from_persisted(layouts, read_layout_version);
+        let newest_layout_version = layout_history.newest().map_or(0, |entry| entry.id.0);
+        let local_member = Member::at_startup(
+            &identity,
+            incarnation,
+            newest_layout_version,
+            previous_entry.as_ref(),
+        );
+        let is_removed = local_member.status == MemberStatus::Removed;
+        members.insert(node, local_member);
         let catalog_digest = CatalogDigest::of(&catalog);
         let mut membership = Membership {
             bootstrap: BootstrapState::new(&identity),
@@ -219,20 +224,20 @@ impl Membership {
             gossip: gossip::GossipSchedule::new(round_seed),
             identity,
             timing,
-            started_empty: cluster.is_none(),
+            started_with_empty_data_dir: cluster.is_none(),
             has_been_ready: false,
             cluster,
             members,
-            history,
+            layout_history,
             leave_announcement_round: None,
             catalog,
             catalog_digest,
-            clocks: BTreeMap::new(),
+            peer_clocks: BTreeMap::new(),
             previous_incarnations: BTreeMap::new(),
-            placement: placement::ProposalDebouncer::default(),
+            proposal_debouncer: placement::ProposalDebouncer::default(),
             revision: 1,
-            requested_revision: 1,
-            faults: BTreeSet::new(),
+            persist_requested_revision: 1,
+            reported_faults: BTreeSet::new(),
             fatal_fault: None,
             identity_conflicts: 0,
             effects: Vec::new(),
@@ -302,9 +307,9 @@ impl Membership {
         node != self.identity.node && self.members.get(&node).is_some_and(is_member)
     }
 
-    /// Handles an undeliverable message. `round` is set if the message was a gossip digest. `to` is
-    /// meaningless for `SendToAddress`. Do not call this for a full send queue, which is not a peer
-    /// failure.
+    /// Reports an undeliverable message to seed discovery or to the failure detector. `round` is
+    /// the gossip round if the message was a digest. Do not call this for a full send queue, which
+    /// is not a peer failure.
     pub fn on_undelivered(&mut self, to: NodeId, round: Option<u64>, now_ms: u64) {
         if round.is_some_and(|round| self.bootstrap.on_unreachable(round)) {
             return;
@@ -330,7 +335,7 @@ impl Membership {
     pub fn on_persisted(&mut self, revision: u64, now_ms: u64) -> Vec<MembershipEffect> {
         if self.bootstrap.on_durable(revision, now_ms) {
             // Announce the new cluster to the waiting nodes on the next tick.
-            self.gossip.expedite();
+            self.gossip.schedule_urgent_round();
             self.gossip.contact_all_seeds();
             self.effects
                 .extend([MembershipEffect::MembersChanged, MembershipEffect::LayoutChanged]);
@@ -344,7 +349,7 @@ impl Membership {
     pub fn to_record(&self) -> MembershipRecord {
         MembershipRecord {
             node: self.identity.node,
-            incarnation: self.me().incarnation,
+            incarnation: self.local_member().incarnation,
             cluster: self.cluster,
             members: self.members.values().map(|member| self.persisted_entry(member)).collect(),
             layouts: self.layouts(),
@@ -352,12 +357,12 @@ impl Membership {
         }
     }
 
-    /// Returns the form of a member's entry to persist. This node's own entry includes its latest
-    /// read layout version, which must be durable before being gossiped.
+    /// Returns a copy of a member's entry for persisting. For this node, the copy records the
+    /// version of the partition layout used for reads, which must be durable before it is gossiped.
     fn persisted_entry(&self, member: &Member) -> Member {
         let mut entry = member.clone();
         if entry.node == self.identity.node {
-            entry.layout_read = self.history.read_version();
+            entry.layout_read = self.layout_history.read_version();
         }
         entry
     }
@@ -386,12 +391,12 @@ impl Membership {
 
     /// Returns the newest layout, or `None` until this node is in a cluster.
     pub fn layout(&self) -> Option<&Layout> {
-        self.history.newest().map(|entry| &entry.layout)
+        self.layout_history.newest().map(|entry| &entry.layout)
     }
 
     /// Returns the retained layouts in ascending version order.
     fn layouts(&self) -> Vec<Layout> {
-        let entries = self.history.iter();
+        let entries = self.layout_history.iter();
         entries.map(|entry| entry.layout.clone()).collect()
     }
 
@@ -469,7 +474,7 @@ impl Membership {
     }
 
     /// Returns this node's own member entry.
-    pub fn me(&self) -> &Member {
+    pub fn local_member(&self) -> &Member {
         &self.members[&self.identity.node]
     }
 
@@ -517,20 +522,20 @@ impl Membership {
     /// Returns `u64::MAX` until the first gossip response after startup.
     pub fn isolated_for_ms(&self, now_ms: u64) -> Option<u64> {
         self.peers().next()?;
-        if self.clocks.is_empty() {
+        if self.peer_clocks.is_empty() {
             return Some(u64::MAX);
         }
-        let last_ms = self.detector.last_seen_any_ms()?;
-        Some(now_ms.saturating_sub(last_ms))
+        let last_peer_seen_ms = self.detector.last_seen_any_ms()?;
+        Some(now_ms.saturating_sub(last_peer_seen_ms))
     }
 
     /// Updates this node's security status and gossips it.
     pub fn set_security_status(&mut self, security_status: SecurityStatus) {
-        let me = self.me_mut();
-        if me.security_status != security_status {
-            me.security_status = security_status;
-            me.heartbeat += 1;
-            self.gossip.expedite();
+        let local_member = self.local_member_mut();
+        if local_member.security_status != security_status {
+            local_member.security_status = security_status;
+            local_member.heartbeat += 1;
+            self.gossip.schedule_urgent_round();
         }
     }
 
@@ -541,7 +546,7 @@ impl Membership {
         })
     }
 
-    fn me_mut(&mut self) -> &mut Member {
+    fn local_member_mut(&mut self) -> &mut Member {
         self.members
             .get_mut(&self.identity.node)
             .expect("this node is in its own list from the start")
@@ -550,9 +555,9 @@ impl Membership {
     /// Schedules a member list change to be persisted and gossiped promptly.
     fn on_members_changed(&mut self) {
         self.revision += 1;
-        self.placement.on_members_changed();
-        self.history.mark_dirty();
-        self.gossip.expedite();
+        self.proposal_debouncer.on_members_changed();
+        self.layout_history.mark_dirty();
+        self.gossip.schedule_urgent_round();
         self.effects.push(MembershipEffect::MembersChanged);
     }
 
@@ -561,7 +566,7 @@ impl Membership {
         if digest != self.catalog_digest {
             self.catalog_digest = digest;
             self.revision += 1;
-            self.gossip.expedite();
+            self.gossip.schedule_urgent_round();
             self.effects.push(MembershipEffect::CatalogChanged);
         }
     }
@@ -572,7 +577,9 @@ impl Membership {
     }
 
     fn report_fault(&mut self, fault: MembershipFault) {
-        if self.faults.len() < MAX_REPORTED_FAULTS && self.faults.insert(fault.clone()) {
+        if self.reported_faults.len() < MAX_REPORTED_FAULTS
+            && self.reported_faults.insert(fault.clone())
+        {
             self.effects.push(MembershipEffect::Fault(fault));
         }
     }
@@ -592,8 +599,8 @@ impl Membership {
             };
             !std::mem::replace(&mut seen_kinds[kind], true)
         });
-        if self.revision > self.requested_revision {
-            self.requested_revision = self.revision;
+        if self.revision > self.persist_requested_revision {
+            self.persist_requested_revision = self.revision;
             // Put `Persist` before all messages, for runtimes that execute effects in order.
             effects.insert(0, MembershipEffect::Persist { revision: self.revision });
         }

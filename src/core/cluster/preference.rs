@@ -25,7 +25,7 @@ pub fn walk(layout: &Layout, partition: Partition) -> impl Iterator<Item = NodeI
     let mut seen_nodes = vec![false; layout.nodes().len()];
     let clockwise_partitions = (partition.0..layout.partitions()).chain(0..partition.0);
     clockwise_partitions
-        .flat_map(|partition| layout.holder_indices(Partition(partition)))
+        .flat_map(|partition| layout.replica_indices(Partition(partition)))
         .filter(move |&&index| !std::mem::replace(&mut seen_nodes[index as usize], true))
         .map(|&index| layout.nodes()[index as usize])
         // Stop once every node has been returned, instead of walking the entire ring.
@@ -59,16 +59,16 @@ mod tests {
             // Reference implementation: the replicas of all partitions from this one onward,
             // deduplicated.
             let mut expected: Vec<NodeId> = Vec::new();
-            for step in 0..64 {
-                for node in layout.holders(Partition((partition.0 + step) % 64)) {
+            for partition_offset in 0..64 {
+                for node in layout.replica_nodes(Partition((partition.0 + partition_offset) % 64)) {
                     if !expected.contains(&node) {
                         expected.push(node);
                     }
                 }
             }
             assert_eq!(nodes, expected);
-            let holders: Vec<NodeId> = layout.holders(partition).collect();
-            assert_eq!(nodes[..3], holders);
+            let replica_nodes: Vec<NodeId> = layout.replica_nodes(partition).collect();
+            assert_eq!(nodes[..3], replica_nodes);
             let distinct_nodes: BTreeSet<NodeId> = nodes.iter().copied().collect();
             assert_eq!(distinct_nodes.into_iter().collect::<Vec<_>>(), layout.nodes());
         }

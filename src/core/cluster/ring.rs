@@ -50,7 +50,7 @@ impl Ring {
             let (head, successor_list) = preference_lists.split_at_mut((index + 1) * list_len);
             let slots = &mut head[index * list_len..];
             let mut filled_count = 0;
-            for node in layout.holders(Partition(index as u32)) {
+            for node in layout.replica_nodes(Partition(index as u32)) {
                 slots[filled_count] = node;
                 filled_count += 1;
             }
@@ -85,7 +85,7 @@ impl Ring {
     /// # Panics
     ///
     /// Panics if the partition is out of range.
-    pub fn preference(&self, partition: Partition) -> &[NodeId] {
+    pub fn preference_list(&self, partition: Partition) -> &[NodeId] {
         &self.preference_lists[partition.0 as usize * self.list_len..][..self.list_len]
     }
 
@@ -97,7 +97,7 @@ impl Ring {
     /// Panics if the partition is out of range.
     pub fn primaries(&self, partition: Partition, n: usize) -> &[NodeId] {
         debug_assert!(n <= MAX_PREFERENCE_LIST_LEN, "N is validated at table creation");
-        &self.preference(partition)[..n.min(self.list_len)]
+        &self.preference_list(partition)[..n.min(self.list_len)]
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
             for partition in (0..128).map(Partition) {
                 let full_list: Vec<NodeId> = preference::walk(&layout, partition).collect();
                 let cached_len = full_list.len().min(MAX_PREFERENCE_LIST_LEN);
-                assert_eq!(ring.preference(partition), &full_list[..cached_len]);
+                assert_eq!(ring.preference_list(partition), &full_list[..cached_len]);
                 assert_eq!(ring.primaries(partition, 3), &full_list[..full_list.len().min(3)]);
             }
         }

@@ -45,8 +45,8 @@ pub const MAX_LEAVES_PER_MESSAGE: usize = 512;
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Maximum rows per message.
 pub const MAX_BATCH_ROWS: usize = 512;
-/// Approximate bandwidth limit of one session. `MAX_SESSIONS` sessions together use 256 Mbit/s, and
-/// leave most disk bandwidth to clients.
+/// Approximate bandwidth limit of one anti-entropy session. `MAX_SESSIONS` concurrent sessions use
+/// 256 Mbit/s in total, which leaves most disk bandwidth to clients.
 pub const SESSION_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Time after which a missing response fails the session.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
@@ -127,14 +127,14 @@ pub enum AntiEntropyRequest {
         buckets: Vec<u32>,
         leaves: Vec<(ItemKey, StateHash)>,
     },
-    /// Sent by a replica that is missing most of a partition, to fetch the rows after this key in
-    /// order.
+    /// Sent by a replica that is missing most of a partition, to fetch the rows that follow the
+    /// item key `after`, in key order.
     PullRows { partition: Partition, class: ReplicationFactor, after: Option<ItemKey> },
     /// Sent with the rows that the receiver needs. The receiver merges them durably before it
     /// responds.
     PushRows { partition: Partition, rows: Vec<(ItemKey, SiblingSet)> },
-    /// Sent to a primary before the sender deletes misplaced rows, to find the items that the
-    /// primary does not have with the same state hash.
+    /// Asks a primary which of these items it lacks or stores with a different state hash. Sent
+    /// before a node deletes rows that belong on other nodes.
     FindMissing { partition: Partition, items: Vec<(ItemKey, StateHash)> },
     /// Sent by the tombstone GC coordinator to check that the receiver has nothing that could
     /// resurrect these items. `since_first_vote_ms` is 0 in the first voting round.
@@ -226,8 +226,8 @@ pub(super) enum AntiEntropyCaller {
     Roots,
     /// An anti-entropy session.
     Session(SessionId),
-    /// The handoff of rows that belong on other nodes. Holds the id of the handoff step that sent
-    /// the request.
+    /// The transfer of rows that belong on other nodes to their primaries. Holds an id that matches
+    /// the response to the request.
     MisplacedHandoff(u64),
     /// A tombstone GC voting round.
     TombstoneGc(u64),
@@ -302,17 +302,17 @@ impl PeerRpc for AntiEntropyRequest {
             AntiEntropyCaller::Roots => {
                 machine.anti_entropy.on_roots_response(io, trees, id, response)
             }
-            AntiEntropyCaller::Session(session) => {
-                machine.anti_entropy.on_response(io, trees, session, response)
+            AntiEntropyCaller::Session(session_id) => {
+                machine.anti_entropy.on_response(io, trees, session_id, response)
             }
-            AntiEntropyCaller::MisplacedHandoff(step) => {
-                machine.misplaced_handoff.on_response(io, step, response)
+            AntiEntropyCaller::MisplacedHandoff(handoff_step_id) => {
+                machine.misplaced_handoff.on_response(io, handoff_step_id, response)
             }
             AntiEntropyCaller::TombstoneGc(round_id) => {
                 machine.tombstone_gc.on_response(io, round_id, from, response)
             }
-            AntiEntropyCaller::ExpiryBatch(batch) => {
-                machine.expired_items.on_response(io, batch, from, response)
+            AntiEntropyCaller::ExpiryBatch(batch_id) => {
+                machine.expired_items.on_response(io, batch_id, from, response)
             }
             AntiEntropyCaller::BucketHashes(query_id) => {
                 machine.bucket_hashes.on_response(io, query_id, response)
@@ -324,12 +324,14 @@ impl PeerRpc for AntiEntropyRequest {
         let io = io!(machine);
         match caller {
             AntiEntropyCaller::Roots => machine.anti_entropy.on_roots_lost(io, id),
-            AntiEntropyCaller::Session(session) => machine.anti_entropy.on_lost(io, session),
-            AntiEntropyCaller::MisplacedHandoff(step) => {
-                machine.misplaced_handoff.on_lost(io, step)
+            AntiEntropyCaller::Session(session_id) => machine.anti_entropy.on_lost(io, session_id),
+            AntiEntropyCaller::MisplacedHandoff(handoff_step_id) => {
+                machine.misplaced_handoff.on_lost(io, handoff_step_id)
             }
             AntiEntropyCaller::TombstoneGc(round_id) => machine.tombstone_gc.on_lost(round_id),
-            AntiEntropyCaller::ExpiryBatch(batch) => machine.expired_items.on_lost(io, batch, from),
+            AntiEntropyCaller::ExpiryBatch(batch_id) => {
+                machine.expired_items.on_lost(io, batch_id, from)
+            }
             AntiEntropyCaller::BucketHashes(query_id) => {
                 machine.bucket_hashes.on_lost(io, query_id)
             }
@@ -365,12 +367,15 @@ pub fn differing_children(
     nodes: &[(u32, Vec<MerkleHash>)],
 ) -> Option<Vec<u32>> {
     let mut differing_indexes = Vec::new();
-    for (index, remote) in nodes.iter().take(MAX_BRANCHES_PER_MESSAGE) {
-        let local = trees.children(partition, replication_factor, level, *index)?;
+    for (index, remote_hashes) in nodes.iter().take(MAX_BRANCHES_PER_MESSAGE) {
+        let local_hashes = trees.children(partition, replication_factor, level, *index)?;
         let first_child_index = index * kinfold_causality::merkle::FANOUT;
-        let pairs = local.iter().zip(remote).zip(first_child_index..);
-        differing_indexes
-            .extend(pairs.filter(|((local, remote), _)| local != remote).map(|(_, child)| child));
+        let hash_pairs = local_hashes.iter().zip(remote_hashes).zip(first_child_index..);
+        differing_indexes.extend(
+            hash_pairs
+                .filter(|((local_hashes, remote_hashes), _)| local_hashes != remote_hashes)
+                .map(|(_, child_index)| child_index),
+        );
     }
     Some(differing_indexes)
 }
@@ -398,16 +403,18 @@ pub fn sync_points(
 /// Diffs two lists of leaves that are sorted by key. Returns the indexes of the remote leaves to
 /// fetch, and the keys of the local rows to send.
 pub fn diff_leaves(
-    local: &[(ItemKey, StateHash)],
-    remote: &[(ItemKey, StateHash)],
+    local_leaves: &[(ItemKey, StateHash)],
+    remote_leaves: &[(ItemKey, StateHash)],
 ) -> (Vec<u32>, Vec<ItemKey>) {
     let (mut needed_indexes, mut keys_to_send) = (Vec::new(), Vec::new());
-    let mut local = local.iter().peekable();
-    for ((key, hash), index) in remote.iter().zip(0u32..) {
-        while let Some((local_only, _)) = local.next_if(|(local_entry, _)| local_entry < key) {
-            keys_to_send.push(local_only.clone());
+    let mut local_leaves = local_leaves.iter().peekable();
+    for ((key, hash), index) in remote_leaves.iter().zip(0u32..) {
+        while let Some((local_only_key, _)) =
+            local_leaves.next_if(|(local_entry, _)| local_entry < key)
+        {
+            keys_to_send.push(local_only_key.clone());
         }
-        match local.next_if(|(local_entry, _)| local_entry == key) {
+        match local_leaves.next_if(|(local_entry, _)| local_entry == key) {
             Some((_, local_entry)) if local_entry == hash => {}
             Some((shared_key, _)) => {
                 keys_to_send.push(shared_key.clone());
@@ -416,7 +423,7 @@ pub fn diff_leaves(
             None => needed_indexes.push(index),
         }
     }
-    keys_to_send.extend(local.map(|(local_only, _)| local_only.clone()));
+    keys_to_send.extend(local_leaves.map(|(local_only_key, _)| local_only_key.clone()));
     (needed_indexes, keys_to_send)
 }
 

@@ -33,8 +33,9 @@ use crate::trees::ReplicationFactor;
 /// Maximum number of items in a change feed page, which is built in memory.
 pub const MAX_PAGE_ITEMS: u32 = 1_000;
 
-/// How much longer tombstones are retained than a table's changes, in milliseconds. Half allows for
-/// consumers that resume late, and half for primaries that receive the tombstone late.
+/// How much longer tombstones are kept than a table's change log entries, in milliseconds. Half of
+/// this margin covers change feed consumers that resume late, and half covers primaries that
+/// receive a tombstone late.
 pub const TOMBSTONE_EXTRA_RETENTION_MS: u64 = 10 * 60_000;
 
 /// The change log entry for a row update.
@@ -83,15 +84,17 @@ pub struct PartitionSet(Vec<(u32, u32)>);
 impl PartitionSet {
     /// Returns whether the set contains `partition`.
     pub fn contains(&self, partition: Partition) -> bool {
-        let index = self.0.partition_point(|(_, last)| *last < partition.0);
+        let index = self.0.partition_point(|(_, last_partition)| *last_partition < partition.0);
         let range = self.0.get(index);
-        range.is_some_and(|(first, _)| *first <= partition.0)
+        range.is_some_and(|(first_partition, _)| *first_partition <= partition.0)
     }
 
     /// Iterates over the partitions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Partition> + '_ {
         let ranges = self.0.iter();
-        ranges.flat_map(|(first, last)| (*first..=*last).map(Partition))
+        ranges.flat_map(|(first_partition, last_partition)| {
+            (*first_partition..=*last_partition).map(Partition)
+        })
     }
 
     /// Returns whether the set has no partitions.
@@ -101,9 +104,14 @@ impl PartitionSet {
 
     /// Returns whether the ranges are sorted, disjoint and within `0..partitions`.
     pub fn is_valid_for(&self, partitions: u32) -> bool {
-        let are_valid = self.0.iter().all(|(first, last)| first <= last);
-        let are_disjoint = self.0.is_sorted_by(|previous, next| previous.1 < next.0);
-        are_valid && are_disjoint && self.0.last().is_none_or(|(_, last)| *last < partitions)
+        let are_ranges_valid = self
+            .0
+            .iter()
+            .all(|(first_partition, last_partition)| first_partition <= last_partition);
+        let are_ranges_disjoint = self.0.is_sorted_by(|previous, next| previous.1 < next.0);
+        are_ranges_valid
+            && are_ranges_disjoint
+            && self.0.last().is_none_or(|(_, last_partition)| *last_partition < partitions)
     }
 }
 
@@ -113,7 +121,9 @@ impl FromIterator<Partition> for PartitionSet {
         let mut ranges: Vec<(u32, u32)> = Vec::new();
         for Partition(partition) in partitions.into_iter().collect::<BTreeSet<_>>() {
             match ranges.last_mut() {
-                Some((_, last)) if *last + 1 == partition => *last = partition,
+                Some((_, last_partition)) if *last_partition + 1 == partition => {
+                    *last_partition = partition
+                }
                 _ => ranges.push((partition, partition)),
             }
         }
@@ -127,11 +137,12 @@ pub struct ChangeLogRead {
     pub table: TableId,
     pub partitions: PartitionSet,
     pub start: ChangeLogStart,
-    /// When the consumer subscribed, in microseconds since the Unix epoch. The consumer needs only
-    /// later writes, so any change log created before this time is complete enough.
+    /// When the consumer subscribed, in microseconds since the Unix epoch. A change log created
+    /// before this time contains every write that the consumer needs.
     pub subscribed_at_us: u64,
-    /// Whether the consumer has already seen all tombstones that may have been purged. If not, a
-    /// log that was populated by a transfer may be missing deletes.
+    /// Whether the consumer caught up recently enough to have seen every tombstone that may have
+    /// been purged. If false, the change log of a newly rebuilt replica may lack deletes that the
+    /// consumer needs.
     pub is_within_retention: bool,
     /// Maximum number of items in the response.
     pub limit: u32,
@@ -245,9 +256,10 @@ pub struct ChangeRetention {
     /// The current time, in microseconds since the Unix epoch.
     pub now_us: u64,
     /// Retention per table, in microseconds. The store drops the changes of all other tables.
-    pub tables: Vec<(TableId, u64)>,
-    /// Whether to advance sequence numbers past `now_us`. Set at startup and for new tables: a
-    /// restored disk could otherwise reuse numbers that consumers have already passed.
+    pub retention_us_by_table: Vec<(TableId, u64)>,
+    /// Whether to advance the change log's sequence numbers past `now_us`. Set at startup and for
+    /// new tables, so that a disk restored from backup never reuses sequence numbers that consumers
+    /// have already read.
     pub advances_sequence: bool,
 }
 
@@ -279,9 +291,9 @@ pub struct CatchUpPoint {
 }
 
 impl CatchUpPoint {
-    /// Returns whether a consumer that resumes at `now` cannot have missed a purged tombstone; see
-    /// [`ChangeLogRead::is_within_retention`]. Returns `None` if it cannot resume at all: the
-    /// retention has passed and the layout has changed, so any primary's log may have gaps.
+    /// Returns whether a consumer resuming at `now` caught up recently enough to have seen every
+    /// purged tombstone. Returns `None` if the consumer cannot resume at all, because the retention
+    /// period has passed and the partition layout has changed since.
     pub fn is_within_retention(&self, now: CatchUpPoint, retention_ms: u64) -> Option<bool> {
         let max_lag_us =
             retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS / 2).saturating_mul(1_000);
@@ -330,12 +342,12 @@ impl ChangeFeedCursor {
     pub fn covers_all_partitions(&self, partitions: u32) -> bool {
         let listed_partitions = self.sources.iter();
         let listed_partitions = listed_partitions.flat_map(|source| source.partitions.iter());
-        let are_valid =
+        let are_sources_valid =
             self.sources.iter().all(|source| source.partitions.is_valid_for(partitions));
         let mut seen_partitions = BTreeSet::new();
-        are_valid && { listed_partitions }.all(|partition| seen_partitions.insert(partition)) && {
-            seen_partitions.len() == partitions as usize
-        }
+        are_sources_valid
+            && { listed_partitions }.all(|partition| seen_partitions.insert(partition))
+            && { seen_partitions.len() == partitions as usize }
     }
 }
 
@@ -369,17 +381,21 @@ mod tests {
             position: ChangeLogPosition::default(),
             caught_up: CatchUpPoint::default(),
         };
-        let cursor =
+        let make_cursor =
             |source: Vec<CursorSource>| ChangeFeedCursor { subscribed_at_us: 0, sources: source };
         assert!(
-            cursor(vec![source(&[(0, 1), (3, 3)]), source(&[(2, 2)])]).covers_all_partitions(4)
+            make_cursor(vec![source(&[(0, 1), (3, 3)]), source(&[(2, 2)])])
+                .covers_all_partitions(4)
         );
         assert!(
-            !cursor(vec![source(&[(0, 1), (3, 3)])]).covers_all_partitions(4),
+            !make_cursor(vec![source(&[(0, 1), (3, 3)])]).covers_all_partitions(4),
             "a partition is missing"
         );
-        assert!(!cursor(vec![source(&[(0, 3)]), source(&[(2, 2)])]).covers_all_partitions(4));
-        assert!(!cursor(vec![source(&[(0, u32::MAX)])]).covers_all_partitions(4));
-        assert!(!cursor(vec![source(&[(2, 3), (0, 1)])]).covers_all_partitions(4), "out of order");
+        assert!(!make_cursor(vec![source(&[(0, 3)]), source(&[(2, 2)])]).covers_all_partitions(4));
+        assert!(!make_cursor(vec![source(&[(0, u32::MAX)])]).covers_all_partitions(4));
+        assert!(
+            !make_cursor(vec![source(&[(2, 3), (0, 1)])]).covers_all_partitions(4),
+            "out of order"
+        );
     }
 }

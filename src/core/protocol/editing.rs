@@ -23,7 +23,7 @@ pub struct DocumentEdit {
     pub body: Bytes,
     /// Whether the body is the full modified document instead of an operation.
     pub is_full_document: bool,
-    /// The causal context of the version that the client edited.
+    /// The causal context of the document state that the client edited.
     pub client_context: Context,
     /// Whether to respond with only a causal context and no document, because the client keeps
     /// editing its local copy.
@@ -34,8 +34,8 @@ pub struct DocumentEdit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct DotRange {
     pub actor: Actor,
-    pub first: u64,
-    pub last: u64,
+    pub first_counter: u64,
+    pub last_counter: u64,
 }
 
 /// The metadata that a WASM module needs to reconstruct the document state that the client edited.
@@ -98,8 +98,9 @@ impl DocumentEdit {
 
     /// Returns the ranges of one actor's writes that the client has not seen.
     fn unseen_writes(&self, actor: Actor, item_counters: &ActorCounters) -> Vec<DotRange> {
-        let client_entry = node_entries(&self.client_context).find(|(other, _)| *other == actor);
-        let (contiguous, dot_cloud) = client_entry
+        let client_entry =
+            node_entries(&self.client_context).find(|(other_actor, _)| *other_actor == actor);
+        let (contiguous_counter, dot_cloud) = client_entry
             .map_or((0, &[][..]), |(_, entry)| (entry.contiguous, &entry.dot_cloud[..]));
         // Start at the actor's lowest recorded counter: context truncation may have dropped the
         // actor's earlier writes.
@@ -107,16 +108,16 @@ impl DocumentEdit {
             0 => item_counters.dot_cloud.first().copied().unwrap_or(1),
             _ => 1,
         };
-        let (mut ranges, mut first) =
-            (Vec::new(), first_known_counter.max(contiguous.saturating_add(1)));
+        let (mut ranges, mut first_counter) =
+            (Vec::new(), first_known_counter.max(contiguous_counter.saturating_add(1)));
         for seen_counter in
             dot_cloud.iter().copied().chain([item_counters.max_counter().saturating_add(1)])
         {
-            if first < seen_counter {
-                let last = seen_counter - 1;
-                ranges.push(DotRange { actor, first, last });
+            if first_counter < seen_counter {
+                let last_counter = seen_counter - 1;
+                ranges.push(DotRange { actor, first_counter, last_counter });
             }
-            first = first.max(seen_counter.saturating_add(1));
+            first_counter = first_counter.max(seen_counter.saturating_add(1));
         }
         ranges
     }
@@ -129,9 +130,9 @@ impl DocumentEdit {
         context
     }
 
-    /// Returns the causal context for the response to a retried edit that was already applied. If
-    /// the node that applied the edit has written the item since, the edit's dot is unknown: the
-    /// result is then empty, and the client must read again.
+    /// Returns the causal context for the response to a retried edit that was already applied.
+    /// Returns an empty context, which forces the client to read again, if a later write has made
+    /// the edit's dot (write id) impossible to identify.
     pub(crate) fn context_after_retry(
         &self,
         idempotency: IdempotencyRecord,
@@ -192,7 +193,8 @@ mod tests {
             .resolve_base(item_context, max_actors)
             .expect("the edit is accepted")
             .unseen_writes;
-        let to_tuple = |range: DotRange| (range.actor.node.0, range.first, range.last);
+        let to_tuple =
+            |range: DotRange| (range.actor.node.0, range.first_counter, range.last_counter);
         ranges.into_iter().map(to_tuple).collect()
     }
 

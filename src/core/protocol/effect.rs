@@ -104,7 +104,7 @@ pub enum Input {
 
 impl Input {
     /// Marks a client request as timed out, because it was queued for too long.
-    pub fn expire(&mut self) {
+    pub fn mark_timed_out(&mut self) {
         match self {
             Input::Client { item, .. } => item.timeout_ms = 0,
             Input::Strict { item, .. } => item.timeout_ms = 0,
@@ -208,7 +208,7 @@ pub struct ScanPageRequest {
     /// Whether to exclude fallback nodes.
     pub strict_quorum: bool,
     /// Whether the scan has lower priority than client requests.
-    pub background: bool,
+    pub low_priority: bool,
     pub timeout_ms: u64,
 }
 
@@ -217,7 +217,7 @@ pub struct ScanPageRequest {
 pub struct ScanPage {
     pub items: Vec<PageItem>,
     /// The start of the next page; `None` if the scan is complete.
-    pub next: Option<ScanPosition>,
+    pub next_position: Option<ScanPosition>,
     /// Number of rows scanned, including tombstones.
     pub rows_scanned: u64,
     /// The last node that the page was read from.
@@ -234,7 +234,7 @@ pub struct PageItem {
     /// The response that a GET would return. Has no siblings in a hash-only scan.
     pub response: Response,
     /// Whether the item has expired.
-    pub expired: bool,
+    pub is_expired: bool,
 }
 
 /// Identifies a hint by store file and sequence number. Rewriting a hint assigns a new id, so
@@ -312,8 +312,8 @@ pub enum StoreRequest {
     /// Reads the change log of some partitions of a table, starting after a position.
     ReadChanges {
         params: changes::ChangeLogRead,
-        /// The table's replication factor, which selects the sync points (log positions at which
-        /// two replicas were equal).
+        /// The table's replication factor. Selects the recorded mappings from a peer's change log
+        /// positions to local positions.
         replication_factor: ReplicationFactor,
         /// Limit on the total value size. At least one item is returned if there is any.
         max_bytes: usize,
@@ -323,14 +323,15 @@ pub enum StoreRequest {
     RecordSyncPoints {
         /// The id of the peer's change log.
         peer_log_id: u64,
-        /// The index of the time period that these sync points belong to. The store keeps only the
-        /// last few sync points per period.
-        period: u64,
+        /// The index of the time interval in which these log position pairs were recorded. The
+        /// store keeps only the last few pairs per interval.
+        period_index: u64,
         sync_points: Vec<LogSyncPoint>,
     },
-    /// Reads a row to detect a retried write. If the idempotency key was used before, the returned
-    /// causal context includes that key, even after [eviction](kinfold_causality::evicted_keys). If
-    /// the key is new and `hash_only` is set, only the state hash is returned.
+    /// Reads a row and looks up an idempotency key, to detect a retried write. If the idempotency
+    /// key was used before, the returned causal context includes it, even after
+    /// [eviction](kinfold_causality::evicted_keys). Otherwise, `hash_only` limits the reply to the
+    /// state hash.
     ReadForDedup {
         partition: Partition,
         key: ItemKey,
@@ -354,8 +355,8 @@ pub enum StoreReply {
     Updated(MutationOutcome, Option<LeafChange>),
     Hints(Vec<Hint>),
     HintCounts(Vec<(NodeId, u64)>),
-    /// The number of hints, in reply to `CountPartitionHints`, or of store files with more keys to
-    /// delete, in reply to `ExpireIdempotencyKeys`.
+    /// A count. For `CountPartitionHints`, the number of hints. For `ExpireIdempotencyKeys`, the
+    /// number of store files that still have expired idempotency keys.
     Count(u64),
     /// Merkle leaves in key order. `done` is true if there are no more.
     Leaves {
@@ -383,7 +384,8 @@ pub enum StoreReply {
     Strict(StrictStoreReply),
 }
 
-/// The result of a request to the store. `T` is the payload type, if the request is known.
+/// The result of a store request. `T` is the reply type of a specific request, or [`StoreReply`]
+/// for any request.
 pub type StoreResult<T = StoreReply> = Result<T, StoreError>;
 
 /// The metadata of one row in a Merkle tree.

@@ -67,29 +67,30 @@ pub struct QuorumRead {
     /// while `joined_state` is empty.
     joined_hash: StateHash,
     has_responded: bool,
-    finished: bool,
+    is_finished: bool,
 }
 
 impl QuorumRead {
-    /// Starts a read. The first `n` nodes of `preference` are the primaries. The full state is read
-    /// locally if possible, which saves a transfer. `is_up` queries the failure detector.
+    /// Starts a quorum read. The first `n` nodes of `preference_list` are the primaries. Reads the
+    /// full state from the local replica if possible, to save a transfer. `is_up` queries the
+    /// failure detector.
     pub fn new(
-        preference: &[NodeId],
+        preference_list: &[NodeId],
         n: usize,
         r: usize,
         strict_quorum: bool,
-        me: NodeId,
+        local_node: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> (Self, Vec<GetAction>) {
         let candidate_count =
-            if strict_quorum { n.min(preference.len()) } else { preference.len() };
-        let mut replicas: Vec<Replica> = preference[..candidate_count]
+            if strict_quorum { n.min(preference_list.len()) } else { preference_list.len() };
+        let mut replicas: Vec<Replica> = preference_list[..candidate_count]
             .iter()
             .enumerate()
             .map(|(index, &node)| Replica {
                 node,
                 is_primary: index < n,
-                is_up: node == me || is_up(node),
+                is_up: node == local_node || is_up(node),
                 status: ReplicaReadStatus::NotRequested,
             })
             .collect();
@@ -105,21 +106,21 @@ impl QuorumRead {
             joined_state: SiblingSet::new(),
             joined_hash: StateHash([0; 16]),
             has_responded: false,
-            finished: false,
+            is_finished: false,
         };
-        let initial_count =
+        let initial_read_count =
             quorum_read.n.min(live_count.max(quorum_read.r)).min(quorum_read.replicas.len());
-        let full_read_index = quorum_read.replicas[..initial_count]
+        let full_read_index = quorum_read.replicas[..initial_read_count]
             .iter()
-            .position(|replica| replica.node == me)
+            .position(|replica| replica.node == local_node)
             .unwrap_or(0);
-        let mut actions = Vec::with_capacity(initial_count);
-        for index in 0..initial_count {
+        let mut actions = Vec::with_capacity(initial_read_count);
+        for index in 0..initial_read_count {
             quorum_read.read_replica(index, index != full_read_index, &mut actions);
         }
         // Check right away whether the read has failed, since there are fewer than R candidate
         // nodes.
-        if initial_count < r {
+        if initial_read_count < r {
             quorum_read.advance(&mut actions);
         }
         (quorum_read, actions)
@@ -136,7 +137,7 @@ impl QuorumRead {
 
     /// Returns whether the read, including read repair, is finished.
     pub fn is_finished(&self) -> bool {
-        self.finished
+        self.is_finished
     }
 
     /// Handles a replica's response.
@@ -220,11 +221,11 @@ impl QuorumRead {
         actions
     }
 
-    /// Hedges a slow read: queries one more node and, if no full state has arrived, requests it
-    /// from a replica that returned a hash.
+    /// Hedges a slow read by querying one more node. If only hashes have arrived so far, also
+    /// requests the full state from a replica that returned a hash.
     pub fn on_hedge(&mut self) -> Vec<GetAction> {
         let mut actions = Vec::new();
-        if self.has_responded || self.finished {
+        if self.has_responded || self.is_finished {
             return actions;
         }
         if !self
@@ -256,7 +257,7 @@ impl QuorumRead {
                 replica.status = ReplicaReadStatus::Failed;
             }
         }
-        if !self.has_responded && !self.finished {
+        if !self.has_responded && !self.is_finished {
             self.has_responded = true;
             actions.push(GetAction::QuorumUnmet { responses: self.quorum_count() as u32 });
         }
@@ -269,7 +270,7 @@ impl QuorumRead {
     }
 
     /// Returns whether a full replica state with this hash has been merged into the read result.
-    fn has_joined(&self, hash: StateHash) -> bool {
+    fn has_merged_state(&self, hash: StateHash) -> bool {
         self.replicas.iter().any(|replica| replica.status == ReplicaReadStatus::StateMerged(hash))
     }
 
@@ -279,7 +280,7 @@ impl QuorumRead {
         let counts_for_quorum = |replica: &&Replica| match replica.status {
             ReplicaReadStatus::StateMerged(_) => true,
             ReplicaReadStatus::HashReceived(hash) => {
-                self.has_joined(hash) || is_planted(PlantedBug::MismatchedDigestCounts)
+                self.has_merged_state(hash) || is_planted(PlantedBug::MismatchedDigestCounts)
             }
             _ => false,
         };
@@ -302,7 +303,7 @@ impl QuorumRead {
     fn unmatched_hash_count(&self) -> usize {
         let is_unmatched = |replica: &&Replica| match replica.status {
             ReplicaReadStatus::HashReceived(hash) => {
-                !self.has_joined(hash) && !is_planted(PlantedBug::MismatchedDigestCounts)
+                !self.has_merged_state(hash) && !is_planted(PlantedBug::MismatchedDigestCounts)
             }
             _ => false,
         };
@@ -310,7 +311,7 @@ impl QuorumRead {
     }
 
     fn advance(&mut self, actions: &mut Vec<GetAction>) {
-        if self.finished {
+        if self.is_finished {
             return;
         }
         let has_full_state = self
@@ -324,12 +325,12 @@ impl QuorumRead {
                     | ReplicaReadStatus::FullStateRequested(_)
             )
         });
-        // On a digest mismatch, fetch that replica's full state. If there is no full state yet,
-        // fetch just one.
+        // Request the full state from each replica whose hash matches no state received so far. If
+        // no full state has arrived yet, ask only one replica.
         if has_full_state || !is_state_in_flight {
             for index in 0..self.replicas.len() {
                 if let ReplicaReadStatus::HashReceived(hash) = self.replicas[index].status
-                    && !self.has_joined(hash)
+                    && !self.has_merged_state(hash)
                 {
                     self.read_replica(index, false, actions);
                     if !has_full_state {
@@ -372,10 +373,10 @@ impl QuorumRead {
     }
 
     fn finish(&mut self, actions: &mut Vec<GetAction>) {
-        if self.finished {
+        if self.is_finished {
             return;
         }
-        self.finished = true;
+        self.is_finished = true;
         if self.joined_state.is_empty() {
             return;
         }
@@ -438,8 +439,8 @@ mod tests {
         strict_quorum: bool,
         down_nodes: &[u64],
     ) -> (QuorumRead, Vec<GetAction>) {
-        let preference: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
-        QuorumRead::new(&preference, 3, r, strict_quorum, NodeId(1), |node| {
+        let preference_list: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
+        QuorumRead::new(&preference_list, 3, r, strict_quorum, NodeId(1), |node| {
             !down_nodes.contains(&node.0)
         })
     }
@@ -460,20 +461,23 @@ mod tests {
 
     #[test]
     fn mismatched_hash_counts_only_after_full_read() {
-        let (old, new) = (state(&[1]), state(&[1, 2]));
+        let (old_state, new_state) = (state(&[1]), state(&[1, 2]));
         let (mut quorum_read, _) = start_read(3, 2, false, &[]);
-        assert_eq!(quorum_read.on_response(NodeId(1), ReadResponse::State(old.clone())), []);
+        assert_eq!(quorum_read.on_response(NodeId(1), ReadResponse::State(old_state.clone())), []);
         assert_eq!(
-            quorum_read.on_response(NodeId(2), hash_response(&new)),
+            quorum_read.on_response(NodeId(2), hash_response(&new_state)),
             [read_replica(2, false)]
         );
         assert_eq!(
-            quorum_read.on_response(NodeId(2), ReadResponse::State(new.clone())),
-            [respond_action(&new)]
+            quorum_read.on_response(NodeId(2), ReadResponse::State(new_state.clone())),
+            [respond_action(&new_state)]
         );
         // The last response triggers read repair of both stale replicas.
-        let repair = |node| GetAction::Repair { node: NodeId(node), set: new.clone() };
-        assert_eq!(quorum_read.on_response(NodeId(3), hash_response(&old)), [repair(1), repair(3)]);
+        let repair_action = |node| GetAction::Repair { node: NodeId(node), set: new_state.clone() };
+        assert_eq!(
+            quorum_read.on_response(NodeId(3), hash_response(&old_state)),
+            [repair_action(1), repair_action(3)]
+        );
     }
 
     #[test]
@@ -494,12 +498,15 @@ mod tests {
     fn empty_fallback_does_not_count_towards_quorum() {
         let (mut quorum_read, actions) = start_read(5, 2, false, &[2, 3]);
         assert_eq!(actions, [read_replica(1, false), read_replica(4, true), read_replica(5, true)]);
-        let empty = SiblingSet::new();
-        assert_eq!(quorum_read.on_response(NodeId(1), ReadResponse::State(empty.clone())), []);
-        assert_eq!(quorum_read.on_response(NodeId(4), hash_response(&empty)), []);
+        let empty_state = SiblingSet::new();
+        assert_eq!(
+            quorum_read.on_response(NodeId(1), ReadResponse::State(empty_state.clone())),
+            []
+        );
+        assert_eq!(quorum_read.on_response(NodeId(4), hash_response(&empty_state)), []);
         // A fallback's empty full state does not count towards R, so the read tries the primaries
         // that seem down.
-        let actions = quorum_read.on_response(NodeId(5), ReadResponse::State(empty));
+        let actions = quorum_read.on_response(NodeId(5), ReadResponse::State(empty_state));
         assert_eq!(actions, [read_replica(2, false)]);
         assert_eq!(quorum_read.on_failure(NodeId(2)), [read_replica(3, false)]);
         assert_eq!(quorum_read.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 1 }]);
@@ -516,9 +523,9 @@ mod tests {
     #[test]
     fn failed_read_is_not_treated_as_absent() {
         let (mut quorum_read, _) = start_read(3, 3, false, &[]);
-        let empty = SiblingSet::new();
-        quorum_read.on_response(NodeId(1), ReadResponse::State(empty.clone()));
-        quorum_read.on_response(NodeId(2), hash_response(&empty));
+        let empty_state = SiblingSet::new();
+        quorum_read.on_response(NodeId(1), ReadResponse::State(empty_state.clone()));
+        quorum_read.on_response(NodeId(2), hash_response(&empty_state));
         assert_eq!(quorum_read.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 2 }]);
     }
 

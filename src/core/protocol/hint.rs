@@ -15,7 +15,7 @@ use crate::effect::{Hint, HintId};
 pub const HINT_BATCH_SIZE: usize = 64;
 /// Interval between checks for hints whose target is up.
 pub const HINT_INTERVAL_MS: u64 = 1_000;
-/// Time after which an unfinished batch counts as failed.
+/// Time after which a batch of hints that the target has not fully acknowledged counts as failed.
 pub const HINT_TIMEOUT_MS: u64 = 10_000;
 /// Maximum backoff after repeated delivery failures.
 pub const HINT_BACKOFF_MAX_MS: u64 = 30_000;
@@ -34,10 +34,10 @@ pub struct DeliveredHint {
 struct HintTarget {
     /// Estimated number of stored hints for the target. The store is authoritative.
     hint_count: u64,
-    not_before_ms: u64,
-    failures: u32,
+    retry_at_ms: u64,
+    consecutive_failures: u32,
     /// When the last batch of hints for this target node started, on the monotonic clock.
-    started_ms: u64,
+    last_batch_started_ms: u64,
     batch: Option<HintBatch>,
 }
 
@@ -58,35 +58,35 @@ pub struct HintScheduler {
 
 impl HintScheduler {
     /// Initializes the hint counts from the store at startup.
-    pub fn on_counts(&mut self, counts: &[(NodeId, u64)]) {
+    pub fn set_initial_counts(&mut self, counts: &[(NodeId, u64)]) {
         for (node, count) in counts {
             self.targets.entry(*node).or_default().hint_count = *count;
         }
     }
 
     /// Records one new hint for each of `nodes`.
-    pub fn on_added(&mut self, nodes: &[NodeId]) {
+    pub fn on_hints_added(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             self.targets.entry(*node).or_default().hint_count += 1;
         }
     }
 
-    /// Estimates the number of hints for `node`. A rewritten hint counts twice until it is
-    /// delivered.
+    /// Estimates the number of hints stored for `node`. May overcount, because overwriting an
+    /// undelivered hint also increments the count.
     pub fn hint_count(&self, node: NodeId) -> u64 {
         self.targets.get(&node).map_or(0, |target| target.hint_count)
     }
 
     /// Estimates the total number of stored hints.
-    pub fn total(&self) -> u64 {
+    pub fn total_hint_count(&self) -> u64 {
         self.targets.values().map(|target| target.hint_count).sum()
     }
 
     /// Resets the backoff of a target that has recovered.
     pub fn on_node_up(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            target.not_before_ms = 0;
-            target.failures = 0;
+            target.retry_at_ms = 0;
+            target.consecutive_failures = 0;
         }
     }
 
@@ -104,17 +104,17 @@ impl HintScheduler {
             .filter(|(node, target)| {
                 target.hint_count > 0
                     && target.batch.is_none()
-                    && now_ms >= target.not_before_ms
+                    && now_ms >= target.retry_at_ms
                     && is_up(**node)
             })
-            .map(|(node, target)| (target.started_ms, *node))
+            .map(|(node, target)| (target.last_batch_started_ms, *node))
             .collect();
         // Serve the least recently served target first, to prevent starvation.
         due_targets.sort_unstable();
         due_targets.truncate(max_targets);
         for (_, node) in &due_targets {
             if let Some(target) = self.targets.get_mut(node) {
-                target.started_ms = now_ms;
+                target.last_batch_started_ms = now_ms;
                 target.batch = Some(HintBatch {
                     unacknowledged_ids: BTreeSet::new(),
                     delivered_hints: Vec::new(),
@@ -161,11 +161,11 @@ impl HintScheduler {
     }
 
     /// Records the target's acknowledgement of a hint.
-    pub fn on_delivered(&mut self, node: NodeId, delivered: DeliveredHint) {
+    pub fn on_delivered(&mut self, node: NodeId, delivered_hint: DeliveredHint) {
         if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut())
-            && batch.unacknowledged_ids.remove(&delivered.id)
+            && batch.unacknowledged_ids.remove(&delivered_hint.id)
         {
-            batch.delivered_hints.push(delivered);
+            batch.delivered_hints.push(delivered_hint);
         }
     }
 
@@ -201,16 +201,16 @@ impl HintScheduler {
                 continue;
             };
             if batch.has_failed || !batch.unacknowledged_ids.is_empty() || batch.is_loading {
-                let backoff_ms = HINT_INTERVAL_MS << target.failures.min(5);
-                target.not_before_ms = now_ms + backoff_ms.min(HINT_BACKOFF_MAX_MS);
-                target.failures += 1;
+                let backoff_ms = HINT_INTERVAL_MS << target.consecutive_failures.min(5);
+                target.retry_at_ms = now_ms + backoff_ms.min(HINT_BACKOFF_MAX_MS);
+                target.consecutive_failures += 1;
             } else {
-                target.failures = 0;
+                target.consecutive_failures = 0;
             }
             target.hint_count =
                 target.hint_count.saturating_sub(batch.delivered_hints.len() as u64).max(1);
             if !batch.delivered_hints.is_empty() {
-                finished_batches.push((target.started_ms, batch.delivered_hints));
+                finished_batches.push((target.last_batch_started_ms, batch.delivered_hints));
             }
         }
         finished_batches
@@ -225,7 +225,7 @@ mod tests {
     fn targets_are_served_round_robin() {
         let nodes = ["x", "y", "z"].map(NodeId::from_name);
         let mut scheduler = HintScheduler::default();
-        scheduler.on_counts(&nodes.map(|node| (node, 1_000)));
+        scheduler.set_initial_counts(&nodes.map(|node| (node, 1_000)));
         let mut scheduled_targets = Vec::new();
         for now_ms in 1..=6 {
             let due_targets = scheduler.start_due_batches(now_ms, 1, |_| true);

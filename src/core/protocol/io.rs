@@ -93,8 +93,8 @@ pub(super) enum Job {
     IngestRow(RowSource),
     /// Reads rows or leaves to serve a peer's request.
     ServePeerRequest(u64),
-    /// A store request for handing off rows that belong on other nodes. Holds the id of the handoff
-    /// step.
+    /// A store request for transferring rows that belong on other nodes. Holds an id that matches
+    /// the result to the transfer.
     MisplacedHandoff(u64),
     /// Reads or deletes a batch of expired items.
     ExpiryBatch(u64),
@@ -143,7 +143,8 @@ pub(super) enum InternalEvent {
     CancelIngest(RowSource),
     /// The result of storing a row that a peer sent.
     RowIngested(RowSource, StoreResult),
-    /// A rebuild needs these Merkle trees compared with the peer's, at high priority.
+    /// Requests a high-priority comparison of these Merkle trees with the peer's, to rebuild this
+    /// node's replicas.
     CompareTrees(NodeId, Vec<(Partition, ReplicationFactor)>),
     /// Syncing a Merkle tree with a peer has ended. Holds the time as of which the tree is in sync,
     /// or `None` if the sync failed.
@@ -153,8 +154,8 @@ pub(super) enum InternalEvent {
     RecordSyncPoints(u64, Vec<LogSyncPoint>),
 }
 
-/// How long the disk counts as full after a write failed for lack of space. Gives peers time to
-/// resend the missed writes.
+/// How long the node keeps treating its disk as full after a write failed for lack of space. The
+/// delay gives peers time to resend the failed writes.
 const DISK_FULL_COOLDOWN_MS: u64 = 30_000;
 
 /// The mutable node-wide state that all components share.
@@ -169,7 +170,7 @@ pub(super) struct NodeState {
     pub incarnation: u64,
     /// Whether the node is shutting down. It then rejects forwarded requests, so that senders retry
     /// elsewhere.
-    pub draining: bool,
+    pub is_draining: bool,
     /// When a write last failed because the disk was full.
     pub disk_full_at_ms: Option<u64>,
     pub repair_settings: RepairSettings,
@@ -192,7 +193,7 @@ impl NodeState {
             clock: ClusterClock::default(),
             rng,
             incarnation,
-            draining: false,
+            is_draining: false,
             disk_full_at_ms: None,
             repair_settings: RepairSettings::default(),
             budget: BackgroundBudget::default(),
@@ -229,7 +230,7 @@ impl NodeState {
         }
     }
 
-    /// Returns the parameters for minting a dot, including a new random epoch.
+    /// Returns the inputs for generating a dot (write id), including a new random actor epoch.
     pub fn mint_params(&mut self) -> MintParams {
         MintParams {
             node: self.me,
@@ -239,14 +240,14 @@ impl NodeState {
         }
     }
 
-    /// Submits a store request whose result is routed by `job`.
+    /// Submits a request to the local store. `job` determines which component receives the result.
     pub fn store(&mut self, job: Job, request: StoreRequest) {
         let id = JobId(self.next_id());
         self.jobs.insert(id, job);
         self.effects.push(Effect::Store { job: id, request });
     }
 
-    /// Submits a module request whose result is routed by `job`.
+    /// Submits a WASM module call. `job` determines which component receives the result.
     pub fn run_module(&mut self, job: Job, request: ModuleRequest) {
         let id = JobId(self.next_id());
         self.jobs.insert(id, job);

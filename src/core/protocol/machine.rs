@@ -71,7 +71,8 @@ pub use crate::item::rendering::{merged_content_type, module_siblings};
 pub use crate::repair::rebuild::TransferProgress;
 pub use crate::repair::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
 
-/// Builds the context for a component call, borrowing only the node state and the cluster view.
+/// Builds the `Io` context that is passed to a component. Borrows only the node state and the
+/// cluster view, so that the component can be borrowed mutably too.
 macro_rules! io {
     ($machine:ident) => {
         &mut $crate::io::Io::new(&mut $machine.node_state, &$machine.cluster)
@@ -117,9 +118,9 @@ impl Machine {
         mut rng: RandomSource,
     ) -> (Self, Vec<Effect>) {
         let membership = Membership::new(identity, timing, persisted_membership, rng());
-        let me = membership.me().node;
-        // Start ids at a random value, so that a late response to the previous process matches no
-        // new request.
+        let me = membership.local_member().node;
+        // Start message ids at a random value, so that a late response to a request sent before the
+        // restart matches no new request.
         let first_id = rng() >> 1;
         // Randomize the incarnation, so that this process starts new version vector actors and
         // never reuses a dot. The disk may have been restored from a backup, which cannot be
@@ -167,7 +168,7 @@ impl Machine {
     /// Processes one input and returns its effects.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Effect> {
         self.handle_input(now, input);
-        self.flush_batch();
+        self.flush_batched_reads();
         std::mem::take(&mut self.node_state.effects)
     }
 
@@ -182,12 +183,12 @@ impl Machine {
         for input in inputs {
             self.handle_input(now, input);
         }
-        self.flush_batch();
+        self.flush_batched_reads();
         std::mem::swap(&mut self.node_state.effects, effects);
     }
 
     /// Starts one ReadIndex round for all strict reads in the input batch.
-    fn flush_batch(&mut self) {
+    fn flush_batched_reads(&mut self) {
         if self.strict.has_batched_reads() {
             self.strict.flush_batch(io!(self));
         }
@@ -209,7 +210,7 @@ impl Machine {
                     ItemOperation::Restore { .. } => self.node_state.budget.on_request(),
                     _ => self.node_state.budget.on_client_request(),
                 }
-                self.coordinator.on_client(io!(self), request, item);
+                self.coordinator.on_client_request(io!(self), request, item);
             }
             Input::Peer { from, message } => self.on_message(from, message),
             Input::Undelivered { to, message, overloaded } => {
@@ -235,7 +236,7 @@ impl Machine {
             Input::ModuleSaveFailed { digest } => self.modules.on_save_failed(digest),
             Input::LocalUsage { usage } => self.broadcast_usage(&usage),
             Input::ScanPage { request, params } => {
-                if !params.background {
+                if !params.low_priority {
                     self.node_state.budget.on_client_request();
                 }
                 self.scans.on_request(io!(self), request, params);
@@ -250,7 +251,7 @@ impl Machine {
             }
             Input::Strict { request, item } => {
                 self.node_state.budget.on_client_request();
-                self.strict.on_client(io!(self), request, *item);
+                self.strict.on_client_request(io!(self), request, *item);
             }
         }
         self.dispatch_internal_events();
@@ -303,7 +304,8 @@ impl Machine {
         let (hints, cluster) = (&self.hints, &self.cluster);
         let has_pending_hints = || {
             let mut members = cluster.membership.members();
-            members.any(|member| hints.count_for(member.node) > 0 && cluster.is_up(member.node))
+            members
+                .any(|member| hints.hint_count_for(member.node) > 0 && cluster.is_up(member.node))
         };
         self.misplaced_handoff.tick(io!(self), self.tree_builder.trees(), has_pending_hints);
         self.tombstone_gc.tick(io!(self));
@@ -322,16 +324,18 @@ impl Machine {
     /// Dispatches queued internal events until none remain.
     fn dispatch_internal_events(&mut self) {
         while let Some(event) = self.node_state.next_internal_event() {
-            self.dispatch(event);
+            self.dispatch_internal_event(event);
         }
     }
 
-    fn dispatch(&mut self, event: InternalEvent) {
+    fn dispatch_internal_event(&mut self, event: InternalEvent) {
         let trees = self.tree_builder.trees();
         match event {
-            InternalEvent::Unsendable(id) => self.on_lost(id, true),
+            InternalEvent::Unsendable(id) => self.on_request_lost(id, true),
             InternalEvent::Loopback(message) => self.on_rpc_message(self.node_state.me, message),
-            InternalEvent::Resume(request_id) => self.coordinator.resume(io!(self), request_id),
+            InternalEvent::Resume(request_id) => {
+                self.coordinator.on_lock_acquired(io!(self), request_id)
+            }
             InternalEvent::PeerTimedOut(node) => {
                 let now_ms = self.node_state.now.monotonic_ms;
                 self.cluster.membership.on_timeout(node, now_ms);
@@ -345,18 +349,18 @@ impl Machine {
                 self.ingest.enqueue(io!(self), source, partition, rows);
             }
             InternalEvent::CancelIngest(source) => self.ingest.discard_from(source),
-            InternalEvent::RowIngested(RowSource::Session(id), stored) => {
-                let stored = stored.is_ok();
-                self.anti_entropy.on_row_ingested(io!(self), trees, id, stored);
+            InternalEvent::RowIngested(RowSource::Session(id), store_outcome) => {
+                let store_outcome = store_outcome.is_ok();
+                self.anti_entropy.on_row_ingested(io!(self), trees, id, store_outcome);
             }
-            InternalEvent::RowIngested(RowSource::PeerRequest(request_id), stored) => {
-                self.peer_requests.on_row_ingested(io!(self), request_id, stored);
+            InternalEvent::RowIngested(RowSource::PeerRequest(request_id), store_outcome) => {
+                self.peer_requests.on_row_ingested(io!(self), request_id, store_outcome);
             }
             InternalEvent::CompareTrees(peer, tree_ids) => {
                 self.anti_entropy.send_roots(io!(self), trees, peer, &tree_ids, true);
             }
             InternalEvent::TreeSyncFinished(target, started_ms) => {
-                self.rebuild.on_compared(io!(self), target, started_ms);
+                self.rebuild.on_tree_sync_finished(io!(self), target, started_ms);
             }
             InternalEvent::RecordSyncPoints(peer_log_id, sync_points) => {
                 self.change_log.record_sync_points(io!(self), peer_log_id, sync_points)
@@ -366,8 +370,8 @@ impl Machine {
 
     /// Executes the effects of the membership protocol.
     fn execute_gossip_effects(&mut self, gossip_effects: Vec<MembershipEffect>) {
-        for event in gossip_effects {
-            match event {
+        for gossip_effect in gossip_effects {
+            match gossip_effect {
                 MembershipEffect::Send { to, address, message } => self
                     .node_state
                     .effects
@@ -423,16 +427,16 @@ impl Machine {
     /// Calls the catalog publisher, and then executes the resulting gossip effects.
     fn with_publisher(
         &mut self,
-        step: impl FnOnce(&mut CatalogPublisher, &mut PublisherContext<'_>),
+        call_publisher: impl FnOnce(&mut CatalogPublisher, &mut PublisherContext<'_>),
     ) {
         let mut gossip_effects = Vec::new();
         let mut ctx = PublisherContext {
             node_state: &mut self.node_state,
             cluster: &mut self.cluster,
             modules: &self.modules,
-            gossip: &mut gossip_effects,
+            membership_effects: &mut gossip_effects,
         };
-        step(&mut self.publisher, &mut ctx);
+        call_publisher(&mut self.publisher, &mut ctx);
         self.execute_gossip_effects(gossip_effects);
     }
 
@@ -446,7 +450,8 @@ impl Machine {
         }
     }
 
-    /// Advances the data transfer to this node, and gossips its completion.
+    /// Advances the transfer of partition data to this node, and gossips the layout version once
+    /// the transfer is complete.
     fn advance_rebuild(&mut self) {
         let synced_layout = self.rebuild.tick(io!(self), self.tree_builder.trees());
         if let Some(incomplete_partitions) = self.rebuild.take_incomplete_partitions() {
@@ -462,14 +467,14 @@ impl Machine {
     /// Leaves the cluster if this node is decommissioning and has handed off all its data.
     fn try_finish_decommission(&mut self) {
         let membership = &self.cluster.membership;
-        if membership.me().status != MemberStatus::Leaving {
+        if membership.local_member().status != MemberStatus::Leaving {
             return;
         }
-        let no_hints = membership.members().all(|member| {
-            member.status == MemberStatus::Removed || self.hints.count_for(member.node) == 0
+        let all_hints_delivered = membership.members().all(|member| {
+            member.status == MemberStatus::Removed || self.hints.hint_count_for(member.node) == 0
         });
         let trees = self.tree_builder.trees();
-        let is_drained = no_hints
+        let is_drained = all_hints_delivered
             && trees.all_built()
             && misplaced::count_misplaced_items(&self.cluster, trees) == 0
             && self.strict.may_leave();

@@ -33,8 +33,8 @@ use crate::rpc::{PeerRequest, PeerResponse};
 pub struct MessageId(pub u64);
 
 impl From<MessageId> for u64 {
-    fn from(message: MessageId) -> u64 {
-        message.0
+    fn from(message_id: MessageId) -> u64 {
+        message_id.0
     }
 }
 
@@ -122,11 +122,12 @@ pub enum Response {
         /// Whether the client requested unmerged siblings.
         raw: bool,
     },
-    /// The item does not exist. Has a context if the item was deleted or has expired.
+    /// The item does not exist. Includes a causal context if the item was deleted or has expired.
     Absent {
         context: Option<Context>,
     },
-    /// The write reached its quorum. The context covers the client's context and this write.
+    /// The write reached its quorum. `context` is the causal context that the client sent, extended
+    /// with this write.
     Written {
         context: Context,
     },
@@ -148,11 +149,11 @@ pub struct Explanation {
     pub replicas: Vec<ReplicaReport>,
     /// The name and module digest of the table's reconciler on the coordinator.
     pub module: Option<(Arc<str>, Digest)>,
-    /// The result of the module call; `None` if there was none.
+    /// The outcome and cost of calling the merge module; `None` if the module was not called.
     pub merge: Option<MergeReport>,
 }
 
-/// One replica's contribution to an explained read.
+/// One replica's state, as reported in the response to an explain request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaReport {
     pub node: NodeId,
@@ -174,7 +175,7 @@ pub enum ReplicaObservation {
     State { hash: StateHash, siblings: Vec<Dot> },
 }
 
-/// The outcome and cost of a read's module call.
+/// The outcome and cost of the merge module call that a read made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MergeReport {
     pub outcome: MergeOutcome,
@@ -184,7 +185,7 @@ pub struct MergeReport {
 /// The outcome of merging siblings through a module.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MergeOutcome {
-    /// The module returned or rendered a value.
+    /// The merge module produced a value, by merging siblings or by rendering CRDT state.
     Done,
     /// The module resolved the siblings to a delete.
     Deleted,
@@ -273,8 +274,8 @@ pub enum Rejection {
          a request that has none, scan the table, then resume from that cursor"
     )]
     CursorExpired,
-    /// The read met its quorum, but the merge timed out. Returned only to local clients, so release
-    /// 0.2 never has to decode it.
+    /// The read met its quorum, but merging the siblings timed out. Never sent to peers, because
+    /// release 0.2 cannot decode this variant.
     #[error(
         "the replicas responded, but the table's reconciler is still merging the item's \
          siblings; try again in a moment, or give the request more time with timeout_ms"
@@ -295,7 +296,8 @@ impl Rejection {
 /// size of the largest variant.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Message {
-    /// Sent by a coordinator to read an item's state from a replica, or only its hash.
+    /// Sent by a coordinator to a replica to read an item's state or, with `hash_only`, the hash of
+    /// that state.
     Read {
         id: MessageId,
         partition: Partition,
@@ -347,8 +349,8 @@ pub enum Message {
     ProbeResponse {
         id: MessageId,
     },
-    /// Sent by a member to start a gossip round, with a digest of its state. A node without a
-    /// cluster sends it to its seeds.
+    /// Starts a gossip round with a digest of the sender's state. A node that has not joined a
+    /// cluster sends this message to its seeds.
     GossipSummary(Box<GossipDigest>),
     /// Sent in the second and third steps of a gossip round, with the state that the other side is
     /// missing.
@@ -362,8 +364,8 @@ pub enum Message {
         digest: Digest,
         bytes: Option<Bytes>,
     },
-    /// Sent by a component to a peer, or to its own node, with a feature-specific request. Releases
-    /// before 0.3 get a legacy encoding.
+    /// A request from a component such as anti-entropy, sent to a peer or to the local node. Uses a
+    /// legacy encoding for peers older than release 0.3.
     PeerRequest {
         #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
@@ -391,8 +393,8 @@ pub enum Message {
     CatalogAck {
         id: MessageId,
     },
-    /// Sent by an older release that could not decode the message with this id. That message had no
-    /// effect.
+    /// Sent by a node on an older release that could not decode the message with this id. The
+    /// undecodable message had no effect.
     UnsupportedMessage {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,

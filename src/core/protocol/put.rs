@@ -29,7 +29,7 @@ impl ReplicaSetMask {
         ReplicaSetMask((0..count).fold(0, |bits, set_index| bits | 1 << set_index))
     }
 
-    fn with(self, set_index: usize) -> Self {
+    fn with_replica_set(self, set_index: usize) -> Self {
         ReplicaSetMask(self.0 | 1 << set_index)
     }
 
@@ -54,7 +54,7 @@ enum ReplicaWriteStatus {
     SentToFallback(NodeId),
     /// A fallback stored the write with a hint.
     HintedOnFallback,
-    /// The coordinator stores the hint.
+    /// The coordinator itself stores the hint for this primary.
     HintedLocally,
 }
 
@@ -75,10 +75,12 @@ fn replica_writes_for(replica_sets: &[Vec<NodeId>]) -> Vec<ReplicaWrite> {
     for (set_index, primaries) in replica_sets.iter().enumerate() {
         for &primary in primaries {
             match replicas.iter_mut().find(|replica| replica.primary == primary) {
-                Some(replica) => replica.replica_sets = replica.replica_sets.with(set_index),
+                Some(replica) => {
+                    replica.replica_sets = replica.replica_sets.with_replica_set(set_index)
+                }
                 None => replicas.push(ReplicaWrite {
                     primary,
-                    replica_sets: ReplicaSetMask::default().with(set_index),
+                    replica_sets: ReplicaSetMask::default().with_replica_set(set_index),
                     status: ReplicaWriteStatus::HintedLocally,
                     hedge_fallback: None,
                 }),
@@ -91,14 +93,15 @@ fn replica_writes_for(replica_sets: &[Vec<NodeId>]) -> Vec<ReplicaWrite> {
 /// An action that the coordinator of a quorum write must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PutAction {
-    /// Send the write to `node`, with a hint if it is a fallback for `hint_for`.
+    /// Send the write to `node`. If `hint_for` is set, `node` is a fallback and also stores a hint
+    /// for that primary.
     Store { node: NodeId, hint_for: Option<NodeId> },
     /// Store a hint for this primary on the coordinator.
     StoreLocalHint { primary: NodeId },
     /// Acknowledge the write to the client, because every replica set has its quorum.
     RespondSuccess,
-    /// Fail the write, because a quorum is unreachable or timed out. `acks` is the lowest count
-    /// among the replica sets.
+    /// Fail the write, because the quorum is unreachable or the write timed out. `acks` is the
+    /// number of write acknowledgements in the replica set that has the fewest.
     QuorumUnmet { acks: u32 },
 }
 
@@ -108,9 +111,11 @@ pub struct QuorumWrite {
     replicas: Vec<ReplicaWrite>,
     /// The quorum size of each replica set.
     required_acks: Vec<usize>,
-    /// Unused fallbacks that seem up, in preference order.
+    /// Fallback nodes that are considered up and have not been assigned to this write yet, in
+    /// preference list order.
     fallbacks: std::collections::VecDeque<NodeId>,
-    /// The fallbacks in use, and the replica sets that they count towards.
+    /// The fallback nodes assigned to this write, each with the replica sets in whose quorum the
+    /// node counts.
     active_fallbacks: Vec<(NodeId, ReplicaSetMask)>,
     /// The nodes that acknowledged the write, and the replica sets that they count towards.
     acked_nodes: Vec<(NodeId, ReplicaSetMask)>,
@@ -118,7 +123,7 @@ pub struct QuorumWrite {
     pending_nodes: Vec<NodeId>,
     strict_quorum: bool,
     has_responded: bool,
-    finished: bool,
+    is_finished: bool,
 }
 
 impl QuorumWrite {
@@ -130,7 +135,7 @@ impl QuorumWrite {
     pub fn new(
         replica_sets: &[Vec<NodeId>],
         fallback_candidates: impl IntoIterator<Item = NodeId>,
-        w: usize,
+        write_quorum: usize,
         strict_quorum: bool,
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
@@ -144,11 +149,11 @@ impl QuorumWrite {
                 fallbacks.push_back(node);
             }
         }
-        // Cap the quorum of an older layout at its number of primaries. The newest layout always
-        // requires the full W.
+        // For an outgoing partition layout, cap the write quorum at that layout's number of
+        // primaries. The newest layout always requires W acknowledgements.
         let quorum_size = |(set_index, primaries): (usize, &Vec<NodeId>)| match set_index {
-            0 => w,
-            _ => w.min(primaries.len()),
+            0 => write_quorum,
+            _ => write_quorum.min(primaries.len()),
         };
         let mut quorum_write = QuorumWrite {
             required_acks: replica_sets.iter().enumerate().map(quorum_size).collect(),
@@ -158,7 +163,7 @@ impl QuorumWrite {
             pending_nodes: Vec::with_capacity(replicas.len()),
             strict_quorum,
             has_responded: false,
-            finished: false,
+            is_finished: false,
             replicas,
         };
         let local_replica = quorum_write.replicas.iter().find(|replica| replica.primary == me);
@@ -251,7 +256,7 @@ impl QuorumWrite {
 
     /// Returns whether no more replica responses are outstanding.
     pub fn is_finished(&self) -> bool {
-        self.finished
+        self.is_finished
     }
 
     /// Handles a node's acknowledgement that the write is durable.
@@ -283,7 +288,7 @@ impl QuorumWrite {
         if !self.pending_nodes.contains(&node) {
             return actions;
         }
-        self.pending_nodes.retain(|&pending| pending != node);
+        self.pending_nodes.retain(|&pending_node| pending_node != node);
         for index in 0..self.replicas.len() {
             let replica = &self.replicas[index];
             let needs_fallback = match replica.status {
@@ -295,7 +300,8 @@ impl QuorumWrite {
                             replica.hedge_fallback.expect("a hedged write has a fallback");
                         self.replicas[index].status =
                             ReplicaWriteStatus::SentToFallback(hedge_fallback);
-                        // Pick another fallback if the hedge fallback has already failed.
+                        // Pick another fallback node if the one that received the hedged write has
+                        // already failed.
                         !self.pending_nodes.contains(&hedge_fallback)
                     } else {
                         replica.primary == node
@@ -332,7 +338,7 @@ impl QuorumWrite {
     /// Hedges the write to one fallback for each primary that has not responded.
     pub fn on_hedge(&mut self) -> Vec<PutAction> {
         let mut actions = Vec::new();
-        if self.finished {
+        if self.is_finished {
             return actions;
         }
         for index in 0..self.replicas.len() {
@@ -355,7 +361,7 @@ impl QuorumWrite {
     /// acknowledgements are harmless.
     pub fn on_timeout(&mut self) -> Vec<PutAction> {
         let mut actions = Vec::new();
-        if self.finished {
+        if self.is_finished {
             return actions;
         }
         for replica in &mut self.replicas {
@@ -380,12 +386,14 @@ impl QuorumWrite {
         if let Some(replica) = self.replicas.iter().find(|replica| replica.primary == node) {
             return replica.replica_sets;
         }
-        let active_fallbacks = self.active_fallbacks.iter().filter(|(other, _)| *other == node);
+        let active_fallbacks =
+            self.active_fallbacks.iter().filter(|(fallback_node, _)| *fallback_node == node);
         if self.strict_quorum && !is_planted(PlantedBug::StrictQuorumCountsFallbacks) {
             ReplicaSetMask::default()
         } else {
-            active_fallbacks
-                .fold(ReplicaSetMask::default(), |all, (_, replica_sets)| all.union(*replica_sets))
+            active_fallbacks.fold(ReplicaSetMask::default(), |combined_mask, (_, replica_sets)| {
+                combined_mask.union(*replica_sets)
+            })
         }
     }
 
@@ -393,10 +401,11 @@ impl QuorumWrite {
     fn ack_counts(&self, set_index: usize) -> (usize, usize) {
         let is_in_set =
             |(_, replica_sets): &&(NodeId, ReplicaSetMask)| replica_sets.contains(set_index);
-        let would_count = |node: &&NodeId| self.quorum_membership(**node).contains(set_index);
+        let counts_towards_quorum =
+            |node: &&NodeId| self.quorum_membership(**node).contains(set_index);
         (
             self.acked_nodes.iter().filter(is_in_set).count(),
-            self.pending_nodes.iter().filter(would_count).count(),
+            self.pending_nodes.iter().filter(counts_towards_quorum).count(),
         )
     }
 
@@ -426,7 +435,7 @@ impl QuorumWrite {
                 actions.push(PutAction::QuorumUnmet { acks });
             }
         }
-        self.finished = self.pending_nodes.is_empty();
+        self.is_finished = self.pending_nodes.is_empty();
     }
 }
 

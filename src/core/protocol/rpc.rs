@@ -22,7 +22,8 @@ use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::{anti_entropy, changes, scan};
 
-/// The peer request type of one feature, with its validation, handler and response callbacks.
+/// A type of request between nodes (anti-entropy, scan or change feed), with its validation,
+/// handler and response callbacks.
 pub(super) trait PeerRpc: Sized {
     /// The response type of this request.
     type Response;
@@ -52,13 +53,13 @@ pub(super) trait PeerRpc: Sized {
     fn on_lost(machine: &mut Machine, caller: Self::Caller, responder: (NodeId, MessageId));
 }
 
-/// Conversions from one feature's RPC types to the enums that cover all features. Implemented by
-/// the macro below.
+/// Wraps the types of one kind of RPC in the shared `PeerRequest`, `PeerResponse` and `RpcCaller`
+/// enums. Implemented by `peer_rpcs!`.
 pub(super) trait RegisteredRpc: PeerRpc {
-    /// Wraps the request and its caller in the enums that cover all features.
+    /// Wraps the request in a `PeerRequest`, and its caller in an `RpcCaller`.
     fn wrap_request(self, caller: Self::Caller) -> (PeerRequest, RpcCaller);
 
-    /// Wraps a response in the enum that covers all features.
+    /// Wraps the response in a `PeerResponse`.
     fn wrap_response(response: Result<Self::Response, Rejection>) -> PeerResponse;
 }
 
@@ -118,8 +119,8 @@ macro_rules! peer_rpcs {
         }
 
         impl RpcCaller {
-            /// Delivers the response to the caller, or reports the request as lost if the response
-            /// is `None` or belongs to another feature.
+            /// Delivers the response to the caller. Reports the request as lost if the response is
+            /// `None` or does not match the request's type.
             pub(super) fn deliver_response(
                 self,
                 machine: &mut Machine,

@@ -130,10 +130,12 @@ pub struct StoreScan {
     pub max_live_rows: usize,
     /// The scan stops after this many value bytes, but never before the first row.
     pub max_bytes: usize,
-    /// If true, the scan stops before an unreadable row (or fails if that row comes first), and the
-    /// reply includes state hashes. If false, unreadable rows are skipped.
+    /// How corrupt rows are handled. If false, the scan skips them. If true, the scan stops at the
+    /// first corrupt row, and fails if no row precedes it. Setting this flag also adds state hashes
+    /// to the reply.
     pub stop_at_corruption: bool,
-    /// Whether to omit the values from a reply that includes state hashes.
+    /// Whether the reply contains only the rows' state hashes and no values. Applies only with
+    /// `stop_at_corruption`.
     pub hashes_only: bool,
     /// Whether a client waits for the scan, which then runs before anti-entropy scans.
     pub high_priority: bool,
@@ -157,8 +159,10 @@ impl StoreScan {
 
     /// Returns whether the given totals reach one of the scan's limits. Always false before the
     /// first row.
-    pub fn is_limit_reached(&self, rows: usize, live_rows: usize, bytes: usize) -> bool {
-        rows > 0
-            && (rows >= self.max_rows || live_rows >= self.max_live_rows || bytes >= self.max_bytes)
+    pub fn is_limit_reached(&self, row_count: usize, live_row_count: usize, bytes: usize) -> bool {
+        row_count > 0
+            && (row_count >= self.max_rows
+                || live_row_count >= self.max_live_rows
+                || bytes >= self.max_bytes)
     }
 }

@@ -1,9 +1,12 @@
-//! Connects strict tables to the node: passes events to the node's [`RaftGroups`] and executes the
-//! resulting effects.
+//! Connects strict (linearizable) tables to the node: passes events to the node's [`RaftGroups`]
+//! and executes the resulting effects.
 //!
-//! Guarantees: a node without strict tables does no Raft work, and each client gets exactly one
-//! response. A first seed node that may have lost its disk does not bootstrap Raft groups, because
-//! new groups could assign a table name a second time.
+//! Guarantees:
+//!
+//! - A node without strict tables does no Raft work.
+//! - Each client request gets exactly one response.
+//! - The first seed node does not bootstrap Raft groups if it may have lost its disk, because a
+//!   second set of groups could create a table whose name is already taken.
 
 pub mod conversions;
 pub mod derivations;
@@ -67,13 +70,13 @@ pub(super) struct StrictTables {
     is_loaded_from_disk: bool,
     /// Whether the persisted Raft state turned out to be rolled back. The node then stops
     /// participating in Raft.
-    is_outdated: bool,
+    is_state_rolled_back: bool,
     /// Peers that were reported to the Raft groups as down.
     suspected_peers: BTreeSet<NodeId>,
     /// The ring last passed to the Raft groups, and whether this node's status was `Up` then.
     last_sent_ring: Option<(Arc<Ring>, bool)>,
     last_tick_ms: u64,
-    pending_requests: usize,
+    pending_request_count: usize,
     /// Buffer for the Raft groups' effects, reused to avoid allocation. Empty between calls.
     effects: Vec<GroupEffect>,
 }
@@ -94,17 +97,17 @@ impl StrictTables {
         if self.groups.is_none() && io.cluster.membership.catalog().has_strict_tables() {
             return self.start_groups(io);
         }
-        self.update_derivations(io);
+        self.update_index_and_history_settings(io);
     }
 
     /// Passes the tables' index and history settings to the Raft groups.
-    fn update_derivations(&mut self, io: &mut Io<'_>) {
+    fn update_index_and_history_settings(&mut self, io: &mut Io<'_>) {
         let tables = io.cluster.tables().values();
         let table_derivations =
             tables.filter_map(|table| derivations::for_table(table).map(Arc::new));
         let table_derivations: Vec<_> = table_derivations.collect();
         if !table_derivations.is_empty() {
-            self.step(io, Event::SetDerivations(table_derivations));
+            self.deliver_event(io, Event::SetDerivations(table_derivations));
         }
     }
 
@@ -114,20 +117,20 @@ impl StrictTables {
         let membership = &io.cluster.membership;
         let is_replicated = membership.layout().is_some_and(|layout| layout.replicas() > 1);
         if self.is_loaded_from_disk && is_replicated && membership.was_data_dir_rolled_back() {
-            self.is_outdated = true;
+            self.is_state_rolled_back = true;
             self.groups = None;
-            self.pending_requests = 0;
+            self.pending_request_count = 0;
         }
     }
 
     /// Returns whether the node must discard its Raft state and restart.
     pub fn is_outdated(&self) -> bool {
-        self.is_outdated
+        self.is_state_rolled_back
     }
 
     /// Starts the Raft groups, unless they are running or their stored state is outdated.
     fn start_groups(&mut self, io: &mut Io<'_>) {
-        if self.groups.is_some() || self.is_outdated {
+        if self.groups.is_some() || self.is_state_rolled_back {
             return;
         }
         let persisted_state = self.persisted_state.take().unwrap_or_default();
@@ -140,11 +143,11 @@ impl StrictTables {
         self.groups = Some(Box::new(groups));
         let cluster = io.cluster;
         let members = cluster.membership.members().map(|member| member.node);
-        let peers = members.filter(|node| *node != cluster.membership.me().node);
+        let peers = members.filter(|node| *node != cluster.membership.local_member().node);
         for node in peers.filter(|node| !cluster.is_up(*node)) {
             self.on_peer_down(io, node);
         }
-        self.update_derivations(io);
+        self.update_index_and_history_settings(io);
         self.update_placement(io);
     }
 
@@ -153,7 +156,7 @@ impl StrictTables {
         let Some(ring) = io.cluster.ring() else {
             return;
         };
-        let is_up = io.cluster.membership.me().status == MemberStatus::Up;
+        let is_up = io.cluster.membership.local_member().status == MemberStatus::Up;
         let is_unchanged = |last_sent_ring: &(Arc<Ring>, bool)| {
             Arc::ptr_eq(&last_sent_ring.0, ring) && last_sent_ring.1 == is_up
         };
@@ -162,10 +165,10 @@ impl StrictTables {
         }
         self.last_sent_ring = Some((ring.clone(), is_up));
         let layout = ring.layout();
-        let replicas = layout.replicas() as usize;
+        let replication_factor = layout.replicas() as usize;
         let primaries = (0..layout.partitions()).map(|partition| {
             let partition = Partition(partition);
-            (partition, ring.primaries(partition, replicas).to_vec())
+            (partition, ring.primaries(partition, replication_factor).to_vec())
         });
         let mut nodes: BTreeSet<NodeId> = layout.nodes().iter().copied().collect();
         let members = io.cluster.membership.members();
@@ -173,13 +176,13 @@ impl StrictTables {
         nodes.extend(leaving_members.map(|member| member.node));
         // Include this node even if it has no partitions, since it still serves clients.
         nodes.extend(is_up.then_some(io.me));
-        let placement = Event::LayoutChanged {
+        let layout_event = Event::LayoutChanged {
             primaries: primaries.collect(),
             nodes: nodes.into_iter().collect(),
             cluster: io.cluster.membership.cluster().map_or(0, |cluster| cluster.0),
             is_first_seed: io.cluster.membership.is_first_seed(),
         };
-        self.step(io, placement);
+        self.deliver_event(io, layout_event);
         // Report removed nodes as down, because the failure detector may stop tracking a node
         // before suspecting it.
         let members = io.cluster.membership.members();
@@ -190,7 +193,7 @@ impl StrictTables {
     }
 
     /// Delivers an event to the Raft groups and executes their effects.
-    fn step(&mut self, io: &mut Io<'_>, event: Event) {
+    fn deliver_event(&mut self, io: &mut Io<'_>, event: Event) {
         let Some(groups) = &mut self.groups else {
             return;
         };
@@ -209,15 +212,15 @@ impl StrictTables {
                 GroupEffect::Store { job, request } => {
                     io.store(Job::Strict(job), StoreRequest::Strict(request));
                 }
-                GroupEffect::RunOperation { job, run } => {
-                    let immediate_result = operations::submit(io, job, *run);
+                GroupEffect::RunOperation { job, call } => {
+                    let immediate_result = operations::submit_operation(io, job, *call);
                     output.extend(
                         immediate_result
                             .map(|output| Event::OperationFinished { job, result: output }),
                     );
                 }
                 GroupEffect::Respond { client_request_id, response } => {
-                    self.pending_requests = self.pending_requests.saturating_sub(1);
+                    self.pending_request_count = self.pending_request_count.saturating_sub(1);
                     respond(io, RequestId(client_request_id), response);
                 }
                 GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
@@ -225,14 +228,14 @@ impl StrictTables {
         }
         self.effects = effects;
         for event in output {
-            self.step(io, event);
+            self.deliver_event(io, event);
         }
     }
 
-    /// Passes the result of a module's operation to the Raft groups.
-    pub fn on_module_response(&mut self, io: &mut Io<'_>, job: u64, reply: ModuleResponse) {
-        let output = operations::to_operation_result(reply);
-        self.step(io, Event::OperationFinished { job, result: output });
+    /// Passes the result of a WASM module call to the Raft groups.
+    pub fn on_module_response(&mut self, io: &mut Io<'_>, job_id: u64, reply: ModuleResponse) {
+        let operation_result = operations::to_operation_result(reply);
+        self.deliver_event(io, Event::OperationFinished { job: job_id, result: operation_result });
     }
 
     /// Returns why this node must not bootstrap Raft groups, or `None` if bootstrapping is safe. A
@@ -255,58 +258,67 @@ impl StrictTables {
     }
 
     /// Passes a client request to the Raft groups, or rejects it if the node is not ready.
-    pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: StrictItemRequest) {
+    pub fn on_client_request(
+        &mut self,
+        io: &mut Io<'_>,
+        request_id: RequestId,
+        item_request: StrictItemRequest,
+    ) {
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
-        let rejection = match readiness {
+        let rejection_reason = match readiness {
             Err(reason) => Some(reason.to_string()),
-            Ok(()) if self.is_outdated => Some(
+            Ok(()) if self.is_state_rolled_back => Some(
                 "the node's data directory is an older copy, and it is about to get strict \
                  tables from the others; use another node"
                     .to_owned(),
             ),
-            Ok(()) if item.timeout_ms == 0 => Some(
+            Ok(()) if item_request.timeout_ms == 0 => Some(
                 "the request arrived after its deadline, or was queued while the node was \
                  paused; nothing was done, so retry it"
                     .to_owned(),
             ),
             Ok(()) => self.bootstrap_blocker(io),
         };
-        if let Some(reason) = rejection {
-            return respond(io, request, Response::Rejected(Rejection::NotReady(reason)));
+        if let Some(reason) = rejection_reason {
+            return respond(io, request_id, Response::Rejected(Rejection::NotReady(reason)));
         }
         self.start_groups(io);
-        let attempt = item.attempt.unwrap_or_else(|| generate_attempt(io));
-        self.pending_requests += 1;
-        let group_request =
-            Request { partition: item.partition, key: item.key, kind: item.kind, attempt };
-        let event = Event::Client {
-            client_request_id: request.0,
-            request: Arc::new(group_request),
-            timeout_ms: item.timeout_ms,
+        let attempt = item_request.attempt.unwrap_or_else(|| generate_attempt(io));
+        self.pending_request_count += 1;
+        let group_request = Request {
+            partition: item_request.partition,
+            key: item_request.key,
+            kind: item_request.kind,
+            attempt,
         };
-        self.step(io, event);
+        let event = Event::Client {
+            client_request_id: request_id.0,
+            request: Arc::new(group_request),
+            timeout_ms: item_request.timeout_ms,
+        };
+        self.deliver_event(io, event);
     }
 
     /// Handles a message from a peer's Raft groups.
     pub fn on_message(&mut self, io: &mut Io<'_>, from: NodeId, message: GroupMessage) {
         let membership = &io.cluster.membership;
         let is_member = membership.can_participate() && membership.cluster().is_some();
-        // Start the local Raft groups if the sender is a member of this cluster whose groups are
-        // already bootstrapped. A sender from an earlier cluster does not count.
+        // Even if this node may not bootstrap Raft groups itself, start them when the sender is a
+        // current cluster member that already has Raft groups.
         let is_from_own_cluster = || message.is_bootstrapped() && membership.member(from).is_some();
         if is_member && (self.bootstrap_blocker(io).is_none() || is_from_own_cluster()) {
             self.start_groups(io);
-            self.step(io, Event::Peer { from, message });
+            self.deliver_event(io, Event::Peer { from, message });
         }
     }
 
     /// Notifies the Raft groups that a message was never sent.
     pub fn on_undelivered(&mut self, io: &mut Io<'_>, to: NodeId, message: GroupMessage) {
-        self.step(io, Event::Undelivered { to, message });
+        self.deliver_event(io, Event::Undelivered { to, message });
     }
 
     /// Passes a store result to the Raft groups.
-    pub fn on_stored(&mut self, io: &mut Io<'_>, job: u64, reply: StoreResult) {
+    pub fn on_stored(&mut self, io: &mut Io<'_>, job_id: u64, reply: StoreResult) {
         let reply: StorageResult = match reply {
             Ok(reply) => Ok(StoreReply::into_payload(reply)),
             Err(corruption @ StoreError::Corrupt(_)) => {
@@ -314,7 +326,7 @@ impl StrictTables {
             }
             Err(error) => Err(StorageError::Failed(error.to_string())),
         };
-        self.step(io, Event::StoreReply { job, reply });
+        self.deliver_event(io, Event::StoreReply { job: job_id, reply });
     }
 
     /// Notifies the Raft groups that a peer is suspected or disconnected.
@@ -322,14 +334,14 @@ impl StrictTables {
         // Never report this node itself as down. Its id can appear here when a duplicate process
         // with the same id disconnects.
         if self.groups.is_some() && node != io.me && self.suspected_peers.insert(node) {
-            self.step(io, Event::NodeDown { node });
+            self.deliver_event(io, Event::NodeDown { node });
         }
     }
 
     /// Clears the suspicion of a peer after receiving a message from it.
     pub fn on_peer_alive(&mut self, io: &mut Io<'_>, node: NodeId) {
         if self.suspected_peers.remove(&node) {
-            self.step(io, Event::NodeUp { node });
+            self.deliver_event(io, Event::NodeUp { node });
         }
     }
 
@@ -342,14 +354,14 @@ impl StrictTables {
         if groups.is_busy() || now_ms >= self.last_tick_ms + IDLE_TICK_MS {
             self.last_tick_ms = now_ms;
             self.update_placement(io);
-            self.step(io, Event::Tick);
+            self.deliver_event(io, Event::Tick);
         }
     }
 
     /// Signals the end of an input batch, so that all reads in the batch share one Raft ReadIndex
     /// round.
     pub fn flush_batch(&mut self, io: &mut Io<'_>) {
-        self.step(io, Event::Idle);
+        self.deliver_event(io, Event::Idle);
     }
 
     /// Returns whether any reads are waiting for [`StrictTables::flush_batch`].
@@ -359,7 +371,7 @@ impl StrictTables {
 
     /// Starts transferring Raft leadership to other nodes before shutdown.
     pub fn transfer_leadership(&mut self, io: &mut Io<'_>) {
-        self.step(io, Event::Stopping);
+        self.deliver_event(io, Event::Stopping);
     }
 
     /// Returns whether no Raft group still needs this node as its leader.
@@ -381,7 +393,7 @@ impl StrictTables {
         if let Some(Rejection::NotReady(reason)) = reason {
             return StrictStatusQuery::NotReady(reason);
         }
-        self.step(io, Event::CheckStatus);
+        self.deliver_event(io, Event::CheckStatus);
         let groups = self.groups.as_ref();
         groups.map_or(StrictStatusQuery::NoStrictTables, |groups| {
             StrictStatusQuery::Pending(groups.last_status_check())
@@ -396,8 +408,8 @@ impl StrictTables {
 
     /// Starts a forced reconfiguration of the Raft groups that lost their quorum when `lost_nodes`
     /// failed permanently. Passing `None` cancels the reconfiguration.
-    pub fn recover(&mut self, io: &mut Io<'_>, lost_nodes: Option<Vec<NodeId>>) {
-        self.step(io, Event::Recover { lost_nodes });
+    pub fn force_reconfiguration(&mut self, io: &mut Io<'_>, lost_nodes: Option<Vec<NodeId>>) {
+        self.deliver_event(io, Event::Recover { lost_nodes });
     }
 
     /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in
@@ -420,8 +432,8 @@ impl StrictTables {
     }
 
     /// Returns the number of row mismatches found between this node and other replicas.
-    pub fn rows_differing(&self) -> u64 {
-        self.groups.as_deref().map_or(0, RaftGroups::rows_differing)
+    pub fn mismatched_row_count(&self) -> u64 {
+        self.groups.as_deref().map_or(0, RaftGroups::mismatched_row_count)
     }
 
     /// Returns the partition's Raft leader, or `None` if it is unknown.
@@ -431,7 +443,7 @@ impl StrictTables {
 
     /// Returns the number of client requests that await a response.
     pub fn pending_count(&self) -> usize {
-        self.pending_requests
+        self.pending_request_count
     }
 }
 
@@ -448,15 +460,15 @@ fn generate_attempt(io: &mut Io<'_>) -> RequestAttempt {
     }
 }
 
-fn respond(io: &mut Io<'_>, request: RequestId, response: Response) {
+fn respond(io: &mut Io<'_>, request_id: RequestId, response: Response) {
     let response = Box::new(response);
-    io.effects.push(Effect::Strict { request, response });
+    io.effects.push(Effect::Strict { request: request_id, response });
 }
 
 /// Applies the SplitMix64 output function to a counter (Steele et al., *Fast Splittable
 /// Pseudorandom Number Generators*, 2014).
 fn splitmix64(counter: u64) -> u64 {
-    let mixed = (counter ^ (counter >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    let mixed_bits = (counter ^ (counter >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed_bits = (mixed_bits ^ (mixed_bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed_bits ^ (mixed_bits >> 31)
 }

@@ -22,8 +22,7 @@ use crate::anti_entropy::PartitionLogPositions;
 use crate::changes::ChangeLogPosition;
 use crate::effect::{LeafChange, MerkleLeaf};
 
-/// The number of replicas (N) of a table, also called its class. Tables with the same N share
-/// Merkle trees.
+/// The number of replicas (N) of a table. Tables with the same N share Merkle trees.
 pub type ReplicationFactor = u8;
 
 /// Placeholder replication factor for items of an unknown table. Such items have no primaries.
@@ -64,8 +63,8 @@ pub struct TreeBuildResult {
 /// The Merkle trees of one node.
 #[derive(Default)]
 pub struct MerkleTrees {
-    width: u32,
-    partitions: u32,
+    buckets_per_tree: u32,
+    partition_count: u32,
     /// The non-empty trees of each fully scanned partition, by replication factor.
     built_trees: BTreeMap<Partition, BTreeMap<ReplicationFactor, MerkleTree>>,
     current_build: Option<TreeBuild>,
@@ -76,8 +75,8 @@ pub struct MerkleTrees {
     /// The next partition to scan in the current round.
     next_partition: u32,
     round_started_ms: u64,
-    /// Token bucket that rate-limits leaves. Goes negative when a reply has more leaves than there
-    /// were tokens.
+    /// Tokens available for computing Merkle leaves, one token per leaf. Goes negative when the
+    /// store returns more leaves than there were tokens.
     leaf_tokens: i64,
     tokens_updated_ms: u64,
     /// The change log position that the Merkle trees reflect; empty until reported by the store.
@@ -88,13 +87,13 @@ pub struct MerkleTrees {
 
 impl MerkleTrees {
     /// Sets the ring's partition count. No trees are built until it is set.
-    pub fn set_partitions(&mut self, partitions: u32) {
-        if self.partitions == partitions {
+    pub fn set_partition_count(&mut self, partition_count: u32) {
+        if self.partition_count == partition_count {
             return;
         }
         *self = MerkleTrees {
-            width: merkle::width(partitions),
-            partitions,
+            buckets_per_tree: merkle::buckets_per_tree(partition_count),
+            partition_count,
             leaf_tokens: MAX_LEAF_TOKENS,
             log_position: std::mem::take(&mut self.log_position),
             last_sequence: std::mem::take(&mut self.last_sequence),
@@ -107,8 +106,8 @@ impl MerkleTrees {
         self.log_position = log_position;
     }
 
-    /// Returns the sequence number of the last change in each partition's trees, or `None` if the
-    /// store has no change log. The trees include all earlier changes and no later ones.
+    /// Returns, for each partition, the change log sequence number up to which its Merkle trees are
+    /// current. Returns `None` if the store has no change log.
     pub fn log_positions(
         &self,
         partitions: impl Iterator<Item = Partition>,
@@ -125,7 +124,7 @@ impl MerkleTrees {
 
     /// Returns the number of buckets per tree.
     pub fn width(&self) -> u32 {
-        self.width
+        self.buckets_per_tree
     }
 
     /// Discards all trees so that they are rebuilt. Called when tables are created or dropped or
@@ -155,7 +154,7 @@ impl MerkleTrees {
 
     /// Returns whether the trees of all partitions are built.
     pub fn all_built(&self) -> bool {
-        self.partitions > 0 && self.built_trees.len() == self.partitions as usize
+        self.partition_count > 0 && self.built_trees.len() == self.partition_count as usize
     }
 
     /// Returns a tree's root hash and item count, or `None` if the partition's trees are not built.
@@ -190,7 +189,7 @@ impl MerkleTrees {
     }
 
     /// Returns the hashes of all buckets, or `None` if the partition's trees are not built.
-    pub fn buckets(
+    pub fn bucket_hashes(
         &self,
         partition: Partition,
         replication_factor: ReplicationFactor,
@@ -198,7 +197,7 @@ impl MerkleTrees {
         let tree = self.built_trees.get(&partition)?.get(&replication_factor);
         Some(match tree {
             Some(tree) => tree.level(self.depth()).iter().copied().map(MerkleHash).collect(),
-            None => vec![MerkleHash::default(); self.width as usize],
+            None => vec![MerkleHash::default(); self.buckets_per_tree as usize],
         })
     }
 
@@ -210,7 +209,7 @@ impl MerkleTrees {
 
     /// Returns the tree depth, which is the level of the buckets.
     pub fn depth(&self) -> u32 {
-        self.width.trailing_zeros() / 4
+        self.buckets_per_tree.trailing_zeros() / 4
     }
 
     /// Returns the partition, replication factor and item count of each non-empty tree.
@@ -227,7 +226,7 @@ impl MerkleTrees {
     /// Applies a row change to the built Merkle tree, and also to a tree under construction whose
     /// scan has already passed the row.
     pub fn on_change(&mut self, change: &LeafChange, replication_factor: ReplicationFactor) {
-        let width = self.width;
+        let width = self.buckets_per_tree;
         if let Some(log_entry) = change.log_entry {
             self.last_sequence.insert(change.partition, log_entry.sequence);
         }
@@ -249,7 +248,7 @@ impl MerkleTrees {
     pub fn schedule_scrub(&mut self, partition: Partition) {
         // Queue the partition even if it is being scanned: the scan may have passed the corrupt row
         // already.
-        if partition.0 < self.partitions && !self.scrub_queue.contains(&partition) {
+        if partition.0 < self.partition_count && !self.scrub_queue.contains(&partition) {
             self.scrub_queue.push_back(partition);
         }
     }
@@ -257,12 +256,12 @@ impl MerkleTrees {
     /// Returns the partition to scan next and the key to resume after. Returns `None` if no scan is
     /// due, one is in flight or the rate limit is reached. All partitions are rescanned every
     /// `scrub_interval_ms`.
-    pub fn next_request(
+    pub fn next_scan_request(
         &mut self,
         now_ms: u64,
         scrub_interval_ms: u64,
     ) -> Option<(Partition, Option<ItemKey>)> {
-        if self.partitions == 0 || self.request_in_flight {
+        if self.partition_count == 0 || self.request_in_flight {
             return None;
         }
         let elapsed_ms = now_ms.saturating_sub(self.tokens_updated_ms);
@@ -297,7 +296,7 @@ impl MerkleTrees {
         if let Some(partition) = self.scrub_queue.pop_front() {
             return Some(partition);
         }
-        if self.next_partition >= self.partitions {
+        if self.next_partition >= self.partition_count {
             if now_ms < self.round_started_ms.saturating_add(scrub_interval_ms) {
                 return None;
             }
@@ -325,12 +324,12 @@ impl MerkleTrees {
     pub fn on_leaves(
         &mut self,
         leaves: &[MerkleLeaf],
-        done: bool,
+        is_last_batch: bool,
         replication_factor_of: impl Fn(TableId) -> ReplicationFactor,
     ) -> Option<TreeBuildResult> {
         self.request_in_flight = false;
         self.leaf_tokens -= leaves.len() as i64;
-        let width = self.width;
+        let bucket_count = self.buckets_per_tree;
         let current_build = self.current_build.as_mut()?;
         for leaf in leaves {
             match leaf.hash {
@@ -339,28 +338,28 @@ impl MerkleTrees {
                     let tree = current_build
                         .trees
                         .entry(replication_factor)
-                        .or_insert_with(|| MerkleTree::new(width));
+                        .or_insert_with(|| MerkleTree::new(bucket_count));
                     tree.update(&leaf.key, None, Some(hash));
                 }
                 None => current_build.corrupt_rows += 1,
             }
             current_build.cursor = Some(leaf.key.clone());
         }
-        if !done || current_build.is_invalidated {
+        if !is_last_batch || current_build.is_invalidated {
             return None;
         }
         let TreeBuild { partition, trees, corrupt_rows, .. } = self.current_build.take()?;
         let old_trees = self.built_trees.insert(partition, trees);
         let had_diverged = old_trees.is_some_and(|old_trees| {
             let new_trees = &self.built_trees[&partition];
-            let roots = |trees: &BTreeMap<ReplicationFactor, MerkleTree>| {
+            let root_hashes_of = |trees: &BTreeMap<ReplicationFactor, MerkleTree>| {
                 trees
                     .iter()
                     .filter(|(_, tree)| tree.root() != MerkleHash::default())
                     .map(|(replication_factor, tree)| (*replication_factor, tree.root()))
                     .collect::<Vec<_>>()
             };
-            roots(&old_trees) != roots(new_trees)
+            root_hashes_of(&old_trees) != root_hashes_of(new_trees)
         });
         Some(TreeBuildResult { partition, corrupt_rows, had_diverged })
     }
@@ -368,11 +367,11 @@ impl MerkleTrees {
 
 fn apply_change(
     trees: &mut BTreeMap<ReplicationFactor, MerkleTree>,
-    width: u32,
+    bucket_count: u32,
     change: &LeafChange,
     replication_factor: ReplicationFactor,
 ) {
-    let tree = trees.entry(replication_factor).or_insert_with(|| MerkleTree::new(width));
+    let tree = trees.entry(replication_factor).or_insert_with(|| MerkleTree::new(bucket_count));
     tree.update(&change.key, change.old_hash, change.new_hash);
     // Drop empty trees, so that empty partitions use no memory.
     if tree.item_count() == 0 && tree.root() == MerkleHash::default() {
@@ -400,7 +399,7 @@ mod tests {
         table.0 as ReplicationFactor
     }
 
-    fn state(value: u8) -> Option<StateHash> {
+    fn state_hash(value: u8) -> Option<StateHash> {
         (value > 0).then_some(StateHash([value; 16]))
     }
 
@@ -423,10 +422,10 @@ mod tests {
         // Each case is a store latency and a polling interval.
         for (latency_ms, tick_ms) in [(0, 10), (1, 1), (3, 3), (25, 10)] {
             let mut trees = MerkleTrees::default();
-            trees.set_partitions(1 << 20);
+            trees.set_partition_count(1 << 20);
             let (mut now_ms, mut leaf_count) = (0, 0);
             while now_ms < 10_000 {
-                if trees.next_request(now_ms, 0).is_none() {
+                if trees.next_scan_request(now_ms, 0).is_none() {
                     now_ms += tick_ms;
                     continue;
                 }
@@ -434,7 +433,7 @@ mod tests {
                 let leaves: Vec<MerkleLeaf> = (0..LEAVES_PER_REQUEST)
                     .map(|number| MerkleLeaf {
                         key: key(number as u8),
-                        hash: state(1),
+                        hash: state_hash(1),
                         deleted_at_us: None,
                         expiry: ItemExpiry::default(),
                     })
@@ -453,7 +452,7 @@ mod tests {
         #[test]
         fn trees_match_stored_rows(operations in operations()) {
             let mut trees = MerkleTrees::default();
-            trees.set_partitions(1);
+            trees.set_partition_count(1);
             let mut rows: BTreeMap<ItemKey, u8> = BTreeMap::new();
             let mut now_ms = 0;
             let final_scans = [TreeOperation::ScanLeaves(100), TreeOperation::ScanLeaves(100)];
@@ -467,8 +466,8 @@ mod tests {
                         let change = LeafChange {
                             partition: PARTITION,
                             key: key(number),
-                            old_hash: state(before),
-                            new_hash: state(value),
+                            old_hash: state_hash(before),
+                            new_hash: state_hash(value),
                             replaced_corrupt_row: false,
                             log_entry: None,
                         };
@@ -476,7 +475,7 @@ mod tests {
                     }
                     TreeOperation::ScanLeaves(limit) => {
                         now_ms += 1000;
-                        let Some((partition, after)) = trees.next_request(now_ms, 0) else {
+                        let Some((partition, after)) = trees.next_scan_request(now_ms, 0) else {
                             continue;
                         };
                         prop_assert_eq!(partition, PARTITION);
@@ -485,7 +484,7 @@ mod tests {
                             .filter(|(key, _)| after.as_ref().is_none_or(|after| *key > after))
                             .map(|(key, value)| MerkleLeaf {
                                 key: key.clone(),
-                                hash: state(*value),
+                                hash: state_hash(*value),
                                 deleted_at_us: None,
                                 expiry: ItemExpiry::default(),
                             })
@@ -501,7 +500,7 @@ mod tests {
                         let mut expected = MerkleTree::new(trees.width());
                         for (key, value) in &rows {
                             if replication_factor_of(key.table()) == replication_factor {
-                                expected.update(key, None, state(*value));
+                                expected.update(key, None, state_hash(*value));
                             }
                         }
                         let root = Some((expected.root(), expected.item_count()));
@@ -516,8 +515,8 @@ mod tests {
     #[test]
     fn empty_tree_rejects_out_of_range_nodes() {
         let mut trees = MerkleTrees::default();
-        trees.set_partitions(1);
-        trees.next_request(0, 0);
+        trees.set_partition_count(1);
+        trees.next_scan_request(0, 0);
         trees.on_leaves(&[], true, replication_factor_of);
         let last_node_index = merkle::FANOUT.pow(trees.depth() - 1) - 1;
         assert!(trees.children(PARTITION, 1, trees.depth() - 1, last_node_index).is_some());
@@ -535,33 +534,33 @@ mod tests {
     #[test]
     fn failed_scan_is_retried_after_delay() {
         let mut trees = MerkleTrees::default();
-        trees.set_partitions(2);
-        assert_eq!(trees.next_request(0, 1000), Some((Partition(0), None)));
-        assert_eq!(trees.next_request(0, 1000), None, "one at a time");
+        trees.set_partition_count(2);
+        assert_eq!(trees.next_scan_request(0, 1000), Some((Partition(0), None)));
+        assert_eq!(trees.next_scan_request(0, 1000), None, "one at a time");
         trees.on_scan_failed();
-        assert_eq!(trees.next_request(0, 1000), None, "the retry is delayed");
-        assert_eq!(trees.next_request(100, 1000), Some((Partition(0), None)));
+        assert_eq!(trees.next_scan_request(0, 1000), None, "the retry is delayed");
+        assert_eq!(trees.next_scan_request(100, 1000), Some((Partition(0), None)));
         trees.on_leaves(&[], true, replication_factor_of);
-        assert_eq!(trees.next_request(200, 1000), Some((Partition(1), None)));
+        assert_eq!(trees.next_scan_request(200, 1000), Some((Partition(1), None)));
         trees.on_leaves(&[], true, replication_factor_of);
         assert!(trees.all_built());
-        assert_eq!(trees.next_request(500, 1000), None, "the round is over");
-        assert_eq!(trees.next_request(1200, 1000), Some((Partition(0), None)));
+        assert_eq!(trees.next_scan_request(500, 1000), None, "the round is over");
+        assert_eq!(trees.next_scan_request(1200, 1000), Some((Partition(0), None)));
     }
 
     #[test]
     fn scrub_detects_corrupt_row() {
         let mut trees = MerkleTrees::default();
-        trees.set_partitions(1);
+        trees.set_partition_count(1);
         let leaf = |hash| MerkleLeaf {
             key: key(1),
             hash,
             deleted_at_us: None,
             expiry: ItemExpiry::default(),
         };
-        trees.next_request(0, 0);
-        trees.on_leaves(&[leaf(state(1))], true, replication_factor_of);
-        trees.next_request(1000, 0);
+        trees.next_scan_request(0, 0);
+        trees.on_leaves(&[leaf(state_hash(1))], true, replication_factor_of);
+        trees.next_scan_request(1000, 0);
         let result = trees.on_leaves(&[leaf(None)], true, replication_factor_of);
         let expected =
             TreeBuildResult { partition: PARTITION, corrupt_rows: 1, had_diverged: true };

@@ -9,8 +9,8 @@ use crate::entry::{Command, Entry, TableDrop, Write};
 use crate::request::Version;
 use crate::storage::{GroupState, MissingState, StoredGroup};
 
-/// The changes that a store must persist for an applied entry, besides the applied index and the
-/// version offset.
+/// What the store must persist after a Raft log entry is applied. The applied index and the item
+/// version offset are always persisted, so they are not listed here.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyEffect<'e> {
     /// The entry requires no further changes in the store.
@@ -63,7 +63,7 @@ impl GroupState {
         match &entry.command {
             Command::Noop => ApplyEffect::Nothing,
             Command::Write(_) | Command::WriteBatch(_) => {
-                self.version_offset += entry.command.extra_versions();
+                self.version_offset += entry.command.version_offset_increment();
                 if matches!(missing_state, Some(MissingState::Everything)) {
                     ApplyEffect::Nothing
                 } else {
@@ -93,7 +93,7 @@ impl GroupState {
             Command::DropTable(table_drop) => {
                 self.tracked_tables.remove(&table_drop.table);
                 self.derivations.remove(&table_drop.table);
-                self.dropped_tables.record(table_drop);
+                self.dropped_tables.record_drop(table_drop);
                 ApplyEffect::Drop(table_drop)
             }
         }

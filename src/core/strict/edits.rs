@@ -15,18 +15,18 @@ use crate::entry::Change;
 use crate::evaluate::EvaluationContext;
 use crate::request::{Item, MAX_DEDUP_VALUE_BYTES, WriteOutcome};
 
-/// Evaluates a DynamoDB write. Returns the outcome, the change, and the item to include in the
-/// first response.
-pub(super) fn evaluate(
-    edit: &[u8],
+/// Evaluates a DynamoDB write. Returns the write's outcome, the change to the item, and an optional
+/// item for the client, which is not replayed to retries.
+pub(super) fn evaluate_dynamodb_write(
+    encoded_write: &[u8],
     context: &EvaluationContext<'_>,
 ) -> (WriteOutcome, Change, Option<Item>) {
-    let stored = context.item.map(|item| &item.value[..]);
+    let stored_value = context.item.map(|item| &item.value[..]);
     let now_us = context.now_us;
     // Turn a panic during evaluation into a rejection; otherwise retries of a malformed write would
     // crash one leader after another. Message validation does not inspect the encoded write, and
     // evaluation changes no state.
-    let result = catch_unwind(|| item_write::execute(edit, stored, now_us));
+    let result = catch_unwind(|| item_write::execute(encoded_write, stored_value, now_us));
     let result = result.unwrap_or_else(|_| {
         ItemWriteOutcome::Rejected("the write could not be evaluated".to_owned())
     });

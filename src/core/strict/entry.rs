@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::derived::ActiveDerivation;
 use crate::request::{Item, StrictRequestId, Version, WriteOutcome};
-use crate::well_formed::in_range;
+use crate::well_formed::are_within_peer_limit;
 
 /// A Raft log index. The first entry has index 1.
 pub type Index = u64;
@@ -39,9 +39,9 @@ pub struct Membership {
     pub outgoing_voters: Vec<Member>,
     /// Non-voting members that receive the log: new members, and members that are temporarily down.
     pub learners: Vec<Member>,
-    /// The members that store only the log and no items, each voting in place of a member that is
-    /// down. A witness listed as both voter and learner is receiving the items to become a full
-    /// replica.
+    /// The witnesses: members that store the Raft log but no items, each voting in place of a
+    /// member that is down. A witness that appears in both `voters` and `learners` is being
+    /// promoted to a full replica.
     pub witnesses: Vec<Member>,
 }
 
@@ -52,7 +52,7 @@ impl Membership {
     }
 
     /// Returns all members. A member with several roles appears more than once.
-    pub fn all(&self) -> impl Iterator<Item = Member> {
+    pub fn all_members(&self) -> impl Iterator<Item = Member> {
         let Membership { voters, outgoing_voters, learners, witnesses: _ } = self;
         voters.iter().chain(outgoing_voters).chain(learners).copied()
     }
@@ -85,10 +85,10 @@ pub struct Entry {
 impl Entry {
     /// Returns true if the entry's numbers and membership are within bounds.
     pub(crate) fn is_well_formed(&self) -> bool {
-        in_range(&[self.index, self.term])
+        are_within_peer_limit(&[self.index, self.term])
             && match &self.command {
                 Command::SetMembership(members) => members.is_well_formed(),
-                Command::BumpVersions { offset } => in_range(&[*offset]),
+                Command::BumpVersions { offset } => are_within_peer_limit(&[*offset]),
                 Command::Noop
                 | Command::Write(_)
                 | Command::ExpireResponses { .. }
@@ -108,7 +108,7 @@ impl Entry {
 }
 
 impl Command {
-    /// Returns the command's writes in version order.
+    /// Returns the command's writes, in the order in which they are assigned item versions.
     pub fn writes(&self) -> &[Arc<Write>] {
         match self {
             Command::Write(write) => std::slice::from_ref(write),
@@ -125,7 +125,7 @@ impl Command {
 
     /// Returns how much the command increases the offset between log indexes and item versions: one
     /// for each write after the first.
-    pub fn extra_versions(&self) -> u64 {
+    pub fn version_offset_increment(&self) -> u64 {
         (self.writes().len() as u64).saturating_sub(1)
     }
 }
@@ -178,8 +178,8 @@ pub enum Command {
     /// Increases the offset between log indexes and item versions, so that later writes get higher
     /// versions than an item restored from a backup.
     BumpVersions { offset: u64 },
-    /// Atomic writes with consecutive versions: a single-group transaction, or a write with its
-    /// history and index rows.
+    /// Writes that are applied atomically and get consecutive item versions. Used for a transaction
+    /// within one Raft group, and for a write with its history and index rows.
     WriteBatch(Vec<Arc<Write>>),
     /// Marks a table as dropped and deletes a batch of its items.
     DropTable(Arc<TableDrop>),

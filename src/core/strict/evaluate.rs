@@ -23,8 +23,9 @@ use crate::transactions::{TransactionRecord, TransactionStep, participant};
 /// Longer than clients keep retrying.
 pub const DEDUP_RETENTION_US: u64 = 10 * 60 * 1_000_000;
 
-/// How far a restored item's version may exceed the wall-clock time, in microseconds. Item versions
-/// count up from the cluster's bootstrap timestamp; the margin allows for clock error.
+/// How far the version of a restored item may be ahead of the wall clock, in microseconds. The two
+/// are comparable because item versions start at the cluster's bootstrap timestamp. The margin
+/// allows for clock error.
 pub const MAX_VERSION_LEAD_US: u64 = 3_600 * 1_000_000;
 
 /// The leader's state against which a request is evaluated.
@@ -105,10 +106,10 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     if let RequestKind::TransactionStep(step) = kind
         && **step != TransactionStep::Read
     {
-        return participant::evaluate(request, step, context);
+        return participant::evaluate_transaction_step(request, step, context);
     }
     if let RequestKind::IndexTask(task) = kind {
-        return rows::evaluate(request, task, context);
+        return rows::evaluate_index_task(request, task, context);
     }
     if !kind.is_read()
         && let Some(response) = deduplicate(attempt, context)
@@ -124,22 +125,22 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
         return participant::expiry_prerequisite(request, context).unwrap_or(Evaluation::Expired);
     }
     if let RequestKind::TransactionStep(step) = kind {
-        return participant::evaluate(request, step, context);
+        return participant::evaluate_transaction_step(request, step, context);
     }
     if kind.is_read() {
         return Evaluation::Respond(Response::Item(context.item.cloned()));
     }
     let (outcome, change, returned_item) = match evaluate_write(kind, context) {
-        Ok(evaluated) => evaluated,
+        Ok(write_result) => write_result,
         Err(evaluation) => return *evaluation,
     };
-    // A successful DynamoDB write gets a deduplication record even if it changes nothing, because a
-    // later retry might change the item.
-    let is_successful_edit =
+    // Log a deduplication record for a successful DynamoDB write even if the write changes nothing:
+    // executing a retry later might change the item.
+    let is_successful_dynamodb_write =
         matches!(kind, RequestKind::DynamoDbWrite(_)) && !outcome.is_rejection();
-    let needs_no_log =
-        !is_successful_edit && (attempt.is_first || is_planted(PlantedBug::RejectionNotRecorded));
-    if change == Change::Keep && needs_no_log {
+    let can_skip_log_entry = !is_successful_dynamodb_write
+        && (attempt.is_first || is_planted(PlantedBug::RejectionNotRecorded));
+    if change == Change::Keep && can_skip_log_entry {
         return Evaluation::Respond(Response::Written { outcome, returned_item });
     }
     Evaluation::Propose {
@@ -153,14 +154,17 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     }
 }
 
-/// Returns a write's outcome, its change, and the item for its first response. `Err` holds a step
-/// that the leader must take instead.
+/// Evaluates a write. Returns its outcome, the change to the item, and an optional item for the
+/// response. If the write cannot be proposed, `Err` holds the leader's next action, such as running
+/// the module.
 fn evaluate_write(
     kind: &RequestKind,
     context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change, Option<Item>), Box<Evaluation>> {
     let (outcome, change) = match (kind, failed_condition(kind.condition(), context.item)) {
-        (RequestKind::DynamoDbWrite(edit), _) => return Ok(edits::evaluate(edit, context)),
+        (RequestKind::DynamoDbWrite(encoded_write), _) => {
+            return Ok(edits::evaluate_dynamodb_write(encoded_write, context));
+        }
         (_, Some(failure)) => (failure, Change::Keep),
         (_, None) => compute_change(kind, context)?,
     };
@@ -175,30 +179,30 @@ fn evaluate_write(
     Ok((outcome, change, returned_item))
 }
 
-/// Computes the change for a write whose condition holds. `Err` holds a step that the leader must
-/// take instead.
+/// Computes the item change for a write whose condition holds. If the write cannot be proposed,
+/// `Err` holds the leader's next action, such as running the module.
 fn compute_change(
     kind: &RequestKind,
     context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
-    let before = context.item;
+    let current_item = context.item;
     match kind {
         RequestKind::Put { value, content_type, expiry, .. } => {
             let put = Change::Put {
                 value: value.clone(),
                 content_type: content_type.clone(),
-                expires_at_us: expiry.resolve(context.now_us, before),
+                expires_at_us: expiry.resolve_expiry_us(context.now_us, current_item),
                 state: None,
             };
             Ok((success_outcome(context), put))
         }
         RequestKind::ApplyOperation { expiry, .. } => {
-            let base_version = before.map(|item| item.version);
-            let is_current = |module_run: &&OperationRun| {
+            let base_version = current_item.map(|item| item.version);
+            let ran_on_current_version = |module_run: &&OperationRun| {
                 module_run.base_version == base_version
                     || is_planted(PlantedBug::OperationOnStaleState)
             };
-            let module_run = context.module_run.filter(is_current);
+            let module_run = context.module_run.filter(ran_on_current_version);
             evaluate_operation(
                 module_run.ok_or_else(|| Box::new(Evaluation::RunOperation))?,
                 *expiry,
@@ -209,10 +213,10 @@ fn compute_change(
             evaluate_restore(item, *keeps_version, context)
         }
         RequestKind::Check { .. } => {
-            let version = before.map_or(Version(0), |item| item.version);
+            let version = current_item.map_or(Version(0), |item| item.version);
             Ok((WriteOutcome::Done { version }, Change::Keep))
         }
-        _ if before.is_none() => Ok((WriteOutcome::NotFound, Change::Keep)),
+        _ if current_item.is_none() => Ok((WriteOutcome::NotFound, Change::Keep)),
         _ => Ok((success_outcome(context), Change::Delete)),
     }
 }
@@ -220,11 +224,11 @@ fn compute_change(
 /// Evaluates the restore of an item from a backup.
 fn evaluate_restore(
     item: &Item,
-    keeps_version: bool,
+    preserve_item_version: bool,
     context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
     let mut item = item.clone();
-    if !keeps_version {
+    if !preserve_item_version {
         item.version = context.next_version;
     } else if item.version >= context.next_version
         && item.version.0 <= context.now_us + MAX_VERSION_LEAD_US
@@ -238,8 +242,8 @@ fn evaluate_restore(
              behind when this cluster bootstrapped strict tables; restore it into another cluster",
             item.version.0
         );
-        let rejected = Response::Rejected(Rejection::NotReady(reason));
-        return Err(Box::new(Evaluation::Respond(rejected)));
+        let rejection_response = Response::Rejected(Rejection::NotReady(reason));
+        return Err(Box::new(Evaluation::Respond(rejection_response)));
     }
     let version = item.version;
     Ok((WriteOutcome::Done { version }, Change::Restore(Box::new(item))))
@@ -272,7 +276,7 @@ fn evaluate_operation(
             let put = Change::Put {
                 value: value.clone(),
                 content_type: content_type.clone(),
-                expires_at_us: expiry.resolve(context.now_us, context.item),
+                expires_at_us: expiry.resolve_expiry_us(context.now_us, context.item),
                 state: state.clone(),
             };
             Ok((outcome, put))
@@ -280,8 +284,8 @@ fn evaluate_operation(
     }
 }
 
-/// Returns the item that an operation produced, for its first response, or `None` for other
-/// requests.
+/// Returns the item that an `ApplyOperation` request produced, for the response to the client.
+/// Returns `None` for other kinds of request.
 fn operation_result_item(kind: &RequestKind, version: Version, change: &Change) -> Option<Item> {
     match (kind, change) {
         (
@@ -367,7 +371,7 @@ mod tests {
 
     const NOW_US: u64 = 2 * DEDUP_RETENTION_US;
 
-    fn item(version: u64) -> Item {
+    fn item_with_version(version: u64) -> Item {
         Item {
             version: Version(version),
             value: Bytes::from_static(b"old"),
@@ -429,33 +433,33 @@ mod tests {
 
     #[test]
     fn conditions_are_evaluated_against_current_item() {
-        let old = item(4);
-        let done = WriteOutcome::Done { version: Version(9) };
+        let existing_item = item_with_version(4);
+        let success = WriteOutcome::Done { version: Version(9) };
         let condition_failed =
             |version: Option<u64>| WriteOutcome::ConditionFailed { version: version.map(Version) };
-        let version_is = |versions: &[u64]| {
+        let version_condition = |versions: &[u64]| {
             Condition::VersionIn(versions.iter().copied().map(Version).collect())
         };
-        let delete = |condition| RequestKind::Delete { condition };
+        let delete_request = |condition| RequestKind::Delete { condition };
         let cases = [
-            (put(Condition::None), None, done.clone()),
-            (put(Condition::None), Some(&old), done.clone()),
+            (put(Condition::None), None, success.clone()),
+            (put(Condition::None), Some(&existing_item), success.clone()),
             (put(Condition::Exists), None, condition_failed(None)),
-            (put(Condition::Exists), Some(&old), done.clone()),
-            (put(Condition::Absent), None, done.clone()),
-            (put(Condition::Absent), Some(&old), condition_failed(Some(4))),
-            (put(version_is(&[3, 4])), Some(&old), done.clone()),
-            (put(version_is(&[3, 5])), Some(&old), condition_failed(Some(4))),
-            (put(version_is(&[4])), None, condition_failed(None)),
-            (delete(Condition::None), None, WriteOutcome::NotFound),
-            (delete(Condition::Exists), None, condition_failed(None)),
-            (delete(version_is(&[4])), None, condition_failed(None)),
-            (delete(version_is(&[4])), Some(&old), done.clone()),
-            (delete(Condition::None), Some(&old), done),
+            (put(Condition::Exists), Some(&existing_item), success.clone()),
+            (put(Condition::Absent), None, success.clone()),
+            (put(Condition::Absent), Some(&existing_item), condition_failed(Some(4))),
+            (put(version_condition(&[3, 4])), Some(&existing_item), success.clone()),
+            (put(version_condition(&[3, 5])), Some(&existing_item), condition_failed(Some(4))),
+            (put(version_condition(&[4])), None, condition_failed(None)),
+            (delete_request(Condition::None), None, WriteOutcome::NotFound),
+            (delete_request(Condition::Exists), None, condition_failed(None)),
+            (delete_request(version_condition(&[4])), None, condition_failed(None)),
+            (delete_request(version_condition(&[4])), Some(&existing_item), success.clone()),
+            (delete_request(Condition::None), Some(&existing_item), success),
         ];
         for (kind, item, expected) in cases {
-            let is_done = matches!(expected, WriteOutcome::Done { .. });
-            assert_eq!(write_outcome(kind.clone(), item, true), (expected.clone(), is_done));
+            let is_success = matches!(expected, WriteOutcome::Done { .. });
+            assert_eq!(write_outcome(kind.clone(), item, true), (expected.clone(), is_success));
             assert_eq!(write_outcome(kind, item, false), (expected, true));
         }
     }
@@ -498,8 +502,8 @@ mod tests {
 
     #[test]
     fn expired_item_is_deleted_before_evaluation() {
-        let old = item(4);
-        let context = EvaluationContext { is_expired: true, ..context_for(Some(&old)) };
+        let existing_item = item_with_version(4);
+        let context = EvaluationContext { is_expired: true, ..context_for(Some(&existing_item)) };
         for kind in [RequestKind::Get, put(Condition::Absent)] {
             let request = request(kind, true);
             assert_eq!(evaluate(&request, &context), Evaluation::Expired);
@@ -508,8 +512,8 @@ mod tests {
 
     #[test]
     fn operation_result_is_valid_only_for_its_base_version() {
-        let old = item(4);
-        let add = |condition| RequestKind::ApplyOperation {
+        let existing_item = item_with_version(4);
+        let add_request = |condition| RequestKind::ApplyOperation {
             operation: Bytes::from_static(b"1"),
             expiry: ExpiryPolicy::Unchanged,
             condition,
@@ -517,9 +521,11 @@ mod tests {
         let evaluate_with = |base_version: u64, result: OperationResult, condition| {
             let base_version = Some(Version(base_version));
             let module_run = OperationRun { base_version, result };
-            let context =
-                EvaluationContext { module_run: Some(&module_run), ..context_for(Some(&old)) };
-            evaluate(&request(add(condition), true), &context)
+            let context = EvaluationContext {
+                module_run: Some(&module_run),
+                ..context_for(Some(&existing_item))
+            };
+            evaluate(&request(add_request(condition), true), &context)
         };
         let result_of_length = |length: usize| OperationResult::Item {
             value: Bytes::from(vec![b'1'; length]),
@@ -527,7 +533,10 @@ mod tests {
             state: None,
         };
         assert_eq!(
-            evaluate(&request(add(Condition::None), true), &context_for(Some(&old))),
+            evaluate(
+                &request(add_request(Condition::None), true),
+                &context_for(Some(&existing_item))
+            ),
             Evaluation::RunOperation
         );
         assert_eq!(
@@ -547,8 +556,11 @@ mod tests {
         );
         let condition_failed = evaluate_with(4, result_of_length(1), Condition::Absent);
         assert!(matches!(condition_failed, Evaluation::Respond(_)), "{condition_failed:?}");
-        let rejected = OperationResult::Rejected { reason: "no".into(), is_invalid: false };
-        let rejected = evaluate_with(4, rejected, Condition::None);
-        assert!(matches!(rejected, Evaluation::Respond(Response::Written { .. })), "{rejected:?}");
+        let rejected_result = OperationResult::Rejected { reason: "no".into(), is_invalid: false };
+        let rejected_result = evaluate_with(4, rejected_result, Condition::None);
+        assert!(
+            matches!(rejected_result, Evaluation::Respond(Response::Written { .. })),
+            "{rejected_result:?}"
+        );
     }
 }

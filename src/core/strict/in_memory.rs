@@ -27,16 +27,16 @@ pub struct GroupRows<'r> {
 
 impl GroupRows<'_> {
     /// Stores the result of an applied entry. Changes are recorded for `tracked_tables` only.
-    pub fn store(&mut self, effect: ApplyEffect<'_>, tracked_tables: &TrackedTables) {
+    pub fn store_effect(&mut self, effect: ApplyEffect<'_>, tracked_tables: &TrackedTables) {
         if let ApplyEffect::Drop(table_drop) = effect {
             for key in &table_drop.keys {
-                self.set(key, None);
+                self.set_item(key, None);
             }
             self.change_records.remove_table(table_drop.table);
         }
         for (write, version) in effect.writes() {
             if let Some(item) = write.resulting_item(version) {
-                self.set(&write.key, item);
+                self.set_item(&write.key, item);
             }
             self.change_records.record_write(tracked_tables, write, version);
             if let Some(record) = write.record_to_store() {
@@ -45,7 +45,7 @@ impl GroupRows<'_> {
         }
     }
 
-    fn set(&mut self, key: &ItemKey, item: Option<Item>) {
+    fn set_item(&mut self, key: &ItemKey, item: Option<Item>) {
         self.corrupt_keys.remove(key);
         match item {
             Some(item) => self.items.insert(key.clone(), item),
@@ -98,36 +98,39 @@ impl ChangeRecords {
     /// version.
     pub fn merge(&mut self, change_records: impl IntoIterator<Item = ChangeRecord>) {
         for record in change_records {
-            let existing = self.0.get(&record.key);
-            if existing.is_none_or(|existing| existing.version < record.version) {
+            let existing_record = self.0.get(&record.key);
+            if existing_record
+                .is_none_or(|existing_record| existing_record.version < record.version)
+            {
                 self.0.insert(record.key.clone(), record);
             }
         }
     }
 
-    /// Reads a batch of changes for `StrictStoreRequest::ReadChanges`. `items` is the state at
-    /// version `applied`. Returns `None` if some changes after the cursor are not retained.
+    /// Reads a batch of changes for `StrictStoreRequest::ReadChanges`. `items` must reflect all
+    /// writes up to `applied_version`. Returns `None` if some changes after the cursor are no
+    /// longer retained.
     pub fn read(
         &self,
         items: &BTreeMap<ItemKey, Item>,
-        (tracked_tables, applied): (&TrackedTables, Version),
-        (table, after): (TableId, Option<Version>),
+        (tracked_tables, applied_version): (&TrackedTables, Version),
+        (table, after_version): (TableId, Option<Version>),
         (limit, max_bytes): (u32, u32),
     ) -> Option<ChangeBatch> {
         let tracked_since = tracked_tables.get(&table).copied();
-        if after
-            .is_some_and(|after| tracked_since.is_some_and(|tracked_since| after < tracked_since))
-        {
+        if after_version.is_some_and(|after_version| {
+            tracked_since.is_some_and(|tracked_since| after_version < tracked_since)
+        }) {
             return None;
         }
-        let after = after.or(tracked_since).unwrap_or_default();
+        let after_version = after_version.or(tracked_since).unwrap_or_default();
         let table_records = self.0.values().filter(|record| record.key.table() == table);
         let mut change_records: Vec<&ChangeRecord> =
-            table_records.filter(|record| record.version > after).collect();
+            table_records.filter(|record| record.version > after_version).collect();
         change_records.sort_unstable_by_key(|record| record.version);
-        let (mut changes, mut cursor, mut bytes) = (Vec::new(), after, 0);
+        let (mut changes, mut cursor, mut batch_bytes) = (Vec::new(), after_version, 0);
         for record in change_records {
-            if changes.len() >= limit as usize || bytes >= max_bytes as usize {
+            if changes.len() >= limit as usize || batch_bytes >= max_bytes as usize {
                 return Some(ChangeBatch { changes, cursor, is_caught_up: false });
             }
             let new_state = match record.kind {
@@ -143,9 +146,9 @@ impl ChangeRecords {
                 changed_at_us: record.changed_at_us,
                 new_state,
             };
-            (cursor, bytes) = (changed_item.version, bytes + changed_item.size_bytes());
+            (cursor, batch_bytes) = (changed_item.version, batch_bytes + changed_item.size_bytes());
             changes.push(changed_item);
         }
-        Some(ChangeBatch { changes, cursor: cursor.max(applied), is_caught_up: true })
+        Some(ChangeBatch { changes, cursor: cursor.max(applied_version), is_caught_up: true })
     }
 }

@@ -82,12 +82,13 @@ fn shrink_to_failing_prefix(operations: &mut Vec<Operation>) {
     let mut completion_times: Vec<u64> =
         operations.iter().filter_map(Operation::completed_at).collect();
     completion_times.sort_unstable();
-    let prefix_until = |end: u64| -> Vec<Operation> {
-        let invoked = operations.iter().filter(|operation| operation.invoked_at <= end);
+    let prefix_until = |end_time: u64| -> Vec<Operation> {
+        let invoked_operations =
+            operations.iter().filter(|operation| operation.invoked_at <= end_time);
         let is_in_prefix = |operation: &Operation| {
-            operation.completed_at().is_none_or(|completed_at| completed_at <= end)
+            operation.completed_at().is_none_or(|completed_at| completed_at <= end_time)
         };
-        invoked
+        invoked_operations
             .filter_map(|operation| {
                 if is_in_prefix(operation) {
                     Some(operation.clone())
@@ -97,10 +98,11 @@ fn shrink_to_failing_prefix(operations: &mut Vec<Operation>) {
             })
             .collect()
     };
-    let first_failing = completion_times
-        .partition_point(|end| LinearizationSearch::new(&prefix_until(*end)).is_linearizable());
-    if let Some(end) = completion_times.get(first_failing) {
-        *operations = prefix_until(*end);
+    let first_failing_index = completion_times.partition_point(|end_time| {
+        LinearizationSearch::new(&prefix_until(*end_time)).is_linearizable()
+    });
+    if let Some(end_time) = completion_times.get(first_failing_index) {
+        *operations = prefix_until(*end_time);
     }
 }
 
@@ -108,19 +110,22 @@ fn shrink_to_failing_prefix(operations: &mut Vec<Operation>) {
 fn remove_irrelevant_responses(operations: &mut Vec<Operation>) {
     let mut chunk_size = operations.len().div_ceil(2);
     loop {
-        let mut from = 0;
-        while from < operations.len() {
-            let to = (from + chunk_size).min(operations.len());
-            let stripped = operations[from..to].iter().filter_map(Operation::without_response);
-            let candidate: Vec<Operation> = (operations[..from].iter().cloned())
-                .chain(stripped)
-                .chain(operations[to..].iter().cloned())
+        let mut chunk_start = 0;
+        while chunk_start < operations.len() {
+            let chunk_end = (chunk_start + chunk_size).min(operations.len());
+            let chunk_without_responses =
+                operations[chunk_start..chunk_end].iter().filter_map(Operation::without_response);
+            let reduced_history: Vec<Operation> = (operations[..chunk_start].iter().cloned())
+                .chain(chunk_without_responses)
+                .chain(operations[chunk_end..].iter().cloned())
                 .collect();
-            if candidate == *operations || LinearizationSearch::new(&candidate).is_linearizable() {
-                from = to;
+            if reduced_history == *operations
+                || LinearizationSearch::new(&reduced_history).is_linearizable()
+            {
+                chunk_start = chunk_end;
             } else {
-                from = to - (operations.len() - candidate.len());
-                *operations = candidate;
+                chunk_start = chunk_end - (operations.len() - reduced_history.len());
+                *operations = reduced_history;
             }
         }
         if chunk_size == 1 {
@@ -135,10 +140,10 @@ impl Operation {
         self.response.as_ref().map(|(completed_at, _)| *completed_at)
     }
 
-    /// Returns the operation as if its response was lost, or `None` for reads and rejected writes,
-    /// which then constrain nothing.
+    /// Returns a copy of the operation as if its response had been lost. Returns `None` for reads
+    /// and rejected writes, which are irrelevant to linearizability without a response.
     fn without_response(&self) -> Option<Operation> {
-        let may_change = !matches!(
+        let may_change_item = !matches!(
             (&self.request, &self.response),
             (RegisterRequest::Get, _)
                 | (
@@ -151,7 +156,7 @@ impl Operation {
                     ))
                 )
         );
-        may_change.then(|| Operation { response: None, ..self.clone() })
+        may_change_item.then(|| Operation { response: None, ..self.clone() })
     }
 
     /// Returns the value that a read returned, or `None` for writes and absent items.
@@ -178,7 +183,7 @@ impl Operation {
 struct ObservedWrite<'a> {
     version: Version,
     /// The index of the write operation that was acknowledged with this version, if any.
-    writer: Option<usize>,
+    operation_index: Option<usize>,
     /// The written value, if a read returned it.
     value: Option<&'a Bytes>,
 }
@@ -197,14 +202,15 @@ enum RegisterState {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct SearchState {
     /// All completed operations before this position are linearized.
-    first_pending: usize,
-    /// The positions of the completed operations after `first_pending` that are already linearized.
-    linearized_later: BTreeSet<usize>,
+    first_pending_position: usize,
+    /// The positions of the completed operations after `first_pending_position` that are already
+    /// linearized.
+    linearized_out_of_order: BTreeSet<usize>,
     /// The index of the next observed write to linearize.
-    next_write: usize,
+    next_write_index: usize,
     register: RegisterState,
     /// The indeterminate operations (those without a response) that are linearized.
-    used_indeterminate: BTreeSet<usize>,
+    linearized_indeterminate_ops: BTreeSet<usize>,
 }
 
 struct LinearizationSearch<'a> {
@@ -251,7 +257,7 @@ impl<'a> LinearizationSearch<'a> {
                 Some((_, RegisterResponse::Write(WriteOutcome::Done { version }))) => {
                     observed_writes.push(ObservedWrite {
                         version: *version,
-                        writer: Some(index),
+                        operation_index: Some(index),
                         value: None,
                     })
                 }
@@ -264,7 +270,7 @@ impl<'a> LinearizationSearch<'a> {
         observed_writes.extend(
             observed_versions.into_iter().map(|(version, value)| ObservedWrite {
                 version,
-                writer: None,
+                operation_index: None,
                 value,
             }),
         );
@@ -286,22 +292,22 @@ impl<'a> LinearizationSearch<'a> {
 
     fn is_linearizable(&self) -> bool {
         let mut stack = vec![SearchState {
-            first_pending: 0,
-            linearized_later: BTreeSet::new(),
-            next_write: 0,
+            first_pending_position: 0,
+            linearized_out_of_order: BTreeSet::new(),
+            next_write_index: 0,
             register: RegisterState::Absent,
-            used_indeterminate: BTreeSet::new(),
+            linearized_indeterminate_ops: BTreeSet::new(),
         }];
-        let mut visited = BTreeSet::new();
+        let mut visited_states = BTreeSet::new();
         while let Some(mut state) = stack.pop() {
             let earliest_completion = self.linearize_reads(&mut state);
-            if state.first_pending == self.completed_operations.len() {
+            if state.first_pending_position == self.completed_operations.len() {
                 return true;
             }
             let stack_len = stack.len();
             self.push_unobserved_writes(&state, earliest_completion, &mut stack);
-            let is_branch = stack.len() > stack_len;
-            if is_branch && !visited.insert(state.clone()) {
+            let has_alternatives = stack.len() > stack_len;
+            if has_alternatives && !visited_states.insert(state.clone()) {
                 stack.truncate(stack_len);
                 continue;
             }
@@ -310,21 +316,21 @@ impl<'a> LinearizationSearch<'a> {
         false
     }
 
-    /// Linearizes all reads and rejections that match the current state, which is always safe.
-    /// Returns the earliest completion time of the remaining operations; an operation invoked later
-    /// cannot be next.
+    /// Linearizes every read and rejected write whose response matches the current register state;
+    /// this choice never needs backtracking. Returns the earliest completion time among the
+    /// remaining operations.
     fn linearize_reads(&self, state: &mut SearchState) -> u64 {
         loop {
             let mut earliest_completion = u64::MAX;
             let mut matching_positions = Vec::new();
             for (position, index) in
-                self.completed_operations.iter().enumerate().skip(state.first_pending)
+                self.completed_operations.iter().enumerate().skip(state.first_pending_position)
             {
                 let operation = &self.operations[*index];
                 if operation.invoked_at > earliest_completion {
                     break;
                 }
-                if state.linearized_later.contains(&position) {
+                if state.linearized_out_of_order.contains(&position) {
                     continue;
                 }
                 earliest_completion =
@@ -346,7 +352,7 @@ impl<'a> LinearizationSearch<'a> {
         }
     }
 
-    fn version(&self, register: RegisterState) -> Option<Version> {
+    fn register_version(&self, register: RegisterState) -> Option<Version> {
         match register {
             RegisterState::Observed(write_index) => Some(self.observed_writes[write_index].version),
             RegisterState::Absent | RegisterState::Unobserved => None,
@@ -362,7 +368,7 @@ impl<'a> LinearizationSearch<'a> {
             Some((_, RegisterResponse::Item(Some((version, value))))) => match register {
                 RegisterState::Observed(write_index) => {
                     self.observed_writes[write_index].version == *version
-                        && self.value(write_index) == Some(value)
+                        && self.observed_value(write_index) == Some(value)
                 }
                 _ => false,
             },
@@ -370,7 +376,7 @@ impl<'a> LinearizationSearch<'a> {
                 is_absent && matches!(operation.condition(), Condition::None | Condition::Absent)
             }
             Some((_, RegisterResponse::Write(WriteOutcome::ConditionFailed { version }))) => {
-                let is_state_known = is_absent || self.version(register).is_some();
+                let is_state_known = is_absent || self.register_version(register).is_some();
                 let condition_holds = match operation.condition() {
                     Condition::None => true,
                     Condition::Exists => !is_absent,
@@ -379,50 +385,61 @@ impl<'a> LinearizationSearch<'a> {
                         version.is_some_and(|candidate| versions.contains(&candidate))
                     }
                 };
-                is_state_known && *version == self.version(register) && !condition_holds
+                is_state_known && *version == self.register_version(register) && !condition_holds
             }
             _ => false,
         }
     }
 
     /// Returns the value of an observed write, or `None` if it is unknown.
-    fn value(&self, write: usize) -> Option<&Bytes> {
+    fn observed_value(&self, write: usize) -> Option<&Bytes> {
         let write = self.observed_writes[write];
-        match write.writer.map(|writer| &self.operations[writer].request) {
+        match write.operation_index.map(|writer| &self.operations[writer].request) {
             Some(RegisterRequest::Put { value, .. }) => Some(value),
             _ => write.value,
         }
     }
 
-    /// Returns true if the write would succeed in this register state, just before the observed
-    /// write with index `before`.
-    fn allows_write(&self, register: RegisterState, before: usize, operation: &Operation) -> bool {
+    /// Returns true if the write `operation` would succeed on `register`, when ordered just before
+    /// the observed write at `next_write_index`.
+    fn allows_write(
+        &self,
+        register: RegisterState,
+        next_write_index: usize,
+        operation: &Operation,
+    ) -> bool {
         let is_absent = register == RegisterState::Absent;
-        let is_possible = !is_absent || matches!(operation.request, RegisterRequest::Put { .. });
+        let is_put_or_item_exists =
+            !is_absent || matches!(operation.request, RegisterRequest::Put { .. });
         let condition_holds = match (operation.condition(), register) {
             (Condition::None, _) => true,
             (Condition::Exists, _) => !is_absent,
             (Condition::Absent, _) => is_absent,
             (Condition::VersionIn(_), RegisterState::Absent) => false,
-            (Condition::VersionIn(versions), RegisterState::Observed(step)) => {
-                versions.contains(&self.observed_writes[step].version)
+            (Condition::VersionIn(versions), RegisterState::Observed(write_index)) => {
+                versions.contains(&self.observed_writes[write_index].version)
             }
             (Condition::VersionIn(versions), RegisterState::Unobserved) => {
-                self.matches_unobserved_version(versions, before)
+                self.matches_unobserved_version(versions, next_write_index)
             }
         };
-        is_possible && condition_holds
+        is_put_or_item_exists && condition_holds
     }
 
-    /// Returns true if one of the versions could belong to an unobserved write just before the
-    /// observed write with index `before`.
-    fn matches_unobserved_version(&self, versions: &[Version], before: usize) -> bool {
-        let lower = before.checked_sub(1).map(|last| self.observed_writes[last].version);
-        let upper = self.observed_writes.get(before).map(|next| next.version);
-        let fits = |candidate: &Version| {
-            Some(*candidate) > lower && upper.is_none_or(|upper| *candidate < upper)
+    /// Returns true if any of `versions` lies strictly between the item versions of the observed
+    /// write at `next_write_index` and its predecessor. Such a version could come from a write that
+    /// no client saw.
+    fn matches_unobserved_version(&self, versions: &[Version], next_write_index: usize) -> bool {
+        let lower_bound = next_write_index
+            .checked_sub(1)
+            .map(|previous_index| self.observed_writes[previous_index].version);
+        let upper_bound =
+            self.observed_writes.get(next_write_index).map(|next_write| next_write.version);
+        let is_within_bounds = |candidate: &Version| {
+            Some(*candidate) > lower_bound
+                && upper_bound.is_none_or(|upper_bound| *candidate < upper_bound)
         };
-        versions.iter().any(fits)
+        versions.iter().any(is_within_bounds)
     }
 
     /// Returns the state after the next observed write, or `None` if that write cannot be
@@ -432,24 +449,25 @@ impl<'a> LinearizationSearch<'a> {
         mut state: SearchState,
         earliest_completion: u64,
     ) -> Option<SearchState> {
-        let observed_write = self.observed_writes.get(state.next_write)?;
-        let last = state.next_write.checked_sub(1).map(|last| self.observed_writes[last].version);
+        let observed_write = self.observed_writes.get(state.next_write_index)?;
+        let last =
+            state.next_write_index.checked_sub(1).map(|last| self.observed_writes[last].version);
         if last == Some(observed_write.version) {
             return None;
         }
         let mut is_put = true;
-        if let Some(writer) = observed_write.writer {
-            let operation = &self.operations[writer];
+        if let Some(writer_index) = observed_write.operation_index {
+            let operation = &self.operations[writer_index];
             if operation.invoked_at > earliest_completion
-                || !self.allows_write(state.register, state.next_write, operation)
+                || !self.allows_write(state.register, state.next_write_index, operation)
             {
                 return None;
             }
             is_put = matches!(operation.request, RegisterRequest::Put { .. });
-            let position = self.completed_operations.partition_point(|index| *index < writer);
+            let position = self.completed_operations.partition_point(|index| *index < writer_index);
             state.mark_linearized(position);
         } else {
-            let writer = match observed_write.value {
+            let writer_index = match observed_write.value {
                 Some(value) => self.choose_indeterminate_write(
                     &state,
                     earliest_completion,
@@ -459,32 +477,38 @@ impl<'a> LinearizationSearch<'a> {
                     self.choose_indeterminate_write(&state, earliest_completion, &self.unread_puts)?
                 }
             };
-            state.used_indeterminate.insert(writer);
+            state.linearized_indeterminate_ops.insert(writer_index);
         }
-        state.register =
-            if is_put { RegisterState::Observed(state.next_write) } else { RegisterState::Absent };
-        state.next_write += 1;
+        state.register = if is_put {
+            RegisterState::Observed(state.next_write_index)
+        } else {
+            RegisterState::Absent
+        };
+        state.next_write_index += 1;
         Some(state)
     }
 
-    /// Pushes the states that follow an unobserved put or delete, where such a write could explain
-    /// the next operation.
+    /// Pushes the search states in which an unacknowledged put or delete has taken effect, if the
+    /// next operation may depend on such a write.
     fn push_unobserved_writes(
         &self,
         state: &SearchState,
         earliest_completion: u64,
         stack: &mut Vec<SearchState>,
     ) {
-        let writers = self.next_writers(state, earliest_completion);
-        let is_allowed = |register| {
-            let mut writers = writers.iter().map(|writer| &self.operations[*writer]);
-            writers.any(|writer| self.allows_write(register, state.next_write, writer))
+        let candidate_writers = self.next_writers(state, earliest_completion);
+        let allows_next_write = |register| {
+            let mut candidate_writers =
+                candidate_writers.iter().map(|writer| &self.operations[*writer]);
+            candidate_writers
+                .any(|writer| self.allows_write(register, state.next_write_index, writer))
         };
-        let is_blocked = !writers.is_empty() && !is_allowed(state.register);
+        let is_next_write_blocked =
+            !candidate_writers.is_empty() && !allows_next_write(state.register);
         if state.register != RegisterState::Absent
-            && ((is_blocked && is_allowed(RegisterState::Absent))
+            && ((is_next_write_blocked && allows_next_write(RegisterState::Absent))
                 || self.expects_absent_item(state, earliest_completion))
-            && let Some(deletion) = self.choose_indeterminate_write(
+            && let Some(delete_index) = self.choose_indeterminate_write(
                 state,
                 earliest_completion,
                 &self.indeterminate_deletes,
@@ -492,51 +516,55 @@ impl<'a> LinearizationSearch<'a> {
         {
             let mut next_state = state.clone();
             next_state.register = RegisterState::Absent;
-            next_state.used_indeterminate.insert(deletion);
+            next_state.linearized_indeterminate_ops.insert(delete_index);
             stack.push(next_state);
         }
-        // Exclude a put that is the only candidate for the next observed write: that put cannot
-        // also precede the write.
-        let can_precede_next_write = |put: &&usize| writers.len() > 1 || !writers.contains(put);
+        // If only one put could have produced the next observed item version, reserve that put
+        // instead of linearizing it earlier.
+        let can_precede_next_write = |put_index: &&usize| {
+            candidate_writers.len() > 1 || !candidate_writers.contains(put_index)
+        };
         let puts = self.unread_puts.iter().filter(can_precede_next_write);
-        if is_blocked
-            && is_allowed(RegisterState::Unobserved)
-            && let Some(put) = self.choose_indeterminate_write(state, earliest_completion, puts)
+        if is_next_write_blocked
+            && allows_next_write(RegisterState::Unobserved)
+            && let Some(put_index) =
+                self.choose_indeterminate_write(state, earliest_completion, puts)
         {
             let mut next_state = state.clone();
             next_state.register = RegisterState::Unobserved;
-            next_state.used_indeterminate.insert(put);
+            next_state.linearized_indeterminate_ops.insert(put_index);
             stack.push(next_state);
         }
     }
 
     /// Returns the operations that could have produced the next observed write.
     fn next_writers(&self, state: &SearchState, earliest_completion: u64) -> Vec<usize> {
-        let Some(observed_write) = self.observed_writes.get(state.next_write) else {
+        let Some(observed_write) = self.observed_writes.get(state.next_write_index) else {
             return Vec::new();
         };
-        if let Some(writer) = observed_write.writer {
-            return vec![writer];
+        if let Some(writer_index) = observed_write.operation_index {
+            return vec![writer_index];
         }
-        let puts: Vec<&usize> = match observed_write.value {
+        let put_indexes: Vec<&usize> = match observed_write.value {
             Some(value) => self.indeterminate_puts.get(value).into_iter().flatten().collect(),
             None => self.unread_puts.iter().collect(),
         };
-        let is_candidate = |put: &&usize| {
-            self.operations[**put].invoked_at <= earliest_completion
-                && !state.used_indeterminate.contains(put)
+        let is_candidate = |put_index: &&usize| {
+            self.operations[**put_index].invoked_at <= earliest_completion
+                && !state.linearized_indeterminate_ops.contains(put_index)
         };
-        puts.into_iter().filter(is_candidate).copied().collect()
+        put_indexes.into_iter().filter(is_candidate).copied().collect()
     }
 
     /// Returns true if an operation that can be linearized next found the item absent.
     fn expects_absent_item(&self, state: &SearchState, earliest_completion: u64) -> bool {
-        let remaining = self.completed_operations.iter().enumerate().skip(state.first_pending);
-        remaining
+        let remaining_operations =
+            self.completed_operations.iter().enumerate().skip(state.first_pending_position);
+        remaining_operations
             .map(|(position, index)| (position, &self.operations[*index]))
             .take_while(|(_, operation)| operation.invoked_at <= earliest_completion)
             .any(|(position, operation)| {
-                !state.linearized_later.contains(&position)
+                !state.linearized_out_of_order.contains(&position)
                     && self.explains_response(RegisterState::Absent, operation)
             })
     }
@@ -549,27 +577,27 @@ impl<'a> LinearizationSearch<'a> {
         earliest_completion: u64,
         candidates: impl IntoIterator<Item = &'b usize>,
     ) -> Option<usize> {
-        let fits = |index: &usize| {
+        let can_be_linearized_next = |index: &usize| {
             let operation = &self.operations[*index];
             operation.invoked_at <= earliest_completion
-                && !state.used_indeterminate.contains(index)
-                && self.allows_write(state.register, state.next_write, operation)
+                && !state.linearized_indeterminate_ops.contains(index)
+                && self.allows_write(state.register, state.next_write_index, operation)
         };
-        let permissiveness = |index: &usize| match self.operations[*index].condition() {
+        let condition_rank = |index: &usize| match self.operations[*index].condition() {
             Condition::VersionIn(_) => 0,
             Condition::Exists | Condition::Absent => 1,
             Condition::None => 2,
         };
-        candidates.into_iter().copied().filter(fits).min_by_key(permissiveness)
+        candidates.into_iter().copied().filter(can_be_linearized_next).min_by_key(condition_rank)
     }
 }
 
 impl SearchState {
     /// Adds a completed operation to the linearization.
     fn mark_linearized(&mut self, position: usize) {
-        self.linearized_later.insert(position);
-        while self.linearized_later.remove(&self.first_pending) {
-            self.first_pending += 1;
+        self.linearized_out_of_order.insert(position);
+        while self.linearized_out_of_order.remove(&self.first_pending_position) {
+            self.first_pending_position += 1;
         }
     }
 }
@@ -588,7 +616,7 @@ impl fmt::Display for Operation {
         write!(f, "{}..{completed_at} {}: ", self.invoked_at, self.client)?;
         match &self.request {
             RegisterRequest::Get => write!(f, "get")?,
-            RegisterRequest::Put { value, .. } => write!(f, "put {}", preview(value))?,
+            RegisterRequest::Put { value, .. } => write!(f, "put {}", format_value_prefix(value))?,
             RegisterRequest::Delete { .. } => write!(f, "delete")?,
         }
         match self.condition() {
@@ -606,7 +634,7 @@ impl fmt::Display for Operation {
             None => write!(f, " -> no answer"),
             Some((_, RegisterResponse::Item(None))) => write!(f, " -> none"),
             Some((_, RegisterResponse::Item(Some((version, value))))) => {
-                write!(f, " -> {}, version {}", preview(value), version.0)
+                write!(f, " -> {}, version {}", format_value_prefix(value), version.0)
             }
             Some((_, RegisterResponse::Write(outcome))) => match outcome {
                 WriteOutcome::Done { version } => write!(f, " -> done, version {}", version.0),
@@ -624,7 +652,7 @@ impl fmt::Display for Operation {
 }
 
 /// Returns the first bytes of a value, escaped and quoted.
-fn preview(value: &Bytes) -> String {
+fn format_value_prefix(value: &Bytes) -> String {
     const PREVIEW_BYTES: usize = 24;
     let ellipsis = if value.len() > PREVIEW_BYTES { "..." } else { "" };
     format!("\"{}{ellipsis}\"", value[..value.len().min(PREVIEW_BYTES)].escape_ascii())

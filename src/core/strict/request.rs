@@ -213,16 +213,16 @@ impl RangeScanPage {
         resume_after: Option<ItemKey>,
     ) -> Self {
         let mut page = RangeScanPage { items: Vec::new(), resume_after };
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         for (key, mut item) in items {
             let is_full =
-                page.items.len() >= scan.limit as usize || bytes >= scan.max_bytes as usize;
-            if let (true, Some((last, _))) = (is_full, page.items.last()) {
-                page.resume_after = Some(last.clone());
+                page.items.len() >= scan.limit as usize || page_bytes >= scan.max_bytes as usize;
+            if let (true, Some((last_key, _))) = (is_full, page.items.last()) {
+                page.resume_after = Some(last_key.clone());
                 break;
             }
             item = scan.projection.apply(item);
-            bytes += size_bytes(&key, &item);
+            page_bytes += size_bytes(&key, &item);
             page.items.push((key, item));
         }
         page
@@ -232,8 +232,8 @@ impl RangeScanPage {
 /// Returns the approximate size of an item in a scan page, in bytes.
 pub fn size_bytes(key: &ItemKey, item: &Item) -> usize {
     const OVERHEAD_BYTES: usize = 100;
-    let state = item.state.as_ref().map_or(0, Bytes::len);
-    OVERHEAD_BYTES + key.as_bytes().len() + item.value.len() + state
+    let state_bytes = item.state.as_ref().map_or(0, Bytes::len);
+    OVERHEAD_BYTES + key.as_bytes().len() + item.value.len() + state_bytes
 }
 
 /// The parameters of a change feed or history read for one partition.
@@ -262,8 +262,8 @@ pub enum ChangeQueryStart {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ChangeBatch {
     pub changes: Vec<ChangedItem>,
-    /// The position in the Raft group's version sequence up to which all changes have been
-    /// returned.
+    /// The cursor for the next read: all of the partition's changes up to this item version have
+    /// been returned.
     pub cursor: Version,
     /// True if no further changes are available.
     pub is_caught_up: bool,
@@ -304,8 +304,8 @@ pub enum ExpiryPolicy {
     Never,
     /// The item expires at this time, in microseconds since the Unix epoch.
     At(u64),
-    /// The item expires this many microseconds after the leader writes it. A lock holder that
-    /// measures from sending its request therefore never overestimates its lease.
+    /// The item expires this many microseconds after the leader writes it. Suitable for leases: the
+    /// item cannot expire sooner than this long after the client sent the request.
     After(u64),
     /// The item keeps its current expiry time. A new item gets no TTL.
     Unchanged,
@@ -314,10 +314,10 @@ pub enum ExpiryPolicy {
 impl ExpiryPolicy {
     /// Returns the expiry time of an item written at `now_us`, in microseconds since the Unix
     /// epoch, or `None` if it gets no TTL.
-    pub fn resolve(self, now_us: u64, before: Option<&Item>) -> Option<u64> {
+    pub fn resolve_expiry_us(self, now_us: u64, previous_item: Option<&Item>) -> Option<u64> {
         match self {
             ExpiryPolicy::Never => None,
-            ExpiryPolicy::Unchanged => before?.expires_at_us,
+            ExpiryPolicy::Unchanged => previous_item?.expires_at_us,
             ExpiryPolicy::At(expires_at_us) => Some(expires_at_us),
             ExpiryPolicy::After(ttl_us) => Some(now_us.saturating_add(ttl_us)),
         }
@@ -409,8 +409,8 @@ pub enum Response {
     /// The response to a [`TransactionStep`]: the transaction record, or `None` if the transaction
     /// is undecided.
     TransactionStatus(Option<Box<TransactionRecord>>),
-    /// The response to [`TransactionStep::Read`]: the item, and the group's version at the time of
-    /// the read.
+    /// The response to [`TransactionStep::Read`]: the item, and the Raft group's item version
+    /// counter at the time of the read.
     VersionedRead {
         item: Option<Item>,
         group_version: Version,

@@ -51,15 +51,16 @@ pub struct StoredGroup {
     /// The index of the oldest retained log entry, or of the next entry if the log is empty.
     pub first_index: Index,
     /// The data that this replica still needs from a snapshot, or `None` if it has full state.
-    pub missing: Option<MissingState>,
+    pub missing_state: Option<MissingState>,
     pub tracked_tables: TrackedTables,
     pub dropped_tables: DroppedTables,
     /// The history and index definitions in effect, by table.
     pub derivations: ActiveDerivations,
 }
 
-/// How many fully purged dropped tables a Raft group remembers. A request for a table dropped
-/// earlier has either timed out or is rejected by the receiving node's catalog.
+/// How many dropped tables a Raft group remembers after deleting their items. Older drops can be
+/// forgotten, because requests for those tables have timed out or fail the receiving node's catalog
+/// check.
 const MAX_DROPPED_TABLES: usize = 64;
 
 /// The tables that a Raft group has dropped, oldest first.
@@ -76,17 +77,20 @@ struct DroppedTable {
 
 impl DroppedTables {
     /// Records an applied `DropTable` entry, evicting the oldest purged table if the list is full.
-    pub fn record(&mut self, table_drop: &TableDrop) {
+    pub fn record_drop(&mut self, table_drop: &TableDrop) {
         let table = table_drop.table;
-        let mut existing = self.0.iter_mut();
-        if let Some(existing) = existing.find(|existing| existing.table == table) {
-            existing.has_items &= !table_drop.is_last_batch;
+        let mut dropped_table = self.0.iter_mut();
+        if let Some(dropped_table) =
+            dropped_table.find(|dropped_table| dropped_table.table == table)
+        {
+            dropped_table.has_items &= !table_drop.is_last_batch;
             return;
         }
         if self.0.len() >= MAX_DROPPED_TABLES
-            && let Some(oldest_purged) = self.0.iter().position(|existing| !existing.has_items)
+            && let Some(oldest_purged_index) =
+                self.0.iter().position(|dropped_table| !dropped_table.has_items)
         {
-            self.0.remove(oldest_purged);
+            self.0.remove(oldest_purged_index);
         }
         self.0.push(DroppedTable {
             table,
@@ -100,24 +104,24 @@ impl DroppedTables {
     }
 
     pub fn contains(&self, table: TableId) -> bool {
-        self.0.iter().any(|existing| existing.table == table)
+        self.0.iter().any(|dropped_table| dropped_table.table == table)
     }
 
     /// Returns a dropped table that still has items, or `None` if all are purged.
     pub fn next_to_purge(&self) -> Option<TableId> {
-        let next_to_purge = self.0.iter().find(|existing| existing.has_items);
-        next_to_purge.map(|existing| existing.table)
+        let next_to_purge = self.0.iter().find(|dropped_table| dropped_table.has_items);
+        next_to_purge.map(|dropped_table| dropped_table.table)
     }
 
     /// Returns the time of the most recent drop, or 0 if no table was dropped.
     pub fn last_drop_us(&self) -> u64 {
-        let drop_times = self.0.iter().map(|existing| existing.dropped_at_us);
+        let drop_times = self.0.iter().map(|dropped_table| dropped_table.dropped_at_us);
         drop_times.max().unwrap_or(0)
     }
 }
 
-/// The tables for which a group keeps change records, each with the version after which the records
-/// are complete.
+/// The tables for which a Raft group keeps change feed records. Maps each table to the item version
+/// after which all changes are recorded.
 pub type TrackedTables = BTreeMap<TableId, Version>;
 
 /// The record of an item's latest change, from which the change feed is served.
@@ -186,8 +190,8 @@ pub struct GroupState {
     pub derivations: ActiveDerivations,
 }
 
-/// The position at which a snapshot page starts. Positions among deduplication and change records
-/// are specific to the source store.
+/// The position at which a page of a snapshot transfer starts. A `DedupRecords` position is
+/// meaningful only to the store that issued it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum SnapshotCursor {
     Items {
@@ -229,7 +233,7 @@ pub struct SnapshotUpdate {
     /// The tables whose changes the source replica tracks, see [`StoredGroup::tracked_tables`].
     pub tracked_tables: TrackedTables,
     /// The data that is still missing after this update.
-    pub missing: Option<MissingState>,
+    pub missing_state: Option<MissingState>,
 }
 
 /// An atomic batch of store changes for one Raft group.
@@ -239,8 +243,8 @@ pub struct Commit {
     /// The sequence number among the group's commits in this process, or 0 if no later commit
     /// depends on this one.
     pub sequence: u64,
-    /// True if the commit was submitted before its predecessor was acknowledged. The commit then
-    /// fails unless the store knows that the predecessor succeeded.
+    /// True if this commit was submitted while the group's previous commit was still in flight. The
+    /// store then executes this commit only if the previous one is known to have succeeded.
     pub depends_on_previous: bool,
     /// Snapshot data or a repaired row, received from another replica.
     pub snapshot_update: Option<Box<SnapshotUpdate>>,
@@ -248,10 +252,10 @@ pub struct Commit {
     pub hard_state: Option<HardState>,
     /// Entries to append, in order. They replace any existing log suffix from the first entry's
     /// index on.
-    pub append: Vec<Arc<Entry>>,
+    pub entries_to_append: Vec<Arc<Entry>>,
     /// Committed entries to apply to the items, in order. They are already in the log, or appended
     /// by this commit.
-    pub apply: Vec<Arc<Entry>>,
+    pub entries_to_apply: Vec<Arc<Entry>>,
     /// True if the commit may wait some tens of milliseconds to share a later fsync. Set for
     /// commits that only apply entries.
     pub can_defer_sync: bool,

@@ -37,7 +37,7 @@ pub fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 }
 
 /// Returns true if none of the numbers exceeds [`MAX_PEER_NUMBER`].
-pub(crate) fn in_range(numbers: &[u64]) -> bool {
+pub(crate) fn are_within_peer_limit(numbers: &[u64]) -> bool {
     numbers.iter().all(|number| *number <= MAX_PEER_NUMBER)
 }
 
@@ -52,13 +52,14 @@ impl Membership {
 impl GroupState {
     /// Returns true if the state's numbers and membership are within bounds.
     pub(crate) fn is_well_formed(&self) -> bool {
-        in_range(&[self.applied.0, self.applied.1, self.version_offset])
+        are_within_peer_limit(&[self.applied.0, self.applied.1, self.version_offset])
             && self.members.is_well_formed()
     }
 }
 
 impl RequestKind {
-    /// Returns false for a transaction without parts, or with more parts than it has request ids.
+    /// Returns false for a transaction that has no operations, or more operations than
+    /// `REQUEST_IDS_PER_ATTEMPT` allows.
     pub(crate) fn is_well_formed(&self) -> bool {
         let RequestKind::Transact(transaction) = self else {
             return true;
@@ -71,12 +72,12 @@ impl Response {
     /// Returns true if this response variant is valid for a request of this kind. Clients only get
     /// responses that pass this check, so callers may rely on the variant and on the length of a
     /// transaction's result.
-    pub(crate) fn matches(&self, kind: &RequestKind) -> bool {
+    pub(crate) fn matches_request(&self, kind: &RequestKind) -> bool {
         if matches!(self, Response::Rejected(_)) {
             return true;
         }
-        let is_written = matches!(self, Response::Written { .. });
-        let is_status = matches!(self, Response::TransactionStatus(_));
+        let is_write_response = matches!(self, Response::Written { .. });
+        let is_status_response = matches!(self, Response::TransactionStatus(_));
         match kind {
             RequestKind::Get | RequestKind::GetStale => matches!(self, Response::Item(_)),
             RequestKind::Put { .. }
@@ -85,28 +86,33 @@ impl Response {
             | RequestKind::Restore { .. }
             | RequestKind::Check { .. }
             | RequestKind::DropTable
-            | RequestKind::DynamoDbWrite(_) => is_written,
+            | RequestKind::DynamoDbWrite(_) => is_write_response,
             RequestKind::Scan(_) => matches!(self, Response::ScanPage(_)),
             RequestKind::ReadChanges(_) | RequestKind::ReadHistory(..) => {
                 matches!(self, Response::Changes(_))
             }
             RequestKind::Transact(transaction) => self.matches_transaction(transaction.parts.len()),
             RequestKind::TransactionStep(step) => match &**step {
-                TransactionStep::WriteIntent { kind, .. } => is_written || self.matches(kind),
+                TransactionStep::WriteIntent { kind, .. } => {
+                    is_write_response || self.matches_request(kind)
+                }
                 TransactionStep::ResolveIntent { .. } | TransactionStep::MarkResolved { .. } => {
-                    is_written
+                    is_write_response
                 }
                 TransactionStep::QueryStatus { requester, .. } => {
-                    is_status || is_written && *requester == StatusRequester::BlockedWriter
+                    is_status_response
+                        || is_write_response && *requester == StatusRequester::BlockedWriter
                 }
-                TransactionStep::Decide { .. } => is_status || is_written,
+                TransactionStep::Decide { .. } => is_status_response || is_write_response,
                 TransactionStep::Read => matches!(self, Response::VersionedRead { .. }),
             },
             RequestKind::IndexTask(task) => match **task {
                 IndexTask::SetDerivation { .. } | IndexTask::RemoveRows { .. } => {
                     matches!(self, Response::BuiltIndexes(_))
                 }
-                IndexTask::RepairEntry { .. } | IndexTask::DeliverOutbox { .. } => is_written,
+                IndexTask::RepairEntry { .. } | IndexTask::DeliverOutbox { .. } => {
+                    is_write_response
+                }
             },
         }
     }

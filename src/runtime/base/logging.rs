@@ -70,13 +70,15 @@ impl Write for QueueWriter {
     }
 }
 
-fn dropped_lines_text_notice(lines: u64) -> String {
-    format!("kinfold: {lines} lines are missing here, because the log consumer stopped reading\n")
+fn dropped_lines_text_notice(line_count: u64) -> String {
+    format!(
+        "kinfold: {line_count} lines are missing here, because the log consumer stopped reading\n"
+    )
 }
 
-fn dropped_lines_json_notice(lines: u64) -> String {
+fn dropped_lines_json_notice(line_count: u64) -> String {
     let message = "lines are missing here, because the log consumer stopped reading";
-    let line = serde_json::json!({"level": "WARN", "message": message, "lines": lines});
+    let line = serde_json::json!({"level": "WARN", "message": message, "lines": line_count});
     format!("{line}\n")
 }
 
@@ -101,9 +103,9 @@ fn expand_crate_targets(filter: &str) -> String {
     })
 }
 
-/// Normalizes one log filter directive. Returns `Err` with a replacement directive if a bare word
-/// is not a log level, because `tracing-subscriber` would treat the word as a target and suppress
-/// all other output, including errors.
+/// Normalizes one log filter directive. Returns `Err("info")` as the fallback for a bare word that
+/// is not a log level: `tracing-subscriber` would treat that word as a target and suppress all
+/// other output, including errors.
 fn normalize_directive(directive: &str) -> Result<&str, &'static str> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let word = directive.trim();
@@ -131,19 +133,19 @@ pub fn filter_warning(filter: &str) -> Option<String> {
     ))
 }
 
-fn parse(filter: &str) -> Result<EnvFilter, LoggingError> {
+fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
     let env_filter = EnvFilter::builder().parse(expand_crate_targets(&normalize_levels(filter)));
     env_filter.map_err(|source| LoggingError::BadFilter { filter: filter.to_owned(), source })
 }
 
 /// Checks that `filter` is a valid log filter.
 pub fn validate_filter(filter: &str) -> Result<(), LoggingError> {
-    parse(filter).map(drop)
+    parse_filter(filter).map(drop)
 }
 
 /// Replaces the active log filter.
 pub fn reload_filter(filter: &str) -> Result<(), LoggingError> {
-    let env_filter = parse(filter)?;
+    let env_filter = parse_filter(filter)?;
     match FILTER_RELOADER.get() {
         Some(reload_filter) => reload_filter(env_filter),
         None => Err(LoggingError::NotInitialized),
@@ -152,16 +154,16 @@ pub fn reload_filter(filter: &str) -> Result<(), LoggingError> {
 
 /// Initializes logging for the process. Fails if called twice.
 pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
-    let env_filter = parse(filter)?;
+    let env_filter = parse_filter(filter)?;
     // Write to a duplicate of the stderr descriptor. The standard library locks stderr during a
     // write, so a stalled log consumer would otherwise block every thread that uses stderr.
     let stderr = io::stderr().as_fd().try_clone_to_owned();
-    let format_dropped = match format {
+    let format_drop_notice = match format {
         LogFormat::Text => dropped_lines_text_notice,
         LogFormat::Json => dropped_lines_json_notice,
     };
     let log_queue = stderr
-        .and_then(|stderr| LogQueue::start(File::from(stderr), format_dropped))
+        .and_then(|stderr| LogQueue::start(File::from(stderr), format_drop_notice))
         .map_err(LoggingError::WriterStartFailed)?;
     let writer = log_queue.clone();
     let builder = tracing_subscriber::fmt()
@@ -216,8 +218,8 @@ pub fn dropped_lines() -> u64 {
     LOG_QUEUE.get().map_or(0, |log_queue| log_queue.dropped_lines())
 }
 
-/// Writes a plain line to stderr, such as a CLI error or an exit reason. If logging is initialized,
-/// the wait is bounded by a short timeout; otherwise the write blocks.
+/// Writes a plain line to stderr, such as a CLI error or an exit reason. Blocks for at most one
+/// second once logging is initialized, and without a limit before that.
 pub fn print_to_stderr(line: &str) {
     let line = format!("{line}\n");
     match LOG_QUEUE.get() {

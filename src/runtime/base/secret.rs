@@ -74,7 +74,8 @@ fn permission_advice(reason: &io::Error) -> &'static str {
     }
 }
 
-/// The cluster secrets, in file order. Operations that need a single secret use the first.
+/// The cluster secrets, in file order. Operations that need only one secret use the first secret in
+/// the file.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<[u8; 32]>);
 
@@ -118,11 +119,11 @@ impl Secrets {
     fn parse(path: &Path, text: &str) -> Result<Self, SecretError> {
         let lines = (1..).zip(text.lines().map(str::trim));
         let secret_lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-        let secrets = secret_lines.map(|(number, line)| {
+        let secrets = secret_lines.map(|(line_number, line)| {
             let decoded = BASE64.decode(line).ok();
             decoded
                 .and_then(|bytes| bytes.try_into().ok())
-                .ok_or_else(|| SecretError::Malformed { path: path.to_owned(), line: number })
+                .ok_or_else(|| SecretError::Malformed { path: path.to_owned(), line: line_number })
         });
         let secrets = secrets.collect::<Result<Vec<[u8; 32]>, _>>()?;
         let path = path.to_owned();
@@ -217,12 +218,12 @@ impl SharedSecrets {
 
     /// Replaces the secrets. Returns false if they are unchanged.
     pub fn replace(&self, secrets: Secrets) -> bool {
-        let mut current = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let changed = **current != secrets;
-        if changed {
-            *current = Arc::new(secrets);
+        let mut current_secrets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let has_changed = **current_secrets != secrets;
+        if has_changed {
+            *current_secrets = Arc::new(secrets);
         }
-        changed
+        has_changed
     }
 }
 
@@ -242,22 +243,22 @@ mod tests {
 
     #[test]
     fn parser_tolerates_comments_crlf_and_missing_padding() {
-        let line = |byte| secrets(&[byte]).to_base64();
-        let unpadded = line(2).trim_end_matches('=').to_owned();
-        let text = format!("# the new one\r\n  {}\r\n\r\n{unpadded}", line(1));
+        let secret_line = |byte| secrets(&[byte]).to_base64();
+        let unpadded = secret_line(2).trim_end_matches('=').to_owned();
+        let text = format!("# the new one\r\n  {}\r\n\r\n{unpadded}", secret_line(1));
         assert_eq!(parse(&text).expect("valid secret file"), secrets(&[1, 2]));
-        for (invalid, message) in [
+        for (invalid_text, message) in [
             ("", "is empty"),
             ("# nothing", "is empty"),
             ("c2hvcnQ=", "line 1"),
-            (&format!("{}\nhunter2", line(1)), "line 2"),
-            (&format!("{}\n", line(1)).repeat(5), "more than 4 lines"),
+            (&format!("{}\nhunter2", secret_line(1)), "line 2"),
+            (&format!("{}\n", secret_line(1)).repeat(5), "more than 4 lines"),
         ] {
-            let error = parse(invalid).expect_err("no secret").to_string();
-            assert!(error.contains(message), "{invalid:?}: {error}");
+            let error = parse(invalid_text).expect_err("no secret").to_string();
+            assert!(error.contains(message), "{invalid_text:?}: {error}");
             assert!(!error.contains("hunter2"));
         }
-        assert!(!format!("{:?}", secrets(&[1])).contains(&line(1)));
+        assert!(!format!("{:?}", secrets(&[1])).contains(&secret_line(1)));
     }
 
     #[test]
@@ -280,14 +281,17 @@ mod tests {
         std::fs::remove_file(&path).expect("remove file");
     }
 
-    /// A rotation has three steps: append the new secret, move it to the top, and remove the old
-    /// one. Each step is applied to the nodes in any order.
+    /// Rotating the cluster secret takes three edits of the secret file: append the new secret,
+    /// move it to the top, and remove the old secret. Nodes receive each edit in any order.
     #[test]
     fn nodes_authenticate_throughout_secret_rotation() {
         let rotation_stages = [&[1][..], &[1, 2], &[2, 1], &[2]].map(secrets);
         let parts: [&[u8]; 1] = [b"x"];
-        for nodes in rotation_stages.windows(2) {
-            for (signer, verifier) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+        for adjacent_stages in rotation_stages.windows(2) {
+            for (signer, verifier) in [
+                (&adjacent_stages[0], &adjacent_stages[1]),
+                (&adjacent_stages[1], &adjacent_stages[0]),
+            ] {
                 let mut signatures = signer.sign(&parts).into_iter();
                 assert!(signatures.any(|signature| verifier.verify(&parts, &signature)));
             }
@@ -297,18 +301,19 @@ mod tests {
     #[test]
     fn any_common_secret_verifies() {
         let parts: [&[u8]; 2] = [b"ab", b"c"];
-        let (old_secrets, both_secrets, new) = (secrets(&[1]), secrets(&[2, 1]), secrets(&[2]));
+        let (old_secrets, both_secrets, new_secrets) =
+            (secrets(&[1]), secrets(&[2, 1]), secrets(&[2]));
         for (signer, verifier) in [
             (&old_secrets, &both_secrets),
-            (&both_secrets, &new),
+            (&both_secrets, &new_secrets),
             (&both_secrets, &old_secrets),
-            (&new, &both_secrets),
+            (&new_secrets, &both_secrets),
         ] {
             let mut signatures = signer.sign(&parts).into_iter();
             assert!(signatures.any(|signature| verifier.verify(&parts, &signature)));
         }
         let signature = old_secrets.sign(&parts)[0];
-        assert!(!new.verify(&parts, &signature));
+        assert!(!new_secrets.verify(&parts, &signature));
         // The same bytes split into different parts must not verify.
         assert!(!old_secrets.verify(&[b"a", b"bc"], &signature));
         assert!(!old_secrets.verify(&parts, &signature[..31]));

@@ -43,30 +43,30 @@ pub struct SharedFile {
 
 impl SharedFile {
     /// Opens an existing file.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        let mut open = open_files();
+    pub fn descriptors(path: &Path) -> io::Result<Self> {
+        let mut descriptors = open_files();
         // Reuse the existing descriptor, because closing a second one would release the file's
         // locks.
-        if let Some(file) = open.get(&file_id(&std::fs::metadata(path)?)) {
+        if let Some(file) = descriptors.get(&file_id(&std::fs::metadata(path)?)) {
             return Ok(SharedFile::new(file_id(&file.metadata()?), file));
         }
         let file = Arc::new(File::open(path)?);
         let id = file_id(&file.metadata()?);
-        // The path may have been replaced concurrently by a file that is already open. Leak the
-        // duplicate descriptor, because closing it would release the locks.
-        let file = match open.get(&id) {
-            Some(existing) => {
+        // If the path was concurrently replaced by a file that is already open, leak the duplicate
+        // descriptor: closing it would release that file's POSIX locks.
+        let file = match descriptors.get(&id) {
+            Some(existing_file) => {
                 std::mem::forget(file);
-                existing
+                existing_file
             }
-            None => open.entry(id).or_insert(file),
+            None => descriptors.entry(id).or_insert(file),
         };
         Ok(SharedFile::new(id, file))
     }
 
     /// Opens a file, creating an empty one if it does not exist.
     pub fn open_or_create(path: &Path, mode: u32) -> io::Result<Self> {
-        match SharedFile::open(path) {
+        match SharedFile::descriptors(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             open_result => return open_result,
         }
@@ -74,8 +74,8 @@ impl SharedFile {
         let create_result = options.write(true).create_new(true).mode(mode).open(path);
         match create_result {
             // A new file has no locks yet, so it is safe to close this descriptor.
-            Ok(_) => SharedFile::open(path),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => SharedFile::open(path),
+            Ok(_) => SharedFile::descriptors(path),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => SharedFile::descriptors(path),
             Err(error) => Err(error),
         }
     }
@@ -97,8 +97,8 @@ impl Drop for SharedFile {
     fn drop(&mut self) {
         let mut files = open_files();
         drop(self.file.take());
-        let is_last = files.get(&self.id).is_some_and(|file| Arc::strong_count(file) == 1);
-        if is_last {
+        let is_last_handle = files.get(&self.id).is_some_and(|file| Arc::strong_count(file) == 1);
+        if is_last_handle {
             files.remove(&self.id);
         }
     }
@@ -120,26 +120,26 @@ mod tests {
     fn descriptor_is_shared_until_last_handle_drops() {
         let dir = tempfile::tempdir().expect("a folder");
         let path_of = |name: &str| dir.path().join(name);
-        assert!(SharedFile::open(&path_of("a")).is_err());
-        let first = SharedFile::open_or_create(&path_of("a"), 0o600).expect("made");
+        assert!(SharedFile::descriptors(&path_of("a")).is_err());
+        let first_handle = SharedFile::open_or_create(&path_of("a"), 0o600).expect("made");
         std::fs::hard_link(path_of("a"), path_of("b")).expect("linked");
         std::fs::write(path_of("a"), "text").expect("written");
-        let id = first.id;
-        let others = [
-            SharedFile::open(&path_of("a")).expect("there"),
-            SharedFile::open(&path_of("b")).expect("there"),
+        let id = first_handle.id;
+        let other_handles = [
+            SharedFile::descriptors(&path_of("a")).expect("there"),
+            SharedFile::descriptors(&path_of("b")).expect("there"),
             SharedFile::open_or_create(&path_of("a"), 0o600).expect("there"),
-            first.clone(),
+            first_handle.clone(),
         ];
-        for other in &others {
-            assert_eq!(other.as_raw_fd(), first.as_raw_fd());
+        for other in &other_handles {
+            assert_eq!(other.as_raw_fd(), first_handle.as_raw_fd());
         }
-        drop(first);
+        drop(first_handle);
         let mut bytes = [0; 4];
-        others[1].read_exact_at(&mut bytes, 0).expect("it is open");
+        other_handles[1].read_exact_at(&mut bytes, 0).expect("it is open");
         assert_eq!(&bytes, b"text");
         assert!(open_files().contains_key(&id));
-        drop(others);
+        drop(other_handles);
         assert!(!open_files().contains_key(&id));
     }
 }

@@ -48,16 +48,16 @@ impl SignableRequest<'_> {
         &self,
         signed_at_us: u64,
         nonce: &Nonce,
-        f: impl FnOnce(&[&[u8]]) -> T,
+        use_input: impl FnOnce(&[&[u8]]) -> T,
     ) -> T {
-        let body = Sha256::digest(self.body);
-        f(&[
+        let body_hash = Sha256::digest(self.body);
+        use_input(&[
             b"kinfold request",
             self.method.as_bytes(),
             self.path.as_bytes(),
             &signed_at_us.to_be_bytes(),
             nonce,
-            &body,
+            &body_hash,
         ])
     }
 

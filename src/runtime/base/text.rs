@@ -41,24 +41,24 @@ pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
     } else {
         return Ok(Cow::Borrowed(text));
     };
-    let (pairs, rest) = text[2..].as_chunks::<2>();
+    let (code_units, rest) = text[2..].as_chunks::<2>();
     if !rest.is_empty() {
         return Err(TextError::Malformed);
     }
-    let decoded: Result<String, _> =
-        char::decode_utf16(pairs.iter().copied().map(decode_unit)).collect();
-    let decoded = decoded.map_err(|_| TextError::Malformed)?;
-    Ok(Cow::Owned(decoded.into_bytes()))
+    let decoded_text: Result<String, _> =
+        char::decode_utf16(code_units.iter().copied().map(decode_unit)).collect();
+    let decoded_text = decoded_text.map_err(|_| TextError::Malformed)?;
+    Ok(Cow::Owned(decoded_text.into_bytes()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2], with_bom: bool) -> Vec<u8> {
+    fn utf16(text: &str, encode_unit: fn(u16) -> [u8; 2], with_bom: bool) -> Vec<u8> {
         let bom = with_bom.then_some(0xfeff);
         let units = bom.into_iter().chain(text.encode_utf16());
-        units.flat_map(bytes).collect()
+        units.flat_map(encode_unit).collect()
     }
 
     #[test]
@@ -80,11 +80,11 @@ mod tests {
 
     #[test]
     fn ambiguous_or_truncated_utf16_is_rejected() {
-        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-            assert_eq!(as_utf8(&utf16("{}", bytes, false)), Err(TextError::Utf16WithoutBom));
+        for encode_unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            assert_eq!(as_utf8(&utf16("{}", encode_unit, false)), Err(TextError::Utf16WithoutBom));
         }
-        for truncated in [&b"\xff\xfe{"[..], b"\xff\xfe\x00\xd8"] {
-            assert_eq!(as_utf8(truncated), Err(TextError::Malformed));
+        for truncated_text in [&b"\xff\xfe{"[..], b"\xff\xfe\x00\xd8"] {
+            assert_eq!(as_utf8(truncated_text), Err(TextError::Malformed));
         }
     }
 }

@@ -32,22 +32,29 @@ struct LoadedCertificate {
 
 impl Certificate {
     /// Loads the certificate chain and private key from PEM files.
-    pub fn read(certificate: &Path, key: &Path) -> Result<Self, PemError> {
+    pub fn read(certificate_path: &Path, key_path: &Path) -> Result<Self, PemError> {
         Ok(Certificate {
-            current: Arc::new(RwLock::new(parse(certificate, key, read_files(certificate, key)?)?)),
-            certificate_path: certificate.to_owned(),
-            key_path: key.to_owned(),
+            current: Arc::new(RwLock::new(parse_certificate(
+                certificate_path,
+                key_path,
+                read_files(certificate_path, key_path)?,
+            )?)),
+            certificate_path: certificate_path.to_owned(),
+            key_path: key_path.to_owned(),
         })
     }
 
     /// Reloads the certificate and private key for new connections. Does nothing if the files are
-    /// unchanged, which preserves TLS session resumption. Fails, keeping the current certificate,
-    /// if the files are invalid, or if the new certificate has expired by Unix time `now_s` and
-    /// expires before the current one.
+    /// unchanged, which preserves TLS session resumption.
+    ///
+    /// Fails and keeps the current certificate if the files are invalid. Also fails if the new
+    /// certificate has expired at Unix time `now_s` and has an earlier expiry time than the current
+    /// certificate.
     pub fn reload(&self, now_s: i64) -> Result<(), PemError> {
         let pem_files = read_files(&self.certificate_path, &self.key_path)?;
         if self.current().content_hash != content_hash(&pem_files) {
-            let new_certificate = parse(&self.certificate_path, &self.key_path, pem_files)?;
+            let new_certificate =
+                parse_certificate(&self.certificate_path, &self.key_path, pem_files)?;
             if new_certificate.expires_at_s <= now_s
                 && new_certificate.expires_at_s < self.expires_at_s()
             {
@@ -77,21 +84,22 @@ impl Certificate {
     }
 }
 
-fn read_files(certificate: &Path, key: &Path) -> Result<[Vec<u8>; 2], PemError> {
-    Ok([pem::read(certificate)?, pem::read(key)?])
+fn read_files(certificate_path: &Path, key_path: &Path) -> Result<[Vec<u8>; 2], PemError> {
+    Ok([pem::read(certificate_path)?, pem::read(key_path)?])
 }
 
 fn content_hash([certificate, key]: &[Vec<u8>; 2]) -> u64 {
     pem::content_hash(&[certificate, key])
 }
 
-fn parse(
-    certificate: &Path,
-    key: &Path,
+fn parse_certificate(
+    certificate_path: &Path,
+    key_path: &Path,
     pem_files: [Vec<u8>; 2],
 ) -> Result<LoadedCertificate, PemError> {
-    let chain = pem::certificates(certificate, &pem_files[0])?;
-    let invalid_pem_error = |error: &dyn std::fmt::Display| PemError::invalid(certificate, error);
+    let chain = pem::certificates(certificate_path, &pem_files[0])?;
+    let invalid_pem_error =
+        |error: &dyn std::fmt::Display| PemError::invalid(certificate_path, error);
     let (_, leaf) =
         X509Certificate::from_der(&chain[0]).map_err(|error| invalid_pem_error(&error))?;
     let expires_at_s = leaf.validity().not_after.timestamp();
@@ -99,7 +107,7 @@ fn parse(
         .with_safe_default_protocol_versions()
         .map_err(|error| invalid_pem_error(&error))?
         .with_no_client_auth()
-        .with_single_cert(chain.clone(), pem::private_key(key, &pem_files[1])?);
+        .with_single_cert(chain.clone(), pem::private_key(key_path, &pem_files[1])?);
     let mut config = config.map_err(|error| invalid_pem_error(&error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(LoadedCertificate {
@@ -114,7 +122,7 @@ fn parse(
 mod tests {
     use super::*;
 
-    fn write(files: &[PathBuf; 2], host: &str) {
+    fn write_certificate(files: &[PathBuf; 2], host: &str) {
         let generated_certificate =
             rcgen::generate_simple_self_signed([host.to_owned()]).expect("a certificate");
         std::fs::write(&files[0], generated_certificate.cert.pem()).expect("written");
@@ -128,7 +136,7 @@ mod tests {
     fn reload_applies_only_changed_valid_files() {
         let dir = tempfile::tempdir().expect("a folder");
         let files = ["pem", "key"].map(|extension| dir.path().join(extension));
-        write(&files, "a.example");
+        write_certificate(&files, "a.example");
         let certificate = Certificate::read(&files[0], &files[1]).expect("a certificate");
         let initial_config = certificate.current().config;
         let is_unchanged = || Arc::ptr_eq(&initial_config, &certificate.current().config);
@@ -137,7 +145,7 @@ mod tests {
         std::fs::write(&files[1], "no key").expect("written");
         certificate.reload(0).expect_err("there is no key");
         assert!(is_unchanged());
-        write(&files, "b.example");
+        write_certificate(&files, "b.example");
         certificate.reload(0).expect("a new one");
         assert!(!is_unchanged());
     }
@@ -146,14 +154,15 @@ mod tests {
     fn expired_certificate_does_not_replace_valid_one() {
         let dir = tempfile::tempdir().expect("a folder");
         let files = ["pem", "key"].map(|extension| dir.path().join(extension));
-        write(&files, "a.example");
+        write_certificate(&files, "a.example");
         let certificate = Certificate::read(&files[0], &files[1]).expect("a certificate");
         let expires_at_s = certificate.expires_at_s();
-        let mut old = rcgen::CertificateParams::new(["a.example".to_owned()]).expect("a name");
-        old.not_after = rcgen::date_time_ymd(2020, 1, 1);
+        let mut expired_certificate =
+            rcgen::CertificateParams::new(["a.example".to_owned()]).expect("a name");
+        expired_certificate.not_after = rcgen::date_time_ymd(2020, 1, 1);
         let key = rcgen::KeyPair::generate().expect("a key");
-        let old = old.self_signed(&key).expect("a certificate");
-        std::fs::write(&files[0], old.pem()).expect("written");
+        let expired_certificate = expired_certificate.self_signed(&key).expect("a certificate");
+        std::fs::write(&files[0], expired_certificate.pem()).expect("written");
         std::fs::write(&files[1], key.serialize_pem()).expect("written");
         let now_s = 1_800_000_000;
         certificate.reload(now_s).expect_err("the certificate expired in 2020");

@@ -29,8 +29,8 @@ impl Listener {
         self.address
     }
 
-    /// Stops listening permanently. Otherwise new connections would wait in the backlog and be
-    /// reset without a response when the process exits.
+    /// Stops listening permanently, so that new connections are refused. Without this call they
+    /// would wait in the backlog until the process exits, and then be reset.
     pub fn shutdown(&self) {
         let socket = socket2::SockRef::from(&self.socket);
         if let Err(error) = socket.shutdown(Shutdown::Read) {
@@ -39,9 +39,9 @@ impl Listener {
         }
     }
 
-    /// Creates an acceptor on the current Tokio runtime. With a certificate, it also accepts TLS on
-    /// the same port. The port stays bound when the acceptor is dropped, so the next acceptor gets
-    /// the connections that arrive in between.
+    /// Creates an acceptor on the current Tokio runtime. With a certificate, the acceptor serves
+    /// both TLS and plaintext. Dropping the acceptor leaves the port bound, and new connections
+    /// wait for the next acceptor.
     pub fn acceptor(&self, certificate: Option<Certificate>) -> io::Result<Acceptor> {
         let socket = self.socket.try_clone()?;
         Ok(Acceptor { socket: tokio::net::TcpListener::from_std(socket)?, certificate })

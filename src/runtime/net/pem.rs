@@ -54,12 +54,13 @@ pub fn certificates(
     path: &Path,
     contents: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(contents).collect();
-    let parsed = parsed.map_err(|error| PemError::invalid(path, error))?;
-    if parsed.is_empty() {
+    let parsed_certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(contents).collect();
+    let parsed_certificates =
+        parsed_certificates.map_err(|error| PemError::invalid(path, error))?;
+    if parsed_certificates.is_empty() {
         Err(PemError::MissingSection { path: path.to_owned(), section: "certificate" })
     } else {
-        Ok(parsed)
+        Ok(parsed_certificates)
     }
 }
 

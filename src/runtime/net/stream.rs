@@ -68,7 +68,7 @@ fn last_receive_age_ms(stream: &TcpStream) -> Option<u64> {
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
     // SAFETY: the socket stays open while `stream` is borrowed, and the kernel writes at most
     // `length` bytes to `info`.
-    let outcome = unsafe {
+    let return_code = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
             libc::IPPROTO_TCP,
@@ -77,7 +77,7 @@ fn last_receive_age_ms(stream: &TcpStream) -> Option<u64> {
             &raw mut length,
         )
     };
-    (outcome == 0).then(|| u64::from(info.tcpi_last_data_recv))
+    (return_code == 0).then(|| u64::from(info.tcpi_last_data_recv))
 }
 
 /// Returns `None`: only Linux reports when a socket last received data.

@@ -21,25 +21,25 @@ pub struct InvalidHostName;
 /// Client-side TLS settings: the expected server name and the trusted CAs.
 #[derive(Clone, Debug)]
 pub struct TlsClient {
-    name: ServerName<'static>,
+    server_name: ServerName<'static>,
     /// The trusted CAs, or `None` for the system trust store.
-    authorities: Option<TrustStore>,
+    trust_store: Option<TrustStore>,
 }
 
 impl TlsClient {
-    pub fn new(host: &str, authorities: Option<TrustStore>) -> Result<Self, InvalidHostName> {
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| InvalidHostName)?;
-        Ok(TlsClient { name, authorities })
+    pub fn new(host: &str, trust_store: Option<TrustStore>) -> Result<Self, InvalidHostName> {
+        let server_name = ServerName::try_from(host.to_owned()).map_err(|_| InvalidHostName)?;
+        Ok(TlsClient { server_name, trust_store })
     }
 
     /// Performs the client side of the TLS handshake.
     pub async fn handshake(&self, stream: TcpStream) -> io::Result<Stream> {
-        let authorities = match &self.authorities {
+        let authorities = match &self.trust_store {
             Some(authorities) => authorities.clone(),
             None => TrustStore::from_system()?,
         };
         let connector = TlsConnector::from(authorities.config());
-        let stream = connector.connect(self.name.clone(), stream).await?;
+        let stream = connector.connect(self.server_name.clone(), stream).await?;
         let binding = export_channel_binding(stream.get_ref().1)?;
         Ok(Stream::tls(stream, binding))
     }

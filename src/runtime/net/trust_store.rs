@@ -18,8 +18,8 @@ use crate::pem::{self, PemError};
 #[derive(Clone, Debug)]
 pub struct TrustStore {
     /// The PEM file, or `None` for the system trust store.
-    file: Option<PathBuf>,
-    current: Arc<RwLock<LoadedRoots>>,
+    pem_path: Option<PathBuf>,
+    loaded_roots: Arc<RwLock<LoadedRoots>>,
 }
 
 #[derive(Clone, Debug)]
@@ -35,8 +35,8 @@ impl TrustStore {
     /// Loads CA certificates from a PEM file.
     pub fn from_file(file: &Path) -> Result<Self, PemError> {
         Ok(TrustStore {
-            file: Some(file.to_owned()),
-            current: Arc::new(RwLock::new(parse(file, pem::read(file)?)?)),
+            pem_path: Some(file.to_owned()),
+            loaded_roots: Arc::new(RwLock::new(parse_roots(file, pem::read(file)?)?)),
         })
     }
 
@@ -59,26 +59,30 @@ impl TrustStore {
         });
         let config = config.clone().map_err(io::Error::other)?;
         Ok(TrustStore {
-            file: None,
-            current: Arc::new(RwLock::new(LoadedRoots { content_hash: 0, config, roots: None })),
+            pem_path: None,
+            loaded_roots: Arc::new(RwLock::new(LoadedRoots {
+                content_hash: 0,
+                config,
+                roots: None,
+            })),
         })
     }
 
     /// Reloads the PEM file. Keeps the current certificates if the file is unreadable or unchanged.
     pub fn reload(&self) -> Result<(), PemError> {
-        if let Some(file) = &self.file {
+        if let Some(file) = &self.pem_path {
             let pem_bytes = pem::read(file)?;
             if self.current().content_hash != pem::content_hash(&[&pem_bytes]) {
-                let new_roots = parse(file, pem_bytes)?;
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = new_roots;
+                let new_roots = parse_roots(file, pem_bytes)?;
+                *self.loaded_roots.write().unwrap_or_else(PoisonError::into_inner) = new_roots;
             }
         }
         Ok(())
     }
 
     /// Verifies `certificate` for `host` at Unix time `now_s`, as a client with this trust store
-    /// would. Returns the error, or `None` if the certificate is valid or this is the system trust
-    /// store.
+    /// would. Returns the error, or `None` if the certificate is valid. The system trust store
+    /// skips the check and returns `None`.
     pub fn verification_error(
         &self,
         certificate: &Certificate,
@@ -106,27 +110,27 @@ impl TrustStore {
     }
 
     fn current(&self) -> LoadedRoots {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.loaded_roots.read().unwrap_or_else(PoisonError::into_inner);
         current.clone()
     }
 }
 
-fn parse(file: &Path, pem_bytes: Vec<u8>) -> Result<LoadedRoots, PemError> {
-    let mut authorities = RootCertStore::empty();
+fn parse_roots(file: &Path, pem_bytes: Vec<u8>) -> Result<LoadedRoots, PemError> {
+    let mut root_store = RootCertStore::empty();
     for certificate in pem::certificates(file, &pem_bytes)? {
-        authorities.add(certificate).map_err(|error| PemError::invalid(file, error))?;
+        root_store.add(certificate).map_err(|error| PemError::invalid(file, error))?;
     }
     Ok(LoadedRoots {
         content_hash: pem::content_hash(&[&pem_bytes]),
-        config: config(authorities.clone()),
-        roots: Some(Arc::new(authorities)),
+        config: config(root_store.clone()),
+        roots: Some(Arc::new(root_store)),
     })
 }
 
-fn config(authorities: RootCertStore) -> Arc<ClientConfig> {
+fn config(root_store: RootCertStore) -> Arc<ClientConfig> {
     let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default TLS versions")
-        .with_root_certificates(authorities);
+        .with_root_certificates(root_store);
     Arc::new(config.with_no_client_auth())
 }

@@ -17,8 +17,8 @@ impl Node {
         Some(Duration::from_millis(silent_ms))
     }
 
-    /// Returns whether the node has been down and has not heard from a peer since. Its access keys
-    /// may be stale until then.
+    /// Returns whether the node has not yet heard from any peer after a period of downtime. While
+    /// that is so, the node's access keys may be stale.
     pub fn is_catching_up(&self) -> bool {
         let now_ms = self.services.clock.now().monotonic_ms;
         self.machine.lock().membership().is_catching_up(now_ms)
@@ -31,7 +31,8 @@ impl Node {
         lock(&self.rate_limits).admit(charges, now_ms)
     }
 
-    /// Charges the rate limits for usage beyond what was charged at admission.
+    /// Charges the rate limits for any reads and writes that a request used beyond the amount
+    /// charged when it was admitted.
     pub fn charge_usage(&self, charges: &[BucketCharge]) {
         let now_ms = self.services.clock.now().monotonic_ms;
         lock(&self.rate_limits).charge(charges, now_ms);

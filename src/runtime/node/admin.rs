@@ -30,7 +30,7 @@ use crate::{ModuleError, Node, lock};
 pub struct UploadResult {
     pub module: ModuleInfo,
     /// False if the upload changed nothing, because the same module was already current.
-    pub created: bool,
+    pub was_changed: bool,
 }
 
 /// Options for a module upload.
@@ -39,9 +39,9 @@ pub struct UploadOptions {
     /// Accept the module even if it violates a merge law, such as commutativity.
     pub accept_unlawful: bool,
     /// Apply the upload even if stored items may become unreadable.
-    pub confirmed: bool,
+    pub is_confirmed: bool,
     /// Add the module only for tables that pin its digest, without making it the current version.
-    pub keep_current: bool,
+    pub keep_current_version: bool,
 }
 
 /// Free space below which the disk counts as full. The WAL grows in increments of this size.
@@ -143,9 +143,9 @@ pub(super) fn map_join_error<T>(
 }
 
 impl Node {
-    /// Sleeps after restoring `items` items from a backup, to give client requests priority.
-    pub async fn throttle_restore(&self, items: usize) {
-        let delay_ms = self.machine.lock().restore_delay_ms(items);
+    /// Sleeps after restoring `item_count` items from a backup, to give client requests priority.
+    pub async fn throttle_restore(&self, item_count: usize) {
+        let delay_ms = self.machine.lock().restore_delay_ms(item_count);
         if delay_ms > 0 {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
@@ -248,7 +248,7 @@ impl Node {
         let catalog = self.catalog();
         let existing = catalog
             .reconciler(name)
-            .filter(|existing| existing.current == digest || options.keep_current)
+            .filter(|existing| existing.current == digest || options.keep_current_version)
             .and_then(|existing| existing.module(digest));
         let module = match existing {
             // Skip validation for a module that is already in the catalog. Still replicate the
@@ -266,16 +266,16 @@ impl Node {
             }
         };
         let added_module = module.clone();
-        let change = if options.keep_current {
+        let change = if options.keep_current_version {
             CatalogChange::AddModule { name: name.into(), module: added_module }
         } else {
             CatalogChange::SetReconciler { name: name.into(), module: added_module }
         };
-        if !options.confirmed {
+        if !options.is_confirmed {
             self.preflight_catalog_change(&change, name).await?;
         }
         let outcome = self.replicate_catalog_change(change, timeout_ms).await?;
-        Ok(UploadResult { module, created: outcome.was_changed })
+        Ok(UploadResult { module, was_changed: outcome.was_changed })
     }
 
     /// Validates a module on a blocking thread and installs it on this node.
@@ -325,7 +325,7 @@ impl Node {
     pub async fn leave(&self) -> Result<(), AdminError> {
         let _guard = self.admin_lock.lock().await;
         self.ensure_ready()?;
-        self.update_cluster_state(Machine::leave).await?.map_err(AdminError::Leave)?;
+        self.update_cluster_state(Machine::leave_cluster).await?.map_err(AdminError::Leave)?;
         tracing::info!(node = %self.name(), "leaving the cluster");
         Ok(())
     }
@@ -334,7 +334,7 @@ impl Node {
     pub async fn remove_member(&self, member: &str) -> Result<String, AdminError> {
         let _guard = self.admin_lock.lock().await;
         self.ensure_ready()?;
-        let target = {
+        let member_to_remove = {
             let machine = self.machine.lock();
             let mut members = machine.membership().members();
             members
@@ -343,8 +343,8 @@ impl Node {
                 })
                 .map(|candidate| (candidate.node, candidate.name.to_string()))
         };
-        let (node, name) = target.ok_or(AdminError::Remove(RemoveError::UnknownNode))?;
-        self.update_cluster_state(|machine, now| machine.remove(now, node))
+        let (node, name) = member_to_remove.ok_or(AdminError::Remove(RemoveError::UnknownNode))?;
+        self.update_cluster_state(|machine, now| machine.remove_member(now, node))
             .await?
             .map_err(AdminError::Remove)?;
         tracing::info!(node = %self.name(), member = %name, "removed a member");
@@ -363,8 +363,9 @@ impl Node {
             }
         })
         .await?;
-        // Refresh the cached catalog explicitly: the catalog digest excludes built-in reconcilers
-        // that earlier releases lack, so the state machine does not report them as a change.
+        // Refresh the cached catalog explicitly. The state machine detects changes by the catalog's
+        // digest, which omits newly added built-in reconcilers for compatibility with earlier
+        // releases.
         self.refresh_catalog();
         Ok(())
     }

@@ -80,11 +80,12 @@ impl FeedSubscribers {
             return;
         };
         let has_snapshot = commit.snapshot_update.is_some();
-        if commit.apply.is_empty() && !has_snapshot || self.table_count.load(Ordering::Relaxed) == 0
+        if commit.entries_to_apply.is_empty() && !has_snapshot
+            || self.table_count.load(Ordering::Relaxed) == 0
         {
             return;
         }
-        let writes = commit.apply.iter().flat_map(|entry| entry.command.writes());
+        let writes = commit.entries_to_apply.iter().flat_map(|entry| entry.command.writes());
         let writes = writes.filter(|write| write.change != Change::Keep);
         let written_tables: BTreeSet<TableId> = writes.map(|write| write.key.table()).collect();
         for (table, notifier) in &*lock(&self.tables) {
@@ -120,8 +121,8 @@ impl<'n> FeedSubscription<'n> {
 impl Drop for FeedSubscription<'_> {
     fn drop(&mut self) {
         let mut tables = lock(&self.subscribers.tables);
-        // Drop the reference under the lock, so that the last of several concurrent drops removes
-        // the entry.
+        // Drop the notifier reference while holding the lock, so that the last subscriber to leave
+        // reliably removes the table's entry.
         drop(std::mem::take(&mut self.notifier));
         if tables.get(&self.table).is_some_and(|notifier| Arc::strong_count(notifier) == 1) {
             tables.remove(&self.table);
@@ -134,8 +135,8 @@ impl Drop for FeedSubscription<'_> {
 struct GroupFeedState {
     partition: Partition,
     position: FeedPosition,
-    /// The partition's local change count at the last poll, or `None` to force a poll in the next
-    /// round.
+    /// The number of local commits to this partition as of the last poll, or `None` to force
+    /// another poll.
     seen_change_count: Option<u64>,
     /// Monotonic time at which the Raft group was last polled.
     polled_at_ms: u64,
@@ -203,7 +204,10 @@ impl Node {
                 .poll_groups((table, build_request), due_groups, notifier, request.limit)
                 .await?;
             let remaining_ms = (start_ms + request.wait_ms).saturating_sub(now_ms());
-            if !items.is_empty() || remaining_ms == 0 || self.draining.load(Ordering::Relaxed) {
+            if !items.is_empty()
+                || remaining_ms == 0
+                || self.is_shutting_down.load(Ordering::Relaxed)
+            {
                 return Ok((items, self.encode_feed_cursor(&groups), has_more));
             }
             let next_poll_ms =
@@ -322,7 +326,7 @@ impl Node {
     }
 
     /// Makes all Raft groups start recording a strict table's changes, and waits up to `timeout_ms`
-    /// for them.
+    /// for the groups to confirm.
     pub(super) async fn start_change_feed(&self, name: &str, timeout_ms: u64) {
         let Some(table) = self.tables().get(name).cloned() else {
             return;
@@ -358,8 +362,8 @@ fn decode_feed_cursor(
         return Err(Rejection::CursorExpired);
     }
     let decode_position = |version_delta: &u64| match log_id.saturating_add(*version_delta) {
-        // Read from the oldest change: position 0 means that this Raft group was left out of the
-        // first page.
+        // Start at the oldest change: position 0 means that no page has included this Raft group's
+        // changes yet.
         0 => FeedPosition::Oldest,
         version => FeedPosition::After(Version(version)),
     };
@@ -369,14 +373,14 @@ fn decode_feed_cursor(
 /// Converts a strict-table change to the item format returned to clients.
 pub(super) fn to_page_item(changed_item: ChangedItem) -> PageItem {
     let ChangedItem { key, version, changed_at_us, new_state } = changed_item;
-    let expired = new_state == ItemAfterChange::Expired;
+    let is_expired = new_state == ItemAfterChange::Expired;
     match new_state {
         ItemAfterChange::Item(item) => PageItem {
             key,
             written_at_us: item.written_us,
             state_hash: conversions::to_sibling_set(&item).hash(),
             response: Response::Value(conversions::to_value_response(*item)),
-            expired,
+            is_expired,
         },
         ItemAfterChange::Deleted | ItemAfterChange::Expired => PageItem {
             key,
@@ -386,7 +390,7 @@ pub(super) fn to_page_item(changed_item: ChangedItem) -> PageItem {
             response: Response::Absent {
                 context: Some(conversions::version_to_context(Some(version))),
             },
-            expired,
+            is_expired,
         },
     }
 }

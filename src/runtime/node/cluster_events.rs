@@ -33,13 +33,16 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
             format!("reconciler {name}: added {}, beside the current one", module.digest)
         }
         CatalogChange::RollBack { name, digest } => {
-            let to = digest.map_or_else(|| "the previous version".to_owned(), |to| to.to_string());
-            format!("reconciler {name}: rolled back to {to}")
+            let target_version = digest.map_or_else(
+                || "the previous version".to_owned(),
+                |target_version| target_version.to_string(),
+            );
+            format!("reconciler {name}: rolled back to {target_version}")
         }
         CatalogChange::DeleteReconciler { name } => format!("reconciler {name}: deleted"),
         CatalogChange::SetKey { id, key, .. } => {
             let current = catalog.key(*id);
-            format!("key {id}: {}", describe_key_change(current, Some(key)))
+            format!("key {id}: {}", describe_access_key_change(current, Some(key)))
         }
         CatalogChange::RevokeKeys { ids, .. } => {
             let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
@@ -62,24 +65,26 @@ fn describe_access_key(key: &AccessKey) -> String {
     format!("{:?}, {} {expiry_text}", key.name, grants.join(" "))
 }
 
-fn describe_key_change(before: Option<&AccessKey>, after: Option<&AccessKey>) -> String {
-    match (before, after) {
+fn describe_access_key_change(old_key: Option<&AccessKey>, new_key: Option<&AccessKey>) -> String {
+    match (old_key, new_key) {
         (_, None) => "revoked".to_owned(),
-        (None, Some(after)) => format!("created as {}", describe_access_key(after)),
-        (Some(before), Some(after)) => {
-            format!("{} → {}", describe_access_key(before), describe_access_key(after))
+        (None, Some(new_key)) => format!("created as {}", describe_access_key(new_key)),
+        (Some(old_key), Some(new_key)) => {
+            format!("{} → {}", describe_access_key(old_key), describe_access_key(new_key))
         }
     }
 }
 
 fn describe_table_change(
-    before: Option<&TableDefinition>,
-    after: Option<&TableDefinition>,
+    old_definition: Option<&TableDefinition>,
+    new_definition: Option<&TableDefinition>,
 ) -> String {
-    match (before, after) {
-        (Some(before), Some(after)) => table_changes::format_diff(before, after),
-        (None, Some(after)) => {
-            let settings = table_changes::format_diff(&TableDefinition::default(), after);
+    match (old_definition, new_definition) {
+        (Some(old_definition), Some(new_definition)) => {
+            table_changes::format_diff(old_definition, new_definition)
+        }
+        (None, Some(new_definition)) => {
+            let settings = table_changes::format_diff(&TableDefinition::default(), new_definition);
             match settings.as_str() {
                 "" => "created".to_owned(),
                 settings => format!("created with {settings}"),
@@ -90,19 +95,19 @@ fn describe_table_change(
 }
 
 /// Returns one line for each table, reconciler and access key that differs between two catalogs.
-fn diff_catalogs(before: &Catalog, after: &Catalog) -> Vec<String> {
+fn diff_catalogs(old_catalog: &Catalog, new_catalog: &Catalog) -> Vec<String> {
     let mut changes = Vec::new();
-    let tables = before.tables().chain(after.tables()).map(|(name, _)| name);
+    let tables = old_catalog.tables().chain(new_catalog.tables()).map(|(name, _)| name);
     let mut tables: Vec<&Arc<str>> = tables.collect();
     tables.sort();
     tables.dedup();
     for name in tables {
-        let (old, new) = (before.table(name), after.table(name));
+        let (old, new) = (old_catalog.table(name), new_catalog.table(name));
         if old != new {
             changes.push(format!("table {name}: {}", describe_table_change(old, new)));
         }
     }
-    let entry = before.reconcilers().chain(after.reconcilers());
+    let entry = old_catalog.reconcilers().chain(new_catalog.reconcilers());
     let mut reconcilers: Vec<&Arc<str>> = entry.map(|(name, _)| name).collect();
     reconcilers.sort();
     reconcilers.dedup();
@@ -110,10 +115,11 @@ fn diff_catalogs(before: &Catalog, after: &Catalog) -> Vec<String> {
         let current_digest =
             |catalog: &Catalog| catalog.reconciler(name).map(|reconciler| reconciler.current);
         let is_built_in = |digest| {
-            let entry = after.reconciler(name).and_then(|reconciler| reconciler.module(digest));
+            let entry =
+                new_catalog.reconciler(name).and_then(|reconciler| reconciler.module(digest));
             entry.is_some_and(|module| module.built_in)
         };
-        match (current_digest(before), current_digest(after)) {
+        match (current_digest(old_catalog), current_digest(new_catalog)) {
             (old, new) if old == new => {}
             // Do not log built-in reconcilers, which every cluster has from bootstrap.
             (None, Some(new)) if is_built_in(new) => {}
@@ -122,13 +128,13 @@ fn diff_catalogs(before: &Catalog, after: &Catalog) -> Vec<String> {
             (_, None) => changes.push(format!("reconciler {name}: deleted")),
         }
     }
-    let old: BTreeMap<KeyId, &AccessKey> = before.keys().collect();
-    let new: BTreeMap<KeyId, &AccessKey> = after.keys().collect();
+    let old: BTreeMap<KeyId, &AccessKey> = old_catalog.keys().collect();
+    let new: BTreeMap<KeyId, &AccessKey> = new_catalog.keys().collect();
     let ids: BTreeSet<&KeyId> = old.keys().chain(new.keys()).collect();
     for id in ids {
         let (old, new) = (old.get(id).copied(), new.get(id).copied());
         if old != new {
-            changes.push(format!("key {id}: {}", describe_key_change(old, new)));
+            changes.push(format!("key {id}: {}", describe_access_key_change(old, new)));
         }
     }
     changes
@@ -145,8 +151,8 @@ fn log_changes(changes: Vec<String>) {
 }
 
 /// Logs the differences between two versions of the catalog.
-pub fn log_catalog_changes(before: &Catalog, after: &Catalog) {
-    log_changes(diff_catalogs(before, after));
+pub fn log_catalog_changes(old_catalog: &Catalog, new_catalog: &Catalog) {
+    log_changes(diff_catalogs(old_catalog, new_catalog));
 }
 
 /// A one-line description of each cluster member, by name.
@@ -168,11 +174,13 @@ pub fn describe_members(machine: &Machine) -> MemberDescriptions {
 }
 
 /// Logs the members that were added or whose description changed.
-pub fn log_member_changes(before: &MemberDescriptions, after: &MemberDescriptions) {
-    let changed_members = after.iter().filter(|(name, new)| before.get(*name) != Some(new));
-    let lines = changed_members.map(|(name, new)| match before.get(name) {
-        Some(old) => format!("member {name}: {old} → {new}"),
-        None => format!("member {name}: {new}"),
+pub fn log_member_changes(old_members: &MemberDescriptions, new_members: &MemberDescriptions) {
+    let changed_members = new_members
+        .iter()
+        .filter(|(name, new_description)| old_members.get(*name) != Some(new_description));
+    let lines = changed_members.map(|(name, new_description)| match old_members.get(name) {
+        Some(old_description) => format!("member {name}: {old_description} → {new_description}"),
+        None => format!("member {name}: {new_description}"),
     });
     log_changes(lines.collect());
 }
@@ -183,7 +191,7 @@ pub type PeerLiveness = BTreeMap<Arc<str>, bool>;
 /// Returns the liveness of all peers that have not been removed.
 pub fn peer_liveness(machine: &Machine) -> PeerLiveness {
     let membership = machine.membership();
-    let local_id = membership.me().node;
+    let local_id = membership.local_member().node;
     let members = membership.members();
     members
         .filter(|member| member.node != local_id && member.status != MemberStatus::Removed)
@@ -193,9 +201,9 @@ pub fn peer_liveness(machine: &Machine) -> PeerLiveness {
 
 /// Returns one line for each peer that went down or came back up. New members are logged
 /// separately.
-fn diff_liveness(before: &PeerLiveness, after: &PeerLiveness) -> Vec<String> {
-    let lines = after.iter().filter_map(|(name, is_up)| {
-        let was_up = before.get(name)?;
+fn diff_liveness(old_liveness: &PeerLiveness, new_liveness: &PeerLiveness) -> Vec<String> {
+    let lines = new_liveness.iter().filter_map(|(name, is_up)| {
+        let was_up = old_liveness.get(name)?;
         match (was_up, is_up) {
             (true, false) => Some(format!("member {name}: does not respond")),
             (false, true) => Some(format!("member {name}: responds again")),
@@ -206,9 +214,9 @@ fn diff_liveness(before: &PeerLiveness, after: &PeerLiveness) -> Vec<String> {
 }
 
 /// Logs liveness changes, followed by a warning that lists any unreachable members.
-pub fn log_liveness_changes(before: &PeerLiveness, after: &PeerLiveness) {
-    let changes = diff_liveness(before, after);
-    let unreachable_members = after.iter().filter(|(_, is_up)| !**is_up);
+pub fn log_liveness_changes(old_liveness: &PeerLiveness, new_liveness: &PeerLiveness) {
+    let changes = diff_liveness(old_liveness, new_liveness);
+    let unreachable_members = new_liveness.iter().filter(|(_, is_up)| !**is_up);
     let unreachable_count = unreachable_members.clone().count();
     let unreachable_members: Vec<&str> =
         unreachable_members.take(MAX_LOGGED_CHANGES).map(|(name, _)| &**name).collect();
@@ -216,7 +224,7 @@ pub fn log_liveness_changes(before: &PeerLiveness, after: &PeerLiveness) {
         return log_changes(changes);
     }
     log_changes(changes);
-    let member_count = after.len() + 1;
+    let member_count = new_liveness.len() + 1;
     if 2 * unreachable_count >= member_count {
         tracing::error!(
             "{unreachable_count} of {member_count} members do not answer ({}): requests that need a majority \
@@ -266,10 +274,10 @@ fn storage_format<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Sto
 /// plain values and a data type, or between two data types.
 pub fn makes_items_unreadable(
     catalog: &Catalog,
-    before: &TableDefinition,
-    after: &TableDefinition,
+    old_definition: &TableDefinition,
+    new_definition: &TableDefinition,
 ) -> bool {
-    storage_format(catalog, before) != storage_format(catalog, after)
+    storage_format(catalog, old_definition) != storage_format(catalog, new_definition)
 }
 
 #[cfg(test)]
@@ -313,15 +321,16 @@ mod tests {
         let mut catalog = catalog();
         let names = [None, Some("lww"), Some("union"), Some("cart"), Some("set")];
         let is_data_type = |name: Option<&str>| matches!(name, Some("cart" | "set"));
-        for before in names {
-            for after in names {
-                let expected = before != after && (is_data_type(before) || is_data_type(after));
+        for old_reconciler in names {
+            for new_reconciler in names {
+                let expected = old_reconciler != new_reconciler
+                    && (is_data_type(old_reconciler) || is_data_type(new_reconciler));
                 let actual = makes_items_unreadable(
                     &catalog,
-                    &table_with_reconciler(before),
-                    &table_with_reconciler(after),
+                    &table_with_reconciler(old_reconciler),
+                    &table_with_reconciler(new_reconciler),
                 );
-                assert_eq!(actual, expected, "{before:?} → {after:?}");
+                assert_eq!(actual, expected, "{old_reconciler:?} → {new_reconciler:?}");
             }
         }
         // Two versions of the same reconciler can use different storage formats.
@@ -363,17 +372,17 @@ mod tests {
 
     #[test]
     fn catalog_diff_lists_every_change() {
-        let (mut before, mut after) = (catalog(), catalog());
-        before.set_table("old", table_with_reconciler(None));
-        before.set_table("carts", table_with_reconciler(Some("cart")));
-        after.set_table(
+        let (mut old_catalog, mut new_catalog) = (catalog(), catalog());
+        old_catalog.set_table("old", table_with_reconciler(None));
+        old_catalog.set_table("carts", table_with_reconciler(Some("cart")));
+        new_catalog.set_table(
             "carts",
             TableDefinition { w: QuorumSize::All, ..table_with_reconciler(Some("cart")) },
         );
-        after.set_table("new", table_with_reconciler(Some("lww")));
-        after.set_reconciler("set", module(b"newer", ModuleKind::DataType));
-        let changes = diff_catalogs(&before, &after);
-        let reconciler =
+        new_catalog.set_table("new", table_with_reconciler(Some("lww")));
+        new_catalog.set_reconciler("set", module(b"newer", ModuleKind::DataType));
+        let changes = diff_catalogs(&old_catalog, &new_catalog);
+        let reconciler_line =
             format!("reconciler set: {} → {}", Digest::of(b"set"), Digest::of(b"newer"));
         assert_eq!(
             changes,
@@ -381,9 +390,9 @@ mod tests {
                 "table carts: w: \"quorum\" → \"all\"",
                 "table new: created with reconciler: \"none\" → \"lww\"",
                 "table old: deleted",
-                &reconciler,
+                &reconciler_line,
             ]
         );
-        assert!(diff_catalogs(&after, &after).is_empty());
+        assert!(diff_catalogs(&new_catalog, &new_catalog).is_empty());
     }
 }

@@ -30,7 +30,8 @@ const CONFIG_RECORD: &str = "config-tables";
 /// Interval between readiness checks before the config file's edits are applied.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Interval between retries of edits that are waiting for other nodes.
+/// Interval between retries of config file edits that must wait for other nodes to start or be
+/// upgraded.
 const DEFERRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for reserving the names of new tables. The first strict table must wait until all nodes
 /// have bootstrapped the Raft groups.
@@ -71,12 +72,12 @@ impl ConfigTables {
         name: &str,
         applied_definition: Option<&TableDefinition>,
     ) -> SettingsPatch {
-        let current = &self.tables[name];
+        let file_definition = &self.tables[name];
         match applied_definition {
-            Some(applied_definition) => table_changes::diff(applied_definition, current),
+            Some(applied_definition) => table_changes::diff(applied_definition, file_definition),
             // The table is new in the file, so treat only its explicit settings as edits.
             None => {
-                let mut settings = current.to_json();
+                let mut settings = file_definition.to_json();
                 let explicit_settings = self.explicit_settings.get(name);
                 settings.retain(|key, _| {
                     explicit_settings
@@ -104,12 +105,12 @@ enum TableEditError {
     InvalidSettings(#[from] table_spec::TableSpecError),
 }
 
-/// Applies the config file's edits once the node is ready, and retries deferred ones. `applied`
-/// holds the definitions that have already taken effect.
+/// Applies the config file's table edits once the node is ready, and retries deferred edits.
+/// `applied_definitions` holds the table definitions that have already taken effect.
 async fn apply_edits_when_ready(
     node: Weak<Node>,
     config: ConfigTables,
-    mut applied: TableDefinitions,
+    mut applied_definitions: TableDefinitions,
     is_first_read: bool,
 ) {
     let mut has_warned = false;
@@ -124,20 +125,20 @@ async fn apply_edits_when_ready(
             let mut deferral_reason = deferral_reason.map(|error| error.to_string());
             let result = node.apply_edits(
                 &supported_config,
-                applied.clone(),
+                applied_definitions.clone(),
                 is_first_read,
                 &mut deferral_reason,
             );
             let result = result.await;
             // Keep polling quickly while seed nodes are unreachable, so that the tables are created
-            // as soon as they respond.
+            // as soon as the seeds respond.
             let waits_for_seeds =
                 has_unreachable_seeds && deferral_reason.is_some() && result.is_ok();
             if !waits_for_seeds {
                 node.is_creating_config_tables.store(false, Ordering::Relaxed);
             }
             match result {
-                Ok(updated_definitions) => applied = updated_definitions,
+                Ok(updated_definitions) => applied_definitions = updated_definitions,
                 Err(error) => {
                     tracing::error!(%error, file = config.file, "the tables of the config file were not applied");
                     return;
@@ -167,9 +168,9 @@ impl Node {
         !self.machine.lock().membership().unresponsive_seeds().is_empty()
     }
 
-    /// Returns whether readiness must wait for the config file's tables to be created. False if
-    /// creation is blocked on seed nodes, because an orchestrator may start those only after this
-    /// node is ready.
+    /// Returns whether readiness must wait for the config file's tables to be created. Returns
+    /// false if creation is waiting for seed nodes, because an orchestrator may start the seeds
+    /// only after this node is ready.
     pub(super) fn is_creating_tables(&self) -> bool {
         let is_blocked_on_seeds = || {
             let has_tried = lock(&self.pending_config_table).is_some();
@@ -236,9 +237,9 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the part of the config that all nodes' releases support, and the reason for
-    /// deferring the rest. A strict table is deferred entirely, because it would otherwise be
-    /// created permanently as another kind of table.
+    /// Returns the table settings that every node's release supports, and the reason for deferring
+    /// the other settings. An unsupported strict table is deferred entirely, because omitting
+    /// settings would permanently create it as an eventually consistent table.
     fn supported_by_all_nodes(
         &self,
         config: &ConfigTables,
@@ -326,9 +327,9 @@ impl Node {
         Ok(applied_definitions)
     }
 
-    /// Applies the config file's edits and returns the definitions now in effect. On the first
-    /// read, existing cluster settings take precedence. Sets `deferral_reason` if an edit must be
-    /// retried.
+    /// Applies the config file's table edits and returns the definitions now in effect. If the node
+    /// is reading its config file for the first time, existing cluster settings take precedence.
+    /// Sets `deferral_reason` if an edit must be retried.
     async fn apply_edits(
         &self,
         config: &ConfigTables,
@@ -413,8 +414,8 @@ impl Node {
         Ok(updated_definitions)
     }
 
-    /// Reserves the table's name unless the table exists. Returns false if another node has just
-    /// created it.
+    /// Reserves the table's name, unless the table is already in the catalog. Returns false if
+    /// another node has just created the table.
     async fn reserve_name_if_new(
         &self,
         name: &str,
@@ -452,18 +453,18 @@ impl Node {
             // Do not recreate a table that an operator dropped before this node joined.
             return Ok(TableEdit::Unchanged);
         }
-        let Some(current) = catalog.table(name) else {
+        let Some(current_definition) = catalog.table(name) else {
             return Ok(TableEdit::Set(Box::new(config.tables[name].clone())));
         };
-        let definition = table_changes::apply(current, edits)?;
-        if definition == *current {
+        let definition = table_changes::apply(current_definition, edits)?;
+        if definition == *current_definition {
             return Ok(TableEdit::Unchanged);
         }
-        if definition.sort_keys != current.sort_keys {
+        if definition.sort_keys != current_definition.sort_keys {
             return Err(TableEditError::SortKeysChanged);
         }
         let table = self.tables().get(name).map(|table| table.id);
-        if cluster_events::makes_items_unreadable(&catalog, current, &definition)
+        if cluster_events::makes_items_unreadable(&catalog, current_definition, &definition)
             && self.table_may_have_items(table).await
         {
             return Err(TableEditError::ItemsUnreadable { name: name.to_owned() });

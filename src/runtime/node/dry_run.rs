@@ -47,7 +47,8 @@ const MAX_RETRIES: u32 = 20;
 const PAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum throttling delay between two page reads.
 const MAX_PAGE_DELAY: Duration = Duration::from_millis(100);
-/// Work time that accumulates before the merge thread sleeps. Much shorter sleeps are imprecise.
+/// Minimum duration of the merge thread's throttling sleep. Shorter sleeps are imprecise, so they
+/// accumulate until they reach this length.
 const MIN_THROTTLE_SLEEP: Duration = Duration::from_millis(2);
 
 /// The module that a dry run tests.
@@ -65,8 +66,9 @@ pub struct DryRunPlan {
     pub table: Arc<Table>,
     pub candidate: CandidateModule,
     /// Maximum number of items to test, 1..=[`MAX_ITEM_LIMIT`].
-    pub limit: u64,
-    /// Maximum number of examples per outcome, 1..=[`comparison::MAX_REQUESTED_EXAMPLES`].
+    pub item_limit: u64,
+    /// Maximum number of example items reported per comparison outcome (such as "different" or
+    /// "failed"), 1..=[`comparison::MAX_REQUESTED_EXAMPLES`].
     pub max_examples: usize,
 }
 
@@ -75,9 +77,9 @@ pub struct DryRunPlan {
 pub struct DryRunProgress {
     /// Whether the candidate module is being checked against the merge laws (such as
     /// commutativity), which happens before any item is tested.
-    pub checking_laws: bool,
+    pub is_checking_merge_laws: bool,
     pub partitions_done: u64,
-    pub partitions: u64,
+    pub partition_count: u64,
     /// Number of items scanned so far.
     pub items_scanned: u64,
     /// Number of scanned items that were selected for testing.
@@ -105,13 +107,13 @@ pub struct DryRunReport {
     pub is_upload: bool,
     /// Whether this report comes from the automatic check of sampled items before a catalog change.
     pub is_sample: bool,
-    pub limit: u64,
-    pub partitions: u64,
+    pub item_limit: u64,
+    pub partition_count: u64,
     pub partitions_read: u64,
     /// Number of partitions for which no replica responded.
     pub partitions_unread: u64,
     /// The numbers of partitions and items read from each replica.
-    pub replicas: BTreeMap<NodeId, (u64, u64)>,
+    pub reads_by_replica: BTreeMap<NodeId, (u64, u64)>,
     /// Total number of items scanned.
     pub items_scanned: u64,
     pub results: DryRunResults,
@@ -142,7 +144,7 @@ struct RowBatch {
 struct PreparedDryRun {
     comparator: ModuleComparator,
     candidate: ModuleInfo,
-    seed: Option<u64>,
+    law_check_seed: Option<u64>,
     /// Semaphore permit held until the dry run ends, so that only one dry run executes at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
 }
@@ -162,8 +164,8 @@ impl Node {
         let permit = self.dry_run_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| busy_error())?;
         let modules = self.services.modules.clone();
-        let DryRunPlan { table, candidate, limit, max_examples } = plan;
-        debug_assert!((1..=MAX_ITEM_LIMIT).contains(&limit));
+        let DryRunPlan { table, candidate, item_limit, max_examples } = plan;
+        debug_assert!((1..=MAX_ITEM_LIMIT).contains(&item_limit));
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
         let task_table = table.clone();
         let seed = is_upload.then(|| self.services.clock.now().wall_us);
@@ -179,7 +181,7 @@ impl Node {
         let scanner = DryRunScanner {
             node: node.clone(),
             table,
-            limit,
+            item_limit,
             is_upload,
             progress: Arc::new(progress),
             retries_left: MAX_RETRIES,
@@ -231,12 +233,13 @@ fn table_with_module(table: &Table, module: ModuleInfo) -> Arc<Table> {
     Arc::new(table)
 }
 
-/// Compiles the candidate and the current module in a new sandbox. Blocks.
+/// Compiles the candidate module and the table's current module in a new sandbox. Blocks the
+/// calling thread.
 fn prepare_dry_run(
     modules: &dyn ModuleRegistry,
     table: Arc<Table>,
     candidate: CandidateModule,
-    seed: Option<u64>,
+    law_check_seed: Option<u64>,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> Result<PreparedDryRun, AdminError> {
     let mut sandbox = modules.new_dry_run_sandbox()?;
@@ -275,7 +278,7 @@ fn prepare_dry_run(
             max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
         },
         candidate,
-        seed,
+        law_check_seed,
         permit,
     })
 }
@@ -309,20 +312,20 @@ fn merge_batches(
     mut batches: mpsc::Receiver<RowBatch>,
     deadline_ms: u64,
 ) -> (DryRunResults, LawCheckResult) {
-    let PreparedDryRun { comparator, candidate, seed, permit } = prepared_run;
+    let PreparedDryRun { comparator, candidate, law_check_seed, permit } = prepared_run;
     let mut throttle = DutyCycleThrottle::default();
     let mut results = DryRunResults::default();
     let mut law_check_result = candidate.lawfulness;
-    if let Some(seed) = seed {
+    if let Some(seed) = law_check_seed {
         let start_us = clock.now().wall_us;
-        progress.send_modify(|progress| progress.checking_laws = true);
+        progress.send_modify(|progress| progress.is_checking_merge_laws = true);
         let progress_sender = progress.clone();
         let is_client_connected = move || !progress_sender.is_closed();
         law_check_result =
             cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
                 comparator.sandbox.check_laws(candidate.digest, seed)
             });
-        progress.send_modify(|progress| progress.checking_laws = false);
+        progress.send_modify(|progress| progress.is_checking_merge_laws = false);
         throttle.record_work(elapsed_since(clock, start_us).min(MAX_PAGE_DELAY));
     }
     'batches: while let Some(RowBatch { replica, rows }) = batches.blocking_recv() {
@@ -356,7 +359,7 @@ fn testable_sibling_sets(items: Vec<PageItem>, is_data_type: bool) -> Vec<(ItemK
 struct DryRunScanner {
     node: Arc<Node>,
     table: Arc<Table>,
-    limit: u64,
+    item_limit: u64,
     is_upload: bool,
     progress: Arc<watch::Sender<DryRunProgress>>,
     retries_left: u32,
@@ -380,11 +383,11 @@ impl DryRunScanner {
             candidate: None,
             is_upload: self.is_upload,
             is_sample: false,
-            limit: self.limit,
-            partitions: u64::from(partition_count),
+            item_limit: self.item_limit,
+            partition_count: u64::from(partition_count),
             partitions_read: 0,
             partitions_unread: 0,
-            replicas: BTreeMap::new(),
+            reads_by_replica: BTreeMap::new(),
             items_scanned: 0,
             results: DryRunResults::default(),
             stop_reason: None,
@@ -420,7 +423,7 @@ impl DryRunScanner {
 
     fn publish_progress(&self, report: &DryRunReport, items_selected: u64) {
         self.progress.send_modify(|progress| {
-            progress.partitions = report.partitions;
+            progress.partition_count = report.partition_count;
             progress.partitions_done = report.partitions_read + report.partitions_unread;
             progress.items_scanned = report.items_scanned;
             progress.items_selected = items_selected;
@@ -445,8 +448,8 @@ impl DryRunScanner {
                 report.stop_reason = Some(StopReason::Timeout);
                 return Ok(());
             }
-            if *items_selected >= self.limit {
-                // Report the limit as reached, although there may be no further items.
+            if *items_selected >= self.item_limit {
+                // Stop at the item limit, without checking whether any items remain.
                 report.stop_reason = Some(StopReason::ItemLimit);
                 return Ok(());
             }
@@ -459,15 +462,16 @@ impl DryRunScanner {
             let (scanned_count, replica) =
                 (page.items.len() as u64, page.source_node.unwrap_or(NodeId::UNSPECIFIED));
             let mut rows = testable_sibling_sets(page.items, is_data_type);
-            let (partitions, items) = report.replicas.entry(replica).or_default();
-            *items += scanned_count;
+            let (replica_partition_count, replica_item_count) =
+                report.reads_by_replica.entry(replica).or_default();
+            *replica_item_count += scanned_count;
             if last_replica != Some(replica) {
-                *partitions += 1;
+                *replica_partition_count += 1;
                 last_replica = Some(replica);
             }
             report.items_scanned += scanned_count;
             let remaining_items =
-                usize::try_from(self.limit - *items_selected).unwrap_or(usize::MAX);
+                usize::try_from(self.item_limit - *items_selected).unwrap_or(usize::MAX);
             let is_truncated = rows.len() > remaining_items;
             rows.truncate(remaining_items);
             *items_selected += rows.len() as u64;
@@ -482,12 +486,12 @@ impl DryRunScanner {
             }
             // Throttle the scan too, to leave disk and network capacity for clients.
             tokio::time::sleep(elapsed_since(&*clock, start_us).min(MAX_PAGE_DELAY)).await;
-            let Some(next) = page.next else {
+            let Some(next_position) = page.next_position else {
                 report.partitions_read += 1;
                 self.publish_progress(report, *items_selected);
                 return Ok(());
             };
-            cursor = next;
+            cursor = next_position;
             self.publish_progress(report, *items_selected);
         }
     }
@@ -499,7 +503,7 @@ impl DryRunScanner {
         partition: Partition,
     ) -> Result<Option<ScanPage>, AdminError> {
         loop {
-            if self.node.draining.load(Ordering::Relaxed) {
+            if self.node.is_shutting_down.load(Ordering::Relaxed) {
                 let rejection = Rejection::NotReady("the node is shutting down".to_owned());
                 return Err(AdminError::Rejected(rejection));
             }

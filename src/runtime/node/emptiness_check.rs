@@ -27,7 +27,7 @@ impl Node {
         loop {
             match self.scan_page(self.raw_scan_request(table, cursor, None, 1)).await {
                 Ok(page) if !page.items.is_empty() => return false,
-                Ok(ScanPage { next: Some(next), .. }) => cursor = next,
+                Ok(ScanPage { next_position: Some(next), .. }) => cursor = next,
                 Ok(_) => return true,
                 Err(_) => return false,
             }
@@ -56,7 +56,7 @@ impl Node {
             include_deleted: false,
             r: 1,
             strict_quorum: true,
-            background: false,
+            low_priority: false,
             timeout_ms: SCAN_TIMEOUT.as_millis() as u64,
         }
     }

@@ -18,16 +18,16 @@ use crate::change_feed::to_page_item;
 #[derive(Debug)]
 pub struct HistoryEvent {
     /// The item after the write.
-    pub new: PageItem,
+    pub new_item: PageItem,
     /// The item before the write, or `None` if it did not exist.
-    pub old: Option<PageItem>,
+    pub old_item: Option<PageItem>,
     /// The id of the transaction that made the write, if any.
-    pub transaction: Option<StrictRequestId>,
+    pub transaction_id: Option<StrictRequestId>,
 }
 
 impl Node {
-    /// Reads a page of the history stored under the key prefix, and returns it with the next
-    /// cursor.
+    /// Reads a page of the table's change history, whose rows are stored under `prefix`. Returns
+    /// the events and the next cursor.
     pub async fn history(
         &self,
         table: &Table,
@@ -61,8 +61,8 @@ fn decode_record(row: ChangedItem) -> Option<HistoryEvent> {
         })
     };
     Some(HistoryEvent {
-        new: page_item(record.new),
-        old: record.old.map(|old| page_item(ItemAfterChange::Item(Box::new(old)))),
-        transaction: record.transaction,
+        new_item: page_item(record.new),
+        old_item: record.old.map(|old| page_item(ItemAfterChange::Item(Box::new(old)))),
+        transaction_id: record.transaction,
     })
 }

@@ -24,7 +24,7 @@ impl Node {
     pub fn identity_record(&self, startup_record: Option<&StoredIdentity>) -> StoredIdentity {
         let machine = self.machine.lock();
         let membership = machine.membership();
-        let local_member = membership.me();
+        let local_member = membership.local_member();
         let peers = membership.members().filter(|member| {
             member.node != local_member.node && member.status != MemberStatus::Removed
         });
@@ -43,11 +43,11 @@ impl Node {
     /// Returns whether the node has detected that its strict-table data is stale (restored from a
     /// backup), and must restart.
     pub fn is_strict_outdated(&self) -> bool {
-        self.machine.lock().is_strict_outdated()
+        self.machine.lock().is_raft_state_rolled_back()
     }
 
-    /// Imports the tables and reconcilers whose names this cluster has never used. Deleted ones are
-    /// not recreated.
+    /// Imports the tables and reconcilers whose names this cluster has never used. Does not
+    /// recreate tables or reconcilers that this cluster has deleted.
     pub fn import_catalog(&self, catalog: &Catalog) {
         let effects = {
             let mut machine = self.machine.lock();

@@ -31,8 +31,8 @@ use crate::{Node, lock};
 
 /// Memory limit for one batch of item reads, assuming that every item has the table's maximum size.
 const MAX_READ_BYTES: u64 = 128 << 20;
-/// Maximum number of concurrent internal scans. Each scan reserves one page of the read capacity
-/// that is shared with client requests.
+/// Maximum number of concurrent internal scans. Each scan reserves a full page's size from the read
+/// memory budget, which client requests also use.
 const MAX_CONCURRENT_SCANS: usize = 8;
 /// Timeout of background requests for index maintenance.
 const BACKGROUND_TIMEOUT_MS: u64 = 10_000;
@@ -176,8 +176,8 @@ impl Node {
         }
         let mut complete_indexes = lock(&self.complete_indexes.0);
         if complete_indexes.len() >= MAX_TABLES * MAX_INDEXES {
-            // Clear the cache to bound its size. The cache exceeds the number of possible indexes
-            // only by retaining dropped ones.
+            // Clear the cache to bound its size: the cache is full, typically because it still
+            // lists dropped indexes.
             complete_indexes.clear();
         }
         complete_indexes.insert(index.key_prefix);
@@ -201,17 +201,18 @@ impl Node {
             limit: request.limit,
             max_bytes: MAX_PAGE_BYTES,
             projection: ScanProjection::Values,
-            background: request.background,
+            background: request.low_priority,
         };
         let scan_request =
             with_timeout(table_request(table.id, partition, RequestKind::Scan(scan)));
         let RangeScanPage { items: rows, mut resume_after } =
             self.scan_all(vec![scan_request]).await?.remove(0);
-        let decode_entry =
-            |(row, entry): (ItemKey, Item)| Some((row, IndexEntry::decode(&entry.value)?));
+        let decode_entry = |(entry_key, entry): (ItemKey, Item)| {
+            Some((entry_key, IndexEntry::decode(&entry.value)?))
+        };
         let entries: Vec<(ItemKey, IndexEntry)> =
             rows.into_iter().filter_map(decode_entry).collect();
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let (mut items, mut page_bytes) = (Vec::new(), 0);
         'page: for entries in entries.chunks(read_batch_size(table)) {
             let needs_fetch = |entry: &IndexEntry| entry.item.is_none() && !request.hash_only;
             let entries_to_fetch = entries.iter().filter(|(_, entry)| needs_fetch(entry));
@@ -219,7 +220,7 @@ impl Node {
                 with_timeout(self.item_request(table, &entry.key, RequestKind::Get))
             });
             let mut fetched_items = self.get_all(get_requests.collect()).await?.into_iter();
-            for (row, entry) in entries {
+            for (entry_key, entry) in entries {
                 let item = if needs_fetch(entry) {
                     fetched_items.next().flatten()
                 } else {
@@ -230,25 +231,25 @@ impl Node {
                 let matches_entry = |item: &Item| {
                     index
                         .entry_key(&entry.key, item)
-                        .is_ok_and(|index_key| index_key.as_ref() == Some(row))
+                        .is_ok_and(|index_key| index_key.as_ref() == Some(entry_key))
                 };
                 match item {
                     Some(item) if !needs_fetch(entry) || matches_entry(&item) => {
-                        bytes += size_bytes(row, &item);
+                        page_bytes += size_bytes(entry_key, &item);
                         items.push(to_page_item(&request, entry.key.clone(), item));
                     }
                     None if request.hash_only => items.push(key_only_item(entry.key.clone())),
                     _ => {}
                 }
-                if bytes >= MAX_PAGE_BYTES as usize {
-                    resume_after = Some(row.clone());
+                if page_bytes >= MAX_PAGE_BYTES as usize {
+                    resume_after = Some(entry_key.clone());
                     break 'page;
                 }
             }
         }
         Ok(ScanPage {
             items,
-            next: resume_after.map(|key| ScanPosition { partition, after: Some(key) }),
+            next_position: resume_after.map(|key| ScanPosition { partition, after: Some(key) }),
             rows_scanned: entries.len() as u64,
             source_node: None,
         })
@@ -262,6 +263,6 @@ fn key_only_item(key: ItemKey) -> PageItem {
         written_at_us: 0,
         state_hash: StateHash::EMPTY,
         response: Response::Absent { context: None },
-        expired: false,
+        is_expired: false,
     }
 }

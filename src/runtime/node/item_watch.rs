@@ -46,11 +46,11 @@ impl ItemWatchers {
         let StoreRequest::Strict(StrictStoreRequest::Commit(commit)) = request else {
             return;
         };
-        if commit.apply.is_empty() || self.item_count.load(Ordering::Relaxed) == 0 {
+        if commit.entries_to_apply.is_empty() || self.item_count.load(Ordering::Relaxed) == 0 {
             return;
         }
         let items = lock(&self.items);
-        for entry in &commit.apply {
+        for entry in &commit.entries_to_apply {
             for write in entry.command.writes() {
                 if write.change != Change::Keep
                     && let Some(notifier) = items.get(&write.key)
@@ -100,8 +100,8 @@ impl Drop for ItemWatch<'_> {
     fn drop(&mut self) {
         let watchers = &self.node.item_watchers;
         let mut items = lock(&watchers.items);
-        // Drop the reference under the lock, so that the last of several concurrent drops removes
-        // the entry.
+        // Drop the notifier reference while holding the lock, so that the last watcher to leave
+        // reliably removes the item's entry.
         drop(std::mem::take(&mut self.notifier));
         let is_unwatched = |notifier: &Arc<Notify>| Arc::strong_count(notifier) == 1;
         if items.get(&self.key).is_some_and(is_unwatched) {

@@ -89,8 +89,8 @@ use kinfold_transport::Transport;
 /// Larger buffers are freed.
 const MAX_REUSED_BUFFER_CAPACITY: usize = 256;
 
-/// Per-thread buffers for stepping the state machine, empty between calls. Reusing them avoids
-/// allocating several kilobytes per input.
+/// Per-thread buffers for the state machine's effects and follow-up inputs, empty between calls.
+/// Reusing the buffers avoids allocating several kilobytes per input.
 #[derive(Default)]
 struct StepBuffers {
     effects: Vec<Effect>,
@@ -124,8 +124,8 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     fn unload(&self, digest: Digest);
     /// Returns whether a loaded module deduplicates retried operations.
     fn is_idempotent(&self, digest: Digest) -> bool;
-    /// Validates a module and returns its metadata. Rejects a module that fails the merge law
-    /// check, unless `accept_unlawful` is set.
+    /// Validates a module and returns its metadata. Rejects a module whose merge function is not
+    /// commutative, associative and idempotent, unless `accept_unlawful` is set.
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError>;
     /// Creates a WebAssembly sandbox for dry runs, isolated from the sandboxes that serve requests.
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError>;
@@ -162,7 +162,7 @@ pub struct Node {
     /// requires the node.
     transport: OnceLock<Arc<dyn Transport>>,
     inbox: Arc<Inbox>,
-    /// Response channels of in-flight item requests on eventual tables.
+    /// Response channels of in-flight item requests on eventually consistent tables.
     pending_item_requests: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
     /// Response channels of catalog changes that are waiting for a quorum.
     pending_catalog_changes: ResponseChannels<Result<ChangeOutcome, PublishError>>,
@@ -177,7 +177,8 @@ pub struct Node {
     complete_indexes: indexes::CompleteIndexes,
     /// Limits the node to one dry run at a time.
     dry_run_permits: Arc<tokio::sync::Semaphore>,
-    /// Serializes the checks that test a catalog change on sampled items before applying it.
+    /// Allows only one preflight check at a time. A preflight check tests a table or module change
+    /// on sampled items before the change is applied.
     preflight_lock: tokio::sync::Mutex<()>,
     next_request_id: AtomicU64,
     /// The partition count, cached because every request needs it and it never changes within a
@@ -185,7 +186,7 @@ pub struct Node {
     cached_partition_count: OnceLock<u32>,
     tables: RwLock<Arc<Tables>>,
     catalog: RwLock<Arc<Catalog>>,
-    draining: AtomicBool,
+    is_shutting_down: AtomicBool,
     /// Whether the config file defines tables that are still being created.
     is_creating_config_tables: AtomicBool,
     /// The name of a table from the config file that could not be created yet, and the reason.
@@ -204,7 +205,7 @@ pub struct Node {
     is_single_threaded: bool,
     /// Serializes read-modify-write changes to the catalog and membership.
     admin_lock: tokio::sync::Mutex<()>,
-    /// Held from reading a table definition until its partial update is applied. Acquire before
+    /// Serializes read-modify-write updates of table definitions. Acquire this lock before
     /// `admin_lock`.
     table_edit_lock: Arc<tokio::sync::Mutex<()>>,
     /// The membership as last logged, used to log only the differences.
@@ -261,7 +262,7 @@ impl Node {
             cached_partition_count: OnceLock::new(),
             tables: RwLock::new(tables),
             catalog: RwLock::new(catalog),
-            draining: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             is_creating_config_tables: AtomicBool::new(false),
             pending_config_table: Mutex::default(),
             shutdown_announced: AtomicBool::new(false),
@@ -355,8 +356,8 @@ impl Node {
         self.execute_effects(effects, inline_replies);
         while !inline_replies.is_empty() {
             let mut machine = self.machine.lock();
-            // Process the replies of inline (synchronous) store reads at the state machine's
-            // current time, to avoid reading the clock again.
+            // Reuse the state machine's last timestamp for the replies of synchronous store reads,
+            // to avoid reading the clock again.
             let now = machine.now();
             machine.step_all(now, inline_replies.drain(..), effects);
             drop(machine);
@@ -364,8 +365,8 @@ impl Node {
         }
     }
 
-    /// Queues an input for batch processing by the inbox task. Running the state machine directly
-    /// would block the calling store thread on the lock and wake another thread for each resulting
+    /// Queues an input for batch processing by the inbox task. This avoids blocking the calling
+    /// store thread on the state machine's lock, and avoids a thread wake-up for each resulting
     /// message.
     fn enqueue_input(&self, input: Input) {
         self.inbox.push(input);
@@ -385,7 +386,7 @@ impl Node {
                 Effect::Store { job, request } => {
                     self.item_watchers.on_store_request(&request);
                     self.feed_subscribers.on_store_request(&request);
-                    let is_stopping = self.draining.load(Ordering::Relaxed);
+                    let is_stopping = self.is_shutting_down.load(Ordering::Relaxed);
                     let log_error = move |reply: &Result<StoreReply, StoreError>| {
                         // Do not log overload or disk-full errors per request. The store logs a
                         // full disk once.

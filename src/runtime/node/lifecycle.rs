@@ -26,7 +26,7 @@ pub enum NotReadyError {
 impl Node {
     /// Succeeds if the node can serve requests. Otherwise returns the reason.
     pub fn readiness(&self) -> Result<(), NotReadyError> {
-        if self.draining.load(Ordering::Relaxed) {
+        if self.is_shutting_down.load(Ordering::Relaxed) {
             return Err(NotReadyError::ShuttingDown);
         }
         self.machine.lock().readiness()?;
@@ -39,7 +39,7 @@ impl Node {
             return Err(NotReadyError::ShuttingDown);
         }
         // Check health before the drain flag, so that a drained node that has left the cluster
-        // reports that it can be stopped.
+        // reports its departure instead of only "drained".
         self.serving_health()?;
         if self.is_drained.load(Ordering::Relaxed) {
             return Err(NotReadyError::Drained);
@@ -71,14 +71,14 @@ impl Node {
     }
 
     /// Returns whether the node is shutting down and rejects new requests.
-    pub fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Relaxed)
+    pub fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(Ordering::Relaxed)
     }
 
     /// Starts shutdown: rejects new requests, wakes long polls and lets in-flight requests finish.
-    pub fn drain(&self) {
-        self.draining.store(true, Ordering::Relaxed);
-        self.machine.lock().drain();
+    pub fn begin_shutdown(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
+        self.machine.lock().start_draining();
         self.item_watchers.wake_all();
         self.feed_subscribers.wake_all();
     }

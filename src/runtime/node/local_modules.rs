@@ -13,7 +13,7 @@ impl Node {
         let loaded_digests: BTreeSet<Digest> =
             self.services.modules.loaded_digests().into_iter().collect();
         let missing_digests: Vec<Digest> = catalog
-            .digests()
+            .module_digests()
             .into_iter()
             .filter(|digest| !loaded_digests.contains(digest))
             .collect();

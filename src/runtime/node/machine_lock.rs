@@ -21,7 +21,7 @@ pub(crate) struct MachineLock(Mutex<Machine>);
 /// interrupted an update.
 pub(crate) struct MachineGuard<'m> {
     machine: MutexGuard<'m, Machine>,
-    is_stepping: bool,
+    was_mutably_borrowed: bool,
 }
 
 impl MachineLock {
@@ -32,7 +32,7 @@ impl MachineLock {
     /// Locks the state machine. Poisoning is ignored, because the process survives only panics that
     /// modified nothing.
     pub fn lock(&self) -> MachineGuard<'_> {
-        MachineGuard { machine: crate::lock(&self.0), is_stepping: false }
+        MachineGuard { machine: crate::lock(&self.0), was_mutably_borrowed: false }
     }
 }
 
@@ -48,14 +48,14 @@ impl DerefMut for MachineGuard<'_> {
     fn deref_mut(&mut self) -> &mut Machine {
         // Record the mutable access, unless the thread is already unwinding: an access from a
         // destructor cannot have caused the panic.
-        self.is_stepping |= !std::thread::panicking();
+        self.was_mutably_borrowed |= !std::thread::panicking();
         &mut self.machine
     }
 }
 
 impl Drop for MachineGuard<'_> {
     fn drop(&mut self) {
-        if self.is_stepping && std::thread::panicking() {
+        if self.was_mutably_borrowed && std::thread::panicking() {
             // Exit while still holding the lock, so that no other thread sees the inconsistent
             // state machine.
             tracing::error!(

@@ -183,7 +183,7 @@ impl Metrics {
         &self,
         tables: impl Iterator<Item = &'t Arc<Table>>,
     ) -> [MetricFamily; 2] {
-        self.tables.families(tables)
+        self.tables.metric_families(tables)
     }
 
     /// Registers a collector for another component's metrics. Only the first call has an effect.
@@ -308,7 +308,7 @@ pub fn store_metrics(stats: &StoreStats) -> Vec<MetricFamily> {
         .batch_size_histogram
         .iter()
         .enumerate()
-        .map(|(power, count)| ((1_u64 << power) as f64, *count))
+        .map(|(size_exponent, count)| ((1_u64 << size_exponent) as f64, *count))
         .collect();
     vec![
         MetricFamily {
@@ -356,7 +356,7 @@ pub fn store_metrics(stats: &StoreStats) -> Vec<MetricFamily> {
             samples: MetricSamples::Histogram {
                 buckets,
                 overflow_count: 0,
-                sum: stats.changes as f64,
+                sum: stats.committed_writes as f64,
             },
         },
     ]
@@ -364,11 +364,11 @@ pub fn store_metrics(stats: &StoreStats) -> Vec<MetricFamily> {
 
 /// Converts the per-module execution statistics to metric families.
 pub fn module_metrics(module_stats: &BTreeMap<Digest, ModuleStats>) -> Vec<MetricFamily> {
-    let per_module = |select: fn(&ModuleStats) -> u64| {
+    let per_module = |select_counter: fn(&ModuleStats) -> u64| {
         let label = |digest: &Digest| vec![("digest", digest.to_string())];
         module_stats
             .iter()
-            .map(|(digest, module_stats)| (label(digest), select(module_stats)))
+            .map(|(digest, module_stats)| (label(digest), select_counter(module_stats)))
             .collect()
     };
     vec![
@@ -398,24 +398,26 @@ pub fn reconciler_metrics(
     failure_states: &BTreeMap<Digest, ModuleHealth>,
 ) -> Vec<MetricFamily> {
     let label = |name: &str| vec![("name", name.to_owned())];
-    let sum_over_versions = |select: &dyn Fn(Digest) -> u64| {
+    let sum_over_versions = |select_counter: &dyn Fn(Digest) -> u64| {
         let reconcilers = catalog.reconcilers();
         let samples = reconcilers.map(|(name, definition)| {
             let digests = definition.modules.iter().map(|module| module.digest);
-            (label(name), digests.map(select).sum())
+            (label(name), digests.map(select_counter).sum())
         });
         MetricSamples::Counter(samples.collect())
     };
-    let module_stat =
-        |digest, select: fn(&ModuleStats) -> u64| module_stats.get(&digest).map_or(0, select);
+    let module_stat = |digest, select_counter: fn(&ModuleStats) -> u64| {
+        module_stats.get(&digest).map_or(0, select_counter)
+    };
     let is_quarantined = |digest: Digest| {
         let failure_state = failure_states.get(&digest);
         failure_state.is_some_and(|failure_state| failure_state.quarantined_since_us.is_some())
     };
     let regression_samples = catalog.reconcilers().map(|(name, definition)| {
-        let items = failure_states.get(&definition.current);
-        let items = items.map_or(0, |failure_state| failure_state.regressed_items.len());
-        (label(name), items as f64)
+        let regressed_items = failure_states.get(&definition.current);
+        let regressed_items =
+            regressed_items.map_or(0, |failure_state| failure_state.regressed_items.len());
+        (label(name), regressed_items as f64)
     });
     let quarantined = catalog.reconcilers().map(|(name, definition)| {
         let quarantined = is_quarantined(definition.current);
@@ -486,7 +488,7 @@ mod tests {
         let stats = StoreStats {
             write_queue_depth: 7,
             commits: 3,
-            changes: 6,
+            committed_writes: 6,
             batch_size_histogram: [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0],
             unindexed_rows: 21,
             wal_bytes: 4096,

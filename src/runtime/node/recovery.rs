@@ -38,7 +38,7 @@ impl Node {
         let nodes = lost_members.iter().map(|(node, _)| *node).collect();
         let partitions = self.force_reconfiguration(nodes).await?;
         for (node, name) in &lost_members {
-            self.update_cluster_state(|machine, now| machine.remove(now, *node))
+            self.update_cluster_state(|machine, now| machine.remove_member(now, *node))
                 .await?
                 .map_err(AdminError::Remove)?;
             tracing::warn!(node = %self.name(), member = %name, "removed a permanently lost member");
@@ -87,11 +87,12 @@ impl Node {
     /// Forcibly reconfigures the Raft groups without the lost nodes, and returns the affected
     /// partitions.
     async fn force_reconfiguration(&self, lost_nodes: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
-        let recover = |lost_nodes| {
-            let effects = self.machine.lock().recover_strict(self.services.clock.now(), lost_nodes);
+        let set_recovery_request = |lost_nodes| {
+            let effects =
+                self.machine.lock().force_raft_recovery(self.services.clock.now(), lost_nodes);
             self.run_effects(effects);
         };
-        recover(Some(lost_nodes));
+        set_recovery_request(Some(lost_nodes));
         let completion = async {
             loop {
                 if let Some(partitions) = self.machine.lock().recovered_partitions() {
@@ -103,7 +104,7 @@ impl Node {
         if let Ok(partitions) = tokio::time::timeout(RECOVERY_TIMEOUT, completion).await {
             return Ok(partitions.iter().map(|partition| partition.0).collect());
         }
-        recover(None);
+        set_recovery_request(None);
         Err(AdminError::Rejected(Rejection::NotReady(
             "the remaining nodes did not agree in time; check their logs and retry, which is safe"
                 .to_owned(),

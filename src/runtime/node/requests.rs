@@ -22,10 +22,13 @@ const SCAN_FORMAT_VERSION: u32 = 4;
 impl Node {
     /// Starts an item request immediately. The returned future holds only the response channel,
     /// which keeps callers' futures small.
-    pub fn execute_item(&self, item: ItemRequest) -> impl Future<Output = Response> + use<> {
-        let pending_response = (!self.draining.load(Ordering::Relaxed)).then(|| {
+    pub fn execute_item(
+        &self,
+        item_request: ItemRequest,
+    ) -> impl Future<Output = Response> + use<> {
+        let pending_response = (!self.is_shutting_down.load(Ordering::Relaxed)).then(|| {
             let (input, pending_response) =
-                self.register_request(item, &mut lock(&self.pending_item_requests));
+                self.register_request(item_request, &mut lock(&self.pending_item_requests));
             self.submit_input(input);
             pending_response
         });
@@ -45,14 +48,14 @@ impl Node {
 
     /// Executes item requests as a batch that shares network messages and commits. Returns the
     /// responses in request order.
-    pub async fn execute_items(&self, items: Vec<ItemRequest>) -> Vec<Response> {
-        if self.draining.load(Ordering::Relaxed) {
-            return items.iter().map(|_| shutting_down_response()).collect();
+    pub async fn execute_items(&self, item_requests: Vec<ItemRequest>) -> Vec<Response> {
+        if self.is_shutting_down.load(Ordering::Relaxed) {
+            return item_requests.iter().map(|_| shutting_down_response()).collect();
         }
         let (inputs, pending_responses): (Vec<Input>, Vec<_>) = {
             let pending_requests = &mut lock(&self.pending_item_requests);
-            let items = items.into_iter();
-            items.map(|item| self.register_request(item, pending_requests)).unzip()
+            let item_requests = item_requests.into_iter();
+            item_requests.map(|item| self.register_request(item, pending_requests)).unzip()
         };
         self.step_all(inputs);
         let mut responses = Vec::with_capacity(pending_responses.len());
@@ -65,11 +68,11 @@ impl Node {
     /// Assigns a request id, and returns the state machine input and a future for the response.
     fn register_request(
         &self,
-        item: ItemRequest,
+        item_request: ItemRequest,
         pending_requests: &mut PendingMap<RequestId, oneshot::Sender<Response>>,
     ) -> (Input, impl Future<Output = Response> + use<>) {
         let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let (is_write, write_quorum) = (!item.operation.is_read(), item.w);
+        let (is_write, write_quorum) = (!item_request.operation.is_read(), item_request.w);
         let (response_sender, response) = oneshot::channel();
         pending_requests.insert(request_id, response_sender);
         let pending_response = async move {
@@ -84,7 +87,7 @@ impl Node {
                 Err(_) => shutting_down_response(),
             }
         };
-        (Input::Client { request: request_id, item }, pending_response)
+        (Input::Client { request: request_id, item: item_request }, pending_response)
     }
 
     /// Fails if any member's release predates scans and batches. `feature` names the operation in
@@ -124,7 +127,9 @@ impl Node {
             }
         };
         let lag_us = match changes.items.last().filter(|_| changes.has_more) {
-            Some(last) => self.services.clock.now().wall_us.saturating_sub(last.written_at_us),
+            Some(last_change) => {
+                self.services.clock.now().wall_us.saturating_sub(last_change.written_at_us)
+            }
             None => 0,
         };
         let metrics = &self.services.metrics;
@@ -158,7 +163,7 @@ impl Node {
         build_input: impl FnOnce(RequestId) -> Input,
     ) -> Result<T, Rejection> {
         let shutdown_rejection = || Rejection::NotReady("the node is shutting down".to_owned());
-        if self.draining.load(Ordering::Relaxed) {
+        if self.is_shutting_down.load(Ordering::Relaxed) {
             return Err(shutdown_rejection());
         }
         let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));

@@ -33,9 +33,9 @@ pub struct StrictTablesStatus {
     /// The reason that strict tables are not ready yet, or `None` if they are.
     pub not_ready_reason: Option<String>,
     /// The partitions that clients can neither read nor write.
-    pub unavailable: DegradedPartitions,
+    pub unavailable_partitions: DegradedPartitions,
     /// The partitions with too few healthy replicas, including the unavailable ones.
-    pub under_replicated: DegradedPartitions,
+    pub under_replicated_partitions: DegradedPartitions,
 }
 
 /// Partitions with missing replicas, and the nodes that should hold those replicas.
@@ -65,10 +65,10 @@ impl Node {
     /// Starts a request on a strict table immediately, and returns a future for its response.
     pub fn execute_strict(
         &self,
-        item: StrictItemRequest,
+        item_request: StrictItemRequest,
     ) -> impl Future<Output = Response> + use<> {
-        let pending_response = (!self.draining.load(Ordering::Relaxed)).then(|| {
-            let (input, pending_response) = self.register_strict_request(item);
+        let pending_response = (!self.is_shutting_down.load(Ordering::Relaxed)).then(|| {
+            let (input, pending_response) = self.register_strict_request(item_request);
             self.submit_input(input);
             pending_response
         });
@@ -83,7 +83,7 @@ impl Node {
     /// Executes strict requests as a batch that shares network messages and commits. Returns the
     /// responses in request order.
     pub async fn execute_strict_batch(&self, items: Vec<StrictItemRequest>) -> Vec<Response> {
-        if self.draining.load(Ordering::Relaxed) {
+        if self.is_shutting_down.load(Ordering::Relaxed) {
             return items.iter().map(|_| shutting_down_response()).collect();
         }
         let items = items.into_iter();
@@ -102,9 +102,9 @@ impl Node {
     /// Assigns a request id, and returns the state machine input and a future for the response.
     fn register_strict_request(
         &self,
-        item: StrictItemRequest,
+        item_request: StrictItemRequest,
     ) -> (Input, impl Future<Output = Response> + use<>) {
-        let is_read = item.kind.is_read();
+        let is_read = item_request.kind.is_read();
         let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let (response_sender, response) = oneshot::channel();
         lock(&self.pending_strict_requests).insert(request_id, response_sender);
@@ -115,8 +115,8 @@ impl Node {
                 Err(_) => Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true }),
             }
         };
-        let item = Box::new(item);
-        (Input::Strict { request: request_id, item }, pending_response)
+        let item_request = Box::new(item_request);
+        (Input::Strict { request: request_id, item: item_request }, pending_response)
     }
 
     /// Completes a strict request. The response is discarded if the client has disconnected.
@@ -177,9 +177,9 @@ impl Node {
         };
         let mut status = StrictTablesStatus::default();
         for group in machine.strict_status_result(query_id)? {
-            status.under_replicated.add(group, name_of);
+            status.under_replicated_partitions.add(group, name_of);
             if !group.is_available {
-                status.unavailable.add(group, name_of);
+                status.unavailable_partitions.add(group, name_of);
             }
         }
         Some(status)

@@ -24,7 +24,8 @@ use crate::Node;
 
 /// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
 pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;
-/// Maximum number of partitions queried in parallel. They share the page's size limit equally.
+/// Maximum number of partitions scanned in parallel. Each partition gets an equal part of the
+/// page's size limit.
 const MAX_SCAN_FAN_OUT: u32 = 64;
 /// Time after which a non-empty page is returned even if it is not full, so that the client sees
 /// progress.
@@ -98,22 +99,22 @@ impl Node {
                     other => unreachable!("unexpected response to a scan: {other:?}"),
                 };
                 is_truncated = partition_page.resume_after.is_some();
-                if let PageProgress::Full(next) = builder.append(partition_page) {
-                    return Ok(builder.finish(next));
+                if let PageProgress::Full(next_position) = builder.append(partition_page) {
+                    return Ok(builder.finish(next_position));
                 }
                 if is_truncated {
                     break;
                 }
             }
-            let next =
+            let next_position =
                 Some(builder.cursor.clone()).filter(|cursor| cursor.partition.0 <= last_partition);
             let elapsed_ms = self.services.clock.now().monotonic_ms - start_ms;
             let is_over_budget =
                 builder.bytes >= MAX_PAGE_BYTES as usize || elapsed_ms >= PAGE_TIME_BUDGET_MS;
-            if next.is_none()
+            if next_position.is_none()
                 || !builder.items.is_empty() && (is_single_partition || is_over_budget)
             {
-                return Ok(builder.finish(next));
+                return Ok(builder.finish(next_position));
             }
             fan_out = if is_truncated { 1 } else { (fan_out * 4).min(MAX_SCAN_FAN_OUT) };
         }
@@ -197,7 +198,7 @@ impl PageBuilder {
                 (false, true) => ScanProjection::ValuesAndState,
                 (false, false) => ScanProjection::Values,
             },
-            background: request.background,
+            background: request.low_priority,
         };
         StrictItemRequest {
             partition,
@@ -236,8 +237,13 @@ impl PageBuilder {
         }
     }
 
-    fn finish(self, next: Option<ScanPosition>) -> ScanPage {
-        ScanPage { items: self.items, next, rows_scanned: self.rows_scanned, source_node: None }
+    fn finish(self, next_position: Option<ScanPosition>) -> ScanPage {
+        ScanPage {
+            items: self.items,
+            next_position,
+            rows_scanned: self.rows_scanned,
+            source_node: None,
+        }
     }
 }
 
@@ -253,6 +259,6 @@ pub(super) fn to_page_item(request: &ScanPageRequest, key: ItemKey, item: Item) 
         } else {
             Response::Value(conversions::to_value_response(item))
         },
-        expired: false,
+        is_expired: false,
     }
 }

@@ -33,8 +33,8 @@ use serde_json::{Value, json};
 
 use crate::{AdminError, Node};
 
-/// Partition key shared by all name records, so that one Raft group owns them and one scan lists
-/// them.
+/// Partition key shared by all table name reservation records, so that one Raft group stores them
+/// and one scan lists them.
 const NAMES_PARTITION_KEY: &[u8] = b"names";
 /// Maximum wait for the name reservation of an eventual table: long enough for one leader election.
 const EVENTUAL_RESERVATION_TIMEOUT_MS: u64 = 2_000;
@@ -46,8 +46,8 @@ const BACKGROUND_TIMEOUT_MS: u64 = 5_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval at which the background task checks the catalog for changes.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of catalog polls after which table name records are synced even without a catalog change,
-/// in case a node crashed after reserving a name.
+/// Number of catalog polls between unconditional syncs of the table name reservations. These syncs
+/// cover a node that crashed after reserving a name.
 const POLLS_PER_FULL_SYNC: u32 = 120;
 /// Time that a node has to add a table to the catalog after reserving the table's name. After that,
 /// the background task adds the table.
@@ -56,8 +56,8 @@ const PUBLISH_GRACE_PERIOD_US: u64 = 60_000_000;
 const SCAN_PAGE_SIZE: u32 = 1_000;
 const SCAN_PAGE_BYTES: u32 = 1 << 20;
 
-/// Returns the id of the hidden table of name records. Its empty name cannot collide with a user
-/// table.
+/// Returns the id of the hidden table that stores table name reservations. That table's name is
+/// empty, so it cannot collide with a user table.
 fn registry_table_id() -> TableId {
     TableId::from_name("", 1)
 }
@@ -162,10 +162,10 @@ pub(super) enum ReservationOutcome {
     Skipped,
 }
 
-/// A reserved table name, with the previous record for rollback.
+/// A table name reservation, with the name's previous record so that the reservation can be undone.
 pub(super) struct NameReservation {
-    version: Version,
-    previous: Option<NameRecord>,
+    record_version: Version,
+    previous_record: Option<NameRecord>,
 }
 
 /// Returns whether the error guarantees that the change was not applied on any node.
@@ -199,8 +199,8 @@ impl Node {
         self.ensure_ready()?;
         let deadline_ms = self.now_ms() + timeout_ms;
         let node = self.to_arc();
-        // DynamoDB's `CreateTable` must never replace a table, even one that this node has only
-        // just learned about.
+        // Treat DynamoDB's `CreateTable` as create-only: it must never replace an existing table,
+        // even one that this node has only just learned about.
         let is_create_only = matches!(&change, CatalogChange::SetTable { definition, base: None, .. }
             if definition.schema.is_some());
         // Run table creation and deletion in their own task, so that they complete even if the
@@ -239,8 +239,8 @@ impl Node {
         let reservation = match self.reserve_name(&name, &definition, deadline_ms).await? {
             ReservationOutcome::Reserved(reservation) => Some(*reservation),
             ReservationOutcome::Skipped => None,
-            // Creating an identical table succeeds, because application instances often do so
-            // concurrently at startup.
+            // Succeed if an identical table already exists, because application instances often
+            // create the same table concurrently at startup.
             ReservationOutcome::TableExists if self.catalog().table(&name) == Some(&definition) => {
                 None
             }
@@ -386,21 +386,21 @@ impl Node {
                 incarnation: catalog.next_generation(name, definition),
                 definition: Some(definition.clone()),
             };
-            if let Some(version) =
+            if let Some(record_version) =
                 self.write_name_record(name, &new_record, condition, deadline_ms).await?
             {
-                let previous = current_record.map(|(_, record)| record);
+                let previous_record = current_record.map(|(_, record)| record);
                 return Ok(ReservationOutcome::Reserved(Box::new(NameReservation {
-                    version,
-                    previous,
+                    record_version,
+                    previous_record,
                 })));
             }
         }
         Err(AdminError::Rejected(NodeRejection::Overloaded))
     }
 
-    /// Updates the local catalog from a table name record, if the record's incarnation is higher
-    /// than the catalog's.
+    /// Updates the local catalog from a table name reservation, if the reservation describes a
+    /// later incarnation (re-creation) of the table than the catalog does.
     async fn apply_name_record(&self, name: &str, record: &NameRecord) -> Result<(), AdminError> {
         if self.catalog().generation(name) >= record.incarnation {
             return Ok(());
@@ -430,9 +430,9 @@ impl Node {
 
     /// Restores the previous name record after table creation failed.
     async fn cancel_reservation(&self, name: &str, reservation: NameReservation) {
-        let condition = Condition::VersionIn(vec![reservation.version]);
+        let condition = Condition::VersionIn(vec![reservation.record_version]);
         let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-        let result = match reservation.previous {
+        let result = match reservation.previous_record {
             Some(previous) => {
                 self.write_name_record(name, &previous, condition, deadline_ms).await.map(drop)
             }
@@ -446,7 +446,8 @@ impl Node {
         }
     }
 
-    /// Releases the name of a dropped table, unless a later incarnation already holds it.
+    /// Releases the name of a dropped table, unless a table created later has already reserved that
+    /// name.
     async fn release_name(&self, name: &str, incarnation: u64) -> Result<(), AdminError> {
         if !self.machine.lock().has_strict_groups() {
             return Ok(());
@@ -496,13 +497,13 @@ impl Node {
         condition: Condition,
         deadline_ms: u64,
     ) -> Result<Option<Version>, AdminError> {
-        let put = RequestKind::Put {
+        let put_request = RequestKind::Put {
             value: record.encode(),
             content_type: "application/json".into(),
             expiry: ExpiryPolicy::Never,
             condition,
         };
-        Ok(match self.call_name_registry(name, put, deadline_ms).await? {
+        Ok(match self.call_name_registry(name, put_request, deadline_ms).await? {
             Response::Written { outcome: WriteOutcome::Done { version }, .. } => Some(version),
             _ => None,
         })
@@ -530,21 +531,24 @@ impl Node {
     }
 }
 
-/// Periodically reconciles the name records with the catalog, until the node is dropped. They can
-/// differ if a table predates the Raft groups or a node crashed mid-operation.
+/// Periodically reconciles the table name reservations with the catalog, until the node is dropped.
+/// The two can differ if a table predates the Raft groups, or if a node crashed while creating or
+/// dropping a table.
 pub async fn run_name_sync(node: Weak<Node>) {
-    let mut last_synced = Vec::new();
-    let mut polls = 0;
+    let mut last_synced_entries = Vec::new();
+    let mut polls_since_sync = 0;
     loop {
         tokio::time::sleep(CATALOG_POLL_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
         let entries = node.catalog_name_entries();
-        polls += 1;
-        if !node.is_maintenance_leader() || entries == last_synced && polls < POLLS_PER_FULL_SYNC {
+        polls_since_sync += 1;
+        if !node.is_maintenance_leader()
+            || entries == last_synced_entries && polls_since_sync < POLLS_PER_FULL_SYNC
+        {
             continue;
         }
         match node.sync_name_records(&entries).await {
-            Ok(()) => (last_synced, polls) = (entries, 0),
+            Ok(()) => (last_synced_entries, polls_since_sync) = (entries, 0),
             Err(error) => tracing::debug!(%error, "table name sync failed; will retry"),
         }
     }
@@ -605,7 +609,7 @@ impl Node {
         Ok(())
     }
 
-    /// Reads all name records, skipping unreadable ones.
+    /// Reads all table name reservation records, skipping any that cannot be decoded.
     async fn scan_name_records(&self) -> Result<BTreeMap<String, (Item, NameRecord)>, AdminError> {
         let mut records = BTreeMap::new();
         let mut range = KeyRange::for_partition_key(

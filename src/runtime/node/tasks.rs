@@ -39,7 +39,7 @@ pub(super) struct Inbox {
 struct InputQueue {
     inputs: Vec<Input>,
     /// Time since the oldest queued input arrived.
-    oldest_age: Option<Stopwatch>,
+    oldest_input_age: Option<Stopwatch>,
 }
 
 impl Inbox {
@@ -48,7 +48,7 @@ impl Inbox {
         let mut queue = lock(&self.queue);
         let was_empty = queue.inputs.is_empty();
         if was_empty {
-            queue.oldest_age = Some(Stopwatch::start());
+            queue.oldest_input_age = Some(Stopwatch::start());
         }
         queue.inputs.push(input);
         drop(queue);
@@ -60,11 +60,11 @@ impl Inbox {
     /// Moves all queued inputs to the front of `inputs`.
     pub fn drain_to_front(&self, inputs: &mut Vec<Input>) {
         let mut queue = lock(&self.queue);
-        let oldest_age = queue.oldest_age.take();
+        let oldest_age = queue.oldest_input_age.take();
         if oldest_age.is_some_and(|oldest_age| oldest_age.elapsed_ms() >= PAUSE_THRESHOLD_MS) {
             // The process was paused, so expire the queued requests: their clients may have timed
             // out.
-            queue.inputs.iter_mut().for_each(Input::expire);
+            queue.inputs.iter_mut().for_each(Input::mark_timed_out);
         }
         queue.inputs.append(inputs);
         std::mem::swap(&mut queue.inputs, inputs);
@@ -82,7 +82,8 @@ pub(super) fn start(
     tokio::spawn(indexes::run_index_verification(node.clone()));
     let inbox_node = node.clone();
     tokio::spawn(restart_on_panic(move || process_inbox(inbox.clone(), inbox_node.clone())));
-    // The mutex only lets a restarted tick task reuse the callback; it is never contended.
+    // Wrap the callback in a mutex so that a restarted tick task can reuse the callback. The mutex
+    // is never contended.
     let on_join = Arc::new(Mutex::new(on_join));
     tokio::spawn(restart_on_panic(move || run_ticker(node.clone(), on_join.clone())));
 }
@@ -159,7 +160,7 @@ impl Node {
     /// runs cluster-wide maintenance of strict tables.
     pub fn is_maintenance_leader(&self) -> bool {
         let machine = self.machine.lock();
-        let local_id = machine.membership().me().node;
+        let local_id = machine.membership().local_member().node;
         let has_priority_over = |node: NodeId| node >= local_id || !machine.is_up(node);
         machine.has_strict_groups()
             && machine.readiness().is_ok()
@@ -309,9 +310,9 @@ mod tests {
             attempt: None,
             timeout_ms: 1_000,
         };
-        // Trigger the panicking RNG: a strict request generates a random id, and a tick picks a
-        // random time for the next gossip round. The runtime has one thread, so no tick can run
-        // before the request is submitted.
+        // Make the chosen task draw a random number, which panics. A strict request draws its id,
+        // and a tick draws the next gossip time. The runtime has one thread, so no tick runs before
+        // the request is submitted.
         match task {
             "handler" => {
                 let step =

@@ -41,7 +41,7 @@ pub struct TransferView {
     pub from: Arc<str>,
     pub to: Arc<str>,
     pub partitions_done: u64,
-    pub partitions: u64,
+    pub partition_count: u64,
 }
 
 /// The status of one cluster member, as seen by this node.
@@ -115,7 +115,7 @@ impl Node {
     pub fn cluster_view(&self) -> ClusterView {
         let machine = self.machine.lock();
         let membership = machine.membership();
-        let local_id = membership.me().node;
+        let local_id = membership.local_member().node;
         let layout = membership.layout();
         let mut members: Vec<MemberView> = membership
             .members()
@@ -145,10 +145,11 @@ impl Node {
             (0..layout.partitions())
                 .filter(|&partition| {
                     // This node does not count as a live replica while it is being rebuilt.
-                    let live_replicas = layout.holders(Partition(partition)).filter(|&node| {
-                        machine.is_up(node)
-                            && (node != local_id || membership.is_synced_for_reads())
-                    });
+                    let live_replicas =
+                        layout.replica_nodes(Partition(partition)).filter(|&node| {
+                            machine.is_up(node)
+                                && (node != local_id || membership.is_synced_for_reads())
+                        });
                     live_replicas.count() < target_replicas
                 })
                 .count() as u64
@@ -164,7 +165,7 @@ impl Node {
                 from: name_of(transfer.from),
                 to: self.name.clone(),
                 partitions_done: transfer.done,
-                partitions: transfer.total,
+                partition_count: transfer.total,
             })
             .collect();
         ClusterView {
@@ -197,7 +198,7 @@ impl Node {
         let partition = ring.partition(position);
         let membership = machine.membership();
         let preference_list = ring
-            .preference(partition)
+            .preference_list(partition)
             .iter()
             .enumerate()
             .map(|(rank, &node)| {
@@ -227,7 +228,7 @@ impl Node {
             let cluster = membership.cluster().map(|cluster| cluster.to_string());
             (cluster, layout, nodes)
         };
-        let primaries = |partition| layout.holder_indices(Partition(partition));
+        let primaries = |partition| layout.replica_indices(Partition(partition));
         Some(PartitionMapView {
             node: self.name.clone(),
             cluster,

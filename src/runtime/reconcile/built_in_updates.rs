@@ -16,12 +16,13 @@ use crate::registry::{LATEST_BUILT_INS, built_ins};
 /// The latest build of each changed built-in module, keyed by its released digest.
 static UPDATES_BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
     let released_builds = built_ins().iter();
-    let newest = |name: &str, bytes: &[u8]| {
-        let mut changed_builds = LATEST_BUILT_INS.iter().filter(|(_, newest)| *newest != bytes);
+    let latest_build = |name: &str, bytes: &[u8]| {
+        let mut changed_builds =
+            LATEST_BUILT_INS.iter().filter(|(_, latest_build)| *latest_build != bytes);
         changed_builds.find(|(candidate, _)| *candidate == name)
     };
     released_builds
-        .filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1)))
+        .filter_map(|(name, bytes)| Some((Digest::of(bytes), latest_build(name, bytes)?.1)))
         .collect()
 });
 
@@ -46,8 +47,8 @@ mod tests {
     /// sandbox runs the released binary instead of substituting the latest build.
     const EMPTY_CUSTOM_SECTION: &[u8] = &[0, 2, 1, b'x'];
 
-    /// The built-in modules that export the WIT interface `editing` instead of the idempotency
-    /// interface `once`.
+    /// The built-in text and list modules. These export the WIT interface `editing`, and do not
+    /// export `once`, the interface for deduplicating retries.
     const SEQUENCE_TYPES: [&str; 2] = ["text", "list"];
 
     struct ModuleBuilds {
@@ -78,8 +79,8 @@ mod tests {
             }
         }
 
-        /// Merges `states`, then applies an operation with the given dot and optional idempotency
-        /// key. Returns the new state and its rendered view.
+        /// Merges `states`, then applies an operation with the given dot (write id) and optional
+        /// idempotency key. Returns the new state and its rendered view.
         fn apply(
             &self,
             module: Digest,
@@ -110,8 +111,8 @@ mod tests {
                 validate_only: false,
                 render: true,
                 max_output_bytes: 1 << 20,
-                other_versions: std::sync::Arc::default(),
-                is_substitute: false,
+                fallback_digests: std::sync::Arc::default(),
+                is_fallback_module: false,
             };
             match run_blocking(&self.sandbox, &request) {
                 ModuleResponse::Done { value: Some(state), view: Some(view) } => {
@@ -126,22 +127,25 @@ mod tests {
     fn latest_and_released_sequence_types_produce_identical_states() {
         for name in SEQUENCE_TYPES {
             let builds = ModuleBuilds::load(name);
-            let edit = |module| {
+            let run_edits = |module| {
                 let apply = |states: &[&Bytes], operation, id| {
                     builds.apply(module, states, (operation, Some(id)), (id, 1))
                 };
-                let (base, _) = apply(&[], r#"{"insert":"a"}"#, 1);
-                let (left, _) = apply(&[&base], r#"{"at":0,"insert":"b"}"#, 2);
-                let (right, _) = apply(&[&base], r#"{"at":0,"delete":1}"#, 3);
-                apply(&[&left, &right], r#"{"insert":"c"}"#, 4)
+                let (base_state, _) = apply(&[], r#"{"insert":"a"}"#, 1);
+                let (state_after_insert, _) = apply(&[&base_state], r#"{"at":0,"insert":"b"}"#, 2);
+                let (state_after_delete, _) = apply(&[&base_state], r#"{"at":0,"delete":1}"#, 3);
+                apply(&[&state_after_insert, &state_after_delete], r#"{"insert":"c"}"#, 4)
             };
-            assert_eq!(edit(builds.latest_digest), edit(builds.released_digest), "{name}");
+            assert_eq!(
+                run_edits(builds.latest_digest),
+                run_edits(builds.released_digest),
+                "{name}"
+            );
         }
     }
 
-    /// Two nodes apply the same operation, and node 1 also applies a second operation. The released
-    /// build merges the resulting states and applies an operation, and then the latest build
-    /// continues from that state.
+    /// Checks that the released and the latest build of a built-in module can take turns on one
+    /// item's state, including a state with a duplicated operation.
     #[test]
     fn latest_and_released_builds_read_each_others_states() {
         for (name, retried_op, other_op, duplicated_view, deduplicated_view) in [

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use kinfold_base::clock::Stopwatch;
 
-/// Timeout for checking an uploaded module's merge laws: three times as long as an idle host needs
-/// to exhaust the check's fuel budget.
+/// Timeout for property-testing an uploaded module's merge function. This is three times as long as
+/// an idle host needs to use up the test's WebAssembly fuel budget.
 pub const LAW_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct CancellationScope {

@@ -53,8 +53,8 @@ impl DryRunSandbox {
         })
     }
 
-    /// Compiles a module and returns its metadata, without running the law check. Blocks during
-    /// compilation.
+    /// Compiles a module and returns its metadata, without property-testing its merge function.
+    /// Blocks during compilation.
     pub fn prepare(&mut self, bytes: &[u8]) -> Result<ModuleInfo, DryRunError> {
         let module = self.sandbox.prepare(bytes)?;
         let info = describe_module(&module, LawCheckResult::Unchecked);
@@ -93,8 +93,9 @@ impl DryRunSandbox {
         take_debug_output()
     }
 
-    /// Works like [`Self::run`], but also merges a single sibling. A data type must accept its own
-    /// stored state as merge input, because that occurs when a replica rejoins.
+    /// Works like [`Self::run`], but calls the merge function even for a single sibling. This
+    /// checks that a data type module accepts its own stored state as merge input, as it must when
+    /// a replica rejoins.
     pub fn force_merge(&self, request: &ModuleRequest) -> (ModuleResponse, ModuleCost) {
         self.run_measured(request, |call, module| {
             self.fold(request, module, call, &request.siblings)

@@ -38,21 +38,31 @@ mod tests {
 
     #[test]
     fn null_quantity_is_rejected_only_for_or_cart() {
-        let cart = OR_CART_DIGEST.expect("it is built in");
-        for rejected in
+        let cart_digest = OR_CART_DIGEST.expect("it is built in");
+        for invalid_operation in
             [r#"{"add": "apple", "quantity": null}"#, r#"{"quantity":null,"set":"apple"}"#]
         {
-            assert!(rejection_reason(cart, rejected.as_bytes()).is_some(), "{rejected}");
-            assert_eq!(rejection_reason(Digest::of(b"another"), rejected.as_bytes()), None);
+            assert!(
+                rejection_reason(cart_digest, invalid_operation.as_bytes()).is_some(),
+                "{invalid_operation}"
+            );
+            assert_eq!(
+                rejection_reason(Digest::of(b"another"), invalid_operation.as_bytes()),
+                None
+            );
         }
-        for accepted in [
+        for allowed_operation in [
             r#"{"add":"apple"}"#,
             r#"{"add":"null","quantity":2}"#,
             r#"{"add":"quantity","x":null}"#,
             "null",
             "no JSON null",
         ] {
-            assert_eq!(rejection_reason(cart, accepted.as_bytes()), None, "{accepted}");
+            assert_eq!(
+                rejection_reason(cart_digest, allowed_operation.as_bytes()),
+                None,
+                "{allowed_operation}"
+            );
         }
     }
 }

@@ -36,7 +36,8 @@ const MAX_CHECK_FUEL: u64 = 20_000_000_000;
 /// size limit.
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// Converts a law check's verdict to the form stored in the catalog.
+/// Converts the verdict of a merge law check (commutativity, associativity, idempotence) to the
+/// form stored in the catalog.
 pub fn to_law_check_result(verdict: &Verdict) -> LawCheckResult {
     match verdict {
         Verdict::NoCounterexample { cases } => LawCheckResult::NoCounterexample { cases: *cases },
@@ -55,7 +56,7 @@ pub fn check(
     loaded_module: &LoadedModule,
     samples: &Samples,
     settings: Settings,
-    progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
+    on_progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Report {
     let fuel_multiplier = settings.cases.div_ceil(DEFAULT_CASES).max(1);
     let module = SandboxedModule {
@@ -64,7 +65,7 @@ pub fn check(
         fuel_before: loaded_module.stats().fuel,
         max_fuel: MAX_CHECK_FUEL.saturating_mul(fuel_multiplier),
     };
-    kinfold_laws::check(&module, samples, settings, progress)
+    kinfold_laws::check(&module, samples, settings, on_progress)
 }
 
 /// Checks the merge laws on the given siblings only.
@@ -124,7 +125,8 @@ fn to_law_failure(failure: CallError) -> kinfold_laws::Failure {
         CallError::OutOfMemory { .. } => LawFailure::Limit(Limit::Memory, text),
         CallError::OutOfStack => LawFailure::Limit(Limit::Stack, text),
         CallError::OutputTooLarge { .. } => LawFailure::Limit(Limit::Output, text),
-        // These failures depend on the host's speed and load, so they are not law violations.
+        // Report timeouts and overload as inconclusive rather than as merge law violations, because
+        // they depend on the host's speed and load.
         CallError::OutOfTime { .. } | CallError::Busy => LawFailure::Unavailable(text),
     }
 }
@@ -138,7 +140,8 @@ fn check_cancelled() -> Result<(), kinfold_laws::Failure> {
     }
 }
 
-/// Converts a law checker's dot, padding or truncating its actor id to the store's 16 bytes.
+/// Converts a dot (write id) from the merge law checker's type to the store's type, padding or
+/// truncating the actor id to 16 bytes.
 fn to_store_dot(dot: &Dot) -> dot::Dot {
     let mut actor = [0; 16];
     let length = dot.actor.len().min(16);

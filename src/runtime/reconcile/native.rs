@@ -69,7 +69,7 @@ type CounterState = BTreeMap<String, ActorTotal>;
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ActorTotal {
     /// The sequence number of the actor's latest operation.
-    counter: u64,
+    last_sequence: u64,
     sum: i64,
     /// The amount added under each idempotency key. Simulations are too short to need eviction.
     amounts_by_key: BTreeMap<u64, i64>,
@@ -110,58 +110,59 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
         let keyed_amounts: String = keyed_amounts
             .map(|(idempotency_key, amount)| format!(" {idempotency_key} {amount}"))
             .collect();
-        format!("{actor} {} {}{keyed_amounts}\n", entry.counter, entry.sum)
+        format!("{actor} {} {}{keyed_amounts}\n", entry.last_sequence, entry.sum)
     };
     let state: String = actor_totals.iter().map(format_line).collect();
     ModuleResponse::Done {
         value: Some(state.into()),
         view: request.render.then(|| RenderedView {
-            body: total(&actor_totals).to_string().into(),
+            body: counter_value(&actor_totals).to_string().into(),
             content_type: "text/plain".into(),
         }),
     }
 }
 
-/// Applies an operation like the `pn-counter` module does. Ignores an operation whose idempotency
-/// key was already applied. If several actors applied the same idempotency key, all but the actor
-/// with the lowest id retract their amount.
+/// Adds `amount` to the actor's total, as the `pn-counter` module does, unless the operation's
+/// idempotency key was already applied. Also subtracts this actor's earlier increments that an
+/// actor with a lower id has duplicated.
 fn apply_increment(
     actor_totals: &mut CounterState,
     actor: String,
     operation: &Operation,
     amount: i64,
 ) {
-    let already_applied = |sum: &ActorTotal| {
-        operation
-            .operation_id
-            .is_some_and(|idempotency_key| sum.amounts_by_key.contains_key(&idempotency_key))
+    let already_applied = |actor_total: &ActorTotal| {
+        operation.operation_id.is_some_and(|idempotency_key| {
+            actor_total.amounts_by_key.contains_key(&idempotency_key)
+        })
     };
     if actor_totals.values().any(already_applied) {
         return;
     }
     let lower_actor_keys = actor_totals.range::<String, _>(..&actor);
-    let lower_actor_keys: BTreeSet<u64> =
-        lower_actor_keys.flat_map(|(_, sum)| sum.amounts_by_key.keys().copied()).collect();
-    let entry = actor_totals.entry(actor).or_default();
-    let retracted_amount = entry
+    let lower_actor_keys: BTreeSet<u64> = lower_actor_keys
+        .flat_map(|(_, actor_total)| actor_total.amounts_by_key.keys().copied())
+        .collect();
+    let own_total = actor_totals.entry(actor).or_default();
+    let retracted_amount = own_total
         .amounts_by_key
         .extract_if(.., |idempotency_key, _| lower_actor_keys.contains(idempotency_key));
     let retracted_amount: i64 = retracted_amount.map(|(_, amount)| amount).sum();
-    entry.counter = operation.dot.counter;
-    entry.sum = entry.sum.saturating_add(amount - retracted_amount);
-    entry
+    own_total.last_sequence = operation.dot.counter;
+    own_total.sum = own_total.sum.saturating_add(amount - retracted_amount);
+    own_total
         .amounts_by_key
         .extend(operation.operation_id.map(|idempotency_key| (idempotency_key, amount)));
 }
 
 /// Returns the sum over all actors, counting each idempotency key once.
-fn total(actor_totals: &CounterState) -> i64 {
+fn counter_value(actor_totals: &CounterState) -> i64 {
     let mut seen_keys = BTreeSet::new();
-    let keyed_amounts = actor_totals.values().flat_map(|sum| &sum.amounts_by_key);
+    let keyed_amounts = actor_totals.values().flat_map(|actor_total| &actor_total.amounts_by_key);
     let duplicates =
         keyed_amounts.filter(|(idempotency_key, _)| !seen_keys.insert(**idempotency_key));
     let duplicates: i64 = duplicates.map(|(_, amount)| *amount).sum();
-    actor_totals.values().map(|sum| sum.sum).sum::<i64>() - duplicates
+    actor_totals.values().map(|actor_total| actor_total.sum).sum::<i64>() - duplicates
 }
 
 /// Parses a counter's state. Returns `None` if it is malformed.
@@ -172,7 +173,7 @@ fn parse_counter_state(state: &[u8]) -> Option<CounterState> {
             let mut words = line.split(' ');
             let actor = words.next()?.to_owned();
             let mut entry = ActorTotal {
-                counter: words.next()?.parse().ok()?,
+                last_sequence: words.next()?.parse().ok()?,
                 sum: words.next()?.parse().ok()?,
                 amounts_by_key: BTreeMap::new(),
             };
@@ -245,8 +246,8 @@ mod tests {
             validate_only: false,
             render: false,
             max_output_bytes: 1 << 20,
-            other_versions: Arc::default(),
-            is_substitute: false,
+            fallback_digests: Arc::default(),
+            is_fallback_module: false,
         }
     }
 
@@ -308,14 +309,18 @@ mod tests {
                 ModuleResponse::Done { value: Some(state), view: Some(view) } => {
                     (state, String::from_utf8_lossy(&view.body).into_owned())
                 }
-                other => panic!("{other:?}"),
+                concurrent_state => panic!("{concurrent_state:?}"),
             }
         };
         let sibling = |number, state: &Bytes| sibling(number, Some(state.clone()));
-        let (first, _) = add(&[], 1, "5");
-        let (second, _) = add(&[sibling(1, &first)], 2, "-2");
-        let (other, _) = add(&[sibling(1, &first)], 3, "10");
-        let siblings = [sibling(1, &first), sibling(2, &second), sibling(3, &other)];
+        let (base_state, _) = add(&[], 1, "5");
+        let (decremented_state, _) = add(&[sibling(1, &base_state)], 2, "-2");
+        let (concurrent_state, _) = add(&[sibling(1, &base_state)], 3, "10");
+        let siblings = [
+            sibling(1, &base_state),
+            sibling(2, &decremented_state),
+            sibling(3, &concurrent_state),
+        ];
         let (_, sum) = add(&siblings, 4, "0");
         assert_eq!(sum, "13", "5 was seen by both");
     }

@@ -43,33 +43,33 @@ pub const MAX_TRACKED_MODULES: usize = 1_024;
 pub const WINDOW_ITEMS: usize = 64;
 /// How long an item's outcome stays in the sliding window.
 pub const WINDOW_MS: u64 = 300_000;
-/// A module is quarantined once its latest call has failed for at least this many items, and for at
-/// least half of the items in the sliding window.
+/// Minimum number of distinct items on which a module must be failing before it is quarantined.
+/// Those items must also make up at least half of the recently processed items.
 pub const QUARANTINE_THRESHOLD_ITEMS: usize = 8;
 /// Maximum number of failing items tracked per module. The oldest is evicted.
 pub const MAX_FAILING_ITEMS: usize = 256;
-/// The number of failures on one item after which requests that repeat a failed input fail fast
-/// during the backoff period.
+/// After this many module failures on one item, a request that repeats a failed input is rejected
+/// without running the module until the item's backoff ends.
 pub const SAME_INPUT_FAILURE_LIMIT: u32 = 2;
-/// The number of consecutive failures on one item after which even requests with new sibling sets
-/// fail fast during the backoff period.
+/// After this many consecutive module failures on one item, requests with new sibling sets are also
+/// rejected without running the module until the item's backoff ends.
 pub const ITEM_FAILURE_LIMIT: u32 = 6;
 /// Maximum number of failed input hashes stored per item.
 const MAX_FAILED_INPUTS: usize = 4;
 /// Initial backoff for a failing item. It doubles with each failure, up to [`MAX_ITEM_BACKOFF_MS`].
 pub const ITEM_BACKOFF_MS: u64 = 1_000;
 pub const MAX_ITEM_BACKOFF_MS: u64 = 30_000;
-/// Delay before the first probe of a quarantined module. It doubles with each failed probe, up to
-/// [`MAX_PROBE_BACKOFF_MS`].
+/// Delay before the first probe (trial request) to a quarantined module. The delay doubles with
+/// each failed probe, up to [`MAX_PROBE_BACKOFF_MS`].
 pub const PROBE_BACKOFF_MS: u64 = 1_000;
 pub const MAX_PROBE_BACKOFF_MS: u64 = 60_000;
-/// Extra delay before a request for a known failing item may probe a quarantined module, so that
-/// requests for other items are preferred as probes.
+/// Extra delay before a request for an item that has already failed may serve as the trial request
+/// to a quarantined module. This favours other items for the trial.
 const FAILING_ITEM_PROBE_DELAY_MS: u64 = 2_000;
 /// Timeout of a probe (a trial request to a quarantined module), after which another probe is
 /// admitted.
 const PROBE_TIMEOUT_MS: u64 = 30_000;
-/// The number of consecutive successful probes that lifts a quarantine.
+/// The number of consecutive successful probes (trial requests) that ends a module's quarantine.
 pub const REQUIRED_PROBE_SUCCESSES: u32 = 3;
 
 /// The kind of module call. Each kind has its own circuit breaker.
@@ -128,9 +128,10 @@ impl RequestSummary {
 /// An item whose siblings make the module fail.
 #[derive(Debug)]
 struct FailingItem {
-    failures: u32,
-    failed_inputs: VecDeque<u64>,
-    /// The smallest number of siblings with which the item has failed.
+    failure_count: u32,
+    failed_input_hashes: VecDeque<u64>,
+    /// The smallest sibling count among this item's failed module calls. A request with fewer
+    /// siblings may still run during the backoff.
     min_sibling_count: usize,
     backoff_until_ms: u64,
     updated_at_ms: u64,
@@ -145,7 +146,7 @@ struct Quarantine {
     failed_probes: u32,
     successful_probes: u32,
     next_probe_ms: u64,
-    /// The start time of the probe in flight, if any.
+    /// The start time of the running probe (trial request to the quarantined module), if any.
     probe_started_ms: Option<u64>,
 }
 
@@ -189,7 +190,7 @@ pub struct ModuleHealth {
     pub quarantined_since_us: Option<u64>,
     pub last_failure: Option<LastFailure>,
     /// The number of items in backoff because their siblings make the module fail.
-    pub failing_items: u64,
+    pub failing_item_count: u64,
     /// The number of requests that failed fast without running the module.
     pub short_circuit_count: u64,
     /// The last failure of each item that this module version rejects but another version accepts.
@@ -283,9 +284,9 @@ impl QuarantineTracker {
         if let Some(failing_item) =
             failing_item.filter(|failing_item| now_ms < failing_item.backoff_until_ms)
         {
-            let same_input_blocked = failing_item.failures >= SAME_INPUT_FAILURE_LIMIT
-                && failing_item.failed_inputs.contains(&summary.input_hash);
-            let item_blocked = failing_item.failures >= ITEM_FAILURE_LIMIT
+            let same_input_blocked = failing_item.failure_count >= SAME_INPUT_FAILURE_LIMIT
+                && failing_item.failed_input_hashes.contains(&summary.input_hash);
+            let item_blocked = failing_item.failure_count >= ITEM_FAILURE_LIMIT
                 && summary.sibling_count >= failing_item.min_sibling_count;
             if same_input_blocked || item_blocked {
                 breaker.short_circuit_count += 1;
@@ -318,7 +319,7 @@ impl QuarantineTracker {
     }
 
     /// Records the outcome of an admitted request, and starts or lifts the quarantine if needed.
-    pub fn report(
+    pub fn report_outcome(
         &mut self,
         summary: &RequestSummary,
         is_probe: bool,
@@ -398,8 +399,11 @@ impl QuarantineTracker {
 
     fn evict_idle_breakers(&mut self) {
         while self.breakers.len() > MAX_TRACKED_MODULES {
-            let oldest = self.breakers.iter().min_by_key(|(_, breaker)| breaker.updated_at_ms);
-            let Some(breaker_key) = oldest.map(|(breaker_key, _)| breaker_key.clone()) else {
+            let least_recent_breaker =
+                self.breakers.iter().min_by_key(|(_, breaker)| breaker.updated_at_ms);
+            let Some(breaker_key) =
+                least_recent_breaker.map(|(breaker_key, _)| breaker_key.clone())
+            else {
                 return;
             };
             self.breakers.remove(&breaker_key);
@@ -424,7 +428,7 @@ impl QuarantineTracker {
             if failure_time(&breaker.last_failure) > failure_time(&health.last_failure) {
                 health.last_failure.clone_from(&breaker.last_failure);
             }
-            health.failing_items += breaker.failing_items.len() as u64;
+            health.failing_item_count += breaker.failing_items.len() as u64;
             health.short_circuit_count += breaker.short_circuit_count;
         }
         module_health
@@ -448,8 +452,8 @@ impl CircuitBreaker {
         });
         let failing_item =
             self.failing_items.entry(summary.item_hash).or_insert_with(|| FailingItem {
-                failures: 0,
-                failed_inputs: VecDeque::new(),
+                failure_count: 0,
+                failed_input_hashes: VecDeque::new(),
                 min_sibling_count: summary.sibling_count,
                 backoff_until_ms: 0,
                 updated_at_ms: now_ms,
@@ -457,21 +461,22 @@ impl CircuitBreaker {
                 is_rejected,
             });
         failing_item.is_rejected = is_rejected;
-        failing_item.failures += 1;
+        failing_item.failure_count += 1;
         failing_item.min_sibling_count = failing_item.min_sibling_count.min(summary.sibling_count);
         failing_item.updated_at_ms = now_ms;
         error.clone_into(&mut failing_item.error);
-        failing_item.backoff_until_ms =
-            now_ms + backoff_ms(ITEM_BACKOFF_MS, failing_item.failures - 1, MAX_ITEM_BACKOFF_MS);
-        if !failing_item.failed_inputs.contains(&summary.input_hash) {
-            failing_item.failed_inputs.push_back(summary.input_hash);
-            if failing_item.failed_inputs.len() > MAX_FAILED_INPUTS {
-                failing_item.failed_inputs.pop_front();
+        failing_item.backoff_until_ms = now_ms
+            + backoff_ms(ITEM_BACKOFF_MS, failing_item.failure_count - 1, MAX_ITEM_BACKOFF_MS);
+        if !failing_item.failed_input_hashes.contains(&summary.input_hash) {
+            failing_item.failed_input_hashes.push_back(summary.input_hash);
+            if failing_item.failed_input_hashes.len() > MAX_FAILED_INPUTS {
+                failing_item.failed_input_hashes.pop_front();
             }
         }
         while self.failing_items.len() > MAX_FAILING_ITEMS {
-            let oldest = self.failing_items.iter().min_by_key(|(_, entry)| entry.updated_at_ms);
-            let Some(item_hash) = oldest.map(|(item_hash, _)| *item_hash) else {
+            let oldest_item =
+                self.failing_items.iter().min_by_key(|(_, entry)| entry.updated_at_ms);
+            let Some(item_hash) = oldest_item.map(|(item_hash, _)| *item_hash) else {
                 return;
             };
             self.failing_items.remove(&item_hash);
@@ -499,7 +504,7 @@ impl QuarantineRunner {
 
 impl ModuleRunner for QuarantineRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        if request.is_substitute {
+        if request.is_fallback_module {
             // Bypass the circuit breaker for a fallback module version: failing on a state written
             // by another module version does not make the fallback unhealthy.
             return self.inner.submit(request, callback);
@@ -511,8 +516,8 @@ impl ModuleRunner for QuarantineRunner {
             Admission::ShortCircuit(reply) => return callback(reply, 0),
         };
         let (tracker, clock) = (self.tracker.clone(), self.clock.clone());
-        let report = move |reply: ModuleResponse, fuel| {
-            lock(&tracker).report(
+        let on_complete = move |reply: ModuleResponse, fuel| {
+            lock(&tracker).report_outcome(
                 &summary,
                 is_probe,
                 CallOutcome::from_response(&reply),
@@ -520,7 +525,7 @@ impl ModuleRunner for QuarantineRunner {
             );
             callback(reply, fuel);
         };
-        self.inner.submit(request, Box::new(report));
+        self.inner.submit(request, Box::new(on_complete));
     }
 
     fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {

@@ -171,7 +171,8 @@ impl Registry {
         file.persist(path).map_err(|error| error.error)?;
         let sync_result = sync_dir(&self.dir);
         if sync_result.is_err() {
-            // Remove the file, or a retry would assume that it is already durable.
+            // Remove the file after the failed directory fsync. Otherwise a retry would find the
+            // file and assume that it is durable.
             fs::remove_file(path)?;
         }
         sync_result
@@ -196,28 +197,28 @@ impl Registry {
         accept_unlawful: bool,
         seed: u64,
     ) -> Result<ValidatedUpload, UploadError> {
-        let loaded = self.sandbox.prepare(bytes)?;
+        let loaded_module = self.sandbox.prepare(bytes)?;
         let report = laws::check(
             &self.sandbox,
-            &loaded,
+            &loaded_module,
             &Samples::Module,
             Settings::new(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
         if cancellation::is_cancelled() {
             tracing::warn!(
-                digest = %loaded.digest(), cases = report.tried,
+                digest = %loaded_module.digest(), cases = report.tried,
                 "module law check was cut short by a timeout or client disconnect"
             );
         }
         for note in &report.notes {
-            tracing::info!(digest = %loaded.digest(), note, "note from module law check");
+            tracing::info!(digest = %loaded_module.digest(), note, "note from module law check");
         }
         let verdict = report.verdict;
         if let (Verdict::Violated(counterexample), false) = (&verdict, accept_unlawful) {
             return Err(UploadError::LawViolation(counterexample.clone()));
         }
-        let info = describe_module(&loaded, laws::to_law_check_result(&verdict));
+        let info = describe_module(&loaded_module, laws::to_law_check_result(&verdict));
         Ok(ValidatedUpload { info, verdict })
     }
 
@@ -328,8 +329,9 @@ mod tests {
         assert!(info.eager && info.built_in && info.merges_eagerly());
         assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
 
-        let rejected = registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
-        assert!(matches!(rejected, UploadError::LawViolation(_)), "{rejected}");
+        let upload_error =
+            registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
+        assert!(matches!(upload_error, UploadError::LawViolation(_)), "{upload_error}");
         let accepted_info =
             registry.validate_upload(MISBEHAVING_MODULE, true, 1).expect("admitted").info;
         assert!(matches!(accepted_info.lawfulness, LawCheckResult::Unlawful { .. }));

@@ -35,7 +35,8 @@ pub fn hash_item(request: &ModuleRequest) -> u64 {
     hasher.finish()
 }
 
-/// Hashes a request cheaply, using the siblings' dots and sizes instead of their values.
+/// Hashes a merge request cheaply, using each sibling's dot (write id) and size instead of its
+/// value.
 fn hash_request(request: &ModuleRequest) -> u64 {
     let mut hasher = DefaultHasher::new();
     (request.digest, hash_item(request)).hash(&mut hasher);
@@ -57,8 +58,8 @@ struct CachedMerge {
     request_hash: u64,
     request: ModuleRequest,
     reply: ModuleResponse,
-    fuel: u64,
-    bytes: usize,
+    fuel_consumed: u64,
+    size_bytes: usize,
     expires_at_ms: u64,
 }
 
@@ -73,10 +74,10 @@ struct SingleFlightState {
 
 impl SingleFlightState {
     fn evict(&mut self, now_ms: u64) {
-        while let Some(oldest) = self.cached_merges.front()
-            && (self.cached_bytes > MAX_CACHE_BYTES || now_ms >= oldest.expires_at_ms)
+        while let Some(oldest_merge) = self.cached_merges.front()
+            && (self.cached_bytes > MAX_CACHE_BYTES || now_ms >= oldest_merge.expires_at_ms)
         {
-            self.cached_bytes -= oldest.bytes;
+            self.cached_bytes -= oldest_merge.size_bytes;
             self.cached_merges.pop_front();
         }
     }
@@ -87,10 +88,11 @@ impl SingleFlightState {
         request_hash: u64,
         request: &ModuleRequest,
     ) -> Option<(ModuleResponse, u64)> {
-        let mut cached = self.cached_merges.iter();
-        let cached = cached
-            .find(|cached| cached.request_hash == request_hash && cached.request == *request)?;
-        Some((cached.reply.clone(), cached.fuel))
+        let mut cached_merge = self.cached_merges.iter();
+        let cached_merge = cached_merge.find(|cached_merge| {
+            cached_merge.request_hash == request_hash && cached_merge.request == *request
+        })?;
+        Some((cached_merge.reply.clone(), cached_merge.fuel_consumed))
     }
 
     /// Registers `callback` with an identical merge in flight and returns `None`. Returns the
@@ -101,8 +103,8 @@ impl SingleFlightState {
         request: &ModuleRequest,
         callback: ModuleCallback,
     ) -> Option<ModuleCallback> {
-        let in_flight = self.in_flight_merges.get_mut(&request_hash).into_iter().flatten();
-        match { in_flight }.find(|merge| merge.request == *request) {
+        let in_flight_merges = self.in_flight_merges.get_mut(&request_hash).into_iter().flatten();
+        match { in_flight_merges }.find(|merge| merge.request == *request) {
             Some(merge) => {
                 merge.waiters.push(callback);
                 None
@@ -113,12 +115,12 @@ impl SingleFlightState {
 
     /// Removes a finished merge and returns the callbacks that were waiting for it.
     fn take_waiters(&mut self, request_hash: u64, request: &ModuleRequest) -> Vec<ModuleCallback> {
-        let Some(in_flight) = self.in_flight_merges.get_mut(&request_hash) else {
+        let Some(in_flight_merges) = self.in_flight_merges.get_mut(&request_hash) else {
             return Vec::new();
         };
-        let index = in_flight.iter().position(|merge| merge.request == *request);
-        let merge = index.map(|index| in_flight.swap_remove(index));
-        if in_flight.is_empty() {
+        let index = in_flight_merges.iter().position(|merge| merge.request == *request);
+        let merge = index.map(|index| in_flight_merges.swap_remove(index));
+        if in_flight_merges.is_empty() {
             self.in_flight_merges.remove(&request_hash);
         }
         merge.map_or_else(Vec::new, |merge| merge.waiters)
@@ -129,29 +131,30 @@ impl SingleFlightState {
         request_hash: u64,
         request: ModuleRequest,
         reply: &ModuleResponse,
-        fuel: u64,
+        fuel_consumed: u64,
         now_ms: u64,
     ) {
         let ModuleResponse::Done { value, view } = reply else {
             return;
         };
-        let values = request.siblings.iter();
-        let input_bytes: usize = values
+        let siblings = request.siblings.iter();
+        let input_bytes: usize = siblings
             .filter_map(|sibling| sibling.version.value.as_ref())
             .map(|value| value.len())
             .sum();
         let output_bytes = value.as_ref().map_or(0, |value| value.len());
-        let bytes = input_bytes + output_bytes + view.as_ref().map_or(0, |view| view.body.len());
-        if fuel < MIN_FUEL_TO_CACHE || bytes > MAX_CACHE_BYTES {
+        let total_bytes =
+            input_bytes + output_bytes + view.as_ref().map_or(0, |view| view.body.len());
+        if fuel_consumed < MIN_FUEL_TO_CACHE || total_bytes > MAX_CACHE_BYTES {
             return;
         }
-        self.cached_bytes += bytes;
+        self.cached_bytes += total_bytes;
         self.cached_merges.push_back(CachedMerge {
             request_hash,
             request,
             reply: reply.clone(),
-            fuel,
-            bytes,
+            fuel_consumed,
+            size_bytes: total_bytes,
             expires_at_ms: now_ms + CACHE_TTL_MS,
         });
         self.evict(now_ms);
@@ -268,7 +271,7 @@ mod tests {
         }
     }
 
-    fn request(value: &'static str) -> ModuleRequest {
+    fn merge_request(value: &'static str) -> ModuleRequest {
         let sibling = ModuleSibling {
             dot: Dot { actor: Actor::from_bytes([1; 16]), counter: 1 },
             version: Version::new(Some(Bytes::from_static(value.as_bytes())), "".into(), 1),
@@ -282,8 +285,8 @@ mod tests {
             validate_only: false,
             render: false,
             max_output_bytes: 100,
-            other_versions: Arc::default(),
-            is_substitute: false,
+            fallback_digests: Arc::default(),
+            is_fallback_module: false,
         }
     }
 
@@ -302,7 +305,7 @@ mod tests {
             ModuleResponse::Done { value, .. } => tx.send(value).expect("the test waits"),
             other => panic!("{other:?}"),
         };
-        runner.submit(request(value), Box::new(callback));
+        runner.submit(merge_request(value), Box::new(callback));
         rx
     }
 
@@ -310,8 +313,8 @@ mod tests {
     fn concurrent_identical_merges_run_once() {
         let (inner, runner) = new_runner();
         let readers: Vec<_> = (0..16).map(|_| submit_merge(&runner, "a")).collect();
-        // Submit a request that must not be coalesced: its sibling has the same dot (write id) and
-        // length but a different value, which can result from merging overlapping sibling sets.
+        // Submit a merge that differs only in the sibling's bytes, not in its write id or length,
+        // and so must not be coalesced. Merging overlapping sibling sets can produce such siblings.
         let other = submit_merge(&runner, "b");
         assert_eq!(inner.pending_count(), 2);
         inner.complete_next(1);

@@ -21,13 +21,12 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 use crate::quarantine::{LastFailure, ModuleHealth};
 use crate::{ModuleCallback, ModuleRunner, single_flight};
 
-/// How long after its last request an item is reported as regressed (accepted only by another
-/// module version). Long enough for a monitoring alert to fire.
+/// How long an item that only another module version can read is still reported after the last
+/// request for the item. Long enough for a monitoring alert to fire.
 pub const REGRESSION_TTL_MS: u64 = 3_600_000;
 /// Maximum number of rejected items tracked per module. The least recently requested is evicted.
 pub const MAX_TRACKED_ITEMS: usize = 1_024;
-/// Minimum interval between retries of a rejected item with other module versions, when the retry
-/// could not change the client's response.
+/// How long to cache the result of checking whether another module version accepts a rejected item.
 const RECHECK_INTERVAL_MS: u64 = 60_000;
 
 /// An item that the current module version rejects or fails on.
@@ -43,14 +42,14 @@ struct RejectedItem {
 /// Tracks the rejected items of each module.
 #[derive(Default, Debug)]
 struct RejectionTracker {
-    modules: BTreeMap<Digest, BTreeMap<u64, RejectedItem>>,
+    rejected_items_by_module: BTreeMap<Digest, BTreeMap<u64, RejectedItem>>,
 }
 
 impl RejectionTracker {
     /// Returns whether another module version accepts the item, or `None` if that has not been
     /// checked recently.
     fn cached_is_regressed(&mut self, request: &ModuleRequest, now: Now) -> Option<bool> {
-        let items = self.modules.get_mut(&request.digest)?;
+        let items = self.rejected_items_by_module.get_mut(&request.digest)?;
         let item = items.get_mut(&single_flight::hash_item(request))?;
         item.last_request_ms = now.monotonic_ms;
         (now.monotonic_ms < item.checked_at_ms + RECHECK_INTERVAL_MS).then_some(item.is_regressed)
@@ -63,7 +62,7 @@ impl RejectionTracker {
         is_regressed: bool,
         now: Now,
     ) {
-        let items = self.modules.entry(request.digest).or_default();
+        let items = self.rejected_items_by_module.entry(request.digest).or_default();
         let failure = LastFailure {
             error: error.to_owned(),
             at_us: now.wall_us,
@@ -78,30 +77,30 @@ impl RejectionTracker {
         };
         items.insert(single_flight::hash_item(request), item);
         if items.len() > MAX_TRACKED_ITEMS {
-            let oldest = items.iter().min_by_key(|(_, item)| item.last_request_ms);
-            if let Some(item) = oldest.map(|(item, _)| *item) {
+            let oldest_item = items.iter().min_by_key(|(_, item)| item.last_request_ms);
+            if let Some(item) = oldest_item.map(|(item, _)| *item) {
                 items.remove(&item);
             }
         }
     }
 
     fn remove(&mut self, request: &ModuleRequest) {
-        if let Some(items) = self.modules.get_mut(&request.digest) {
+        if let Some(items) = self.rejected_items_by_module.get_mut(&request.digest) {
             items.remove(&single_flight::hash_item(request));
             if items.is_empty() {
-                self.modules.remove(&request.digest);
+                self.rejected_items_by_module.remove(&request.digest);
             }
         }
     }
 
-    /// Returns, per module, the last failure of each recently requested item that only another
-    /// version accepts.
+    /// Returns, for each module, the latest failures on recently requested items that only another
+    /// version of the module accepts.
     fn regressed_items(&self, now: Now) -> BTreeMap<Digest, Vec<LastFailure>> {
         let is_recent_regression = |item: &&RejectedItem| {
             item.is_regressed
                 && now.monotonic_ms < item.last_request_ms.saturating_add(REGRESSION_TTL_MS)
         };
-        let modules = self.modules.iter();
+        let modules = self.rejected_items_by_module.iter();
         let modules = modules.map(|(digest, items)| {
             let items = items.values().filter(is_recent_regression);
             (*digest, items.map(|item| item.failure.clone()).collect())
@@ -143,8 +142,8 @@ fn failure_reason(reply: &ModuleResponse) -> Option<&str> {
 /// A request that the current module version rejected, held while other versions are tried.
 struct PendingFallback {
     request: ModuleRequest,
-    reply: ModuleResponse,
-    fuel: u64,
+    original_response: ModuleResponse,
+    fuel_consumed: u64,
     callback: ModuleCallback,
 }
 
@@ -162,62 +161,66 @@ impl VersionFallbackRunner {
     fn on_response(
         &self,
         request: ModuleRequest,
-        reply: ModuleResponse,
-        fuel: u64,
+        original_response: ModuleResponse,
+        fuel_consumed: u64,
         callback: ModuleCallback,
     ) {
-        if failure_reason(&reply).is_none() {
-            let succeeded = matches!(reply, ModuleResponse::Done { .. });
+        if failure_reason(&original_response).is_none() {
+            let succeeded = matches!(original_response, ModuleResponse::Done { .. });
             if succeeded && self.has_rejections.load(Ordering::Relaxed) {
                 lock(&self.tracker).remove(&request);
             }
-            return callback(reply, fuel);
+            return callback(original_response, fuel_consumed);
         }
         let is_data_type = request.render || request.operation.is_some();
         let cached_is_regressed =
             lock(&self.tracker).cached_is_regressed(&request, self.clock.now());
-        // Skip the other module versions if they cannot change the response: either the item holds
-        // plain values, which only the current version may merge, or they recently rejected the
-        // item too.
+        // Return the failure without trying other module versions if the item was checked recently
+        // and either holds plain values (which only the current version may merge) or was rejected
+        // by all versions.
         if cached_is_regressed.is_some_and(|is_regressed| !is_data_type || !is_regressed) {
-            return callback(reply, fuel);
+            return callback(original_response, fuel_consumed);
         }
-        let pending_fallback = PendingFallback { request, reply, fuel, callback };
-        self.try_version(pending_fallback, 0);
+        let pending_fallback =
+            PendingFallback { request, original_response, fuel_consumed, callback };
+        self.try_fallback_version(pending_fallback, 0);
     }
 
     /// Runs the request with the fallback module version at `index`, and continues with the next
     /// version if this one also rejects the item.
-    fn try_version(&self, pending_fallback: PendingFallback, index: usize) {
-        let Some(fallback_digest) = pending_fallback.request.other_versions.get(index).copied()
+    fn try_fallback_version(&self, pending_fallback: PendingFallback, index: usize) {
+        let Some(fallback_digest) = pending_fallback.request.fallback_digests.get(index).copied()
         else {
             self.record_rejection(&pending_fallback, false);
-            return (pending_fallback.callback)(pending_fallback.reply, pending_fallback.fuel);
+            return (pending_fallback.callback)(
+                pending_fallback.original_response,
+                pending_fallback.fuel_consumed,
+            );
         };
         let fallback_request = ModuleRequest {
             digest: fallback_digest,
-            other_versions: Arc::default(),
-            is_substitute: true,
+            fallback_digests: Arc::default(),
+            is_fallback_module: true,
             ..pending_fallback.request.clone()
         };
         let runner = self.clone();
         let on_response = move |reply: ModuleResponse, fuel| {
             let mut pending_fallback = pending_fallback;
-            pending_fallback.fuel += fuel;
+            pending_fallback.fuel_consumed += fuel;
             if !matches!(reply, ModuleResponse::Done { .. } | ModuleResponse::BadOperation { .. }) {
-                return runner.try_version(pending_fallback, index + 1);
+                return runner.try_fallback_version(pending_fallback, index + 1);
             }
             runner.record_rejection(&pending_fallback, true);
             let is_data_type =
                 pending_fallback.request.render || pending_fallback.request.operation.is_some();
-            let response = if is_data_type { reply } else { pending_fallback.reply };
-            (pending_fallback.callback)(response, pending_fallback.fuel);
+            let response = if is_data_type { reply } else { pending_fallback.original_response };
+            (pending_fallback.callback)(response, pending_fallback.fuel_consumed);
         };
         self.inner.submit(fallback_request, Box::new(on_response));
     }
 
     fn record_rejection(&self, pending_fallback: &PendingFallback, is_regressed: bool) {
-        let error = failure_reason(&pending_fallback.reply).unwrap_or_default();
+        let error = failure_reason(&pending_fallback.original_response).unwrap_or_default();
         let now = self.clock.now();
         lock(&self.tracker).record_rejection(&pending_fallback.request, error, is_regressed, now);
         self.has_rejections.store(true, Ordering::Relaxed);
@@ -228,7 +231,7 @@ impl ModuleRunner for VersionFallbackRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
         // Skip the fallback for write validation, which only the current module version performs,
         // and when no other versions exist.
-        if request.validate_only || request.other_versions.is_empty() {
+        if request.validate_only || request.fallback_digests.is_empty() {
             return self.inner.submit(request, callback);
         }
         let (runner, request_copy) = (self.clone(), request.clone());

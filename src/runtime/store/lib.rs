@@ -41,8 +41,9 @@ const SYNC_POINTS_PER_PERIOD: usize = 8;
 /// Hundreds of smaller rows fit in memory at once.
 pub const LARGE_ROW_BYTES: usize = 1 << 20;
 
-/// Receives the reply to a store request. It runs on a store thread, or on the submitting thread if
-/// the reply is immediate. It may submit more requests, but must not block or close the store.
+/// Callback that receives the reply to a store request. Runs on a store thread, or on the
+/// submitting thread if the reply is immediate. May submit more requests, but must not block or
+/// close the store.
 pub type ReplyCallback = Box<dyn FnOnce(Result<StoreReply, StoreError>) + Send>;
 
 /// A node's local storage engine.
@@ -105,7 +106,7 @@ pub struct StoreStats {
     /// Number of committed transactions.
     pub commits: u64,
     /// Total number of writes in the committed transactions.
-    pub changes: u64,
+    pub committed_writes: u64,
     /// Histogram of writes per transaction, with upper bounds 1, 2, 4, … 1024.
     pub batch_size_histogram: [u64; 11],
     /// Histogram of commit latency, with the bounds in [`COMMIT_LATENCY_BUCKETS_MS`] and a final

@@ -35,10 +35,10 @@ use crate::{ReplyCallback, Store, StoreStats};
 pub const FILE_COUNT: u32 = 4;
 
 /// Index of the simulated file for strict tables.
-pub const STRICT_FILE: u32 = FILE_COUNT;
+pub const STRICT_FILE_INDEX: u32 = FILE_COUNT;
 
 /// Returns the index of the file that stores `partition`.
-pub fn file_of(partition: Partition) -> u32 {
+pub fn file_for_partition(partition: Partition) -> u32 {
     partition.0 % FILE_COUNT
 }
 
@@ -64,27 +64,28 @@ pub struct StoreSnapshot {
     rows: BTreeMap<(Partition, ItemKey), StoredRow>,
     /// Hints by sequence number.
     hints: BTreeMap<i64, (NodeId, Partition, ItemKey)>,
-    /// Reverse index of `hints`: the sequence number by partition, key and target node.
+    /// Reverse index of `hints`: maps (partition, item key, target node) to the hint's sequence
+    /// number.
     hint_sequences: BTreeMap<(Partition, ItemKey, NodeId), i64>,
     last_hint_sequence: i64,
-    meta: BTreeMap<String, Vec<u8>>,
-    changes: MemoryChangeLog,
+    metadata: BTreeMap<String, Vec<u8>>,
+    change_log: MemoryChangeLog,
     evicted_keys: EvictedIdempotencyKeys,
-    strict: StrictMemoryStore,
+    strict_store: StrictMemoryStore,
 }
 
 impl StoreSnapshot {
     /// Replaces the contents of one simulated file with its contents in `other`.
-    pub fn restore_file(&mut self, file: u32, other: &StoreSnapshot) {
-        if file == STRICT_FILE {
-            self.strict = other.strict.clone();
+    pub fn restore_file(&mut self, file_index: u32, other: &StoreSnapshot) {
+        if file_index == STRICT_FILE_INDEX {
+            self.strict_store = other.strict_store.clone();
             return;
         }
-        let is_in_file = |partition: Partition| file_of(partition) == file;
+        let is_in_file = |partition: Partition| file_for_partition(partition) == file_index;
         self.rows.retain(|(partition, _), _| !is_in_file(*partition));
         let rows = other.rows.iter();
         let rows = rows.filter(|((partition, _), _)| is_in_file(*partition));
-        self.rows.extend(rows.map(|(item, entry)| (item.clone(), entry.clone())));
+        self.rows.extend(rows.map(|(row_key, entry)| (row_key.clone(), entry.clone())));
         self.hints.retain(|_, (_, partition, _)| !is_in_file(*partition));
         self.hint_sequences.retain(|(partition, ..), _| !is_in_file(*partition));
         for (sequence, hint) in &other.hints {
@@ -96,10 +97,10 @@ impl StoreSnapshot {
             }
         }
         self.last_hint_sequence = self.last_hint_sequence.max(other.last_hint_sequence);
-        self.changes.restore_file(file, &other.changes);
-        self.evicted_keys.restore_file(file, &other.evicted_keys);
-        if file == 0 {
-            self.meta = other.meta.clone();
+        self.change_log.restore_file(file_index, &other.change_log);
+        self.evicted_keys.restore_file(file_index, &other.evicted_keys);
+        if file_index == 0 {
+            self.metadata = other.metadata.clone();
             self.incarnation = other.incarnation;
         }
     }
@@ -124,7 +125,7 @@ impl MemoryStore {
             state: Mutex::new(MemoryStoreState {
                 contents: StoreSnapshot {
                     incarnation,
-                    strict: StrictMemoryStore::new(incarnation),
+                    strict_store: StrictMemoryStore::new(incarnation),
                     ..StoreSnapshot::default()
                 },
                 stats: StoreStats::default(),
@@ -134,26 +135,26 @@ impl MemoryStore {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, MemoryStoreState> {
+    fn lock_state(&self) -> MutexGuard<'_, MemoryStoreState> {
         self.state.lock().expect("no code panics under this lock")
     }
 
     /// Returns a copy of the store's current contents.
     pub fn snapshot(&self) -> StoreSnapshot {
-        self.state().contents.clone()
+        self.lock_state().contents.clone()
     }
 
     /// Restores a snapshot, including its incarnation, and reopens the store. Simulates a crash
     /// that lost all later writes.
     pub fn restore(&self, snapshot: StoreSnapshot) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.contents = snapshot;
         state.is_closed = false;
     }
 
     /// Returns all readable rows, ordered by partition, table, partition key and sort key.
     pub fn rows(&self) -> Vec<(Partition, ItemKey, Row)> {
-        let state = self.state();
+        let state = self.lock_state();
         let rows = state.contents.rows.iter();
         let readable_rows = rows.filter(|(_, entry)| !entry.is_corrupt);
         readable_rows
@@ -163,14 +164,14 @@ impl MemoryStore {
 
     /// Returns a row, or `None` if it is absent or corrupt.
     pub fn row(&self, partition: Partition, key: &ItemKey) -> Option<Row> {
-        let state = self.state();
+        let state = self.lock_state();
         let entry = state.contents.rows.get(&(partition, key.clone()))?;
         entry.if_readable().map(|entry| entry.row.clone())
     }
 
     /// Marks a row as corrupt until it is repaired. Returns false if it does not exist.
     pub fn corrupt_row(&self, partition: Partition, key: &ItemKey) -> bool {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let entry = state.contents.rows.get_mut(&(partition, key.clone()));
         entry.map(|entry| entry.is_corrupt = true).is_some()
     }
@@ -178,26 +179,26 @@ impl MemoryStore {
     /// Marks a strict table's item as corrupt until it is overwritten. Returns false if it does not
     /// exist.
     pub fn corrupt_strict_item(&self, group: Partition, key: &ItemKey) -> bool {
-        self.state().contents.strict.corrupt_item(group, key)
+        self.lock_state().contents.strict_store.corrupt_item(group, key)
     }
 
     /// Silently removes a row, simulating a torn write. Returns false if it does not exist.
     pub fn remove_row(&self, partition: Partition, key: &ItemKey) -> bool {
-        let item = (partition, key.clone());
-        self.state().contents.rows.remove(&item).is_some()
+        let row_key = (partition, key.clone());
+        self.lock_state().contents.rows.remove(&row_key).is_some()
     }
 
     /// Returns the keys of the corrupt rows, in order.
     pub fn corrupt_rows(&self) -> Vec<(Partition, ItemKey)> {
-        let state = self.state();
+        let state = self.lock_state();
         let rows = state.contents.rows.iter();
         rows.filter(|(_, entry)| entry.is_corrupt).map(|(row_key, _)| row_key.clone()).collect()
     }
 
     /// Simulates a full disk, which rejects writes but still serves reads.
     #[cfg(test)]
-    pub fn set_full(&self, disk_full: bool) {
-        self.state().disk_full = disk_full;
+    pub fn set_disk_full(&self, disk_full: bool) {
+        self.lock_state().disk_full = disk_full;
     }
 }
 
@@ -213,7 +214,7 @@ impl MemoryStoreState {
                 if self.disk_full && StrictMemoryStore::is_write(&request) {
                     return Err(StoreError::Full);
                 }
-                return contents.strict.execute(request).map(StoreReply::Strict);
+                return contents.strict_store.execute(request).map(StoreReply::Strict);
             }
             StoreRequest::Read { partition, key } => {
                 let entry = contents.rows.get(&(partition, key.clone()));
@@ -232,7 +233,11 @@ impl MemoryStoreState {
                 return Ok(contents.read_with_evicted_keys(partition, row, idempotency, hash_only));
             }
             StoreRequest::ReadHints { target, limit } => {
-                return Ok(StoreReply::Hints(contents.hints_for(target, limit, corruption_count)));
+                return Ok(StoreReply::Hints(contents.hints_for_target(
+                    target,
+                    limit,
+                    corruption_count,
+                )));
             }
             StoreRequest::CountHints => {
                 return Ok(StoreReply::HintCounts(contents.count_hints()));
@@ -275,7 +280,7 @@ impl MemoryStoreState {
         }
         let reply = contents.apply_write(request, corruption_count)?;
         self.stats.commits += 1;
-        self.stats.changes += 1;
+        self.stats.committed_writes += 1;
         self.stats.batch_size_histogram[0] += 1;
         Ok(reply)
     }
@@ -288,17 +293,17 @@ fn corruption_error(key: &ItemKey) -> StoreError {
 /// Passes an optional row through, or counts the corruption and returns an error if the row is
 /// corrupt.
 fn check_readable<'a>(
-    entry: Option<&'a StoredRow>,
+    stored_row: Option<&'a StoredRow>,
     key: &ItemKey,
     corruption_count: &mut u64,
 ) -> Result<Option<&'a StoredRow>, StoreError> {
-    let Some(entry) = entry else { return Ok(None) };
-    match entry.if_readable() {
+    let Some(stored_row) = stored_row else { return Ok(None) };
+    match stored_row.if_readable() {
         None => {
             *corruption_count += 1;
             Err(corruption_error(key))
         }
-        readable => Ok(readable),
+        readable_row => Ok(readable_row),
     }
 }
 
@@ -310,7 +315,7 @@ impl StoreSnapshot {
     ) -> Result<StoreReply, StoreError> {
         match request {
             StoreRequest::Update { partition, key, mutation, hints } => {
-                self.update(partition, key, mutation, &hints, corruption_count)
+                self.update_row(partition, key, mutation, &hints, corruption_count)
             }
             StoreRequest::AddHints { partition, key, hints } => {
                 self.add_hints(partition, &key, &hints);
@@ -346,11 +351,11 @@ impl StoreSnapshot {
                 Ok(StoreReply::RowsDeleted(Vec::new()))
             }
             StoreRequest::PutMeta { name, bytes } => {
-                self.meta.insert(name.to_owned(), bytes.to_vec());
+                self.metadata.insert(name.to_owned(), bytes.to_vec());
                 Ok(StoreReply::Done)
             }
             StoreRequest::SetChangeRetention(retention) => {
-                let position = self.changes.apply_retention(&retention, self.rows.is_empty());
+                let position = self.change_log.apply_retention(&retention, self.rows.is_empty());
                 let log_id = self.incarnation;
                 Ok(StoreReply::RetentionApplied(ChangeLogPosition { log_id, ..position }))
             }
@@ -360,8 +365,8 @@ impl StoreSnapshot {
                 }
                 Ok(StoreReply::Count(0))
             }
-            StoreRequest::RecordSyncPoints { peer_log_id, period, sync_points } => {
-                self.changes.record_sync_points(peer_log_id, period, sync_points);
+            StoreRequest::RecordSyncPoints { peer_log_id, period_index, sync_points } => {
+                self.change_log.record_sync_points(peer_log_id, period_index, sync_points);
                 Ok(StoreReply::Done)
             }
             other => unreachable!("{other:?} is not a write request"),
@@ -373,17 +378,17 @@ impl StoreSnapshot {
             let row_key = (partition, key);
             if self.rows.get(&row_key).is_some_and(|entry| entry.is_corrupt) {
                 self.rows.remove(&row_key);
-                self.drop_hints_of(&row_key);
+                self.drop_item_hints(&row_key);
             }
         }
     }
 
-    fn update(
+    fn update_row(
         &mut self,
         partition: Partition,
         key: ItemKey,
         mutation: Mutation,
-        hints: &[NodeId],
+        hint_targets: &[NodeId],
         corruption_count: &mut u64,
     ) -> Result<StoreReply, StoreError> {
         let row_key = (partition, key);
@@ -391,14 +396,14 @@ impl StoreSnapshot {
         let was_corrupt = entry.is_some_and(|entry| entry.is_corrupt);
         let entry = match check_readable(entry, &row_key.1, corruption_count) {
             Err(_) if matches!(mutation, Mutation::Repair { .. }) => None,
-            readable => readable?,
+            read_result => read_result?,
         };
         let hash_before = entry.map(|entry| entry.state_hash);
         let is_replicated = matches!(mutation, Mutation::Sync { .. });
         let row = entry.map(|entry| entry.row.clone());
         let lookup_keys = row.as_ref().map(|row| keys_to_look_up(&row.set, &mutation));
         let evicted_keys = self.evicted_keys.find(partition, &lookup_keys.unwrap_or_default());
-        let (new_row, outcome, newly_evicted) =
+        let (new_row, outcome, newly_evicted_keys) =
             apply_with_evicted_keys(row, &evicted_keys, mutation);
         // Fail the repair of a corrupt row if the peer sent an empty state, because the item would
         // then appear absent.
@@ -419,19 +424,19 @@ impl StoreSnapshot {
             if hash_before != hash_after
                 && !(is_replicated && is_planted(PlantedBug::TransferUnlogged))
             {
-                log_entry = self.changes.append(partition, &row_key.1, state_hash, &row.set);
+                log_entry = self.change_log.append(partition, &row_key.1, state_hash, &row.set);
             }
             let entry = StoredRow { row, state_hash, is_corrupt: false };
             self.rows.insert(row_key.clone(), entry);
         }
-        self.evicted_keys.insert(partition, &newly_evicted);
+        self.evicted_keys.insert(partition, &newly_evicted_keys);
         if let MutationOutcome::Written(_)
         | MutationOutcome::Synced { .. }
         | MutationOutcome::Replaced = outcome
         {
-            self.add_hints(partition, &row_key.1, hints);
+            self.add_hints(partition, &row_key.1, hint_targets);
         }
-        let leaf = (hash_before != hash_after).then_some(LeafChange {
+        let leaf_change = (hash_before != hash_after).then_some(LeafChange {
             partition,
             key: row_key.1,
             old_hash: hash_before,
@@ -439,30 +444,30 @@ impl StoreSnapshot {
             replaced_corrupt_row: was_corrupt,
             log_entry,
         });
-        Ok(StoreReply::Updated(outcome, leaf))
+        Ok(StoreReply::Updated(outcome, leaf_change))
     }
 
-    /// Removes a row if its state hash is `state`. Returns the Merkle leaf change, if any, and
-    /// whether the row is now absent.
+    /// Removes a row if its hash equals `expected_hash`. Returns the Merkle leaf change, if any,
+    /// and whether the row is now absent.
     fn remove_if_unchanged(
         &mut self,
         row_key: &(Partition, ItemKey),
-        state: StateHash,
+        expected_hash: StateHash,
         corruption_count: &mut u64,
     ) -> (Option<LeafChange>, bool) {
         match check_readable(self.rows.get(row_key), &row_key.1, corruption_count) {
             Ok(None) => (None, true),
-            Ok(Some(entry)) if entry.state_hash == state => {
+            Ok(Some(entry)) if entry.state_hash == expected_hash => {
                 self.rows.remove(row_key);
-                let leaf = LeafChange {
+                let leaf_change = LeafChange {
                     partition: row_key.0,
                     key: row_key.1.clone(),
-                    old_hash: Some(state),
+                    old_hash: Some(expected_hash),
                     new_hash: None,
                     replaced_corrupt_row: false,
                     log_entry: None,
                 };
-                (Some(leaf), true)
+                (Some(leaf_change), true)
             }
             Ok(Some(_)) | Err(_) => (None, false),
         }
@@ -475,35 +480,36 @@ impl StoreSnapshot {
         delete_hints: bool,
         corruption_count: &mut u64,
     ) -> Option<LeafChange> {
-        let (leaf, is_absent) = self.remove_if_unchanged(&row_key, expected_hash, corruption_count);
+        let (leaf_change, is_absent) =
+            self.remove_if_unchanged(&row_key, expected_hash, corruption_count);
         if delete_hints && is_absent {
-            self.drop_hints_of(&row_key);
+            self.drop_item_hints(&row_key);
         }
-        leaf
+        leaf_change
     }
 }
 
 impl Store for MemoryStore {
     fn submit(&self, request: StoreRequest, callback: ReplyCallback) {
         // Release the lock before the callback, which may submit another request.
-        let reply = self.state().execute(request);
+        let reply = self.lock_state().execute(request);
         callback(reply);
     }
 
     fn large_row_bytes(&self, key: &ItemKey) -> u64 {
-        self.state().contents.max_large_row_bytes(|other| other == key)
+        self.lock_state().contents.max_large_row_bytes(|other| other == key)
     }
 
     fn largest_row_bytes(&self, table: TableId) -> u64 {
-        self.state().contents.max_large_row_bytes(|key| key.table() == table)
+        self.lock_state().contents.max_large_row_bytes(|key| key.table() == table)
     }
 
     fn incarnation(&self) -> u64 {
-        self.state().contents.incarnation
+        self.lock_state().contents.incarnation
     }
 
     fn renew_incarnation(&self, incarnation: u64) -> Result<(), StoreError> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if state.disk_full {
             return Err(StoreError::Full);
         }
@@ -512,18 +518,18 @@ impl Store for MemoryStore {
     }
 
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.state().contents.meta.get(name).cloned())
+        Ok(self.lock_state().contents.metadata.get(name).cloned())
     }
 
     fn load_strict_state(&self) -> Result<StoredStrictState, StoreError> {
-        Ok(self.state().contents.strict.stored_node())
+        Ok(self.lock_state().contents.strict_store.stored_node())
     }
 
     fn stats(&self) -> StoreStats {
-        self.state().stats.clone()
+        self.lock_state().stats.clone()
     }
 
     fn close(&self) {
-        self.state().is_closed = true;
+        self.lock_state().is_closed = true;
     }
 }

@@ -63,15 +63,15 @@ impl GroupRecord {
             applied,
             unapplied_entries,
             first_index,
-            missing: self.missing_state.clone(),
+            missing_state: self.missing_state.clone(),
             tracked_tables,
             dropped_tables,
             derivations,
         }
     }
 
-    /// Installs the group metadata from a snapshot chunk. The caller stores the chunk's items and
-    /// responses.
+    /// Installs the Raft group's metadata from a snapshot chunk. The caller stores the chunk's
+    /// items and deduplication records.
     pub fn install_snapshot_chunk(&mut self, snapshot_chunk: &SnapshotUpdate) {
         if let Some((state, _)) = &snapshot_chunk.state {
             self.state.clone_from(state);
@@ -79,10 +79,10 @@ impl GroupRecord {
         for (table, feed_start) in &snapshot_chunk.tracked_tables {
             // Advance the start of the change feed: the sender may have expired change records
             // during the transfer.
-            let local_start = self.state.tracked_tables.entry(*table).or_insert(*feed_start);
-            *local_start = (*local_start).max(*feed_start);
+            let local_feed_start = self.state.tracked_tables.entry(*table).or_insert(*feed_start);
+            *local_feed_start = (*local_feed_start).max(*feed_start);
         }
-        self.missing_state.clone_from(&snapshot_chunk.missing);
+        self.missing_state.clone_from(&snapshot_chunk.missing_state);
     }
 
     /// Applies the next log entry to the replicated state. See [`GroupState::apply`].
@@ -90,8 +90,9 @@ impl GroupRecord {
         self.state.apply(entry, self.missing_state.as_ref())
     }
 
-    /// Checks a commit against the group's state and last log index. On success the caller must
-    /// execute the commit or reload the group.
+    /// Checks that a commit is consistent with the Raft group's state and last log index. On
+    /// success, records the commit's sequence number, so the caller must then execute the commit or
+    /// reload the group.
     pub fn validate_commit(
         &mut self,
         commit: &Commit,
@@ -120,7 +121,7 @@ impl GroupRecord {
             applied_index = index;
             last_index = if *keep_log { last_index.max(index) } else { index };
         }
-        if let Some(first_entry) = commit.append.first() {
+        if let Some(first_entry) = commit.entries_to_append.first() {
             if first_entry.index <= applied_index {
                 return Err(invalid_entry_error(
                     group,
@@ -137,13 +138,14 @@ impl GroupRecord {
             }
             last_index = first_entry.index - 1;
         }
-        for entry in &commit.append {
+        for entry in &commit.entries_to_append {
             if entry.index != last_index + 1 {
                 return Err(invalid_entry_error(group, "is not consecutive", entry.index));
             }
             last_index = entry.index;
         }
-        let unapplied_entries = commit.apply.iter().filter(|entry| entry.index > applied_index);
+        let unapplied_entries =
+            commit.entries_to_apply.iter().filter(|entry| entry.index > applied_index);
         for (entry, expected_index) in unapplied_entries.zip(applied_index + 1..) {
             if entry.index != expected_index || entry.index > last_index {
                 return Err(invalid_entry_error(group, "cannot be applied yet", entry.index));
@@ -160,9 +162,9 @@ impl GroupRecord {
 pub fn entry_size_bytes(entry: &Entry) -> usize {
     const OVERHEAD_BYTES: usize = 200;
     let writes = entry.command.writes().iter();
-    let bytes = writes
+    let write_sizes = writes
         .map(|write| OVERHEAD_BYTES + write.key.as_bytes().len() + write.change.value_bytes());
-    OVERHEAD_BYTES.max(bytes.sum())
+    OVERHEAD_BYTES.max(write_sizes.sum())
 }
 
 fn invalid_entry_error(group: Partition, reason: &str, index: Index) -> StoreError {

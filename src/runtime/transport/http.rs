@@ -71,10 +71,10 @@ pub const DIAL_TIMEOUT_MS: u64 = 2_000;
 /// Time after a connection failure during which messages fail immediately instead of redialing.
 /// Kept short, so that the next probe detects a recovered node.
 pub const RECONNECT_BACKOFF_MS: u64 = 100;
-/// Minimum interval between two acknowledgements on a connection.
+/// Minimum interval at which a node acknowledges the bytes received on a peer connection.
 pub const ACK_INTERVAL_MS: u64 = 500;
-/// Time after which unacknowledged bytes or a blocked write fail the connection. Detection can take
-/// up to twice as long.
+/// A peer connection fails if sent bytes stay unacknowledged, or a socket write stays blocked, for
+/// this long. Detection can take up to twice as long.
 pub const STALL_TIMEOUT_MS: u64 = 3_000;
 /// Time that a closing connection waits for the peer to read the remaining data.
 pub const DRAIN_TIMEOUT_MS: u64 = 1_000;
@@ -138,15 +138,15 @@ impl TransportIdentity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransportStats {
     /// Number of outgoing peer links that are connected, connecting or in backoff.
-    pub links: u64,
+    pub outgoing_links: u64,
     /// Number of messages in the send queues of all peers.
     pub queued_messages: u64,
     /// Total frame size of the queued messages.
     pub queued_bytes: u64,
     /// Number of open connections from peers.
     pub incoming_connections: u64,
-    /// Number of rejected messages dropped without being reported, because the report queue was
-    /// full.
+    /// Number of unsendable messages that were dropped without notifying the node, because too many
+    /// such notifications were already queued.
     pub dropped_messages: u64,
 }
 
@@ -166,17 +166,17 @@ struct TransportState {
     identity: TransportIdentity,
     /// The newest wire format version that this node supports.
     max_format_version: u32,
-    deliver: DeliverFn,
+    deliver_inputs: DeliverFn,
     runtime: tokio::runtime::Handle,
     links: RwLock<BTreeMap<Address, Arc<Link>>>,
     /// The connection id and handshake information of each peer connected to this node.
     connected_peers: Mutex<BTreeMap<NodeId, (u64, HandshakeIdentity)>>,
     next_connection_id: AtomicU64,
     log_throttle: LogThrottle,
-    incoming_permits: Arc<Semaphore>,
+    incoming_connection_permits: Arc<Semaphore>,
     /// Messages that could not be queued, waiting for a task to report them as undelivered.
     rejected_messages: Mutex<Vec<Input>>,
-    rejected_notify: Notify,
+    rejection_signal: Notify,
     dropped_messages: AtomicU64,
     shutdown_signal: watch::Sender<bool>,
     /// Each task holds a clone of this sender, so the channel closes when all tasks have ended.
@@ -195,22 +195,22 @@ impl HttpTransport {
     /// Creates a transport that supports wire formats only up to `max_format_version`.
     fn with_max_format_version(
         identity: TransportIdentity,
-        deliver: DeliverFn,
+        deliver_inputs: DeliverFn,
         max_format_version: u32,
     ) -> Self {
         let (task_guard, tasks_finished) = mpsc::channel(1);
         let shared = Arc::new(TransportState {
             identity,
             max_format_version,
-            deliver,
+            deliver_inputs,
             runtime: tokio::runtime::Handle::current(),
             links: RwLock::default(),
             connected_peers: Mutex::default(),
             next_connection_id: AtomicU64::new(0),
             log_throttle: LogThrottle::default(),
-            incoming_permits: Arc::new(Semaphore::new(MAX_INCOMING_CONNECTIONS)),
+            incoming_connection_permits: Arc::new(Semaphore::new(MAX_INCOMING_CONNECTIONS)),
             rejected_messages: Mutex::default(),
-            rejected_notify: Notify::new(),
+            rejection_signal: Notify::new(),
             dropped_messages: AtomicU64::new(0),
             shutdown_signal: watch::Sender::new(false),
             task_guard: Mutex::new(Some(task_guard)),
@@ -238,7 +238,7 @@ impl HttpTransport {
     pub fn stats(&self) -> TransportStats {
         let mut stats = TransportStats {
             incoming_connections: (MAX_INCOMING_CONNECTIONS
-                - self.shared.incoming_permits.available_permits())
+                - self.shared.incoming_connection_permits.available_permits())
                 as u64,
             dropped_messages: self.shared.dropped_messages.load(Ordering::Relaxed),
             ..TransportStats::default()
@@ -246,7 +246,7 @@ impl HttpTransport {
         let links = self.shared.links.read();
         for link in links.unwrap_or_else(PoisonError::into_inner).values() {
             let (messages, bytes) = link.queue_size();
-            stats.links += 1;
+            stats.outgoing_links += 1;
             stats.queued_messages += messages as u64;
             stats.queued_bytes += bytes as u64;
         }
@@ -328,11 +328,11 @@ impl TransportState {
 
     /// Queues a message on the link to `address`, or rejects it if that is not possible.
     fn enqueue(self: &Arc<Self>, to: Option<NodeId>, address: &Address, message: Message) {
-        let bytes = frame::max_frame_bytes(&message);
+        let frame_bytes = frame::max_frame_bytes(&message);
         let queue_timer = message.remaining_timeout_ms().map(|_| Stopwatch::start());
-        let mut envelope = QueuedMessage { to, message, bytes, queue_timer };
-        if bytes > frame::HEADER_BYTES + frame::MAX_FRAME_BYTES {
-            warn!(%address, ?to, bytes, "a message is too large to send");
+        let mut envelope = QueuedMessage { to, message, frame_bytes, queue_timer };
+        if frame_bytes > frame::HEADER_BYTES + frame::MAX_FRAME_BYTES {
+            warn!(%address, ?to, bytes = frame_bytes, "a message is too large to send");
             return self.reject(envelope);
         }
         if self.is_closing() {
@@ -399,7 +399,7 @@ impl TransportState {
         if rejected_messages.len() < MAX_REJECTED_MESSAGES {
             rejected_messages.push(input);
             drop(rejected_messages);
-            self.rejected_notify.notify_one();
+            self.rejection_signal.notify_one();
         } else {
             drop(rejected_messages);
             if self.dropped_messages.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
@@ -410,7 +410,7 @@ impl TransportState {
 
     /// Reports a message as undelivered immediately. Call it only from the transport's own tasks.
     fn report_undelivered(&self, envelope: QueuedMessage) {
-        (self.deliver)(&mut vec![undelivered_input(envelope, false)]);
+        (self.deliver_inputs)(&mut vec![undelivered_input(envelope, false)]);
     }
 }
 
@@ -422,10 +422,10 @@ fn undelivered_input(envelope: QueuedMessage, overloaded: bool) -> Input {
 async fn report_rejected_messages(shared: Arc<TransportState>) {
     loop {
         tokio::select! {
-            () = shared.rejected_notify.notified() => {}
+            () = shared.rejection_signal.notified() => {}
             () = shared.wait_for_close() => return,
         }
         let mut rejected_messages = std::mem::take(&mut *lock(&shared.rejected_messages));
-        (shared.deliver)(&mut rejected_messages);
+        (shared.deliver_inputs)(&mut rejected_messages);
     }
 }

@@ -38,16 +38,16 @@ thread_local! {
 /// Calls `write` with `slices` as one contiguous buffer. Returns `None` if that would copy more
 /// than `MAX_COALESCED_BYTES`.
 fn coalesce<T>(slices: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option<T> {
-    if let [single] = slices {
-        return Some(write(single));
+    if let [only_slice] = slices {
+        return Some(write(only_slice));
     }
     if slices.iter().map(|slice| slice.len()).sum::<usize>() > MAX_COALESCED_BYTES {
         return None;
     }
-    COALESCE_BUFFER.with_borrow_mut(|coalesced| {
-        coalesced.clear();
-        slices.iter().for_each(|slice| coalesced.extend_from_slice(slice));
-        Some(write(coalesced))
+    COALESCE_BUFFER.with_borrow_mut(|buffer| {
+        buffer.clear();
+        slices.iter().for_each(|slice| buffer.extend_from_slice(slice));
+        Some(write(buffer))
     })
 }
 
@@ -63,8 +63,8 @@ pub(super) struct ConnectionState {
     pub(super) request_is_stale: AtomicBool,
 }
 
-/// Applies backpressure to one connection: delays reading its next request until a permit is
-/// available or `max_wait` has elapsed.
+/// Applies backpressure to one connection: delays reading the next request until the node is below
+/// its concurrent request limit or `max_wait` has elapsed.
 pub(super) struct ReadGate {
     concurrency_limiter: Arc<ConcurrencyLimiter>,
     pause_detector: Arc<PauseDetector>,
@@ -139,11 +139,12 @@ impl ReadGate {
         Ok(())
     }
 
-    /// Clears the wait deadline after a read attempt. `was_pending` is true if no data was
-    /// available.
+    /// Ends the connection's wait for a concurrency permit after a read attempt. `was_pending` is
+    /// true if the socket had no data.
     fn after_read(&mut self, was_pending: bool) {
         if self.wait_deadline.take().is_some() && was_pending {
-            // This connection is idle and does not need the permit, so wake the next waiter.
+            // Pass the free concurrency permit to the next waiting connection, because this
+            // connection has no request to read.
             self.concurrency_limiter.wake_waiter();
         }
     }
@@ -207,12 +208,12 @@ impl<S: AsyncRead + ReceiveAge + Unpin> AsyncRead for ClientStream<S> {
         };
         ready!(read_gate.poll_ready(context));
         let filled_len_before = buffer.filled().len();
-        let read = Pin::new(&mut this.stream).poll_read(context, buffer);
-        read_gate.after_read(read.is_pending());
+        let read_poll = Pin::new(&mut this.stream).poll_read(context, buffer);
+        read_gate.after_read(read_poll.is_pending());
         if buffer.filled().len() > filled_len_before {
             read_gate.check_staleness(&this.stream)?;
         }
-        read
+        read_poll
     }
 }
 
@@ -302,8 +303,8 @@ mod tests {
         });
         tokio::time::sleep(Duration::from_millis(20)).await;
         // Waiters are woken in LIFO order, so this idle connection is offered the permit first.
-        let (mut idle, _idle_client, _) = gated_stream(600_000);
-        let idle_reader = tokio::spawn(async move { idle.read(&mut [0; 1]).await });
+        let (mut idle_stream, _idle_client, _) = gated_stream(600_000);
+        let idle_reader = tokio::spawn(async move { idle_stream.read(&mut [0; 1]).await });
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(!reader.is_finished(), "read without a free permit");
         drop(permits.pop());
@@ -324,20 +325,20 @@ mod tests {
 
     #[test]
     fn small_responses_are_coalesced() {
-        let coalesced = |slices: &[&[u8]]| {
+        let coalesce_to_vec = |slices: &[&[u8]]| {
             let slices: Vec<IoSlice> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
             coalesce(&slices, <[u8]>::to_vec)
         };
-        let short = coalesced(&[b"head", b"", b"body"]);
-        assert_eq!(short.as_deref(), Some(&b"headbody"[..]));
-        let long = [7; MAX_COALESCED_BYTES];
-        assert_eq!(coalesced(&[&long, b""]).as_deref(), Some(&long[..]));
-        assert_eq!(coalesced(&[b"h", &long]), None);
-        assert_eq!(coalesced(&[&long, b"", b"t"]), None);
+        let short_response = coalesce_to_vec(&[b"head", b"", b"body"]);
+        assert_eq!(short_response.as_deref(), Some(&b"headbody"[..]));
+        let max_size_slice = [7; MAX_COALESCED_BYTES];
+        assert_eq!(coalesce_to_vec(&[&max_size_slice, b""]).as_deref(), Some(&max_size_slice[..]));
+        assert_eq!(coalesce_to_vec(&[b"h", &max_size_slice]), None);
+        assert_eq!(coalesce_to_vec(&[&max_size_slice, b"", b"t"]), None);
         // A single slice needs no copy, so it is written directly even if it exceeds
         // `MAX_COALESCED_BYTES`.
-        let longer = [7; MAX_COALESCED_BYTES + 1];
-        assert_eq!(coalesced(&[&longer]).as_deref(), Some(&longer[..]));
+        let oversized_slice = [7; MAX_COALESCED_BYTES + 1];
+        assert_eq!(coalesce_to_vec(&[&oversized_slice]).as_deref(), Some(&oversized_slice[..]));
     }
 
     #[tokio::test]

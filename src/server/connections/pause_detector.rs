@@ -20,8 +20,8 @@ use tokio::time::MissedTickBehavior;
 
 /// Maximum interval between the pause detector's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of low bits of the packed state that hold the last heartbeat time in milliseconds, enough
-/// for centuries. The high bits count pauses.
+/// Number of low bits of the pause detector's atomic state that hold the last heartbeat time in
+/// milliseconds, enough for centuries. The high bits count pauses.
 const TIMESTAMP_BITS: u32 = 44;
 
 /// Counts process pauses by detecting gaps between heartbeats.
@@ -29,7 +29,7 @@ pub struct PauseDetector {
     stopwatch: Stopwatch,
     /// The last heartbeat time and the pause count, packed into one atomic. Each pause is thus
     /// counted once and is visible to every later heartbeat.
-    state: AtomicU64,
+    packed_state: AtomicU64,
 }
 
 impl Default for PauseDetector {
@@ -41,7 +41,7 @@ impl Default for PauseDetector {
 impl PauseDetector {
     /// Creates a detector with a pause count of zero.
     pub fn new() -> Self {
-        PauseDetector { stopwatch: Stopwatch::start(), state: AtomicU64::new(0) }
+        PauseDetector { stopwatch: Stopwatch::start(), packed_state: AtomicU64::new(0) }
     }
 
     /// Records a heartbeat and returns the number of pauses so far.
@@ -50,23 +50,24 @@ impl PauseDetector {
     }
 
     fn heartbeat_at(&self, now_ms: u64) -> u64 {
-        let next = |state: u64| {
-            let (pause_count, last_ms) =
+        let next_state = |state: u64| {
+            let (pause_count, last_heartbeat_ms) =
                 (state >> TIMESTAMP_BITS, state & ((1 << TIMESTAMP_BITS) - 1));
-            let pause_count = pause_count + u64::from(now_ms >= last_ms + PAUSE_THRESHOLD_MS);
-            pause_count << TIMESTAMP_BITS | now_ms.max(last_ms)
+            let pause_count =
+                pause_count + u64::from(now_ms >= last_heartbeat_ms + PAUSE_THRESHOLD_MS);
+            pause_count << TIMESTAMP_BITS | now_ms.max(last_heartbeat_ms)
         };
-        let mut state = self.state.load(Ordering::Relaxed);
+        let mut state = self.packed_state.load(Ordering::Relaxed);
         loop {
-            let updated = next(state);
-            match self.state.compare_exchange_weak(
+            let updated_state = next_state(state);
+            match self.packed_state.compare_exchange_weak(
                 state,
-                updated,
+                updated_state,
                 Ordering::Relaxed,
                 Ordering::Relaxed,
             ) {
-                Ok(_) => return updated >> TIMESTAMP_BITS,
-                Err(other) => state = other,
+                Ok(_) => return updated_state >> TIMESTAMP_BITS,
+                Err(actual_state) => state = actual_state,
             }
         }
     }
@@ -91,8 +92,8 @@ impl PauseDetector {
 
 /// Tracks which process pauses one connection has already seen.
 pub(super) struct PauseTracker {
-    /// The pause count at the connection's last read. `None` before the first read, which is always
-    /// checked because the connection may have waited in the listen backlog.
+    /// The number of process pauses detected as of the connection's last read. `None` before the
+    /// first read, which forces a check for time spent in the listen backlog.
     pause_count: Option<u64>,
 }
 
@@ -145,16 +146,17 @@ mod tests {
         assert!(!tracker.was_queued_during_pause(&detector, &FakeQueueTime(Some(3))));
         // The socket queue time is only checked after a pause.
         assert!(!tracker.was_queued_during_pause(&detector, &FakeQueueTime(Some(60_000))));
-        detector.state.fetch_add(1 << TIMESTAMP_BITS, Ordering::Relaxed);
-        let mut other = PauseTracker { pause_count: tracker.pause_count };
+        detector.packed_state.fetch_add(1 << TIMESTAMP_BITS, Ordering::Relaxed);
+        let mut other_tracker = PauseTracker { pause_count: tracker.pause_count };
         assert!(
             tracker.was_queued_during_pause(&detector, &FakeQueueTime(Some(PAUSE_THRESHOLD_MS)))
         );
         assert!(
             !tracker.was_queued_during_pause(&detector, &FakeQueueTime(Some(PAUSE_THRESHOLD_MS)))
         );
-        assert!(!other.was_queued_during_pause(&detector, &FakeQueueTime(Some(5))));
-        // A new connection is always checked, because it may have waited in the listen backlog.
+        assert!(!other_tracker.was_queued_during_pause(&detector, &FakeQueueTime(Some(5))));
+        // The socket queue time of a new connection is always checked, because the connection may
+        // have waited in the listen backlog.
         assert!(
             PauseTracker::new().was_queued_during_pause(&detector, &FakeQueueTime(Some(5_000)))
         );

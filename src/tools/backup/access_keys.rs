@@ -12,15 +12,18 @@ use crate::file::BackupFile;
 use crate::item::parse_time_us;
 use crate::restore::RestoreReport;
 
-/// Writes the access keys to the staging file.
-pub fn save_access_keys(staging: &BackupFile<'_>, keys: &[Value]) -> Result<(), BackupError> {
-    for key in keys {
-        let id = key["id"].as_str().unwrap_or_default();
-        let result = staging.connection.execute(
+/// Writes the access keys to the staging file, which holds a backup run's uncommitted data.
+pub fn save_access_keys(
+    staging_file: &BackupFile<'_>,
+    access_keys: &[Value],
+) -> Result<(), BackupError> {
+    for access_key in access_keys {
+        let id = access_key["id"].as_str().unwrap_or_default();
+        let result = staging_file.connection.execute(
             "INSERT OR REPLACE INTO access_keys (id, key) VALUES (?1, ?2)",
-            (id, key.to_string()),
+            (id, access_key.to_string()),
         );
-        staging.with_path_context(result)?;
+        staging_file.with_path_context(result)?;
     }
     Ok(())
 }
@@ -37,14 +40,14 @@ pub fn restore_access_keys(
         let mut keys = file.connection.prepare("SELECT key FROM access_keys ORDER BY id")?;
         keys.query_map([], |row| row.get(0))?.collect()
     };
-    for key in file.with_path_context(keys())? {
-        let key: Value = serde_json::from_str(&key).unwrap_or_default();
+    for access_key in file.with_path_context(keys())? {
+        let access_key: Value = serde_json::from_str(&access_key).unwrap_or_default();
         // Skip expired access keys.
-        let expires_at_us = key["expires"].as_str().and_then(parse_time_us);
+        let expires_at_us = access_key["expires"].as_str().and_then(parse_time_us);
         if expires_at_us.is_some_and(|expires_at_us| expires_at_us <= clock.now_us()) {
             continue;
         }
-        match cluster_client.restore_access_key(&key) {
+        match cluster_client.restore_access_key(&access_key) {
             Ok(()) => report.restored_access_keys += 1,
             Err(BackupError::Rejected { problem, .. }) => {
                 report.access_key_error = Some(problem.to_string());

@@ -17,7 +17,7 @@ use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
 use crate::file::BackupFile;
 use crate::scanner::{BucketSelection, TableScanPlan};
-use crate::table_setup::majority;
+use crate::table_setup::majority_quorum;
 
 /// Maximum number of items in a change feed response.
 const PAGE_LIMIT: usize = 1_000;
@@ -43,35 +43,35 @@ fn latest_cursor(
     Ok(fetch_changes(cluster_client, table, "")?.map(|changes| changes.cursor))
 }
 
-/// Saves each table's change feed cursor for the next run. Must be called before any table is read.
-/// A table read from less than a majority of its replicas gets no cursor, because the next run
-/// cannot build on that read.
+/// Saves each table's change feed cursor for the next backup run. Must be called before any table
+/// is read. No cursor is saved if a table's read quorum is below a majority, because such a read
+/// may miss writes.
 pub fn save_cursors(
     tables: &[TableScanPlan],
     cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
 ) -> Result<(), BackupError> {
     for table in tables {
-        let has_majority = table.r >= majority(table.info.definition.n, cluster);
+        let has_majority = table.read_quorum >= majority_quorum(table.info.definition.n, cluster);
         let cursor = match &table.feed_changes {
             Some((_, cursor)) => Some(cursor.clone()),
             None if has_majority => latest_cursor(cluster_client, &table.info)?,
             None => None,
         };
-        staging
+        staging_file
             .set_metadata(&cursor_metadata_key(&table.info.name), &cursor.unwrap_or_default())?;
     }
     Ok(())
 }
 
-/// Returns the buckets that changed since `cursor` and the new cursor, or `None` if the change feed
-/// is unavailable.
+/// Returns the hash buckets of the items that changed since `cursor`, and the new cursor. Returns
+/// `None` if the change feed is unavailable.
 pub fn changed_buckets_since(
     cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     table: &TableInfo,
-    id: TableId,
+    table_id: TableId,
     mut cursor: String,
 ) -> Result<Option<(ChangedBuckets, String)>, BackupError> {
     let clock = SystemClock::new();
@@ -82,9 +82,9 @@ pub fn changed_buckets_since(
             return Ok(None);
         };
         cursor = changes.cursor;
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         for change in &changes.items {
-            bytes += match &change.item.found {
+            page_bytes += match &change.item.found {
                 ItemContent::Value(value) => value.bytes.len(),
                 // The item's size is unknown, so use an estimate.
                 _ => LAST_PAGE_MAX_BYTES / PAGE_LIMIT,
@@ -92,19 +92,19 @@ pub fn changed_buckets_since(
             let (partition_key, sort_key) = (change.key.partition(), change.key.sort());
             let partition =
                 RingPosition::from_key(&table.name, partition_key).partition(cluster.partitions);
-            let key = ItemKey::new(id, partition_key, sort_key);
+            let key = ItemKey::new(table_id, partition_key, sort_key);
             let changed_buckets = buckets.entry(partition.0).or_default();
             changed_buckets.insert(bucket_of(&key, MAX_WIDTH));
         }
         let elapsed_ms = clock.now().monotonic_ms - started_ms;
         let is_last_page = changes.items.len() < PAGE_LIMIT
-            && bytes < LAST_PAGE_MAX_BYTES
+            && page_bytes < LAST_PAGE_MAX_BYTES
             && elapsed_ms < LAST_PAGE_MAX_MS;
         if is_last_page || changes.items.is_empty() {
-            let with_width = |buckets| (MAX_WIDTH, Arc::new(buckets));
+            let to_bucket_selection = |buckets| (MAX_WIDTH, Arc::new(buckets));
             let changed_buckets = buckets.into_iter();
-            let changed_buckets =
-                changed_buckets.map(|(partition, buckets)| (partition, with_width(buckets)));
+            let changed_buckets = changed_buckets
+                .map(|(partition, buckets)| (partition, to_bucket_selection(buckets)));
             return Ok(Some((changed_buckets.collect(), cursor)));
         }
     }
@@ -120,9 +120,9 @@ fn fetch_changes(
     if table.definition.changes.is_none() {
         return Ok(None);
     }
-    let call = cluster_client.client().table(&table.name).changes();
-    let call = call.since(cursor).parameter("limit", PAGE_LIMIT);
-    match cluster_client.block_on(call.into_future()) {
+    let changes_request = cluster_client.client().table(&table.name).changes();
+    let changes_request = changes_request.since(cursor).parameter("limit", PAGE_LIMIT);
+    match cluster_client.block_on(changes_request.into_future()) {
         Ok(changes) => Ok(Some(changes)),
         // Treat a rejection as "no change feed", so that the caller finds changes by comparing
         // partition checksums.

@@ -13,18 +13,19 @@ use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest};
 use crate::file::BackupFile;
 use crate::run::SCAN_SEGMENTS;
 use crate::scanner::TableScanPlan;
-use crate::table_setup::majority;
+use crate::table_setup::majority_quorum;
 
 /// Partition checksums, keyed by replication factor and partition.
 pub type ChecksumsByPartition = BTreeMap<(u32, u32), PartitionHashes>;
 
-/// Fetches the checksums of all partitions into the staging file. Must be called before the scan,
-/// so that the next run detects changes made during it. A resumed run keeps its original checksums.
+/// Fetches the checksums of all partitions into the staging file. Must be called before the table
+/// scan, so that the next backup run detects changes made during the scan. A resumed run keeps its
+/// original checksums.
 pub fn fetch_checksums(
     tables: &[TableScanPlan],
     cluster: &ClusterInfo,
     cluster_clients: &[ClusterClient],
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
 ) -> Result<(), BackupError> {
     // Skip tables that are read from less than a majority of replicas: their backed-up items may
     // not match the checksums, and the next backup run would miss the difference.
@@ -34,26 +35,27 @@ pub fn fetch_checksums(
         // feed, which need none.
         .filter(|table| !table.info.definition.is_strict())
         .filter(|table| table.feed_changes.is_none())
-        .filter(|table| table.r >= majority(table.info.definition.n, cluster));
-    let table_by_n: BTreeMap<u32, &TableScanPlan> =
+        .filter(|table| table.read_quorum >= majority_quorum(table.info.definition.n, cluster));
+    let table_by_replica_count: BTreeMap<u32, &TableScanPlan> =
         tables.clone().map(|table| (table.info.definition.n, table)).collect();
-    let segments = cluster.partitions.min(SCAN_SEGMENTS);
+    let segment_count = cluster.partitions.min(SCAN_SEGMENTS);
     let all_checksums = Mutex::new(ChecksumsByPartition::new());
-    for (&replica_count, table) in &table_by_n {
+    for (&replica_count, table) in &table_by_replica_count {
         let next_segment = AtomicU32::new(0);
         // Ask each client in turn until all of a segment's checksums are fetched: only a
         // partition's primaries have its checksums, and each client prefers a different node.
         let fetch_segments = |first_client_index: usize| -> Result<(), BackupError> {
             loop {
                 let segment = next_segment.fetch_add(1, Ordering::Relaxed);
-                if segment >= segments {
+                if segment >= segment_count {
                     return Ok(());
                 }
-                let segment_start = |segment: u32| segment * cluster.partitions / segments;
+                let first_partition_of =
+                    |segment: u32| segment * cluster.partitions / segment_count;
                 let request = SegmentRequest {
                     table: &table.info.name,
-                    segment: (segment + 1, segments),
-                    r: table.r,
+                    segment: (segment + 1, segment_count),
+                    read_quorum: table.read_quorum,
                     hashes_only: false,
                     buckets: None,
                 };
@@ -67,7 +69,7 @@ pub fn fetch_checksums(
                             .or_insert(checksums);
                     }
                     if segment_checksums.len() as u32
-                        == segment_start(segment + 1) - segment_start(segment)
+                        == first_partition_of(segment + 1) - first_partition_of(segment)
                     {
                         break;
                     }
@@ -90,24 +92,24 @@ pub fn fetch_checksums(
         })?;
     }
     let all_checksums = all_checksums.into_inner().unwrap_or_else(PoisonError::into_inner);
-    staging.execute("BEGIN")?;
-    save_checksums(staging, &all_checksums)?;
+    staging_file.execute("BEGIN")?;
+    save_checksums(staging_file, &all_checksums)?;
     let table_ids = tables.filter_map(|table| Some((&table.info.name, table.id?.0)));
     let table_ids: BTreeMap<_, _> = table_ids.collect();
-    staging.set_metadata("sums_of", &json!(table_ids).to_string())?;
-    staging.execute("COMMIT")
+    staging_file.set_metadata("sums_of", &json!(table_ids).to_string())?;
+    staging_file.execute("COMMIT")
 }
 
 fn save_checksums(
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
     all_checksums: &ChecksumsByPartition,
 ) -> Result<(), BackupError> {
     for ((replica_count, partition), checksums) in all_checksums {
-        let result = staging.connection.execute(
+        let result = staging_file.connection.execute(
             "INSERT INTO sums (copies, partition, sums) VALUES (?1, ?2, ?3)",
             (replica_count, partition, checksums.to_bytes()),
         );
-        staging.with_path_context(result)?;
+        staging_file.with_path_context(result)?;
     }
     Ok(())
 }

@@ -28,9 +28,9 @@ fn local_now_us() -> u64 {
 /// Returns how many microseconds the local clock is ahead of a response's `Date` header, or `None`
 /// if the date is invalid.
 pub fn offset_from_date_header(date: &str) -> Option<i64> {
-    let remote = OffsetDateTime::parse(date, &Rfc2822).ok()?;
-    let remote_us = i64::try_from(remote.unix_timestamp_nanos() / 1_000).ok()?;
-    local_now_us().checked_signed_diff(remote_us.cast_unsigned())
+    let server_time = OffsetDateTime::parse(date, &Rfc2822).ok()?;
+    let server_time_us = i64::try_from(server_time.unix_timestamp_nanos() / 1_000).ok()?;
+    local_now_us().checked_signed_diff(server_time_us.cast_unsigned())
 }
 
 impl ClusterClock {

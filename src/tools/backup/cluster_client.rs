@@ -27,17 +27,20 @@ use crate::BackupError;
 use crate::clocks::{ClusterClock, offset_from_date_header};
 use crate::resolver::ReconcilerModule;
 
-/// Maximum attempts per request. With the retry delays, this covers a node restart.
+/// Maximum number of attempts per request, chosen so that the retries outlast a node restart.
 const MAX_ATTEMPTS: u32 = 30;
 /// Default delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Upper bound on a `Retry-After` delay, except when rate limited.
+/// Upper bound on how long the client honors a `Retry-After` header. Does not apply to HTTP 429
+/// responses.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// HTTP status of a rate-limited request. Such a request is retried for up to
-/// `MAX_RATE_LIMIT_WAIT`, enough for a batch of 500 items at one item per seven seconds.
+/// `MAX_RATE_LIMIT_WAIT`, which lets a 500-item batch through even under a rate limit as low as one
+/// item per seven seconds.
 const TOO_MANY_REQUESTS: u16 = 429;
 const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(3_600);
-/// Server-side timeout for one page. It is long because nodes throttle scans as background work.
+/// Server-side timeout for reading or writing one page of items. The timeout is long because nodes
+/// throttle scans as background work.
 const PAGE_TIMEOUT_MS: &str = "20000";
 
 /// A blocking client for one cluster, with retries.
@@ -47,7 +50,7 @@ pub struct ClusterClient {
     runtime: Handle,
     max_attempts: u32,
     /// Whether requests run at background priority, yielding to client traffic.
-    in_background: bool,
+    low_priority: bool,
 }
 
 /// Status of a cluster member, as reported by the queried node.
@@ -85,7 +88,7 @@ pub struct SegmentRequest<'a> {
     pub table: &'a str,
     /// One-based segment number and segment count: `(2, 8)` is the second of eight.
     pub segment: (u32, u32),
-    pub r: u32,
+    pub read_quorum: u32,
     /// Whether to return only keys and state hashes, without values.
     pub hashes_only: bool,
     /// The total number of hash buckets and the buckets to read, or `None` for all. If set, the
@@ -96,9 +99,9 @@ pub struct SegmentRequest<'a> {
 impl SegmentRequest<'_> {
     fn build_request(&self) -> Request {
         let (segment_number, segment_count) = self.segment;
-        Request::get(copies_path(self.table))
+        Request::get(bulk_items_path(self.table))
             .query("segment", &format!("{segment_number}/{segment_count}"))
-            .query("r", &self.r.to_string())
+            .query("r", &self.read_quorum.to_string())
             .query("timeout_ms", PAGE_TIMEOUT_MS)
     }
 }
@@ -107,21 +110,21 @@ impl ClusterClient {
     /// Wraps an async client. The methods block, so they must not be called from a thread of
     /// `runtime`.
     pub fn new(client: Client, runtime: Handle) -> Self {
-        ClusterClient { client, runtime, max_attempts: MAX_ATTEMPTS, in_background: true }
+        ClusterClient { client, runtime, max_attempts: MAX_ATTEMPTS, low_priority: true }
     }
 
     /// Returns a clone of this client whose requests are not throttled as background work. Used
     /// while application writes are blocked.
     pub fn with_foreground_priority(&self) -> Self {
-        ClusterClient { in_background: false, ..self.clone() }
+        ClusterClient { low_priority: false, ..self.clone() }
     }
 
     /// Adds this client's priority to a bulk read or write request.
     fn apply_priority(&self, request: Request) -> Request {
-        if self.in_background { request } else { request.query("background", "false") }
+        if self.low_priority { request } else { request.query("background", "false") }
     }
 
-    /// Returns the underlying client, for typed calls.
+    /// Returns the wrapped asynchronous kinfold client.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -132,15 +135,18 @@ impl ClusterClient {
     }
 
     /// Performs an ordinary client write, retrying while it is rate limited.
-    pub fn write<T: Send + 'static>(&self, call: impl Fn() -> Call<T>) -> Result<T, BackupError> {
-        let mut throttled_for = Duration::ZERO;
+    pub fn write<T: Send + 'static>(
+        &self,
+        build_write_call: impl Fn() -> Call<T>,
+    ) -> Result<T, BackupError> {
+        let mut rate_limit_wait = Duration::ZERO;
         loop {
-            match self.block_on(call().into_future()) {
+            match self.block_on(build_write_call().into_future()) {
                 Err(ClientError::Refused(problem))
                     if problem.status == TOO_MANY_REQUESTS
-                        && throttled_for < MAX_RATE_LIMIT_WAIT =>
+                        && rate_limit_wait < MAX_RATE_LIMIT_WAIT =>
                 {
-                    throttled_for += RETRY_DELAY;
+                    rate_limit_wait += RETRY_DELAY;
                     std::thread::sleep(RETRY_DELAY);
                 }
                 result => return Ok(result?),
@@ -157,17 +163,17 @@ impl ClusterClient {
     /// names `operation`.
     fn send(&self, operation: &str, request: Request) -> Result<Reply, BackupError> {
         let mut attempts = 1;
-        let mut throttled_for = Duration::ZERO;
+        let mut rate_limit_wait = Duration::ZERO;
         loop {
             let result = self.runtime.block_on(self.client.send(request.clone()));
-            let (error, wait) = match result {
+            let (error, retry_delay) = match result {
                 Ok(reply) if reply.status.is_success() => return Ok(reply),
                 Ok(reply) => {
                     let retry_after =
                         reply.header("retry-after").and_then(|text| text.parse().ok());
                     let (operation, problem) = (operation.to_owned(), Box::new(reply.problem()));
-                    let wait = retry_after.map_or(RETRY_DELAY, Duration::from_secs);
-                    (BackupError::Rejected { operation, problem }, wait)
+                    let retry_delay = retry_after.map_or(RETRY_DELAY, Duration::from_secs);
+                    (BackupError::Rejected { operation, problem }, retry_delay)
                 }
                 Err(error) => (error.into(), RETRY_DELAY),
             };
@@ -184,17 +190,17 @@ impl ClusterClient {
             if attempts == 1 && matches!(error, BackupError::Client(_)) && self.max_attempts > 1 {
                 logging::print_to_stderr(&format!("kinfold: {error}; retrying for 30 seconds"));
             }
-            // Rate-limited attempts do not count towards the maximum, because the token bucket
-            // always refills eventually.
+            // Do not count rate-limited attempts towards `max_attempts`, because the server's token
+            // bucket always refills eventually.
             let is_rate_limited = matches!(&error, BackupError::Rejected { problem, .. }
                 if problem.status == TOO_MANY_REQUESTS);
-            if is_rate_limited && throttled_for < MAX_RATE_LIMIT_WAIT {
-                throttled_for += wait;
-                std::thread::sleep(wait);
+            if is_rate_limited && rate_limit_wait < MAX_RATE_LIMIT_WAIT {
+                rate_limit_wait += retry_delay;
+                std::thread::sleep(retry_delay);
                 continue;
             }
             attempts += 1;
-            std::thread::sleep(wait.min(MAX_RETRY_DELAY));
+            std::thread::sleep(retry_delay.min(MAX_RETRY_DELAY));
         }
     }
 
@@ -202,8 +208,8 @@ impl ClusterClient {
         Ok(self.send(operation, request)?.json()?)
     }
 
-    /// Fetches the cluster's id and size. Any access key may read them.
-    pub fn cluster(&self) -> Result<ClusterInfo, BackupError> {
+    /// Fetches the cluster's id, node count and partition count. Requires no specific permission.
+    pub fn fetch_cluster_info(&self) -> Result<ClusterInfo, BackupError> {
         let old_release_error = || {
             BackupError::Unsupported(
                 "the node runs release 0.1 and does not report its cluster id; upgrade all nodes \
@@ -218,12 +224,12 @@ impl ClusterClient {
             reply => reply?,
         };
         let ring: Value = reply.json()?;
-        let nodes = ring["nodes"].as_array().map_or(0, Vec::len);
+        let node_count = ring["nodes"].as_array().map_or(0, Vec::len);
         let partitions = ring["partitions"].as_u64().unwrap_or_default();
         Ok(ClusterInfo {
             id: ring["cluster"].as_str().ok_or_else(old_release_error)?.to_owned(),
             partitions: u32::try_from(partitions).unwrap_or_default().max(1),
-            node_count: u32::try_from(nodes).unwrap_or(u32::MAX).max(1),
+            node_count: u32::try_from(node_count).unwrap_or(u32::MAX).max(1),
             clock_skew_us: reply.header("date").and_then(offset_from_date_header),
         })
     }
@@ -242,7 +248,10 @@ impl ClusterClient {
 
     /// Downloads the table's reconciler module. Returns `None` if the table has no reconciler or it
     /// was deleted.
-    pub fn module_of(&self, table: &TableInfo) -> Result<Option<ReconcilerModule>, BackupError> {
+    pub fn download_table_module(
+        &self,
+        table: &TableInfo,
+    ) -> Result<Option<ReconcilerModule>, BackupError> {
         let Some(name) = &table.definition.reconciler else {
             return Ok(None);
         };
@@ -273,34 +282,37 @@ impl ClusterClient {
         }))
     }
 
-    /// Reads one page of a segment. Returns its records, the next cursor (`None` after the last
-    /// page) and the response size in bytes.
+    /// Reads one page of a parallel scan segment. Returns the page's records, the next cursor
+    /// (`None` after the last page) and the response size in bytes.
     pub fn scan_page(
         &self,
-        scan: &SegmentRequest<'_>,
+        segment_request: &SegmentRequest<'_>,
         cursor: Option<&str>,
     ) -> Result<(Vec<BackupRecord>, Option<String>, u64), BackupError> {
-        let mut request = scan.build_request();
-        if let Some((width, selected)) = &scan.buckets {
+        let mut request = segment_request.build_request();
+        if let Some((bucket_count, selected_buckets)) = &segment_request.buckets {
             let mut body = Vec::new();
             backup_stream::write(
-                BackupRecord::BucketFilter(*width, (**selected).clone()),
+                BackupRecord::BucketFilter(*bucket_count, (**selected_buckets).clone()),
                 &mut body,
             );
             request = Request::post(request.path(), body).content_type(MEDIA_TYPE)?;
         }
-        if scan.hashes_only {
+        if segment_request.hashes_only {
             request = request.query("states", "true");
         }
         if let Some(cursor) = cursor {
             request = request.query("cursor", cursor);
         }
-        self.fetch_records(&format!("reading table {}", scan.table), self.apply_priority(request))
+        self.fetch_records(
+            &format!("reading table {}", segment_request.table),
+            self.apply_priority(request),
+        )
     }
 
-    /// Returns, for each Raft group, a position in the table's history that covers all completed
-    /// writes.
-    pub fn history_bounds(&self, table: &str) -> Result<HistoryWatermark, BackupError> {
+    /// Returns, for each Raft group, a position in the table's change history at or after every
+    /// completed write.
+    pub fn fetch_history_watermark(&self, table: &str) -> Result<HistoryWatermark, BackupError> {
         self.request_history(table, String::new())
     }
 
@@ -321,16 +333,17 @@ impl ClusterClient {
     ) -> Result<T, BackupError> {
         let operation = format!("reading the history of {table}");
         let path = format!("/v1/tables/{}/records", segment(table.as_bytes()));
-        let decoded = postcard::from_bytes(&self.send(&operation, Request::post(path, body))?.body);
-        decoded.map_err(|_| {
+        let decode_result =
+            postcard::from_bytes(&self.send(&operation, Request::post(path, body))?.body);
+        decode_result.map_err(|_| {
             BackupError::Unsupported(format!(
                 "{operation}: use the same kinfold release as the nodes"
             ))
         })
     }
 
-    /// Reads items by key with read quorum `r`. A missing item is returned as a state hash only.
-    /// The response may be truncated, but has at least one item.
+    /// Reads items by key with read quorum `r`. For an item that does not exist, the result has a
+    /// hash record without a value. The result may cover only some of the keys, but at least one.
     pub fn get_items(
         &self,
         table: &str,
@@ -341,7 +354,7 @@ impl ClusterClient {
         for key in keys {
             backup_stream::write(BackupRecord::ItemHash(key.clone(), StateHash::EMPTY), &mut body);
         }
-        let request = Request::post(copies_path(table), body)
+        let request = Request::post(bulk_items_path(table), body)
             .query("r", &r.to_string())
             .query("timeout_ms", PAGE_TIMEOUT_MS);
         let request = self.apply_priority(request.content_type(MEDIA_TYPE)?);
@@ -352,11 +365,11 @@ impl ClusterClient {
     /// it has no checksums.
     pub fn partition_checksums(
         &self,
-        scan: &SegmentRequest<'_>,
+        segment_request: &SegmentRequest<'_>,
     ) -> Result<Vec<PartitionHashes>, BackupError> {
-        let request = scan.build_request().query("sums", "true");
+        let request = segment_request.build_request().query("sums", "true");
         let (records, ..) =
-            self.fetch_records(&format!("inspecting table {}", scan.table), request)?;
+            self.fetch_records(&format!("inspecting table {}", segment_request.table), request)?;
         let checksums = records.into_iter().filter_map(|record| match record {
             BackupRecord::BucketHashes(checksums) => Some(checksums),
             _ => None,
@@ -370,10 +383,10 @@ impl ClusterClient {
         request: Request,
     ) -> Result<(Vec<BackupRecord>, Option<String>, u64), BackupError> {
         let reply = self.send(operation, request)?;
-        let mut rest = &reply.body[..];
+        let mut unread_bytes = &reply.body[..];
         let mut records = Vec::new();
         loop {
-            match backup_stream::read(&mut rest)? {
+            match backup_stream::read(&mut unread_bytes)? {
                 Some(BackupRecord::End(cursor)) => {
                     return Ok((records, cursor, reply.body.len() as u64));
                 }
@@ -385,16 +398,16 @@ impl ClusterClient {
 
     /// Writes encoded items to a table that is being restored, with write quorum `w`.
     pub fn restore_items(&self, table: &str, w: u32, items: Bytes) -> Result<(), BackupError> {
-        let request = Request::put(copies_path(table), items)
+        let request = Request::put(bulk_items_path(table), items)
             .query("w", &w.to_string())
             .query("timeout_ms", PAGE_TIMEOUT_MS);
         let request = request.content_type(MEDIA_TYPE)?;
         self.send(&format!("restoring table {table}"), request).map(drop)
     }
 
-    /// Writes encoded items to the target table of the copy run `run_id`.
+    /// Writes encoded items to the destination table of the table copy identified by `run_id`.
     pub fn copy_items(&self, table: &str, run_id: &str, items: Bytes) -> Result<(), BackupError> {
-        let request = Request::put(copies_path(table), items)
+        let request = Request::put(bulk_items_path(table), items)
             .query("run", run_id)
             .query("timeout_ms", PAGE_TIMEOUT_MS);
         let request = self.apply_priority(request.content_type(MEDIA_TYPE)?);
@@ -461,8 +474,8 @@ impl ClusterClient {
         }
     }
 
-    /// Returns the digest of a reconciler's current module and the digests of all its versions, or
-    /// `None` if it does not exist.
+    /// Returns the digest of a reconciler's current WASM module and the digests of all its module
+    /// versions, or `None` if the reconciler does not exist.
     pub fn module_digests(&self, name: &str) -> Result<Option<(String, Vec<String>)>, BackupError> {
         let path = format!("/v1/reconcilers/{}", segment(name.as_bytes()));
         let response = match self.send_for_json("looking up a reconciler", Request::get(path)) {
@@ -477,14 +490,17 @@ impl ClusterClient {
             other => other?,
         };
         let versions = response["versions"].as_array().into_iter().flatten();
-        let digest = |response: &Value| response["digest"].as_str().unwrap_or_default().to_owned();
-        Ok(Some((digest(&response), versions.map(digest).collect())))
+        let extract_digest =
+            |response: &Value| response["digest"].as_str().unwrap_or_default().to_owned();
+        Ok(Some((extract_digest(&response), versions.map(extract_digest).collect())))
     }
 
-    /// Uploads a module version without making it current. Creates the reconciler if necessary.
+    /// Uploads a WASM module as an inactive version of its reconciler. Creates the reconciler if
+    /// necessary.
     pub fn add_module(&self, module: &ReconcilerModule) -> Result<(), BackupError> {
         let path = format!("/v1/reconcilers/{}", segment(module.name.as_bytes()));
-        // The table already used this module, so accept it even if it fails the merge law checks.
+        // Ask the cluster to accept the module even if it fails the merge property checks (such as
+        // commutativity), because the backed-up table already used this module.
         let request = Request::put(path, module.bytes.clone())
             .query("current", "false")
             .query("accept", "unlawful")
@@ -493,19 +509,21 @@ impl ClusterClient {
     }
 }
 
-/// Fails if an endpoint belongs to a cluster other than `id`, which would mix the items of two
-/// clusters. Skips endpoints that do not respond within `timeout`. Returns a clock adjusted to the
-/// responding nodes.
+/// Checks that all endpoints belong to the cluster `cluster_id`, so that items of two clusters are
+/// never mixed. Skips endpoints that do not respond within `timeout`. Returns a clock that
+/// estimates the responding nodes' time.
 pub fn check_endpoints(
     cluster_clients: &[ClusterClient],
-    id: &str,
+    cluster_id: &str,
     timeout: Duration,
 ) -> Result<ClusterClock, BackupError> {
     let (sender, responses) = channel();
     for cluster_client in cluster_clients {
         let (cluster_client, sender) = (cluster_client.clone(), sender.clone());
         // The thread is detached, so that a hung endpoint cannot block past the timeout.
-        std::thread::spawn(move || sender.send(cluster_client.without_retries().cluster()));
+        std::thread::spawn(move || {
+            sender.send(cluster_client.without_retries().fetch_cluster_info())
+        });
     }
     drop(sender);
     let stopwatch = Stopwatch::start();
@@ -513,7 +531,7 @@ pub fn check_endpoints(
     loop {
         let remaining_time = timeout.saturating_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
         match responses.recv_timeout(remaining_time) {
-            Ok(Ok(cluster)) if cluster.id != id => {
+            Ok(Ok(cluster)) if cluster.id != cluster_id => {
                 let message =
                     "the endpoints belong to several clusters; specify nodes of a single cluster";
                 return Err(BackupError::Unsupported(message.to_owned()));
@@ -542,6 +560,6 @@ fn table_path(table: &str) -> String {
     format!("/v1/tables/{}", segment(table.as_bytes()))
 }
 
-fn copies_path(table: &str) -> String {
+fn bulk_items_path(table: &str) -> String {
     format!("{}/copies", table_path(table))
 }

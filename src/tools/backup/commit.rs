@@ -51,8 +51,8 @@ impl TableBackup {
     }
 }
 
-/// Returns the table's metadata from the latest completed run that read it, or `None` if no run
-/// did.
+/// Returns a table's metadata from the latest completed backup run that included the table, or
+/// `None` if no run did.
 pub fn latest_table_backup(
     file: &BackupFile<'_>,
     table: &str,
@@ -87,7 +87,8 @@ pub fn table_backup_as_of(
     file.with_path_context(result.optional())
 }
 
-/// Returns the number and content checksum of the latest completed run, or `None` if there is none.
+/// Returns the number and content checksum of the latest completed backup run, or `None` if no run
+/// has completed.
 pub fn latest_run(file: &BackupFile<'_>) -> Result<Option<(i64, Checksum)>, BackupError> {
     let latest_run_number = "SELECT max(backup) FROM backups";
     let latest_run_number: Option<i64> =
@@ -99,9 +100,9 @@ pub fn latest_run(file: &BackupFile<'_>) -> Result<Option<(i64, Checksum)>, Back
 
 /// Returns the checksum of all items after backup run `run_number`.
 pub fn checksum_after_run(file: &BackupFile<'_>, run_number: i64) -> Result<Checksum, BackupError> {
-    let sum = "SELECT checksum FROM backups WHERE backup = ?1";
-    let sum = file.connection.query_row(sum, [run_number], |row| row.get(0));
-    file.with_path_context(sum).map(|sum: Vec<u8>| decode_checksum(&sum))
+    let checksum = "SELECT checksum FROM backups WHERE backup = ?1";
+    let checksum = file.connection.query_row(checksum, [run_number], |row| row.get(0));
+    file.with_path_context(checksum).map(|checksum: Vec<u8>| decode_checksum(&checksum))
 }
 
 /// Decodes a stored checksum. Returns 0 if it has the wrong length.
@@ -109,29 +110,29 @@ pub fn decode_checksum(bytes: &[u8]) -> Checksum {
     bytes.try_into().map_or(0, Checksum::from_le_bytes)
 }
 
-/// Records a table's definition and module in the staging file.
+/// Records a table's definition and reconciler module in the backup run's staging file.
 pub fn record_table(
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
     table: &TableInfo,
     module: Option<&ReconcilerModule>,
     read_quorum: u32,
 ) -> Result<(), BackupError> {
-    let insert = || -> rusqlite::Result<()> {
+    let insert_table_rows = || -> rusqlite::Result<()> {
         if let Some(module) = module {
-            staging.connection.execute(
+            staging_file.connection.execute(
                 "INSERT OR REPLACE INTO modules (digest, name, module) VALUES (?1, ?2, ?3)",
                 (&module.digest, &module.name, &module.bytes),
             )?;
         }
         let definition = serde_json::Value::Object(table.json.clone()).to_string();
-        let run_number: i64 = staging.connection.query_row(
+        let run_number: i64 = staging_file.connection.query_row(
             "SELECT CAST(value AS INTEGER) FROM notes WHERE name = 'backup'",
             [],
             |row| row.get(0),
         )?;
         let digest = module.map(|module| &module.digest);
         let values = (run_number, &table.name, definition, digest, read_quorum);
-        staging
+        staging_file
             .connection
             .execute(
                 "INSERT OR REPLACE INTO tables
@@ -141,9 +142,9 @@ pub fn record_table(
             )
             .map(drop)
     };
-    staging.with_path_context(insert())?;
+    staging_file.with_path_context(insert_table_rows())?;
     match module.filter(|module| module.built_in) {
-        Some(module) => staging.set_metadata(&built_in_metadata_key(&module.digest), "true"),
+        Some(module) => staging_file.set_metadata(&built_in_metadata_key(&module.digest), "true"),
         None => Ok(()),
     }
 }
@@ -166,8 +167,8 @@ fn manifest_hash(connection: &Connection, schema: &str) -> rusqlite::Result<Stri
     Ok(Digest::of(rows.join("\n").as_bytes()).to_string())
 }
 
-/// Returns true if the runs, tables, modules and access keys match their stored hash. Files from
-/// early releases have no hash and always pass.
+/// Returns true if the backup's manifest (its runs, tables, modules and access keys) matches the
+/// stored manifest hash. Files from early releases have no hash and always pass.
 pub fn manifest_is_intact(file: &BackupFile<'_>) -> Result<bool, BackupError> {
     let stored_hash = file.metadata(MANIFEST_HASH_KEY)?;
     Ok(stored_hash.is_none_or(|stored_hash| {
@@ -196,50 +197,50 @@ pub fn commit_run(
     plan: &BackupPlan,
     cluster: &ClusterInfo,
     cluster_tables: &[TableInfo],
-    staging: BackupFile<'_>,
+    staging_file: BackupFile<'_>,
     backup_exists: bool,
     now_us: u64,
 ) -> Result<BackupReport, BackupError> {
-    let path = staging.path.to_owned();
+    let staging_path = staging_file.path.to_owned();
     let file_error = |source| BackupError::File { path: plan.file.clone(), source };
     // Hold a shared handle to the backup file while SQLite has it attached: closing another
     // descriptor of the file would release SQLite's POSIX locks.
-    let file_handle = backup_exists.then(|| SharedFile::open(&plan.file)).transpose();
+    let file_handle = backup_exists.then(|| SharedFile::descriptors(&plan.file)).transpose();
     let _file_handle = file_handle.map_err(file_error)?;
     if backup_exists {
         let backup_path = plan.file.to_string_lossy().into_owned();
-        let attach_result = staging.connection.execute("ATTACH ?1 AS old", [backup_path]);
-        staging.with_path_context(attach_result)?;
-        staging.execute(&format!("PRAGMA old.cache_size = -{CACHE_KIB}"))?;
+        let attach_result = staging_file.connection.execute("ATTACH ?1 AS old", [backup_path]);
+        staging_file.with_path_context(attach_result)?;
+        staging_file.execute(&format!("PRAGMA old.cache_size = -{CACHE_KIB}"))?;
     }
-    staging.with_path_context(staging.connection.busy_timeout(BUSY_TIMEOUT))?;
+    staging_file.with_path_context(staging_file.connection.busy_timeout(BUSY_TIMEOUT))?;
     let result = commit_transaction(
         plan,
         cluster,
         cluster_tables,
-        &staging.connection,
+        &staging_file.connection,
         backup_exists,
         now_us,
     );
-    let report = staging.with_path_context(result).map_err(|error| match error {
+    let report = staging_file.with_path_context(result).map_err(|error| match error {
         BackupError::Busy(_) => BackupError::InUse(plan.file.clone()),
         other => other,
     })?;
     if backup_exists {
         // The staged data is committed, so the staging file can be deleted.
-        staging.execute("DETACH old")?;
-        drop(staging);
-        remove(&path)?;
+        staging_file.execute("DETACH old")?;
+        drop(staging_file);
+        remove_staging_file(&staging_path)?;
     } else {
         let rename_result =
-            fs::rename(&path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
+            fs::rename(&staging_path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
         rename_result.map_err(file_error)?;
-        drop(staging);
+        drop(staging_file);
     }
     Ok(report)
 }
 
-fn remove(path: &Path) -> Result<(), BackupError> {
+fn remove_staging_file(path: &Path) -> Result<(), BackupError> {
     fs::remove_file(path).map_err(|source| BackupError::File { path: path.to_owned(), source })
 }
 
@@ -258,12 +259,12 @@ fn commit_transaction(
     now_us: u64,
 ) -> rusqlite::Result<BackupReport> {
     let query_i64 = |sql: &str| connection.query_row(sql, [], |row| row.get::<_, i64>(0));
-    let metadata_i64 = |name: &str| {
+    let read_metadata_i64 = |name: &str| {
         let sql = "SELECT CAST(value AS INTEGER) FROM notes WHERE name = ?1";
         connection.query_row(sql, [name], |row| row.get::<_, i64>(0))
     };
     let (run_number, started_us) =
-        (metadata_i64("backup")?, metadata_i64("begun_us")?.cast_unsigned());
+        (read_metadata_i64("backup")?, read_metadata_i64("begun_us")?.cast_unsigned());
     let changed_count = query_i64("SELECT count(*) FROM main.items")?;
     let deleted_count = query_i64("SELECT count(*) FROM main.gone")?;
     let staged_checksum = sum_checksums(connection, "SELECT checksum FROM main.stored")?;
@@ -271,7 +272,7 @@ fn commit_transaction(
     let retention_us = effective_retention_us(plan, connection, backup_exists)?;
     let (schema, mut total_checksum) = if backup_exists {
         let until_run = retention_us.map(|_| run_number);
-        ("old", merge_staged_items(connection, plan.full, until_run, staged_checksum)?)
+        ("old", merge_staged_items(connection, plan.is_full_backup, until_run, staged_checksum)?)
     } else {
         ("main", staged_checksum)
     };
@@ -321,8 +322,8 @@ fn commit_transaction(
     })
 }
 
-/// Returns the retention period for earlier runs: from the plan if set, otherwise from the backup
-/// file.
+/// Returns how long earlier backup runs are retained: the period in `plan` if set, otherwise the
+/// period stored in the backup file.
 fn effective_retention_us(
     plan: &BackupPlan,
     connection: &Connection,
@@ -338,40 +339,41 @@ fn effective_retention_us(
     Ok(stored_retention.optional()?.and_then(|text| text.parse().ok()))
 }
 
-/// Selects the ids of the items that this run replaces or deletes.
+/// SQL query for the row ids of the items that the current backup run replaces or deletes.
 const SUPERSEDED_IDS_SQL: &str = "SELECT id FROM main.gone UNION SELECT id FROM main.replaced";
 
 /// Merges the staged items into the backup and returns the new total checksum. If `until_run` is
 /// set to this run's number, superseded item versions are archived.
 fn merge_staged_items(
     connection: &Connection,
-    is_full: bool,
+    is_full_backup: bool,
     until_run: Option<i64>,
     staged_checksum: Checksum,
 ) -> rusqlite::Result<Checksum> {
-    if is_full {
+    if is_full_backup {
         // Delete items that are missing from the key index (the SQL table `places`), where no
         // backup run would find them. This full run has staged those items again.
         connection
             .execute_batch("DELETE FROM old.items WHERE id NOT IN (SELECT id FROM old.places)")?;
     }
-    let previous_sql = "SELECT checksum FROM old.backups ORDER BY backup DESC LIMIT 1";
+    let previous_checksum_sql = "SELECT checksum FROM old.backups ORDER BY backup DESC LIMIT 1";
     let superseded_sql =
         format!("SELECT checksum FROM old.stored WHERE id IN ({SUPERSEDED_IDS_SQL})");
     let total_checksum = staged_checksum
-        .wrapping_add(sum_checksums(connection, previous_sql)?)
+        .wrapping_add(sum_checksums(connection, previous_checksum_sql)?)
         .wrapping_sub(sum_checksums(connection, &superseded_sql)?);
     if let Some(run_number) = until_run {
         archive_superseded_items(connection, run_number)?;
     }
-    if is_full {
+    if is_full_backup {
         delete_corrupt_archived_items(connection)?;
     }
     apply_staged_changes(connection)?;
-    if !is_full {
+    if !is_full_backup {
         return Ok(total_checksum);
     }
-    // A full run recomputes the total checksum, so that earlier corruption does not carry over.
+    // In a full backup, recompute the total checksum from all items, so that earlier corruption
+    // does not carry over.
     connection.execute_batch(
         "DELETE FROM old.stored WHERE id NOT IN (SELECT id FROM old.items)
              AND id NOT IN (SELECT id FROM old.earlier_items);
@@ -453,10 +455,10 @@ fn archive_superseded_items(connection: &Connection, run_number: i64) -> rusqlit
 /// them any more.
 fn delete_corrupt_archived_items(connection: &Connection) -> rusqlite::Result<()> {
     let mut corrupt_ids = Vec::new();
-    let select = format!(
+    let select_sql = format!(
         "SELECT {ITEM_COLUMNS}, row, checksum FROM old.earlier_items JOIN old.stored USING (id)"
     );
-    let mut statement = connection.prepare(&select)?;
+    let mut statement = connection.prepare(&select_sql)?;
     let mut rows = statement.query([])?;
     while let Some(row) = rows.next()? {
         let checksum = decode_checksum(row.get_ref(15)?.as_blob()?);
@@ -495,8 +497,9 @@ fn remove_table(
     Ok(total_checksum)
 }
 
-/// Marks the tables that no longer exist in the cluster as dropped and returns their names. Only
-/// valid for runs over all tables. A partly restored table is skipped by the run but is not marked.
+/// Marks backed-up tables that no longer exist in the cluster as dropped, and returns their names.
+/// Only valid for backup runs over all tables. A table that was skipped because its restore is
+/// unfinished is not marked.
 fn mark_dropped_tables(
     connection: &Connection,
     schema: &str,
@@ -523,9 +526,9 @@ fn mark_dropped_tables(
     Ok(dropped_tables.into_iter().map(|(name, ..)| name).collect())
 }
 
-/// Returns the time before which runs are pruned. Uses the earlier of now and the previous run's
-/// finish time, so that one wrong clock reading, as after a power failure, cannot delete retained
-/// runs.
+/// Returns the time before which backup runs are pruned. The retention period counts back from now
+/// or from the previous run's finish time, whichever is earlier, so that one wrong clock reading
+/// cannot delete retained runs.
 fn retention_cutoff_us(
     connection: &Connection,
     schema: &str,
@@ -548,8 +551,8 @@ fn retention_cutoff_us(
     Ok(now_us.min(previous_us.unwrap_or(now_us)).saturating_sub(retention_us))
 }
 
-/// Deletes runs that finished before `cutoff_us`, and item versions that only those runs reference.
-/// Always keeps the latest run, and the latest run of each table.
+/// Deletes backup runs that finished before `cutoff_us`, and item versions that only those runs
+/// reference. Always keeps the latest run overall and the latest run of each table.
 fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite::Result<()> {
     let mut statement = connection.prepare(&format!(
         "SELECT backup, finished_at FROM {schema}.backups WHERE backup NOT IN
@@ -558,10 +561,10 @@ fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite
     ))?;
     let runs = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     let runs: Vec<(i64, String)> = runs.collect::<Result<_, _>>()?;
-    let is_old = |(_, finished_at): &&(i64, String)| {
-        parse_time_us(finished_at).is_none_or(|at_us| at_us < cutoff_us)
+    let is_past_retention = |(_, finished_at): &&(i64, String)| {
+        parse_time_us(finished_at).is_none_or(|finished_at_us| finished_at_us < cutoff_us)
     };
-    for (run_number, _) in runs.iter().filter(is_old) {
+    for (run_number, _) in runs.iter().filter(is_past_retention) {
         for table in ["backups", "tables"] {
             let sql = format!("DELETE FROM {schema}.{table} WHERE backup = ?1");
             connection.execute(&sql, [run_number])?;

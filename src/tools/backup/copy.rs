@@ -24,15 +24,15 @@ use serde_json::json;
 use self::copier::ItemCopier;
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo, check_endpoints};
 use crate::restore::CLUSTER_CHECK_TIMEOUT;
-use crate::table_setup::majority;
+use crate::table_setup::majority_quorum;
 use crate::{BackupError, ProgressCallback};
 
-/// Change feed retention to enable on a source table that has none. An interrupted copy can resume
-/// within this period without rereading everything.
+/// Change feed retention period that a table copy sets if the source table has no change feed yet.
 const CHANGE_FEED_RETENTION: &str = "1d";
 /// Page size for reading the change feed. A shorter page means that the reader has caught up.
 const CHANGE_BATCH_SIZE: usize = 1_000;
-/// How long to keep catching up with a table that changes faster than it can be copied.
+/// Time limit for catching up with the source table's change feed. The limit is reached if the
+/// table changes faster than its changes can be copied.
 const MAX_CATCH_UP_DURATION: Duration = Duration::from_secs(600);
 
 /// The parameters of a table copy.
@@ -41,7 +41,7 @@ pub struct CopyPlan {
     pub from: String,
     pub to: String,
     /// Whether to switch over to the new table after copying.
-    pub switch: bool,
+    pub switch_over: bool,
 }
 
 /// The outcome of a table copy.
@@ -50,25 +50,26 @@ pub struct CopyReport {
     /// Number of items in the new table.
     pub items: u64,
     /// Number of items that this table copy run wrote to or deleted from the new table.
-    pub sent: u64,
+    pub sent_items: u64,
     /// Whether this run resumed an earlier, interrupted table copy.
     pub resumed: bool,
     /// Whether the switchover to the new table is complete.
-    pub switched: bool,
-    /// Whether an earlier run had already completed the copy and the switchover.
+    pub is_switched_over: bool,
+    /// Whether an earlier invocation had already copied the table and switched clients over to the
+    /// new table.
     pub was_already_complete: bool,
     /// How long neither table accepted writes during the switchover.
     pub write_downtime: Duration,
 }
 
 /// Copies `plan.from` into the strict table `plan.to`, and switches over if requested.
-pub fn copy(
+pub fn copy_table(
     plan: &CopyPlan,
     cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
 ) -> Result<CopyReport, BackupError> {
     let cluster_client = &cluster_clients[0];
-    let cluster = cluster_client.cluster()?;
+    let cluster = cluster_client.fetch_cluster_info()?;
     let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
     let tables = cluster_client.tables()?;
@@ -77,12 +78,12 @@ pub fn copy(
         .ok_or_else(|| BackupError::NoSuchTable(plan.from.clone(), "in the cluster"))?;
     if is_already_switched(plan, source_table, find_table(&plan.to))? {
         return Ok(CopyReport {
-            switched: true,
+            is_switched_over: true,
             was_already_complete: true,
             ..CopyReport::default()
         });
     }
-    if plan.switch {
+    if plan.switch_over {
         cutover::check_all_nodes_up(cluster_clients, &plan.from)?;
     }
     let run_id = format!("{COPY_SOURCE_PREFIX}{},{}", plan.from, SystemClock::new().now().wall_us);
@@ -97,56 +98,58 @@ pub fn copy(
     if source_table.definition.changes.is_none() {
         cluster_client.patch_table(&plan.from, &json!({ "changes": CHANGE_FEED_RETENTION }))?;
     }
-    let r = majority(source_table.definition.n, &cluster);
-    let copier = ItemCopier::new(cluster_clients, &cluster, clock, source_table, &target, r);
-    let mut feed = ChangeFeedReader::start(cluster_client, source_table)?;
+    let read_quorum = majority_quorum(source_table.definition.n, &cluster);
+    let copier =
+        ItemCopier::new(cluster_clients, &cluster, clock, source_table, &target, read_quorum);
+    let mut feed_reader = ChangeFeedReader::start(cluster_client, source_table)?;
     if target.resumed {
         copier.copy_differences(on_progress)?;
     } else {
         copier.copy_all(on_progress)?
     }
-    feed.catch_up(&copier, on_progress)?;
+    feed_reader.catch_up(&copier, on_progress)?;
     copier.check_conflicts()?;
     let mut report = CopyReport { resumed: target.resumed, ..CopyReport::default() };
-    if plan.switch {
+    if plan.switch_over {
         let stopwatch = Stopwatch::start();
         cutover::cut_over(
             plan,
             &copier,
             all_replicas_quorum(source_table, &cluster),
-            &mut feed,
+            &mut feed_reader,
             on_progress,
         )?;
-        report.switched = true;
+        report.is_switched_over = true;
         report.write_downtime = Duration::from_nanos(stopwatch.elapsed_ns());
     }
-    (report.items, report.sent) = copier.item_counts();
+    (report.items, report.sent_items) = copier.item_counts();
     Ok(report)
 }
 
-/// Returns whether the switchover has already completed. Fails if the source table moved elsewhere,
-/// or is read-only from an unfinished switchover that this run would not complete.
+/// Returns whether clients have already been switched over to the target table. Fails if a
+/// different table has replaced the source table, or if an interrupted switchover left the source
+/// table read-only and `plan.switch_over` is not set.
 fn is_already_switched(
     plan: &CopyPlan,
     source_table: &TableInfo,
     target_table: Option<&TableInfo>,
 ) -> Result<bool, BackupError> {
-    let is_available =
+    let is_target_available =
         target_table.is_some_and(|target_table| target_table.definition.restoring.is_none());
     match source_table.definition.moved_to.as_deref() {
         Some(target_table) if target_table != plan.to => {
-            unsupported(format!("the table {target_table} has replaced {}", plan.from))
+            fail_as_unsupported(format!("the table {target_table} has replaced {}", plan.from))
         }
-        Some(_) if !is_available && !plan.switch => unsupported(format!(
+        Some(_) if !is_target_available && !plan.switch_over => fail_as_unsupported(format!(
             "{0} rejects writes because an earlier cutover was interrupted: add --switch to \
              finish it, or make {0} writable again with `kinfold table set {0} --moved-to ''`",
             plan.from
         )),
-        moved_to => Ok(moved_to.is_some() && is_available),
+        moved_to => Ok(moved_to.is_some() && is_target_available),
     }
 }
 
-fn unsupported<T>(reason: String) -> Result<T, BackupError> {
+fn fail_as_unsupported<T>(reason: String) -> Result<T, BackupError> {
     Err(BackupError::Unsupported(reason))
 }
 
@@ -171,13 +174,13 @@ impl ChangeFeedReader {
 
     /// Fetches the next page of changes. The client retries transient errors.
     fn fetch_changes(&self) -> Result<Changes, BackupError> {
-        let call = self.cluster_client.client().table(&self.table).changes();
-        let call = if self.cursor.is_empty() {
-            call
+        let changes_request = self.cluster_client.client().table(&self.table).changes();
+        let changes_request = if self.cursor.is_empty() {
+            changes_request
         } else {
-            call.since(&self.cursor).parameter("limit", CHANGE_BATCH_SIZE)
+            changes_request.since(&self.cursor).parameter("limit", CHANGE_BATCH_SIZE)
         };
-        Ok(self.cluster_client.block_on(call.into_future())?)
+        Ok(self.cluster_client.block_on(changes_request.into_future())?)
     }
 
     /// Copies one page of changes. Returns the number of items and whether more changes may be
@@ -217,7 +220,7 @@ impl ChangeFeedReader {
         let stopwatch = Stopwatch::start();
         while self.copy_next_batch(copier, on_progress)?.1 {
             if stopwatch.elapsed_ns() > MAX_CATCH_UP_DURATION.as_nanos() as u64 {
-                return unsupported(format!(
+                return fail_as_unsupported(format!(
                     "{} changes faster than it can be copied: retry when the write rate is lower",
                     self.table
                 ));

@@ -86,24 +86,24 @@ const SCHEMA: &str = "
     CREATE TABLE notes (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 ";
 
-/// Creates the key index. Runs at the end of the first backup, so that the bulk load does not have
-/// to maintain the index.
+/// SQL that creates the index on item keys. Executed at the end of the first backup, so that the
+/// bulk load does not have to maintain the index.
 pub const CREATE_INDEX_SQL: &str =
     "CREATE INDEX items_by_key ON items (partition_key, table_name, sort_key);";
 
 /// Returns true if the SQLite header has the application id of a backup.
 fn has_backup_header(file: &SharedFile) -> bool {
-    let mut id = [0; 4];
-    let result = file.read_exact_at(&mut id, APPLICATION_ID_OFFSET);
-    result.is_ok() && i64::from(u32::from_be_bytes(id)) == APPLICATION_ID
+    let mut application_id_bytes = [0; 4];
+    let result = file.read_exact_at(&mut application_id_bytes, APPLICATION_ID_OFFSET);
+    result.is_ok() && i64::from(u32::from_be_bytes(application_id_bytes)) == APPLICATION_ID
 }
 
-/// Makes SQLite roll back the hot journal of a killed run, if there is one. A read-only connection
-/// cannot do that itself.
+/// Makes SQLite roll back the unfinished transaction (hot journal) of a killed backup process, if
+/// any. A read-only connection cannot perform the rollback.
 fn roll_back_hot_journal(path: &Path) {
-    let mut journal = path.as_os_str().to_owned();
-    journal.push("-journal");
-    if !Path::new(&journal).exists() {
+    let mut journal_path = path.as_os_str().to_owned();
+    journal_path.push("-journal");
+    if !Path::new(&journal_path).exists() {
         return;
     }
     // Run a query on a writable connection to trigger the rollback. Ignore errors: the caller's
@@ -117,7 +117,7 @@ fn roll_back_hot_journal(path: &Path) {
 
 /// Returns true if the error means that the staging file is unusable, rather than locked by another
 /// process.
-fn is_unusable(error: &BackupError) -> bool {
+fn is_staging_file_unusable(error: &BackupError) -> bool {
     match error {
         BackupError::NotABackup(_) | BackupError::NewerFormat { .. } => true,
         BackupError::File { source, .. } => source.kind() == io::ErrorKind::PermissionDenied,
@@ -139,11 +139,11 @@ fn is_unusable(error: &BackupError) -> bool {
 
 /// Deletes a staging file and its rollback journal.
 pub fn remove_staging_file(path: &Path) -> Result<(), BackupError> {
-    let mut journal = path.as_os_str().to_owned();
-    journal.push("-journal");
+    let mut journal_path = path.as_os_str().to_owned();
+    journal_path.push("-journal");
     // Delete the database first. Otherwise a crash in between would leave a half-written database
     // without its journal.
-    for path in [path, Path::new(&journal)] {
+    for path in [path, Path::new(&journal_path)] {
         match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
                 return Err(BackupError::File { path: path.to_owned(), source });
@@ -158,8 +158,8 @@ pub fn remove_staging_file(path: &Path) -> Result<(), BackupError> {
 pub struct BackupFile<'p> {
     /// The SQLite connection. Declared first so that it is dropped before the file handle.
     pub connection: Connection,
-    /// Shared handle that protects the connection's POSIX locks, which closing a second descriptor
-    /// for this file would release.
+    /// Shared file handle that keeps SQLite's POSIX locks intact. Closing a separate descriptor for
+    /// the same file would release those locks.
     _file_handle: SharedFile,
     pub path: &'p Path,
 }
@@ -175,7 +175,7 @@ impl<'p> BackupFile<'p> {
         };
         // Open the file first for a precise error: SQLite reports a missing file only as "cannot
         // open".
-        let file_handle = SharedFile::open(path).and_then(|file| {
+        let file_handle = SharedFile::descriptors(path).and_then(|file| {
             if file.metadata()?.is_dir() {
                 Err(io::ErrorKind::IsADirectory.into())
             } else {
@@ -214,12 +214,14 @@ impl<'p> BackupFile<'p> {
     /// Fails unless the file is a backup in a supported format.
     fn check_format(&self) -> Result<(), BackupError> {
         let path = self.path.to_owned();
-        let version = self.query_i64("PRAGMA user_version")?;
+        let format_version = self.query_i64("PRAGMA user_version")?;
         match self.query_i64("PRAGMA application_id")? {
-            APPLICATION_ID if version <= FORMAT_VERSION => Ok(()),
-            APPLICATION_ID => {
-                Err(BackupError::NewerFormat { path, found: version, supported: FORMAT_VERSION })
-            }
+            APPLICATION_ID if format_version <= FORMAT_VERSION => Ok(()),
+            APPLICATION_ID => Err(BackupError::NewerFormat {
+                path,
+                found: format_version,
+                supported: FORMAT_VERSION,
+            }),
             _ => Err(BackupError::NotABackup(path)),
         }
     }
@@ -228,7 +230,7 @@ impl<'p> BackupFile<'p> {
     /// staging file from an interrupted run is deleted, which only loses that run's progress.
     pub fn open_staging(path: &'p Path) -> Result<Self, BackupError> {
         match BackupFile::try_open_staging(path) {
-            Err(error) if is_unusable(&error) => {
+            Err(error) if is_staging_file_unusable(&error) => {
                 remove_staging_file(path)?;
                 BackupFile::try_open_staging(path)
             }
@@ -242,17 +244,18 @@ impl<'p> BackupFile<'p> {
         let connection = Connection::open(path);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
         let file = BackupFile { connection, _file_handle: file_handle, path };
-        // Do not wait for the lock: another run holds it until that run has finished with the file.
+        // Fail immediately if the staging file is locked: a concurrent backup run holds the lock
+        // for its whole duration.
         file.with_path_context(file.connection.busy_timeout(Duration::ZERO))?;
         file.set_temp_directory()?;
         file.execute("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE")?;
         // Treat a database without tables as new: a backup run that was killed right after it
         // started leaves such a file.
-        let is_new = file.query_i64("SELECT count(*) FROM sqlite_schema")? == 0;
-        if !is_new {
+        let is_new_file = file.query_i64("SELECT count(*) FROM sqlite_schema")? == 0;
+        if !is_new_file {
             file.check_format()?;
         }
-        if is_new {
+        if is_new_file {
             file.execute(&format!(
                 "CREATE TABLE items ({ITEM_COLUMN_DEFINITIONS});
                  CREATE TABLE earlier_items ({ITEM_COLUMN_DEFINITIONS}, until_backup INTEGER NOT NULL);"
@@ -355,14 +358,14 @@ mod tests {
     fn concurrent_run_fails_immediately_with_busy() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let path = dir.path().join("all.backup.partial");
-        let first = BackupFile::open_staging(&path).expect("a new file");
-        let second = BackupFile::open_staging(&path);
-        assert!(matches!(second, Err(BackupError::Busy(_))));
-        drop(first);
-        // Simulate a run that opens the staging file just before the first run renames or deletes
-        // it.
-        let late_run = BackupFile::open_staging(&path).expect("file is unlocked");
+        let locked_file = BackupFile::open_staging(&path).expect("a new file");
+        let second_open_result = BackupFile::open_staging(&path);
+        assert!(matches!(second_open_result, Err(BackupError::Busy(_))));
+        drop(locked_file);
+        // Simulate a second backup run that opens the staging file just before the first run
+        // renames or deletes the file.
+        let reopened_file = BackupFile::open_staging(&path).expect("file is unlocked");
         std::fs::remove_file(&path).expect("remove file");
-        assert!(matches!(late_run.set_metadata("a", "b"), Err(BackupError::Busy(_))));
+        assert!(matches!(reopened_file.set_metadata("a", "b"), Err(BackupError::Busy(_))));
     }
 }

@@ -41,8 +41,8 @@ const SCHEMA: &str = "
         until_us INTEGER NOT NULL, shelf BLOB NOT NULL, places TEXT NOT NULL,
         PRIMARY KEY (table_name, backup));";
 
-/// Finds, for each item of table `?2` that changed after time `?1`, the first change to undo. That
-/// record holds the item's state at `?1`.
+/// SQL that finds the earliest change to undo for each item of table `?2` that changed after time
+/// `?1`. That change's history record holds the item's state at time `?1`.
 const REWIND_SQL: &str = "
     WITH RECURSIVE undone (id) AS (
         SELECT id FROM history AS one WHERE at_us > ?1 AND NOT EXISTS (
@@ -56,11 +56,11 @@ const REWIND_SQL: &str = "
     INSERT INTO temp.rewound
     SELECT item_key, id, min(place) FROM history WHERE id IN undone AND table_name = ?2 GROUP BY item_key";
 
-/// Extra retention before the oldest restorable time, in microseconds. Covers clock skew and the
-/// few seconds over which one transaction's records are written.
+/// How long history records are kept beyond the oldest restorable time, in microseconds. Covers
+/// clock skew and the few seconds over which one transaction's records are written.
 const RETENTION_MARGIN_US: i64 = 30_000_000;
 
-/// Number and timestamps of a backup run.
+/// Sequence number and timestamps of a backup run.
 #[derive(Clone, Copy)]
 pub struct BackupRunInfo {
     pub run_number: i64,
@@ -87,23 +87,25 @@ pub fn fetch_history(
         return delete_history(file, name, "", &[]);
     };
     file.execute(SCHEMA)?;
-    let history_bounds = cluster_client.history_bounds(name)?;
-    let (started_us, oldest_us) = (run.started_us as i64, run.now_us as i64 - retention_us);
-    // Resume from the previous run only if the cluster still retains every change since then.
+    let history_bounds = cluster_client.fetch_history_watermark(name)?;
+    let (started_us, retention_cutoff_us) =
+        (run.started_us as i64, run.now_us as i64 - retention_us);
+    // Continue from the previous backup run's history cursors only if the cluster still retains
+    // every change made since that run.
     let previous_run = connection.query_row(
         "SELECT since_us, places FROM histories WHERE table_name = ?1 AND shelf = ?2 AND until_us > ?3
          ORDER BY backup DESC",
-        params![name, history_bounds.key_prefix.0, oldest_us + RETENTION_MARGIN_US],
+        params![name, history_bounds.key_prefix.0, retention_cutoff_us + RETENTION_MARGIN_US],
         |row| Ok((row.get::<_, i64>(0)?, row.get::<_, String>(1)?)),
     );
     let previous_run = file.with_path_context(previous_run.optional())?;
-    let previous_run = previous_run.and_then(|(since_us, value)| {
-        Some((since_us, serde_json::from_str::<Vec<Version>>(&value).ok()?))
+    let previous_run = previous_run.and_then(|(restorable_since_us, value)| {
+        Some((restorable_since_us, serde_json::from_str::<Vec<Version>>(&value).ok()?))
     });
     if previous_run.is_none() {
         delete_history(file, name, "", &[])?;
     }
-    let (since_us, cursors) = previous_run.unzip();
+    let (restorable_since_us, cursors) = previous_run.unzip();
     let mut cursors =
         cursors.unwrap_or_else(|| vec![Version(0); history_bounds.end_positions.len()]);
     loop {
@@ -129,16 +131,26 @@ pub fn fetch_history(
         [name],
         |row| row.get(0),
     );
-    let first_us = file.with_path_context::<Option<i64>>(earliest_record_us)?.unwrap_or(started_us);
-    let since_us =
-        since_us.unwrap_or(first_us).max(oldest_us + RETENTION_MARGIN_US).min(started_us);
+    let history_start_us =
+        file.with_path_context::<Option<i64>>(earliest_record_us)?.unwrap_or(started_us);
+    let restorable_since_us = restorable_since_us
+        .unwrap_or(history_start_us)
+        .max(retention_cutoff_us + RETENTION_MARGIN_US)
+        .min(started_us);
     let cursors = serde_json::to_string(&cursors).expect("numbers");
     let result = connection.execute(
         "INSERT OR REPLACE INTO histories VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
-        params![name, run.run_number, since_us, started_us, history_bounds.key_prefix.0, cursors],
+        params![
+            name,
+            run.run_number,
+            restorable_since_us,
+            started_us,
+            history_bounds.key_prefix.0,
+            cursors
+        ],
     );
     file.with_path_context(result)?;
-    delete_history(file, name, "AND at_us < ?2", &[since_us - RETENTION_MARGIN_US])
+    delete_history(file, name, "AND at_us < ?2", &[restorable_since_us - RETENTION_MARGIN_US])
 }
 
 /// Deletes a table's history records that match the SQL `condition`, and the restorable ranges that
@@ -167,13 +179,13 @@ fn delete_history(
 fn insert_records(
     file: &BackupFile<'_>,
     table: &str,
-    groups: Vec<(Partition, ChangeBatch)>,
+    batches_by_group: Vec<(Partition, ChangeBatch)>,
     cursors: &mut [Version],
 ) -> Result<(), BackupError> {
     let sql_transaction = file.with_path_context(file.connection.unchecked_transaction())?;
     let sql = "INSERT OR IGNORE INTO history VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
-    let mut insert = file.with_path_context(file.connection.prepare_cached(sql))?;
-    for (group, ChangeBatch { changes, cursor: new_cursor, .. }) in groups {
+    let mut insert_statement = file.with_path_context(file.connection.prepare_cached(sql))?;
+    for (group, ChangeBatch { changes, cursor: new_cursor, .. }) in batches_by_group {
         for ChangedItem { version, changed_at_us, new_state, .. } in changes {
             let record = match new_state {
                 ItemAfterChange::Item(row) => HistoryRecord::decode(&row.value),
@@ -184,11 +196,11 @@ fn insert_records(
                     "the history of {table} was written by another release"
                 ))
             };
-            let HistoryRecord { key, old, transaction, .. } =
+            let HistoryRecord { key, old: previous_state, transaction, .. } =
                 record.ok_or_else(unreadable_history_error)?;
             let (_, partition_key, sort_key) = key.parts();
             let key = ItemKey::new(TableId(0), &partition_key, sort_key.as_deref());
-            let old = old
+            let previous_state = previous_state
                 .as_ref()
                 .map(conversions::to_sibling_set)
                 .map(|set| backup_stream::encode_row(&key, set.clone(), set.hash()));
@@ -198,9 +210,9 @@ fn insert_records(
                 version.0 as i64,
                 changed_at_us as i64,
                 transaction.map(|id| id.0),
-                old
+                previous_state
             ];
-            file.with_path_context(insert.execute(row))?;
+            file.with_path_context(insert_statement.execute(row))?;
         }
         if let Some(cursor) = cursors.get_mut(group.0 as usize) {
             *cursor = new_cursor.max(*cursor);
@@ -209,8 +221,9 @@ fn insert_records(
     file.with_path_context(sql_transaction.commit())
 }
 
-/// Returns the run number and restore time of each table that can be restored to `at_us`. The time
-/// defaults to, and is capped at, the start of the table's latest run.
+/// Returns the backup run number and restore time of each table that can be restored to the time
+/// `at_us`. If `at_us` is `None` or after the start of the table's latest backup run, that start
+/// time is used.
 pub fn restore_points(
     file: &BackupFile<'_>,
     at_us: Option<u64>,
@@ -231,8 +244,8 @@ pub fn restore_points(
     file.with_path_context(query())
 }
 
-/// Calls `visit` for each item of a backed-up table, rewound to the table's restore time if it has
-/// one.
+/// Calls `visit` for each item of a backed-up table. In a point-in-time restore, each item has its
+/// state as of the restore time.
 pub fn for_each_item(
     file: &BackupFile<'_>,
     table: &str,
@@ -249,7 +262,7 @@ pub fn for_each_item(
         .map(|at_us| connection.execute(REWIND_SQL, params![at_us as i64, table]));
     let has_rewound_items =
         file.with_path_context(has_rewound_items.transpose())?.is_some_and(|items| items > 0);
-    let mut has_changed = file
+    let mut changed_item_query = file
         .with_path_context(connection.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
     for_each_row(file, Some(table), &mut |row| match row {
         verify::CheckedRow::Intact(stored_item)
@@ -257,12 +270,12 @@ pub fn for_each_item(
         {
             let key = stored_item.item.key();
             let changed_later = has_rewound_items
-                && file.with_path_context(has_changed.exists([key.as_bytes()]))?;
+                && file.with_path_context(changed_item_query.exists([key.as_bytes()]))?;
             stored_item
                 .item
                 .sibling_set()
                 .filter(|_| !changed_later)
-                .map_or(Ok(()), |set| visit(key, set))
+                .map_or(Ok(()), |sibling_set| visit(key, sibling_set))
         }
         _ => Ok(()),
     })?;
@@ -274,16 +287,16 @@ pub fn for_each_item(
     for row in file.with_path_context(
         old_states.query_map([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))),
     )? {
-        let (key, old) = file.with_path_context(row)?;
-        let decoded = ItemKey::decode(&key)
-            .and_then(|key| Some((backup_stream::decode_row(&key, &old).ok()?, key)));
+        let (key, encoded_old_state) = file.with_path_context(row)?;
+        let decoded_item = ItemKey::decode(&key)
+            .and_then(|key| Some((backup_stream::decode_row(&key, &encoded_old_state).ok()?, key)));
         let corruption_error = || {
             BackupError::Corrupt(format!(
                 "the history of {table} is damaged; the table stays closed"
             ))
         };
-        let ((set, _), key) = decoded.ok_or_else(corruption_error)?;
-        visit(key, set)?;
+        let ((sibling_set, _), key) = decoded_item.ok_or_else(corruption_error)?;
+        visit(key, sibling_set)?;
     }
     Ok(())
 }
@@ -296,12 +309,12 @@ mod tests {
     /// change is (table, item, time, transaction id).
     fn first_undone_changes(changes: &[(&str, &str, i64, Option<&str>)], at_us: i64) -> Vec<i64> {
         let connection = rusqlite::Connection::open_in_memory().expect("open in-memory database");
-        let create_rewound = "CREATE TEMP TABLE rewound (item_key, id, place)";
-        connection.execute_batch(&format!("{SCHEMA}{create_rewound}")).expect("tables");
+        let create_table_sql = "CREATE TEMP TABLE rewound (item_key, id, place)";
+        connection.execute_batch(&format!("{SCHEMA}{create_table_sql}")).expect("tables");
         for ((table, item, at_us, transaction), index) in changes.iter().zip(0..) {
-            let insert = "INSERT INTO history VALUES (?1, ?2, ?3, ?1, ?4, ?5, NULL)";
+            let insert_sql = "INSERT INTO history VALUES (?1, ?2, ?3, ?1, ?4, ?5, NULL)";
             connection
-                .execute(insert, params![index, table, item, at_us, transaction])
+                .execute(insert_sql, params![index, table, item, at_us, transaction])
                 .expect("a row");
         }
         connection.execute(REWIND_SQL, params![at_us, "t"]).expect("run rewind query");

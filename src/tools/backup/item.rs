@@ -24,7 +24,7 @@ pub type Checksum = u128;
 pub struct BackupItem {
     pub table: String,
     pub partition_key: TextOrBytes,
-    /// `None` in tables without sort keys.
+    /// The item's sort key, or `None` in a table without sort keys.
     pub sort_key: Option<TextOrBytes>,
     /// The merged value, or `None` if the siblings could not be merged.
     pub value: Option<TextOrBytes>,
@@ -103,11 +103,11 @@ impl BackupItem {
 
     /// Computes a checksum over all fields of the item.
     pub fn checksum(&self) -> Checksum {
-        fn untagged(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+        fn untagged_field(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
             Some((&[], bytes))
         }
         fn text(text: &str) -> Option<(&[u8], &[u8])> {
-            untagged(text.as_bytes())
+            untagged_field(text.as_bytes())
         }
         // The type tag gives text and bytes with equal content different checksums.
         fn field(field: &TextOrBytes) -> Option<(&[u8], &[u8])> {
@@ -125,20 +125,20 @@ impl BackupItem {
             self.expires.as_deref().and_then(text),
             text(&siblings),
             self.conflict.as_deref().and_then(text),
-            self.encoded_siblings.as_deref().and_then(untagged),
+            self.encoded_siblings.as_deref().and_then(untagged_field),
         ];
         let mut buffer = Vec::new();
-        for part in fields {
-            let length = part
+        for tagged_field in fields {
+            let length = tagged_field
                 .map_or(u64::MAX, |(type_tag, content)| (type_tag.len() + content.len()) as u64);
-            let (type_tag, content) = part.unwrap_or_default();
+            let (type_tag, content) = tagged_field.unwrap_or_default();
             buffer.extend_from_slice(&length.to_le_bytes());
             buffer.extend_from_slice(type_tag);
             buffer.extend_from_slice(content);
         }
-        let mut sum = [0; 16];
-        sum.copy_from_slice(&Digest::of(&buffer).0[..16]);
-        Checksum::from_le_bytes(sum)
+        let mut checksum_bytes = [0; 16];
+        checksum_bytes.copy_from_slice(&Digest::of(&buffer).0[..16]);
+        Checksum::from_le_bytes(checksum_bytes)
     }
 
     /// Inserts the item with a statement that has one parameter for each of
@@ -190,8 +190,8 @@ impl BackupItem {
     /// Rebuilds the item's sibling set. Returns `None` if the stored data cannot be decoded.
     pub fn sibling_set(&self) -> Option<SiblingSet> {
         if let Some(encoded_siblings) = &self.encoded_siblings {
-            let decoded = backup_stream::decode_row(&self.key(), encoded_siblings);
-            return decoded.ok().map(|(set, _)| set);
+            let decoded_row = backup_stream::decode_row(&self.key(), encoded_siblings);
+            return decoded_row.ok().map(|(sibling_set, _)| sibling_set);
         }
         let value = Bytes::copy_from_slice(self.value.as_ref()?.as_bytes());
         let content_type = self.content_type.as_deref().unwrap_or_default();
@@ -200,9 +200,9 @@ impl BackupItem {
         if let Some(expires) = &self.expires {
             version.expires = Some(Expiry { at_us: parse_time_us(expires)?, created_at_us: 0 });
         }
-        let mut set = SiblingSet::new();
-        set.put(&Context::new(), placeholder_dot(), version);
-        Some(set)
+        let mut sibling_set = SiblingSet::new();
+        sibling_set.put(&Context::new(), placeholder_dot(), version);
+        Some(sibling_set)
     }
 }
 
@@ -243,7 +243,7 @@ mod tests {
             encoded_siblings: Some(b"row".to_vec()),
             ..BackupItem::default()
         };
-        let sum = format!("{:032x}", item.checksum());
-        assert_eq!(sum, "6bb34aef1ed3c38c6eccfea43cc02f23");
+        let checksum_hex = format!("{:032x}", item.checksum());
+        assert_eq!(checksum_hex, "6bb34aef1ed3c38c6eccfea43cc02f23");
     }
 }

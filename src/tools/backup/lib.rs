@@ -183,11 +183,11 @@ impl BackupError {
 const MAX_LISTED_PARTITIONS: usize = 16;
 
 fn format_partitions(partitions: &[u32]) -> String {
-    let names: Vec<String> =
+    let listed_partitions: Vec<String> =
         partitions.iter().take(MAX_LISTED_PARTITIONS).map(u32::to_string).collect();
     match partitions.len().saturating_sub(MAX_LISTED_PARTITIONS) {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names.join(", ")),
+        0 => listed_partitions.join(", "),
+        unlisted_count => format!("{} and {unlisted_count} more", listed_partitions.join(", ")),
     }
 }
 

@@ -19,7 +19,7 @@ use crate::file::BackupFile;
 use crate::item::{BackupItem, TextOrBytes, parse_time_us};
 use crate::operations::RestoreStrategy;
 use crate::resolver::{ModuleCache, ValueResolver};
-use crate::restore::{CLUSTER_CHECK_TIMEOUT, backup_at};
+use crate::restore::{CLUSTER_CHECK_TIMEOUT, latest_run_finished_by};
 use crate::verify::{CheckedRow, read_partition_key};
 use crate::{BackupError, ProgressCallback};
 
@@ -52,7 +52,7 @@ pub struct ItemRestoreResult {
 pub enum RestoreAction {
     /// The item is unchanged since the backup.
     Unchanged,
-    /// The given number of sibling values were written.
+    /// The item was restored with ordinary writes. Holds the number of sibling values written.
     Written(usize),
     /// These CRDT operations, formatted as JSON, were applied.
     OperationsApplied(String),
@@ -69,8 +69,11 @@ pub fn restore_items(
     on_progress: ProgressCallback<'_>,
 ) -> Result<Vec<ItemRestoreResult>, BackupError> {
     let cluster_client = &cluster_clients[0];
-    let clock =
-        check_endpoints(cluster_clients, &cluster_client.cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
+    let clock = check_endpoints(
+        cluster_clients,
+        &cluster_client.fetch_cluster_info()?.id,
+        CLUSTER_CHECK_TIMEOUT,
+    )?;
     clock.warn_if_skewed();
     let expiry_policy = ExpiryPolicy { clock, never_expires: plan.never_expires };
     let file = BackupFile::open(&plan.file, false)?;
@@ -85,7 +88,8 @@ pub fn restore_items(
             plan.target_table
         )));
     }
-    let module = cluster_client.module_of(target_table)?.filter(|module| module.is_data_type);
+    let module =
+        cluster_client.download_table_module(target_table)?.filter(|module| module.is_data_type);
     let resolver = |module| {
         let definition = target_table.definition.clone();
         ValueResolver::new(
@@ -95,10 +99,10 @@ pub fn restore_items(
             &mut ModuleCache::default(),
         )
     };
-    let data_type = module.map(resolver).transpose()?;
+    let data_type_resolver = module.map(resolver).transpose()?;
     let mut results = corrupt_items;
     for item in &items {
-        let action = match &data_type {
+        let action = match &data_type_resolver {
             Some(resolver) => {
                 restore_with_operations(plan, cluster_client, expiry_policy, item, resolver)?
             }
@@ -120,7 +124,7 @@ fn select_items(
     plan: &LiveRestorePlan,
     file: &BackupFile<'_>,
 ) -> Result<(Vec<BackupItem>, Vec<ItemRestoreResult>), BackupError> {
-    let (run_number, _) = backup_at(file, plan.at_us)?;
+    let (run_number, _) = latest_run_finished_by(file, plan.at_us)?;
     let mut items = Vec::new();
     let mut corrupt_items = Vec::new();
     for row in read_partition_key(file, &plan.table, &plan.partition_key)? {
@@ -129,17 +133,18 @@ fn select_items(
                 .push(ItemRestoreResult { name, action: RestoreAction::Corrupt(reason) }),
             CheckedRow::Intact(stored_item) => {
                 let sort_key = stored_item.item.sort_key.as_ref().map(TextOrBytes::as_bytes);
-                let is_wanted = plan.sort_key.is_none() || plan.sort_key.as_deref() == sort_key;
-                if stored_item.existed_in_run(run_number) && is_wanted {
+                let matches_sort_key =
+                    plan.sort_key.is_none() || plan.sort_key.as_deref() == sort_key;
+                if stored_item.existed_in_run(run_number) && matches_sort_key {
                     items.push(stored_item.item);
                 }
             }
         }
     }
-    if let (Some(first), false) = (corrupt_items.first(), plan.skip_corrupt) {
+    if let (Some(first_corrupt_item), false) = (corrupt_items.first(), plan.skip_corrupt) {
         return Err(BackupError::Corrupt(format!(
             "nothing was written, because {} is damaged in the file; --skip-damaged skips it",
-            first.name
+            first_corrupt_item.name
         )));
     }
     if items.is_empty() && corrupt_items.is_empty() {
@@ -166,14 +171,15 @@ fn fetch_current_item(
     Ok(cluster_client.block_on(table.get(client_key(item)).into_future())?)
 }
 
-/// Overwrites the current item with the backed-up values, unless they are equal or expired.
+/// Overwrites the live item with its backed-up values, unless those values have expired or the item
+/// is unchanged since the backup.
 fn restore_values(
     plan: &LiveRestorePlan,
     cluster_client: &ClusterClient,
     expiry_policy: ExpiryPolicy,
     item: &BackupItem,
 ) -> Result<RestoreAction, BackupError> {
-    let set = item.sibling_set().unwrap_or_default();
+    let sibling_set = item.sibling_set().unwrap_or_default();
     // Write the value that clients saw: the merged value if there is one, otherwise every sibling.
     let values: Vec<_> = match &item.value {
         Some(value) => {
@@ -182,7 +188,7 @@ fn restore_values(
             vec![(bytes, content_type, item.expires.clone())]
         }
         None => {
-            let versions = set.siblings().map(|(_, version)| version);
+            let versions = sibling_set.siblings().map(|(_, version)| version);
             let versions = versions.filter_map(|version| {
                 let expiry_time = kinfold_api::siblings::format_expiry(version.expires_at_us());
                 Some((
@@ -195,7 +201,7 @@ fn restore_values(
         }
     };
     let values = values.iter().filter_map(|(value, content_type, expires)| {
-        Some((value, content_type, expiry_policy.resolve(expires.as_deref())?))
+        Some((value, content_type, expiry_policy.restored_expiry(expires.as_deref())?))
     });
     let values: Vec<_> = values.collect();
     if values.is_empty() {
@@ -216,11 +222,11 @@ fn restore_values(
     let table = cluster_client.client().table(&plan.target_table);
     for (index, (value, content_type, expiry)) in values.iter().enumerate() {
         cluster_client.write(|| {
-            let call = table.put(client_key(item), value.to_vec());
-            let call = call.content_type(content_type).expires(expiry.as_parameter());
+            let put_request = table.put(client_key(item), value.to_vec());
+            let put_request = put_request.content_type(content_type).expires(expiry.as_parameter());
             match index {
-                0 => call.context(current_item.context()),
-                _ => call,
+                0 => put_request.context(current_item.context()),
+                _ => put_request,
             }
         })?;
     }
@@ -235,7 +241,7 @@ fn restore_with_operations(
     item: &BackupItem,
     resolver: &ValueResolver,
 ) -> Result<RestoreAction, BackupError> {
-    let Some(expiry) = expiry_policy.resolve(item.expires.as_deref()) else {
+    let Some(expiry) = expiry_policy.restored_expiry(item.expires.as_deref()) else {
         return Ok(RestoreAction::Expired);
     };
     let parse_json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();
@@ -248,10 +254,11 @@ fn restore_with_operations(
     };
     let force_write = current_item.found == ItemContent::Absent || !expiry.matches(&current_item);
     let strategy = RestoreStrategy::detect(&backup_value, |operations| {
-        resolver.value_after(&item.key(), operations)
+        resolver.value_after_operations(&item.key(), operations)
     });
-    let operations = strategy
-        .and_then(|strategy| strategy.operations(&backup_value, &current_value, force_write));
+    let operations = strategy.and_then(|strategy| {
+        strategy.restore_operations(&backup_value, &current_value, force_write)
+    });
     let operations = operations.ok_or_else(|| {
         BackupError::Unsupported(format!(
             "the data type of {} accepts none of the operations that would restore {}: specify a \
@@ -268,16 +275,16 @@ fn restore_with_operations(
     for operation in operations.iter().filter(|_| !plan.dry_run) {
         let operation = operation.to_string();
         cluster_client.write(|| {
-            let call = table.operate(client_key(item), operation.clone());
-            call.expires(expiry.as_parameter())
+            let operation_request = table.operate(client_key(item), operation.clone());
+            operation_request.expires(expiry.as_parameter())
         })?;
     }
-    let texts: Vec<String> = operations.iter().map(Value::to_string).collect();
-    Ok(RestoreAction::OperationsApplied(texts.join(" ")))
+    let operation_strings: Vec<String> = operations.iter().map(Value::to_string).collect();
+    Ok(RestoreAction::OperationsApplied(operation_strings.join(" ")))
 }
 
-/// Expiry time of a restored item, or `None` for never. Always sent explicitly, because a write
-/// without it would inherit the table's or the current item's expiry.
+/// Expiry time of a restored item, or `None` if the item never expires. Always sent explicitly,
+/// because the write would otherwise inherit the table's TTL or the live item's expiry time.
 struct RestoredExpiry<'a>(Option<&'a str>);
 
 /// Determines the expiry time of restored items.
@@ -290,7 +297,7 @@ struct ExpiryPolicy {
 
 impl ExpiryPolicy {
     /// Returns the expiry to write for a backed-up item, or `None` if the item has already expired.
-    fn resolve(self, expires: Option<&str>) -> Option<RestoredExpiry<'_>> {
+    fn restored_expiry(self, expires: Option<&str>) -> Option<RestoredExpiry<'_>> {
         let expires = expires.filter(|_| !self.never_expires);
         let expires_at_us = expires.and_then(parse_time_us);
         let has_expired =
@@ -307,7 +314,7 @@ impl RestoredExpiry<'_> {
 
     /// Returns true if the current item has the same expiry time.
     fn matches(&self, current_item: &LiveItem) -> bool {
-        let parse = |text: Option<&str>| text.and_then(parse_time_us);
-        parse(self.0) == parse(current_item.expires.as_deref())
+        let parse_expiry = |text: Option<&str>| text.and_then(parse_time_us);
+        parse_expiry(self.0) == parse_expiry(current_item.expires.as_deref())
     }
 }

@@ -21,7 +21,7 @@ use crate::cluster_client::{ClusterClient, ClusterInfo, parse_definition};
 use crate::file::BackupFile;
 use crate::item::item_name;
 use crate::restore::{RestorePlan, RestoreTarget, TableRestoreReport};
-use crate::table_setup::{key_scan_request, majority};
+use crate::table_setup::{key_scan_request, majority_quorum};
 use crate::{BackupError, Progress, ProgressCallback, history};
 
 /// Maximum number of items in a write batch.
@@ -45,9 +45,9 @@ struct ByteSemaphore {
 
 impl ByteSemaphore {
     /// Creates a semaphore with capacity for one full batch per sender.
-    fn new(senders: usize) -> Self {
+    fn new(sender_count: usize) -> Self {
         ByteSemaphore {
-            max_bytes: senders * MAX_BATCH_BYTES,
+            max_bytes: sender_count * MAX_BATCH_BYTES,
             used_bytes: Mutex::default(),
             capacity_released: Condvar::new(),
         }
@@ -82,9 +82,9 @@ impl ItemBatch {
     }
 
     /// Returns true if the batch must be flushed before an item of `next_bytes` is added.
-    fn is_full(&self, next_bytes: usize) -> bool {
+    fn is_full(&self, next_item_bytes: usize) -> bool {
         self.end_offsets.len() >= MAX_BATCH_ITEMS
-            || !self.end_offsets.is_empty() && self.body.len() + next_bytes > MAX_BATCH_BYTES
+            || !self.end_offsets.is_empty() && self.body.len() + next_item_bytes > MAX_BATCH_BYTES
     }
 }
 
@@ -92,8 +92,8 @@ impl ItemBatch {
 struct BatchSender<'a> {
     table: &'a str,
     /// Write quorum.
-    w: u32,
-    batches: Mutex<Receiver<ItemBatch>>,
+    write_quorum: u32,
+    batch_receiver: Mutex<Receiver<ItemBatch>>,
     semaphore: ByteSemaphore,
     aborted: AtomicBool,
     /// Names of the items that the cluster rejected, with the reasons.
@@ -106,41 +106,47 @@ impl BatchSender<'_> {
     fn run_worker(&self, cluster_client: &ClusterClient) -> Result<(), BackupError> {
         let mut result = Ok(());
         loop {
-            let next = lock(&self.batches).recv();
-            let Ok(ItemBatch { body, end_offsets }) = next else {
+            let next_batch = lock(&self.batch_receiver).recv();
+            let Ok(ItemBatch { body, end_offsets }) = next_batch else {
                 return result;
             };
-            let bytes = body.len();
+            let batch_bytes = body.len();
             if !self.aborted.load(Ordering::Relaxed) {
-                let send_result = self.send(cluster_client, &Bytes::from(body), 0, &end_offsets);
+                let send_result =
+                    self.send_or_bisect(cluster_client, &Bytes::from(body), 0, &end_offsets);
                 if send_result.is_err() {
                     self.aborted.store(true, Ordering::Relaxed);
                     result = send_result;
                 }
             }
-            self.semaphore.release(bytes);
+            self.semaphore.release(batch_bytes);
         }
     }
 
-    /// Sends the items of `batch` from offset `start` to the last of `end_offsets`. If the cluster
-    /// rejects an item, bisects the range to isolate it.
-    fn send(
+    /// Sends the items of `batch` from byte offset `start` up to the last of `end_offsets`. If the
+    /// cluster rejects the items, bisects the range to find the offending item.
+    fn send_or_bisect(
         &self,
         cluster_client: &ClusterClient,
         batch: &Bytes,
         start: usize,
         end_offsets: &[usize],
     ) -> Result<(), BackupError> {
-        let end = end_offsets.last().copied().unwrap_or(start);
-        let body = batch.slice(start..end);
-        match cluster_client.restore_items(self.table, self.w, body.clone()) {
+        let end_offset = end_offsets.last().copied().unwrap_or(start);
+        let body = batch.slice(start..end_offset);
+        match cluster_client.restore_items(self.table, self.write_quorum, body.clone()) {
             Err(BackupError::Rejected { problem, operation }) if is_item_error(&problem) => {
                 if end_offsets.len() == 1 {
                     return self.record_rejection(&body, operation, problem);
                 }
                 let (first_half, second_half) = end_offsets.split_at(end_offsets.len() / 2);
-                self.send(cluster_client, batch, start, first_half)?;
-                self.send(cluster_client, batch, first_half[first_half.len() - 1], second_half)
+                self.send_or_bisect(cluster_client, batch, start, first_half)?;
+                self.send_or_bisect(
+                    cluster_client,
+                    batch,
+                    first_half[first_half.len() - 1],
+                    second_half,
+                )
             }
             result => result,
         }
@@ -166,8 +172,8 @@ impl BatchSender<'_> {
     }
 }
 
-/// Returns true if the error is caused by the items sent, so that other items may still be
-/// accepted.
+/// Returns true if the cluster rejected a write because of specific items, in which case the
+/// table's other items may still be accepted.
 fn is_item_error(problem: &Problem) -> bool {
     matches!(problem.status, 400 | 413 | 422) && problem.code != "invalid_table"
 }
@@ -185,7 +191,7 @@ pub struct TableLoader<'a> {
 struct LoadSummary {
     report: TableRestoreReport,
     /// Expiry time and sequence number of each item with a TTL. Such items may expire before the
-    /// final count.
+    /// restore verifies the table's item count.
     expiry_times: BTreeSet<(u64, u64)>,
 }
 
@@ -196,20 +202,20 @@ impl TableLoader<'_> {
         target: &RestoreTarget,
         on_progress: ProgressCallback<'_>,
     ) -> Result<TableRestoreReport, BackupError> {
-        let n = parse_definition(&target.table_backup.settings())?.n;
+        let replication_factor = parse_definition(&target.table_backup.settings())?.n;
         // Collect 8-byte hashes of the item keys that an interrupted restore has already written,
         // so that those items are not sent again.
         let mut existing_keys = HashSet::new();
         if target.resumed {
-            self.for_each_key(target, n, &mut |key| {
+            self.for_each_key(target, replication_factor, &mut |key| {
                 existing_keys.insert(key_hash(key));
             })?;
         }
-        let (queue, batches) = channel();
+        let (batch_queue, batches) = channel();
         let batch_sender = BatchSender {
             table: &target.target_name,
-            w: majority(n, self.cluster),
-            batches: Mutex::new(batches),
+            write_quorum: majority_quorum(replication_factor, self.cluster),
+            batch_receiver: Mutex::new(batches),
             semaphore: ByteSemaphore::new(self.cluster_clients.len()),
             aborted: AtomicBool::new(false),
             rejected_items: Mutex::default(),
@@ -218,10 +224,10 @@ impl TableLoader<'_> {
             let batch_sender = &batch_sender;
             let spawn_worker =
                 |cluster_client| scope.spawn(move || batch_sender.run_worker(cluster_client));
-            let senders: Vec<_> = self.cluster_clients.iter().map(spawn_worker).collect();
+            let sender_threads: Vec<_> = self.cluster_clients.iter().map(spawn_worker).collect();
             let summary =
-                self.queue_batches(target, &existing_keys, batch_sender, queue, on_progress);
-            for sender in senders {
+                self.queue_batches(target, &existing_keys, batch_sender, batch_queue, on_progress);
+            for sender in sender_threads {
                 match sender.join() {
                     Ok(result) => result?,
                     Err(panic) => std::panic::resume_unwind(panic),
@@ -233,7 +239,7 @@ impl TableLoader<'_> {
             batch_sender.rejected_items.into_inner().unwrap_or_else(PoisonError::into_inner);
         report.items -= report.rejected_items.len() as u64;
         let mut item_count = 0;
-        self.for_each_key(target, n, &mut |_| item_count += 1)?;
+        self.for_each_key(target, replication_factor, &mut |_| item_count += 1)?;
         let now_us = self.clock.now_us();
         let expired_items =
             expiry_times.iter().take_while(|(expires_at_us, _)| *expires_at_us <= now_us);
@@ -251,10 +257,11 @@ impl TableLoader<'_> {
     fn for_each_key(
         &self,
         target: &RestoreTarget,
-        n: u32,
+        replication_factor: u32,
         visit: &mut dyn FnMut(&ItemKey),
     ) -> Result<(), BackupError> {
-        let request = key_scan_request(self.cluster, &target.target_name, n, (1, 1));
+        let request =
+            key_scan_request(self.cluster, &target.target_name, replication_factor, (1, 1));
         let mut cursor = None;
         loop {
             let (records, next_cursor, _) =
@@ -271,8 +278,8 @@ impl TableLoader<'_> {
         }
     }
 
-    /// Reads the table's items from the backup and queues those missing from the cluster in
-    /// batches.
+    /// Reads the table's items from the backup, and queues batches of the items that the cluster
+    /// does not have yet.
     fn queue_batches(
         &self,
         target: &RestoreTarget,
@@ -284,8 +291,8 @@ impl TableLoader<'_> {
         let mut report = target.empty_report(self.cluster)?;
         let mut expiry_times = BTreeSet::new();
         let mut progress = Progress { stage: target.target_name.clone(), ..Progress::default() };
-        let (mut batch, mut item) = (ItemBatch::default(), Vec::new());
-        let flush = |batch: &mut ItemBatch| {
+        let (mut batch, mut encoded_item) = (ItemBatch::default(), Vec::new());
+        let flush_batch = |batch: &mut ItemBatch| {
             let batch = std::mem::take(batch);
             batch_sender.semaphore.acquire(batch.body.len());
             let result = queue.send(batch);
@@ -299,34 +306,35 @@ impl TableLoader<'_> {
             self.file,
             &target.source_name,
             &target.table_backup,
-            &mut |key, set| {
-                let is_present = existing_keys.contains(&key_hash(&key));
-                let Some(record) = report.prepare_item(self.plan, (key, set), self.clock.now_us())
+            &mut |key, sibling_set| {
+                let is_already_restored = existing_keys.contains(&key_hash(&key));
+                let Some(record) =
+                    report.prepare_item(self.plan, (key, sibling_set), self.clock.now_us())
                 else {
                     return Ok(());
                 };
-                if let BackupRecord::Item(_, _, set) = &record
-                    && let Some(expires_at_us) = set.expires_at_us()
+                if let BackupRecord::Item(_, _, sibling_set) = &record
+                    && let Some(expires_at_us) = sibling_set.expires_at_us()
                 {
                     expiry_times.insert((expires_at_us, report.items));
                 }
                 progress.items += 1;
-                if is_present {
+                if is_already_restored {
                     return Ok(());
                 }
-                item.clear();
-                backup_stream::write(record, &mut item);
-                if batch.is_full(item.len()) {
+                encoded_item.clear();
+                backup_stream::write(record, &mut encoded_item);
+                if batch.is_full(encoded_item.len()) {
                     progress.bytes += batch.body.len() as u64;
                     on_progress(&progress);
-                    flush(&mut batch)?;
+                    flush_batch(&mut batch)?;
                 }
-                batch.add(&item);
+                batch.add(&encoded_item);
                 Ok(())
             },
         )?;
         if !batch.end_offsets.is_empty() {
-            flush(&mut batch)?;
+            flush_batch(&mut batch)?;
         }
         Ok(LoadSummary { report, expiry_times })
     }

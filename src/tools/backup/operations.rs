@@ -12,42 +12,42 @@ use serde_json::{Map, Value, json};
 pub struct RestoreStrategy {
     /// Given the target and current values, returns the operations that add what is missing.
     /// Returns `None` if the target has the wrong JSON type.
-    diff: fn(&Value, &Value) -> Option<Vec<Value>>,
+    diff_operations: fn(&Value, &Value) -> Option<Vec<Value>>,
     /// Returns an operation that leaves the given value unchanged.
-    no_op: fn(&Value) -> Value,
+    build_no_op: fn(&Value) -> Value,
 }
 
 static STRATEGIES: [RestoreStrategy; 4] = [
     // Restore strategy for a shopping cart with quantities (`or-cart`).
     RestoreStrategy {
-        diff: |target, current| {
+        diff_operations: |target, current| {
             let set = |(name, quantity)| json!({"set": name, "quantity": quantity});
             Some(differing_entries(target, current)?.into_iter().map(set).collect())
         },
-        no_op: |current| json!({"remove": unused_name(current)}),
+        build_no_op: |current| json!({"remove": unused_name(current)}),
     },
     // Restore strategy for a last-write-wins map (`lww-map`).
     RestoreStrategy {
-        diff: |target, current| {
+        diff_operations: |target, current| {
             let fields = differing_entries(target, current)?;
             let is_empty = fields.is_empty();
             let set = json!({"set": fields});
             Some((!is_empty).then_some(set).into_iter().collect())
         },
-        no_op: |current| json!({"unset": [unused_name(current)]}),
+        build_no_op: |current| json!({"unset": [unused_name(current)]}),
     },
     // Restore strategy for a counter (`pn-counter`).
     RestoreStrategy {
-        diff: |target, current| {
+        diff_operations: |target, current| {
             let missing = target.as_i64()?.checked_sub(current.as_i64().unwrap_or_default())?;
             let add = json!({"add": missing});
             Some((missing != 0).then_some(add).into_iter().collect())
         },
-        no_op: |_| json!({"add": 0}),
+        build_no_op: |_| json!({"add": 0}),
     },
     // Restore strategy for an observed-remove set (`or-set`).
     RestoreStrategy {
-        diff: |target, current| {
+        diff_operations: |target, current| {
             let current_elements = current.as_array().map_or(&[][..], Vec::as_slice);
             let target_entries =
                 target.as_array()?.iter().filter(|value| !current_elements.contains(value));
@@ -55,7 +55,7 @@ static STRATEGIES: [RestoreStrategy; 4] = [
             let add = json!({"add_all": missing});
             Some((!missing.is_empty()).then_some(add).into_iter().collect())
         },
-        no_op: |current| json!({"remove": unused_element(current)}),
+        build_no_op: |current| json!({"remove": unused_element(current)}),
     },
 ];
 
@@ -68,18 +68,18 @@ fn differing_entries(target: &Value, current: &Value) -> Option<Map<String, Valu
 }
 
 /// Returns a key that is not in the JSON object.
-fn unused_name(current: &Value) -> String {
-    let mut names = (0_u64..).map(|number| number.to_string());
-    let unused = names.find(|name| current.get(name).is_none());
-    unused.unwrap_or_default()
+fn unused_name(current_object: &Value) -> String {
+    let mut candidate_names = (0_u64..).map(|number| number.to_string());
+    let free_name = candidate_names.find(|name| current_object.get(name).is_none());
+    free_name.unwrap_or_default()
 }
 
 /// Returns an element that is not in the JSON array.
-fn unused_element(current: &Value) -> Value {
-    let current_elements = current.as_array().map_or(&[][..], Vec::as_slice);
+fn unused_element(current_array: &Value) -> Value {
+    let current_elements = current_array.as_array().map_or(&[][..], Vec::as_slice);
     let mut elements = (0_u64..).map(Value::from);
-    let unused = elements.find(|element| !current_elements.contains(element));
-    unused.unwrap_or_default()
+    let free_element = elements.find(|element| !current_elements.contains(element));
+    free_element.unwrap_or_default()
 }
 
 impl RestoreStrategy {
@@ -90,25 +90,25 @@ impl RestoreStrategy {
         apply: impl Fn(&[Value]) -> Option<Value>,
     ) -> Option<&'static RestoreStrategy> {
         STRATEGIES.iter().find(|strategy| {
-            let operations = strategy.operations(target, &Value::Null, true);
+            let operations = strategy.restore_operations(target, &Value::Null, true);
             operations.and_then(|operations| apply(&operations)).as_ref() == Some(target)
         })
     }
 
-    /// Returns the operations that take `current` back to `target`, or `None` if the strategy does
-    /// not fit. If nothing is missing, the list is empty, or holds one no-op if `force_write` is
-    /// set.
-    pub fn operations(
+    /// Returns the CRDT operations that restore the value `current` to `target`, or `None` if
+    /// `target` has the wrong JSON type. If no change is needed, the list is empty unless
+    /// `force_write` is set, which adds one no-op.
+    pub fn restore_operations(
         &self,
         target: &Value,
         current: &Value,
         force_write: bool,
     ) -> Option<Vec<Value>> {
-        let mut operations = (self.diff)(target, current)?;
-        if operations.is_empty() && force_write {
-            operations.push((self.no_op)(current));
+        let mut restore_operations = (self.diff_operations)(target, current)?;
+        if restore_operations.is_empty() && force_write {
+            restore_operations.push((self.build_no_op)(current));
         }
-        Some(operations)
+        Some(restore_operations)
     }
 }
 
@@ -137,7 +137,9 @@ mod tests {
         let resolver =
             ValueResolver::new("t", TableDefinition::default(), Some(&module), &mut module_cache);
         let resolver = resolver.expect("a view");
-        move |operations| resolver.value_after(&ItemKey::new(TableId(0), b"k", None), operations)
+        move |operations| {
+            resolver.value_after_operations(&ItemKey::new(TableId(0), b"k", None), operations)
+        }
     }
 
     #[test]
@@ -162,23 +164,29 @@ mod tests {
         ] {
             let strategy =
                 RestoreStrategy::detect(&target, built_in_applier(reconciler)).expect(reconciler);
-            let actual = strategy.operations(&target, &current, false).expect(reconciler);
+            let actual = strategy.restore_operations(&target, &current, false).expect(reconciler);
             assert_eq!(json!(actual), expected, "{reconciler}");
         }
     }
 
     #[test]
     fn forced_write_uses_no_op_when_nothing_is_missing() {
-        for (reconciler, empty) in [
+        for (reconciler, empty_value) in [
             ("or-cart", json!({})),
             ("lww-map", json!({})),
             ("pn-counter", json!(0)),
             ("or-set", json!([])),
         ] {
-            let apply = built_in_applier(reconciler);
-            let strategy = RestoreStrategy::detect(&empty, &apply).expect(reconciler);
-            let no_op = strategy.operations(&empty, &Value::Null, true).expect(reconciler);
-            assert_eq!((no_op.len(), apply(&no_op)), (1, Some(empty)), "{reconciler}");
+            let apply_operations = built_in_applier(reconciler);
+            let strategy =
+                RestoreStrategy::detect(&empty_value, &apply_operations).expect(reconciler);
+            let no_op =
+                strategy.restore_operations(&empty_value, &Value::Null, true).expect(reconciler);
+            assert_eq!(
+                (no_op.len(), apply_operations(&no_op)),
+                (1, Some(empty_value)),
+                "{reconciler}"
+            );
         }
     }
 

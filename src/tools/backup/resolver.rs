@@ -61,7 +61,7 @@ impl ModuleCache {
     }
 }
 
-/// Resolves the sibling sets of one table to values, using the table's module.
+/// Resolves the sibling sets of one table to values, using the table's WASM reconciler module.
 pub struct ValueResolver {
     table: Table,
     sandbox: Option<Arc<DryRunSandbox>>,
@@ -93,23 +93,28 @@ impl ValueResolver {
     }
 
     /// Builds the backup row for an item's sibling set.
-    pub fn backup_item(&self, key: &ItemKey, state: StateHash, set: SiblingSet) -> BackupItem {
-        let written_us = set.newest_us();
-        let encoded_siblings = (!self.columns_are_lossless(&set))
-            .then(|| backup_stream::encode_row(key, set.clone(), state));
-        let siblings = u32::try_from(set.len()).unwrap_or(u32::MAX);
+    pub fn backup_item(
+        &self,
+        key: &ItemKey,
+        state_hash: StateHash,
+        sibling_set: SiblingSet,
+    ) -> BackupItem {
+        let written_us = sibling_set.newest_us();
+        let encoded_siblings = (!self.columns_are_lossless(&sibling_set))
+            .then(|| backup_stream::encode_row(key, sibling_set.clone(), state_hash));
+        let siblings = u32::try_from(sibling_set.len()).unwrap_or(u32::MAX);
         let (_, partition_key, sort_key) = key.parts();
         let mut item = BackupItem {
             table: self.table.name.to_string(),
             partition_key: TextOrBytes::new(partition_key),
             sort_key: sort_key.map(TextOrBytes::new),
             written_at: rfc3339(written_us),
-            expires: set.expires_at_us().and_then(format_expiry),
+            expires: sibling_set.expires_at_us().and_then(format_expiry),
             siblings,
             encoded_siblings,
             ..BackupItem::default()
         };
-        let response = render_with_module(&self.table, key, set, |request| {
+        let response = render_with_module(&self.table, key, sibling_set, |request| {
             let sandbox = self.sandbox.as_ref();
             sandbox.map_or(ModuleResponse::Missing, |sandbox| sandbox.run(request).0)
         });
@@ -120,10 +125,10 @@ impl ValueResolver {
                 item.content_type = Some(content_type.to_owned());
                 item.expires = value.expires_at_us.and_then(format_expiry);
             }
-            Response::Siblings { set, .. } => {
-                item.conflict = Some(item_json::siblings_json_string(&set))
+            Response::Siblings { set: sibling_set, .. } => {
+                item.conflict = Some(item_json::siblings_json_string(&sibling_set))
             }
-            // The module merged the siblings to "absent", so there is no value to store.
+            // Store no value: the reconciler's merge result is that the item does not exist.
             _ => {}
         }
         item
@@ -131,32 +136,32 @@ impl ValueResolver {
 
     /// Returns the response that a client would get for this sibling set, and the merged state if
     /// the module ran.
-    pub fn resolve(
+    pub fn resolve_siblings(
         &self,
         key: &ItemKey,
-        set: SiblingSet,
+        sibling_set: SiblingSet,
         now_us: u64,
     ) -> (Response, Option<Bytes>) {
-        if self.table.has_expired(&set, now_us) {
+        if self.table.has_expired(&sibling_set, now_us) {
             return (Response::Absent { context: None }, None);
         }
-        let mut state = None;
-        let response = render_with_module(&self.table, key, set, |request| {
+        let mut merged_state = None;
+        let response = render_with_module(&self.table, key, sibling_set, |request| {
             let sandbox = self.sandbox.as_ref();
             let reply = sandbox.map_or(ModuleResponse::Missing, |sandbox| sandbox.run(request).0);
             if let ModuleResponse::Done { value, .. } = &reply {
-                state.clone_from(value);
+                merged_state.clone_from(value);
             }
             reply
         });
-        (response, state)
+        (response, merged_state)
     }
 
     /// Applies operations to an empty item and returns the resulting JSON value, or `None` if the
     /// data type rejects them.
-    pub fn value_after(&self, key: &ItemKey, operations: &[Value]) -> Option<Value> {
-        let (_, view) = self.apply_operations(key, operations)?;
-        serde_json::from_slice(&view).ok()
+    pub fn value_after_operations(&self, key: &ItemKey, operations: &[Value]) -> Option<Value> {
+        let (_, rendered_value) = self.apply_operations(key, operations)?;
+        serde_json::from_slice(&rendered_value).ok()
     }
 
     /// Applies operations to an empty item and returns the resulting state and rendered value, or
@@ -172,8 +177,8 @@ impl ValueResolver {
             validate_only: false,
             render: true,
             max_output_bytes: self.table.definition.max_value_bytes,
-            other_versions: Arc::default(),
-            is_substitute: false,
+            fallback_digests: Arc::default(),
+            is_fallback_module: false,
         };
         let bodies = operations.iter().map(Value::to_string);
         match sandbox.apply_operations(&request, bodies.map(Bytes::from)) {
@@ -184,14 +189,14 @@ impl ValueResolver {
         }
     }
 
-    /// Returns true if the sibling set can be rebuilt from the plain columns, so that it need not
-    /// be stored separately.
+    /// Returns true if the sibling set can be rebuilt from the backup row's value and metadata
+    /// columns, so that no encoded copy of the siblings is needed.
     fn columns_are_lossless(&self, set: &SiblingSet) -> bool {
         let mut versions = set.siblings();
         let Some((_, version)) = versions.next().filter(|_| set.len() == 1) else {
             return false;
         };
-        // Always store the sibling set for data type tables and strict tables: the plain columns
+        // Always store the encoded sibling set for CRDT tables and strict tables: the other columns
         // hold neither CRDT state nor a strict item's version.
         let needs_raw_state = self.table.is_data_type() || self.table.definition.is_strict();
         !needs_raw_state && version.written_at_us == set.newest_us()

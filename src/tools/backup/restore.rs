@@ -27,7 +27,7 @@ use crate::file::BackupFile;
 use crate::item::parse_time_us;
 use crate::loader::TableLoader;
 use crate::table_setup::{
-    self, PENDING_RECREATION, TableSpec, drop_empty_table, is_empty, reduced_replication,
+    self, PENDING_RECREATION, TableSpec, drop_empty_table, is_table_empty, reduced_replication,
 };
 use crate::validation::RestoreValidator;
 use crate::verify::{self, CheckedRow, for_each_row};
@@ -49,9 +49,10 @@ pub struct RestorePlan {
     /// names.
     pub table: Option<(String, String)>,
     /// Whether only the access keys are restored.
-    pub only_keys: bool,
-    /// Restore from the latest run that finished by this time, or exactly to this time for tables
-    /// with history. `None` selects the latest run.
+    pub only_access_keys: bool,
+    /// Time to restore to. Tables with a change history are restored to exactly this time; other
+    /// tables come from the latest backup run finished by then. `None` selects the latest backup
+    /// run.
     pub at_us: Option<u64>,
     /// Whether to remove the expiry time from restored items.
     pub never_expires: bool,
@@ -71,8 +72,8 @@ pub struct TableRestoreReport {
     pub expired_items: u64,
     /// Finish time of the latest backup run that read the table.
     pub finished_at: String,
-    /// The original and the reduced replication factor, if the cluster is too small for the
-    /// original.
+    /// The original and the reduced replication factor, if the cluster has too few nodes for the
+    /// table's original quorums.
     pub reduced_replication: Option<(u32, u32)>,
     /// Items that the cluster rejected, with the reasons. The restored table was opened to clients
     /// without these items.
@@ -88,9 +89,9 @@ pub struct TableRestoreFailure {
     pub is_retryable: bool,
     /// Whether the table was created and is still closed to clients. Rerunning the command resumes
     /// its restore.
-    pub is_closed: bool,
+    pub is_closed_to_clients: bool,
     /// Whether the restore failed because no node responded.
-    is_unreachable: bool,
+    is_cluster_unreachable: bool,
 }
 
 /// The result of a restore.
@@ -122,7 +123,8 @@ pub struct RestoreTarget {
     run_id: String,
     /// Whether this resumes an interrupted restore.
     pub resumed: bool,
-    /// An existing empty table with the target name, which is dropped first.
+    /// An existing empty table with the target name, which is dropped before the restored table is
+    /// created.
     table_to_replace: Option<ExistingTable>,
 }
 
@@ -134,8 +136,13 @@ pub fn restore(
 ) -> Result<RestoreReport, BackupError> {
     let file = BackupFile::open(&plan.file, false)?;
     file.use_scan_cache()?;
-    if plan.only_keys {
-        return restore_keys(plan, cluster_clients, &file, backup_at(&file, plan.at_us)?.1);
+    if plan.only_access_keys {
+        return restore_only_access_keys(
+            plan,
+            cluster_clients,
+            &file,
+            latest_run_finished_by(&file, plan.at_us)?.1,
+        );
     }
     let (run_number, finished_at, mut tables) = select_tables(&file, plan)?;
     let dropped_tables =
@@ -153,7 +160,7 @@ pub fn restore(
     check_manifest(&file, plan)?;
     check_modules(&file, &tables)?;
     let cluster_client = &cluster_clients[0];
-    let cluster = cluster_client.cluster()?;
+    let cluster = cluster_client.fetch_cluster_info()?;
     let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
     let existing = cluster_client.tables()?;
@@ -171,9 +178,9 @@ pub fn restore(
         plan,
         cluster_client,
         cluster: &cluster,
-        // This is a resumed restore if some table still carries its run id. A restore creates all
-        // tables before it opens the first, so any non-empty tables were then loaded by the earlier
-        // attempt.
+        // The restore is resuming if some table's `restoring` setting still matches the run id
+        // prefix. Non-empty tables are then known to come from the earlier attempt, because a
+        // restore creates all tables before opening any to clients.
         is_resuming: existing.iter().any(|existing| is_being_restored_by(existing, &run_id_prefix)),
         run_id_prefix,
     };
@@ -196,7 +203,7 @@ pub fn restore(
 }
 
 /// Restores only the access keys.
-fn restore_keys(
+fn restore_only_access_keys(
     plan: &RestorePlan,
     cluster_clients: &[ClusterClient],
     file: &BackupFile<'_>,
@@ -204,13 +211,17 @@ fn restore_keys(
 ) -> Result<RestoreReport, BackupError> {
     let mut report = RestoreReport { finished_at, ..RestoreReport::default() };
     check_manifest(file, plan)?;
-    let clock =
-        check_endpoints(cluster_clients, &cluster_clients[0].cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
+    let clock = check_endpoints(
+        cluster_clients,
+        &cluster_clients[0].fetch_cluster_info()?.id,
+        CLUSTER_CHECK_TIMEOUT,
+    )?;
     access_keys::restore_access_keys(file, &cluster_clients[0], clock, &mut report)?;
     Ok(report)
 }
 
-/// Computes a table's report without writing, assuming that the cluster would accept every item.
+/// Computes a table's restore report without writing anything, assuming that the cluster would
+/// accept every item.
 fn dry_run_table(
     loader: &TableLoader<'_>,
     target: &RestoreTarget,
@@ -228,8 +239,9 @@ fn dry_run_table(
     Ok(table_report)
 }
 
-/// Creates all tables, then loads and opens them one at a time. A failed table is reported and does
-/// not block the others. In a single-table restore, the failure is returned as an error.
+/// Creates all tables, then loads each table and opens it to clients. A failed table is reported
+/// and does not block the other tables. In a single-table restore, the failure is returned as an
+/// error.
 fn restore_tables(
     loader: &TableLoader<'_>,
     targets: Vec<RestoreTarget>,
@@ -238,11 +250,12 @@ fn restore_tables(
 ) -> Result<(), BackupError> {
     let mut created_targets = Vec::new();
     for target in targets {
-        let outcome = report.try_step(loader, &target, false, || target.create_table(loader))?;
+        let outcome =
+            report.try_restore_step(loader, &target, false, || target.create_table(loader))?;
         created_targets.extend(outcome.map(|()| target));
     }
     for target in &created_targets {
-        let table_report = report.try_step(loader, target, true, || {
+        let table_report = report.try_restore_step(loader, target, true, || {
             let table_report = loader.load_table(target, on_progress)?;
             loader.cluster_clients[0]
                 .patch_table(&target.target_name, &json!({"restoring": null}))?;
@@ -254,18 +267,21 @@ fn restore_tables(
 }
 
 impl RestoreReport {
-    /// Runs one restore step for a table. On failure, records the reason and returns `None`. Once
-    /// the cluster has been unreachable, later steps are skipped.
-    fn try_step<T>(
+    /// Runs `step`, which creates or loads one table. On failure, records the reason and returns
+    /// `None`. Skips the call if an earlier table failed because the cluster was unreachable.
+    fn try_restore_step<T>(
         &mut self,
         loader: &TableLoader<'_>,
         target: &RestoreTarget,
-        is_closed: bool,
+        is_closed_to_clients: bool,
         step: impl FnOnce() -> Result<T, BackupError>,
     ) -> Result<Option<T>, BackupError> {
         let name = target.target_name.clone();
-        if let Some(outage) = self.failed_tables.iter().find(|failure| failure.is_unreachable) {
-            let failure = TableRestoreFailure { name, is_closed, ..outage.clone() };
+        if let Some(unreachable_failure) =
+            self.failed_tables.iter().find(|failure| failure.is_cluster_unreachable)
+        {
+            let failure =
+                TableRestoreFailure { name, is_closed_to_clients, ..unreachable_failure.clone() };
             self.failed_tables.push(failure);
             return Ok(None);
         }
@@ -277,8 +293,8 @@ impl RestoreReport {
                     name,
                     reason: error.to_string(),
                     is_retryable: error.is_unavailable(),
-                    is_closed,
-                    is_unreachable: matches!(error, BackupError::Client(_)),
+                    is_closed_to_clients,
+                    is_cluster_unreachable: matches!(error, BackupError::Client(_)),
                 });
                 Ok(None)
             }
@@ -287,7 +303,8 @@ impl RestoreReport {
 }
 
 impl RestoreTarget {
-    /// Creates the table, closed to clients, unless an earlier attempt already did.
+    /// Creates the target table with client access blocked, unless an earlier restore attempt
+    /// already created it.
     fn create_table(&self, loader: &TableLoader<'_>) -> Result<(), BackupError> {
         if self.resumed {
             return Ok(());
@@ -318,7 +335,8 @@ impl RestoreTarget {
 }
 
 impl TableRestoreReport {
-    /// Counts an item and returns the record to send, or `None` if the item has expired.
+    /// Counts a backed-up item in this report and returns the record to send to the cluster, or
+    /// `None` if the item has expired.
     pub fn prepare_item(
         &mut self,
         plan: &RestorePlan,
@@ -338,8 +356,8 @@ impl TableRestoreReport {
     }
 }
 
-/// Fails if the backup's tables, modules or access keys do not match their stored hash, unless the
-/// plan skips corruption.
+/// Fails if the backup's table definitions, modules or access keys do not match their stored hash,
+/// unless `plan.skip_corrupt` is set.
 fn check_manifest(file: &BackupFile<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
     if plan.skip_corrupt || manifest_is_intact(file)? {
         Ok(())
@@ -352,7 +370,7 @@ fn check_manifest(file: &BackupFile<'_>, plan: &RestorePlan) -> Result<(), Backu
     }
 }
 
-/// Fails if the module of any of these tables is corrupt.
+/// Fails if the backed-up reconciler module of any of `tables` is corrupt.
 fn check_modules(
     file: &BackupFile<'_>,
     tables: &[(String, TableBackup)],
@@ -364,7 +382,10 @@ fn check_modules(
 }
 
 /// Returns the number and finish time of the latest backup run that finished by `at_us`.
-pub fn backup_at(file: &BackupFile<'_>, at_us: Option<u64>) -> Result<(i64, String), BackupError> {
+pub fn latest_run_finished_by(
+    file: &BackupFile<'_>,
+    at_us: Option<u64>,
+) -> Result<(i64, String), BackupError> {
     let backups = || -> rusqlite::Result<Vec<(i64, String)>> {
         let sql = "SELECT backup, finished_at FROM backups ORDER BY backup DESC";
         let mut backups = file.connection.prepare(sql)?;
@@ -396,23 +417,25 @@ fn select_tables(
     file: &BackupFile<'_>,
     plan: &RestorePlan,
 ) -> Result<(i64, String, TableBackups), BackupError> {
-    let is_wanted = |name: &String| plan.table.as_ref().is_none_or(|(table, _)| table == name);
+    let is_selected_table =
+        |name: &String| plan.table.as_ref().is_none_or(|(table, _)| table == name);
     let mut restore_points = history::restore_points(file, plan.at_us)?;
-    restore_points.retain(|name, _| is_wanted(name));
-    let (mut tables, (run_number, finished_at)) = match backup_at(file, plan.at_us) {
+    restore_points.retain(|name, _| is_selected_table(name));
+    let (mut tables, (run_number, finished_at)) = match latest_run_finished_by(file, plan.at_us) {
         Ok(run) => (verify::tables_as_of(file, run.0)?, run),
-        // A table's history can reach back before the first backup run, so a point-in-time restore
-        // may still be possible.
+        // Fall back to the latest backup run: a table's change history can reach back before the
+        // first run, which still allows a point-in-time restore.
         Err(_) if plan.table.is_some() && !restore_points.is_empty() => {
-            (Vec::new(), backup_at(file, None)?)
+            (Vec::new(), latest_run_finished_by(file, None)?)
         }
         Err(error) => return Err(error),
     };
-    tables.retain(|(name, _)| is_wanted(name));
+    tables.retain(|(name, _)| is_selected_table(name));
     for (name, (run, restore_point_us)) in restore_points {
-        let is_dropped =
-            tables.iter().any(|(other, table_backup)| *other == name && table_backup.is_dropped);
-        tables.retain(|(other, _)| *other != name);
+        let is_dropped = tables
+            .iter()
+            .any(|(other_name, table_backup)| *other_name == name && table_backup.is_dropped);
+        tables.retain(|(other_name, _)| *other_name != name);
         let table_backup = table_backup_as_of(file, &name, run)?.map(|table_backup| TableBackup {
             is_dropped,
             finished_at: rfc3339(restore_point_us),
@@ -421,7 +444,7 @@ fn select_tables(
         });
         tables.extend(table_backup.map(|table_backup| (name, table_backup)));
     }
-    tables.sort_by(|(one, _), (other, _)| one.cmp(other));
+    tables.sort_by(|(left_name, _), (other_name, _)| left_name.cmp(other_name));
     match (&plan.table, tables.is_empty()) {
         (Some((table, _)), true) => Err(BackupError::NoSuchTable(table.clone(), "in the file")),
         _ => Ok((run_number, finished_at, tables)),
@@ -434,9 +457,9 @@ fn find_corrupt_items(
     tables: &[(String, TableBackup)],
     on_progress: ProgressCallback<'_>,
 ) -> Result<Vec<(String, String)>, BackupError> {
-    let runs: BTreeMap<&str, i64> =
+    let run_number_by_table: BTreeMap<&str, i64> =
         tables.iter().map(|(name, table_backup)| (&**name, table_backup.run_number)).collect();
-    let oldest_run = runs.values().copied().min().unwrap_or_default();
+    let oldest_run = run_number_by_table.values().copied().min().unwrap_or_default();
     let mut corrupt_items = Vec::new();
     let mut validator = RestoreValidator::new(tables);
     let mut progress = Progress { stage: "checking the file".to_owned(), ..Progress::default() };
@@ -447,16 +470,17 @@ fn find_corrupt_items(
         }
         match row {
             CheckedRow::Corrupt { superseded_by_run, .. }
-                if superseded_by_run.is_some_and(|until| until <= oldest_run) => {}
+                if superseded_by_run
+                    .is_some_and(|superseding_run| superseding_run <= oldest_run) => {}
             CheckedRow::Corrupt { name, reason, .. } if validator.may_contain(&name) => {
                 corrupt_items.push((name, reason))
             }
             CheckedRow::Intact(stored_item)
-                if runs
+                if run_number_by_table
                     .get(&*stored_item.item.table)
                     .is_some_and(|run| stored_item.existed_in_run(*run)) =>
             {
-                let reason = validator.check(&stored_item.item);
+                let reason = validator.check_item(&stored_item.item);
                 corrupt_items
                     .extend(reason.map(|reason| (stored_item.item.name(), reason.to_owned())));
             }
@@ -487,17 +511,18 @@ fn corruption_error(corrupt_items: &[(String, String)]) -> BackupError {
 }
 
 /// Returns true if the table is being loaded by a restore whose run id starts with `run_id_prefix`.
-fn is_being_restored_by(existing: &ExistingTable, run_id_prefix: &str) -> bool {
-    let run = existing.definition.restoring.as_ref();
-    run.is_some_and(|run| run.starts_with(run_id_prefix))
+fn is_being_restored_by(existing_table: &ExistingTable, run_id_prefix: &str) -> bool {
+    let run_id = existing_table.definition.restoring.as_ref();
+    run_id.is_some_and(|run_id| run_id.starts_with(run_id_prefix))
 }
 
-/// Decides for each table whether to create, resume or skip it.
+/// Decides for each backed-up table whether to start, resume or skip its restore.
 struct RestorePlanner<'a> {
     plan: &'a RestorePlan,
     cluster_client: &'a ClusterClient,
     cluster: &'a ClusterInfo,
-    /// Identifies the backup run, the scope (one table or all) and the restore time.
+    /// Prefix of the restore's run id. Encodes the backup run, the scope (one table or all) and the
+    /// restore time.
     run_id_prefix: String,
     /// Whether an earlier attempt of the same restore is unfinished.
     is_resuming: bool,
@@ -526,17 +551,17 @@ impl RestorePlanner<'_> {
     /// error if the target name is in use.
     fn plan_target(
         &self,
-        existing: Option<&ExistingTable>,
+        existing_table: Option<&ExistingTable>,
         source_name: String,
         target_name: String,
         table_backup: TableBackup,
     ) -> Result<Option<RestoreTarget>, BackupError> {
         let new_run_id = || format!("{}{}", self.run_id_prefix, SystemClock::new().now().wall_us);
         let restores_all_tables = self.plan.table.is_none();
-        let (run_id, resumed) = match existing {
+        let (run_id, resumed) = match existing_table {
             None => (new_run_id(), false),
-            Some(existing) => match &existing.definition.restoring {
-                Some(run_id) if is_being_restored_by(existing, &self.run_id_prefix) => {
+            Some(existing_table) => match &existing_table.definition.restoring {
+                Some(run_id) if is_being_restored_by(existing_table, &self.run_id_prefix) => {
                     (run_id.to_string(), true)
                 }
                 // Start this table over with a new run id: an earlier restore attempt was
@@ -552,7 +577,7 @@ impl RestorePlanner<'_> {
                     )));
                 }
                 None if restores_all_tables
-                    && is_empty(self.cluster_client, self.cluster, existing)? =>
+                    && is_table_empty(self.cluster_client, self.cluster, existing_table)? =>
                 {
                     (new_run_id(), false)
                 }
@@ -571,7 +596,7 @@ impl RestorePlanner<'_> {
             table_backup,
             run_id,
             resumed,
-            table_to_replace: existing.filter(|_| !resumed).cloned(),
+            table_to_replace: existing_table.filter(|_| !resumed).cloned(),
         }))
     }
 }

@@ -29,7 +29,7 @@ use crate::cpu_yield::CpuYielder;
 use crate::file::{BackupFile, ITEM_COLUMNS, remove_staging_file};
 use crate::resolver::{ModuleCache, ValueResolver};
 use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
-use crate::table_setup::majority;
+use crate::table_setup::majority_quorum;
 use crate::{BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history};
 
 /// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
@@ -46,12 +46,13 @@ pub struct BackupPlan {
     pub file: PathBuf,
     /// The tables to back up; empty for all.
     pub tables: Vec<String>,
-    /// Retention period for earlier runs, in microseconds. `None` keeps the file's current setting.
+    /// Retention period for earlier backup runs, in microseconds. `None` keeps the period stored in
+    /// the backup file.
     pub retention_us: Option<u64>,
     /// Whether to read every item instead of making an incremental backup.
-    pub full: bool,
+    pub is_full_backup: bool,
     /// Read quorum. `None` means a majority of the replicas.
-    pub r: Option<u32>,
+    pub read_quorum: Option<u32>,
     /// Dropped tables to remove from the backup file.
     pub tables_to_remove: Vec<String>,
 }
@@ -65,13 +66,13 @@ pub struct BackupReport {
     /// Number of items read from the cluster: the changed items and the other items in their hash
     /// buckets.
     pub items_read: u64,
-    /// Number of items created or changed since the previous run.
+    /// Number of items created or changed since the previous backup run.
     pub items_changed: u64,
     pub items_deleted: u64,
     pub tables: Vec<String>,
     /// Tables that the cluster no longer has.
     pub dropped_tables: Vec<String>,
-    /// Whether this run resumed an interrupted run.
+    /// Whether this backup run continued from the checkpoint of an interrupted run.
     pub resumed: bool,
     /// Finish time by the cluster's clock, in microseconds since the Unix epoch.
     pub finished_us: u64,
@@ -88,7 +89,7 @@ fn staging_path(file: &Path) -> PathBuf {
 const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Backs up the cluster, resuming an interrupted run if there is one.
-pub fn run(
+pub fn run_backup(
     plan: &BackupPlan,
     cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
@@ -107,7 +108,8 @@ pub fn run(
     if !first_report.resumed {
         return Ok(first_report);
     }
-    // The resumed run may have staged most of its items long ago, so run again to catch up.
+    // Run a second, incremental backup, because the resumed run may have read most of its items
+    // long ago.
     let catch_up_report = run_once(plan, cluster_clients, on_progress, &mut resumed)?;
     Ok(BackupReport {
         items_read: first_report.items_read + catch_up_report.items_read,
@@ -125,16 +127,16 @@ fn may_be_caused_by_stale_staging(error: &BackupError) -> bool {
         BackupError::Rejected { problem, .. } => {
             !problem.may_pass() && !matches!(problem.status, 401 | 403)
         }
-        BackupError::Sqlite { source: cluster_client, .. } => {
-            cluster_client.sqlite_error_code() != Some(rusqlite::ErrorCode::DiskFull)
+        BackupError::Sqlite { source: sqlite_error, .. } => {
+            sqlite_error.sqlite_error_code() != Some(rusqlite::ErrorCode::DiskFull)
         }
         BackupError::NotABackup(_) => true,
         _ => false,
     }
 }
 
-/// Performs one backup run. Sets `resumed` if it resumes an interrupted run, even when it then
-/// fails.
+/// Performs one backup run. Sets `resumed` to true when continuing an interrupted run, even if an
+/// error is then returned.
 fn run_once(
     plan: &BackupPlan,
     cluster_clients: &[ClusterClient],
@@ -144,7 +146,7 @@ fn run_once(
     let cluster_client = &cluster_clients[0];
     let backup_exists = plan.file.exists();
     let backup_file = if backup_exists { Some(BackupFile::open(&plan.file, false)?) } else { None };
-    let cluster = cluster_client.cluster()?;
+    let cluster = cluster_client.fetch_cluster_info()?;
     let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
     let started_us = clock.now_us();
@@ -152,15 +154,15 @@ fn run_once(
         check_same_cluster(backup_file, &cluster)?;
     }
     let path = staging_path(&plan.file);
-    let staging = BackupFile::open_staging(&path)?;
+    let staging_file = BackupFile::open_staging(&path)?;
     let cluster_tables = cluster_client.tables()?;
     let tables =
         plan_table_scans(plan, cluster_client, &cluster, &cluster_tables, backup_file.as_ref())?;
     *resumed =
-        prepare_staging(plan, &cluster, &tables, backup_file.as_ref(), &staging, started_us)?;
+        prepare_staging(plan, &cluster, &tables, backup_file.as_ref(), &staging_file, started_us)?;
     if !*resumed {
-        change_feed::save_cursors(&tables, cluster_client, &cluster, &staging)?;
-        fetch_checksums(&tables, &cluster, cluster_clients, &staging)?;
+        change_feed::save_cursors(&tables, cluster_client, &cluster, &staging_file)?;
+        fetch_checksums(&tables, &cluster, cluster_clients, &staging_file)?;
     }
     let previous_checksums = match &backup_file {
         Some(backup_file) => load_checksums(backup_file)?,
@@ -170,18 +172,20 @@ fn run_once(
         &tables,
         &cluster,
         &previous_checksums,
-        &load_checksums(&staging)?,
-        &staging,
+        &load_checksums(&staging_file)?,
+        &staging_file,
     )?;
-    let items_read = run_scan_jobs(plan, &cluster, &jobs, cluster_clients, &staging, on_progress)?;
+    let items_read =
+        run_scan_jobs(plan, &cluster, &jobs, cluster_clients, &staging_file, on_progress)?;
     for table in &tables {
-        commit::record_table(&staging, &table.info, table.module.as_ref(), table.r)?;
+        commit::record_table(&staging_file, &table.info, table.module.as_ref(), table.read_quorum)?;
     }
-    access_keys::save_access_keys(&staging, &cluster_client.access_keys()?)?;
+    access_keys::save_access_keys(&staging_file, &cluster_client.access_keys()?)?;
     let latest_run = backup_file.as_ref().map(commit::latest_run).transpose()?.flatten();
     drop(backup_file);
-    // Fetch the change history of strict tables, except in a resumed run, whose staged items may
-    // predate the run's start time. The follow-up run fetches the history instead.
+    // Fetch the change history of strict tables. A resumed backup run leaves this to the run that
+    // follows it, because items read before the interruption may be older than the resumed run's
+    // start time.
     if !*resumed {
         let run = history::BackupRunInfo {
             run_number: latest_run.map_or(1, |(run_number, _)| run_number + 1),
@@ -191,7 +195,7 @@ fn run_once(
         let file = backup_exists.then(|| BackupFile::open(&plan.file, true)).transpose()?;
         for table in tables.iter().filter(|table| table.info.definition.is_strict()) {
             history::fetch_history(
-                file.as_ref().unwrap_or(&staging),
+                file.as_ref().unwrap_or(&staging_file),
                 cluster_client,
                 &table.info,
                 run,
@@ -202,7 +206,7 @@ fn run_once(
         plan,
         &cluster,
         &cluster_tables,
-        staging,
+        staging_file,
         backup_exists,
         clock.now_us(),
     )?;
@@ -238,29 +242,31 @@ fn plan_table_scans(
     cluster_tables: &[TableInfo],
     backup_file: Option<&BackupFile<'_>>,
 ) -> Result<Vec<TableScanPlan>, BackupError> {
-    let exists = |name: &&String| cluster_tables.iter().any(|info| info.name == **name);
-    if let Some(name) = plan.tables_to_remove.iter().find(exists) {
+    let exists_in_cluster = |name: &&String| cluster_tables.iter().any(|info| info.name == **name);
+    if let Some(name) = plan.tables_to_remove.iter().find(exists_in_cluster) {
         return Err(BackupError::Unsupported(format!(
             "cannot forget table {name}, which still exists in the cluster; delete it first, or \
              select the tables to back up with --table"
         )));
     }
-    let is_wanted = |info: &&TableInfo| plan.tables.is_empty() || plan.tables.contains(&info.name);
+    let is_selected_table =
+        |info: &&TableInfo| plan.tables.is_empty() || plan.tables.contains(&info.name);
     for name in &plan.tables {
         if !cluster_tables.iter().any(|info| info.name == *name) {
             return Err(BackupError::NoSuchTable(name.clone(), "in the cluster"));
         }
     }
     // Skip partly restored tables: their items are already in a backup.
-    let is_open = |info: &&TableInfo| info.definition.restoring.is_none();
+    let is_open_to_clients = |info: &&TableInfo| info.definition.restoring.is_none();
     let checksummed_tables = match backup_file {
         Some(backup_file) => load_checksummed_tables(backup_file)?,
         None => BTreeMap::new(),
     };
     let mut module_cache = ModuleCache::default();
-    let tables = cluster_tables.iter().filter(is_wanted).filter(is_open).cloned();
+    let tables =
+        cluster_tables.iter().filter(is_selected_table).filter(is_open_to_clients).cloned();
     let tables = tables.map(|info| {
-        let module = cluster_client.module_of(&info)?;
+        let module = cluster_client.download_table_module(&info)?;
         let resolver = ValueResolver::new(
             &info.name,
             info.definition.clone(),
@@ -272,15 +278,20 @@ fn plan_table_scans(
             .transpose()?
             .flatten();
         let digest = module.as_ref().map(|module| module.digest.clone());
-        let same_module =
+        let is_module_unchanged =
             previous_backup.is_some_and(|previous_backup| previous_backup.module == digest);
-        let n = info.definition.n;
-        let r = plan.r.unwrap_or(majority(n, cluster)).min(n);
-        let id = table_id(cluster_client, &info.name, cluster, r)?;
+        let replication_factor = info.definition.n;
+        let read_quorum = plan
+            .read_quorum
+            .unwrap_or(majority_quorum(replication_factor, cluster))
+            .min(replication_factor);
+        let id = fetch_table_id(cluster_client, &info.name, cluster, read_quorum)?;
         // Use the stored checksums only if the table id still matches, because a recreated table
         // has a new id. Strict tables have no checksums.
         let has_checksums = id.is_some_and(|id| checksummed_tables.get(&info.name) == Some(&id.0));
-        let needs_full_scan = plan.full || !same_module || r < majority(n, cluster);
+        let needs_full_scan = plan.is_full_backup
+            || !is_module_unchanged
+            || read_quorum < majority_quorum(replication_factor, cluster);
         let stored_cursor = backup_file
             .map(|backup_file| backup_file.metadata(&change_feed::cursor_metadata_key(&info.name)));
         let stored_cursor = stored_cursor.transpose()?.flatten().filter(|_| !needs_full_scan);
@@ -292,11 +303,11 @@ fn plan_table_scans(
         };
         Ok(TableScanPlan {
             full_scan: needs_full_scan || !has_checksums && feed_changes.is_none(),
-            verify_stored: plan.full,
+            verify_stored_items: plan.is_full_backup,
             info,
             module,
             resolver,
-            r,
+            read_quorum,
             id,
             feed_changes,
         })
@@ -308,21 +319,22 @@ fn plan_table_scans(
 fn load_checksummed_tables(
     backup_file: &BackupFile<'_>,
 ) -> Result<BTreeMap<String, u64>, BackupError> {
-    let stored = backup_file.metadata("sums_of")?.unwrap_or_default();
-    Ok(serde_json::from_str(&stored).unwrap_or_default())
+    let table_ids_json = backup_file.metadata("sums_of")?.unwrap_or_default();
+    Ok(serde_json::from_str(&table_ids_json).unwrap_or_default())
 }
 
-/// Returns the table's id, or `None` if the node returns no checksums for it.
-fn table_id(
+/// Returns the table's id, taken from a partition checksum response, or `None` if the node returns
+/// no checksums.
+fn fetch_table_id(
     cluster_client: &ClusterClient,
     table: &str,
     cluster: &ClusterInfo,
-    r: u32,
+    read_quorum: u32,
 ) -> Result<Option<TableId>, BackupError> {
     let request = SegmentRequest {
         table,
         segment: (1, cluster.partitions),
-        r,
+        read_quorum,
         hashes_only: false,
         buckets: None,
     };
@@ -337,28 +349,30 @@ fn prepare_staging(
     cluster: &ClusterInfo,
     tables: &[TableScanPlan],
     backup_file: Option<&BackupFile<'_>>,
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
     started_us: u64,
 ) -> Result<bool, BackupError> {
-    let base_run = backup_file.map(commit::latest_run).transpose()?.flatten();
-    let base_run = base_run.map(|(run_number, checksum)| (run_number, checksum.to_string()));
+    let previous_run = backup_file.map(commit::latest_run).transpose()?.flatten();
+    let previous_run =
+        previous_run.map(|(run_number, checksum)| (run_number, checksum.to_string()));
     let tables = tables.iter().map(|table| {
         let module = table.module.as_ref().map(|module| &module.digest);
-        // Include the table id, because scan cursors are invalid for a recreated table.
+        // Include the table id in the backup run's fingerprint, because scan cursors are invalid
+        // for a recreated table.
         let id = table.id.map(|id| id.0);
-        json!([table.info.name, id, table.r, table.full_scan, module])
+        json!([table.info.name, id, table.read_quorum, table.full_scan, module])
     });
     let run_fingerprint = json!({
         "cluster": cluster.id,
-        "base": base_run,
-        "full": plan.full,
+        "base": previous_run,
+        "full": plan.is_full_backup,
         "tables": tables.collect::<Vec<_>>(),
     });
     let run_fingerprint = run_fingerprint.to_string();
-    if staging.metadata("run")?.as_deref() == Some(&run_fingerprint) {
+    if staging_file.metadata("run")?.as_deref() == Some(&run_fingerprint) {
         return Ok(true);
     }
-    let first_id = match backup_file {
+    let first_row_id = match backup_file {
         None => 1,
         Some(backup_file) => {
             let max_id =
@@ -369,25 +383,25 @@ fn prepare_staging(
             max_id.unwrap_or(0) + 1
         }
     };
-    staging.execute(
+    staging_file.execute(
         "BEGIN;
          DELETE FROM items; DELETE FROM stored; DELETE FROM places; DELETE FROM gone;
          DELETE FROM replaced; DELETE FROM sums;
          DELETE FROM progress; DELETE FROM tables; DELETE FROM modules; DELETE FROM notes;
          DELETE FROM access_keys;",
     )?;
-    let run_number = base_run.as_ref().map_or(1, |(run_number, _)| run_number + 1);
+    let run_number = previous_run.as_ref().map_or(1, |(run_number, _)| run_number + 1);
     for (name, value) in [
         ("run", run_fingerprint),
         ("cluster", cluster.id.clone()),
         ("partitions", cluster.partitions.to_string()),
         ("backup", run_number.to_string()),
-        ("first_id", first_id.to_string()),
+        ("first_id", first_row_id.to_string()),
         ("begun_us", started_us.to_string()),
     ] {
-        staging.set_metadata(name, &value)?;
+        staging_file.set_metadata(name, &value)?;
     }
-    staging.execute("COMMIT")?;
+    staging_file.execute("COMMIT")?;
     Ok(false)
 }
 
@@ -397,7 +411,7 @@ fn plan_scan_jobs<'t>(
     cluster: &ClusterInfo,
     previous_checksums: &ChecksumsByPartition,
     current_checksums: &ChecksumsByPartition,
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
 ) -> Result<Vec<ScanJob<'t>>, BackupError> {
     let mut jobs = Vec::new();
     let changed_buckets: BTreeMap<(u32, u32), BucketSelection> = current_checksums
@@ -411,14 +425,19 @@ fn plan_scan_jobs<'t>(
         if table.full_scan {
             let segments = cluster.partitions.min(SCAN_SEGMENTS);
             for segment in 1..=segments {
-                jobs.extend(remaining_job(staging, table, (segment, segments), None)?);
+                jobs.extend(remaining_scan_job(staging_file, table, (segment, segments), None)?);
             }
             continue;
         }
         if let Some((feed_changes, _)) = &table.feed_changes {
             for (partition, changed_buckets) in feed_changes {
                 let segment = (partition + 1, cluster.partitions);
-                jobs.extend(remaining_job(staging, table, segment, Some(changed_buckets.clone()))?);
+                jobs.extend(remaining_scan_job(
+                    staging_file,
+                    table,
+                    segment,
+                    Some(changed_buckets.clone()),
+                )?);
             }
             continue;
         }
@@ -426,7 +445,12 @@ fn plan_scan_jobs<'t>(
             let changed_buckets = changed_buckets.get(&(table.info.definition.n, partition));
             if changed_buckets.is_none_or(|(_, buckets)| !buckets.is_empty()) {
                 let segment = (partition + 1, cluster.partitions);
-                jobs.extend(remaining_job(staging, table, segment, changed_buckets.cloned())?);
+                jobs.extend(remaining_scan_job(
+                    staging_file,
+                    table,
+                    segment,
+                    changed_buckets.cloned(),
+                )?);
             }
         }
     }
@@ -439,28 +463,28 @@ fn run_scan_jobs(
     cluster: &ClusterInfo,
     jobs: &[ScanJob<'_>],
     cluster_clients: &[ClusterClient],
-    staging: &BackupFile<'_>,
+    staging_file: &BackupFile<'_>,
     on_progress: ProgressCallback<'_>,
 ) -> Result<u64, BackupError> {
-    let backup_file = plan.file.exists().then_some(plan.file.as_path());
-    let (next_job, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let backup_path = plan.file.exists().then_some(plan.file.as_path());
+    let (next_job_index, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
     let (sender, receiver) = sync_channel::<Result<PageDiff, BackupError>>(MAX_QUEUED_PAGES);
     std::thread::scope(|scope| {
         for cluster_client in cluster_clients {
-            let (sender, next_job, aborted) = (sender.clone(), &next_job, &aborted);
+            let (sender, next_job_index, aborted) = (sender.clone(), &next_job_index, &aborted);
             scope.spawn(move || {
-                let reader = SegmentScanner {
+                let scanner = SegmentScanner {
                     cluster_client,
                     cluster,
-                    backup_file,
+                    backup_path,
                     aborted,
-                    results: sender,
+                    diff_sender: sender,
                 };
-                reader.run_jobs(jobs, next_job);
+                scanner.run_jobs(jobs, next_job_index);
             });
         }
         drop(sender);
-        let result = stage_diffs(staging, receiver.iter(), on_progress);
+        let result = stage_diffs(staging_file, receiver.iter(), on_progress);
         aborted.store(true, Ordering::Relaxed);
         // Drain the channel so that blocked workers wake up and see the abort flag.
         receiver.iter().for_each(drop);
@@ -468,14 +492,15 @@ fn run_scan_jobs(
     })
 }
 
-/// Returns the job for the unread part of a segment, or `None` if the segment is finished.
-fn remaining_job<'t>(
-    staging: &BackupFile<'_>,
+/// Returns a scan job for the unread part of a table segment, or `None` if the segment has been
+/// fully scanned.
+fn remaining_scan_job<'t>(
+    staging_file: &BackupFile<'_>,
     table: &'t TableScanPlan,
     segment: (u32, u32),
     buckets: Option<BucketSelection>,
 ) -> Result<Option<ScanJob<'t>>, BackupError> {
-    let checkpoint = staging.connection.query_row(
+    let checkpoint = staging_file.connection.query_row(
         "SELECT cursor, place, item_key FROM progress WHERE table_name = ?1 AND segment = ?2",
         (&table.info.name, segment.0),
         |row| {
@@ -485,7 +510,7 @@ fn remaining_job<'t>(
             Ok((cursor, partition.zip(key)))
         },
     );
-    let (cursor, last_key) = match staging.with_path_context(checkpoint.optional())? {
+    let (cursor, last_key) = match staging_file.with_path_context(checkpoint.optional())? {
         Some((None, _)) => return Ok(None),
         Some(progress) => progress,
         None => (None, None),
@@ -493,59 +518,66 @@ fn remaining_job<'t>(
     Ok(Some(ScanJob { table, segment, buckets, cursor, last_key }))
 }
 
-/// Writes page diffs to the staging file as they arrive and returns the number of items read.
+/// Writes the changed and deleted items of each scanned page to the staging file, and returns the
+/// number of items read.
 fn stage_diffs(
-    staging: &BackupFile<'_>,
-    batches: impl Iterator<Item = Result<PageDiff, BackupError>>,
+    staging_file: &BackupFile<'_>,
+    page_diffs: impl Iterator<Item = Result<PageDiff, BackupError>>,
     on_progress: ProgressCallback<'_>,
 ) -> Result<u64, BackupError> {
-    let metadata_i64 = |name: &str| -> Result<i64, BackupError> {
-        let text = staging.metadata(name)?.unwrap_or_default();
+    let read_metadata_i64 = |name: &str| -> Result<i64, BackupError> {
+        let text = staging_file.metadata(name)?.unwrap_or_default();
         Ok(text.parse().unwrap_or(1))
     };
-    let run_number = metadata_i64("backup")?;
-    let max_id = staging.connection.query_row("SELECT max(id) FROM places", [], |row| row.get(0));
-    let max_id: Option<i64> = staging.with_path_context(max_id)?;
-    let mut next_id = max_id.map_or(metadata_i64("first_id")?, |max_id| max_id + 1);
+    let run_number = read_metadata_i64("backup")?;
+    let max_id =
+        staging_file.connection.query_row("SELECT max(id) FROM places", [], |row| row.get(0));
+    let max_id: Option<i64> = staging_file.with_path_context(max_id)?;
+    let mut next_row_id = max_id.map_or(read_metadata_i64("first_id")?, |max_id| max_id + 1);
     let mut progress = Progress::default();
     let clock = SystemClock::new();
     let mut last_commit_ms = clock.now().monotonic_ms;
-    staging.execute("BEGIN")?;
-    for batch in batches {
-        let batch = match batch {
-            Ok(batch) => batch,
+    staging_file.execute("BEGIN")?;
+    for page_diff in page_diffs {
+        let page_diff = match page_diff {
+            Ok(page_diff) => page_diff,
             Err(error) => {
                 // Commit the progress so far, so that the next run can resume.
-                staging.execute("COMMIT")?;
+                staging_file.execute("COMMIT")?;
                 return Err(error);
             }
         };
-        progress.stage.clone_from(&batch.table);
-        progress.items += batch.items_read;
-        progress.bytes += batch.bytes;
-        staging.with_path_context(stage_diff(staging, &batch, run_number, &mut next_id))?;
+        progress.stage.clone_from(&page_diff.table);
+        progress.items += page_diff.items_read;
+        progress.bytes += page_diff.bytes;
+        staging_file.with_path_context(stage_diff(
+            staging_file,
+            &page_diff,
+            run_number,
+            &mut next_row_id,
+        ))?;
         let now_ms = clock.now().monotonic_ms;
         if now_ms >= last_commit_ms + CHECKPOINT_INTERVAL_MS {
-            staging.execute("COMMIT; BEGIN")?;
+            staging_file.execute("COMMIT; BEGIN")?;
             last_commit_ms = now_ms;
         }
         on_progress(&progress);
     }
-    staging.execute("COMMIT")?;
+    staging_file.execute("COMMIT")?;
     Ok(progress.items)
 }
 
 fn stage_diff(
-    staging: &BackupFile<'_>,
-    batch: &PageDiff,
+    staging_file: &BackupFile<'_>,
+    page_diff: &PageDiff,
     run_number: i64,
-    next_id: &mut i64,
+    next_row_id: &mut i64,
 ) -> rusqlite::Result<()> {
     let sql = format!(
         "INSERT INTO items ({ITEM_COLUMNS}) VALUES (?1,?2,?3,?4,?5,?6,?7,?8,?9,?10,?11,?12,?13,?14)"
     );
-    let connection = &staging.connection;
-    let mut insert = connection.prepare_cached(&sql)?;
+    let connection = &staging_file.connection;
+    let mut insert_item = connection.prepare_cached(&sql)?;
     let mut insert_state = connection
         .prepare_cached("INSERT INTO stored (id, checksum, state, row) VALUES (?1, ?2, ?3, ?4)")?;
     let mut position = connection.prepare_cached(
@@ -553,20 +585,20 @@ fn stage_diff(
     )?;
     let mut mark_replaced = connection.prepare_cached("INSERT INTO replaced (id) VALUES (?1)")?;
     let mut yielder = CpuYielder::start();
-    for changed_item in &batch.changed_items {
+    for changed_item in &page_diff.changed_items {
         yielder.yield_if_due();
         // A changed item keeps its row id and its index entry.
-        let id = match changed_item.id {
+        let id = match changed_item.row_id {
             Some(id) => {
                 mark_replaced.execute([id])?;
                 id
             }
             None => {
-                *next_id += 1;
-                *next_id - 1
+                *next_row_id += 1;
+                *next_row_id - 1
             }
         };
-        changed_item.item.insert(&mut insert, run_number, id)?;
+        changed_item.item.insert(&mut insert_item, run_number, id)?;
         let checksum = changed_item.checksum.to_le_bytes();
         insert_state.execute((
             id,
@@ -574,9 +606,9 @@ fn stage_diff(
             &changed_item.state_hash.0[..],
             &changed_item.item.encoded_siblings,
         ))?;
-        if changed_item.id.is_none() {
+        if changed_item.row_id.is_none() {
             position.execute((
-                &batch.table,
+                &page_diff.table,
                 changed_item.partition,
                 changed_item.key.as_bytes(),
                 id,
@@ -586,16 +618,16 @@ fn stage_diff(
     let mut insert_deletion = connection.prepare_cached(
         "INSERT OR REPLACE INTO gone (id, table_name, place, item_key) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    for (id, position, key) in &batch.deleted_items {
-        insert_deletion.execute((id, &batch.table, position, key.as_bytes()))?;
+    for (id, position, key) in &page_diff.deleted_items {
+        insert_deletion.execute((id, &page_diff.table, position, key.as_bytes()))?;
     }
     let (position, key) =
-        batch.last_key.as_ref().map(|(position, key)| (*position, key.as_bytes())).unzip();
+        page_diff.last_key.as_ref().map(|(position, key)| (*position, key.as_bytes())).unzip();
     connection
         .prepare_cached(
             "INSERT OR REPLACE INTO progress (table_name, segment, cursor, place, item_key)
              VALUES (?1, ?2, ?3, ?4, ?5)",
         )?
-        .execute((&batch.table, batch.segment, &batch.cursor, position, key))
+        .execute((&page_diff.table, page_diff.segment, &page_diff.cursor, position, key))
         .map(drop)
 }

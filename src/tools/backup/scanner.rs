@@ -31,17 +31,17 @@ pub struct TableScanPlan {
     pub info: TableInfo,
     pub module: Option<ReconcilerModule>,
     pub resolver: ValueResolver,
-    pub r: u32,
+    pub read_quorum: u32,
     /// The table's id in the cluster, if known. Needed to map keys to hash buckets.
     pub id: Option<TableId>,
-    /// The buckets changed since the last run and the new cursor, if the table has a usable change
-    /// feed.
+    /// The hash buckets that changed since the last backup run and the new change feed cursor, if
+    /// the table has a usable change feed.
     pub feed_changes: Option<(ChangedBuckets, String)>,
-    /// Whether to scan all items, because there is no incremental base, the module changed or a
-    /// full backup was requested.
+    /// Whether to scan all items, for example because there is no earlier backup, the reconciler
+    /// module changed or a full backup was requested.
     pub full_scan: bool,
     /// Whether to verify the checksums of items already in the file and rewrite corrupt ones.
-    pub verify_stored: bool,
+    pub verify_stored_items: bool,
 }
 
 /// The total number of hash buckets, and the buckets that contain changes.
@@ -62,14 +62,14 @@ pub struct ScanJob<'t> {
 impl ScanJob<'_> {
     /// Returns a predicate that tests whether a key is in one of the buckets to scan.
     fn bucket_filter(&self) -> impl Fn(&ItemKey) -> bool {
-        let (id, buckets) = (self.table.id, &self.buckets);
-        let buckets = buckets
-            .as_ref()
-            .map(|(width, selected)| BucketFilter::new(*width, (**selected).clone()));
-        move |key: &ItemKey| match (&buckets, id) {
-            (Some(buckets), Some(id)) => {
+        let (table_id, buckets) = (self.table.id, &self.buckets);
+        let buckets = buckets.as_ref().map(|(bucket_count, selected_buckets)| {
+            BucketFilter::new(*bucket_count, (**selected_buckets).clone())
+        });
+        move |key: &ItemKey| match (&buckets, table_id) {
+            (Some(buckets), Some(table_id)) => {
                 let (_, partition_key, sort_key) = key.parts();
-                buckets.contains(&ItemKey::new(id, &partition_key, sort_key.as_deref()))
+                buckets.contains(&ItemKey::new(table_id, &partition_key, sort_key.as_deref()))
             }
             _ => true,
         }
@@ -84,7 +84,7 @@ pub struct ChangedItem {
     pub item: BackupItem,
     pub checksum: Checksum,
     /// The item's row id in the backup file, or `None` for a new item.
-    pub id: Option<i64>,
+    pub row_id: Option<i64>,
 }
 
 /// Differences between one scanned page and the backup file.
@@ -105,8 +105,8 @@ struct IndexEntry {
     partition: u32,
     key: ItemKey,
     state_hash: StateHash,
-    id: i64,
-    /// `None` if the stored item is corrupt.
+    row_id: i64,
+    /// The item's checksum, or `None` if the backed-up item is corrupt.
     checksum: Option<Checksum>,
 }
 
@@ -115,23 +115,23 @@ pub struct SegmentScanner<'a> {
     pub cluster_client: &'a ClusterClient,
     pub cluster: &'a ClusterInfo,
     /// Path of the existing backup file, or `None` on the first run.
-    pub backup_file: Option<&'a Path>,
+    pub backup_path: Option<&'a Path>,
     pub aborted: &'a AtomicBool,
-    pub results: SyncSender<Result<PageDiff, BackupError>>,
+    pub diff_sender: SyncSender<Result<PageDiff, BackupError>>,
 }
 
 impl SegmentScanner<'_> {
-    /// Runs jobs from the shared list until none are left or the run is aborted.
+    /// Runs scan jobs from the shared list until none are left or the backup is aborted.
     pub fn run_jobs(&self, jobs: &[ScanJob<'_>], next_job: &AtomicUsize) {
-        let backup_file = self.backup_file.map(|path| BackupFile::open(path, false)).transpose();
+        let backup_file = self.backup_path.map(|path| BackupFile::open(path, false)).transpose();
         let backup_file = match backup_file {
             Ok(backup_file) => backup_file,
             // Ignore send errors: the receiver may have been dropped.
-            Err(error) => return drop(self.results.send(Err(error))),
+            Err(error) => return drop(self.diff_sender.send(Err(error))),
         };
         while let Some(job) = jobs.get(next_job.fetch_add(1, Ordering::Relaxed)) {
             if let Err(error) = self.scan_segment(job, backup_file.as_ref()) {
-                return drop(self.results.send(Err(error)));
+                return drop(self.diff_sender.send(Err(error)));
             }
             if self.aborted.load(Ordering::Relaxed) {
                 return;
@@ -149,7 +149,7 @@ impl SegmentScanner<'_> {
         let request = SegmentRequest {
             table: name,
             segment: job.segment,
-            r: table.r,
+            read_quorum: table.read_quorum,
             hashes_only: false,
             buckets: job.buckets.clone(),
         };
@@ -181,19 +181,20 @@ impl SegmentScanner<'_> {
                     _ => None,
                 })
                 .collect();
-            let last = cluster_items.last().map(|(partition, key, ..)| (*partition, key.clone()));
+            let page_last_key =
+                cluster_items.last().map(|(partition, key, ..)| (*partition, key.clone()));
             let is_last_page = next_cursor.is_none();
-            let indexed = match backup_file {
-                Some(backup_file) if is_last_page || last.is_some() => {
-                    let until = last.as_ref().filter(|_| !is_last_page);
-                    self.indexed_items(backup_file, job, last_key.as_ref(), until)?
+            let index_entries = match backup_file {
+                Some(backup_file) if is_last_page || page_last_key.is_some() => {
+                    let end_key = page_last_key.as_ref().filter(|_| !is_last_page);
+                    self.indexed_items(backup_file, job, last_key.as_ref(), end_key)?
                 }
                 _ => Vec::new(),
             };
-            diff_page(table, cluster_items, indexed, &mut diff);
-            last_key = last.or(last_key);
+            diff_page(table, cluster_items, index_entries, &mut diff);
+            last_key = page_last_key.or(last_key);
             diff.last_key.clone_from(&last_key);
-            if self.results.send(Ok(diff)).is_err() || self.aborted.load(Ordering::Relaxed) {
+            if self.diff_sender.send(Ok(diff)).is_err() || self.aborted.load(Ordering::Relaxed) {
                 return Ok(());
             }
             if is_last_page {
@@ -209,8 +210,8 @@ impl SegmentScanner<'_> {
         RingPosition::from_key(table, &partition_key).partition(self.cluster.partitions).0
     }
 
-    /// Returns the job's items in the backup file within the key range `(after, until]`. A missing
-    /// bound means the segment boundary.
+    /// Returns the backed-up items that `job` covers within the key range `(after, until]`. A bound
+    /// of `None` extends the range to the edge of the scan segment.
     fn indexed_items(
         &self,
         backup_file: &BackupFile<'_>,
@@ -224,13 +225,13 @@ impl SegmentScanner<'_> {
                 / i64::from(segment_count)
         };
         // Appending a zero byte gives the smallest key that sorts after this one.
-        let successor = |(partition, key): &(u32, ItemKey)| {
+        let successor_key = |(partition, key): &(u32, ItemKey)| {
             (i64::from(*partition), [key.as_bytes(), &[0]].concat())
         };
-        let (from, from_key) =
-            after.map_or_else(|| (segment_end(segment_number - 1), Vec::new()), successor);
-        let (until, until_key) =
-            until.map_or_else(|| (segment_end(segment_number), Vec::new()), successor);
+        let (start_partition, start_key) =
+            after.map_or_else(|| (segment_end(segment_number - 1), Vec::new()), successor_key);
+        let (until, end_key) =
+            until.map_or_else(|| (segment_end(segment_number), Vec::new()), successor_key);
         let is_selected = job.bucket_filter();
         let query = || -> rusqlite::Result<Vec<IndexEntry>> {
             let mut statement = backup_file.connection.prepare_cached(
@@ -241,20 +242,20 @@ impl SegmentScanner<'_> {
             let mut select_state = backup_file
                 .connection
                 .prepare_cached("SELECT state, checksum FROM stored WHERE id = ?1")?;
-            let range = (&job.table.info.name, from, from_key, until, until_key);
+            let range = (&job.table.info.name, start_partition, start_key, until, end_key);
             let mut rows = statement.query(range)?;
-            let mut items = backup_file.connection.prepare_cached(&format!(
+            let mut select_item = backup_file.connection.prepare_cached(&format!(
                 "SELECT {ITEM_COLUMNS}, row FROM items JOIN stored USING (id) WHERE id = ?1"
             ))?;
-            let mut indexed = Vec::new();
+            let mut index_entries = Vec::new();
             while let Some(row) = rows.next()? {
                 let key = ItemKey::decode(row.get_ref(1)?.as_blob()?);
                 // Skip undecodable keys and keys outside the selected buckets.
                 let Some(key) = key.filter(&is_selected) else {
                     continue;
                 };
-                let id = row.get(2)?;
-                let stored_state = select_state.query_row([id], |row| {
+                let row_id = row.get(2)?;
+                let stored_state = select_state.query_row([row_id], |row| {
                     let state_hash = row.get_ref(0)?.as_blob()?.try_into();
                     Ok((
                         state_hash.unwrap_or_default(),
@@ -266,19 +267,19 @@ impl SegmentScanner<'_> {
                 let (state_hash, checksum) = stored_state.optional()?.unwrap_or_default();
                 // When verifying, treat an unreadable or corrupt item row as changed, so that the
                 // item is backed up again.
-                let is_intact = !job.table.verify_stored
-                    || items
-                        .query_row([id], BackupItem::from_row)
+                let is_intact = !job.table.verify_stored_items
+                    || select_item
+                        .query_row([row_id], BackupItem::from_row)
                         .is_ok_and(|item| item.checksum() == checksum);
-                indexed.push(IndexEntry {
+                index_entries.push(IndexEntry {
                     partition: row.get(0)?,
                     key,
                     state_hash: StateHash(state_hash),
-                    id,
+                    row_id,
                     checksum: is_intact.then_some(checksum),
                 });
             }
-            Ok(indexed)
+            Ok(index_entries)
         };
         backup_file.with_path_context(query())
     }
@@ -292,24 +293,27 @@ impl SegmentScanner<'_> {
             u64::from(segment_number) * u64::from(partitions) / u64::from(segment_count)
         };
         let cluster_client = self.cluster_client.without_retries();
-        let mut unavailable = Vec::new();
+        let mut unavailable_partitions = Vec::new();
         for partition in segment_end(segment_number - 1)..segment_end(segment_number) {
             let partition = u32::try_from(partition).unwrap_or_default();
-            let probe = SegmentRequest {
+            let probe_request = SegmentRequest {
                 segment: (partition + 1, partitions),
                 hashes_only: true,
                 buckets: None,
                 ..request.clone()
             };
-            match cluster_client.scan_page(&probe, None) {
+            match cluster_client.scan_page(&probe_request, None) {
                 Err(BackupError::Rejected { problem, .. }) if problem.code == "quorum_unmet" => {
-                    unavailable.push(partition);
+                    unavailable_partitions.push(partition);
                 }
                 Err(error) => return error,
                 Ok(_) => {}
             }
         }
-        BackupError::QuorumUnavailable { table: request.table.to_owned(), partitions: unavailable }
+        BackupError::QuorumUnavailable {
+            table: request.table.to_owned(),
+            partitions: unavailable_partitions,
+        }
     }
 }
 
@@ -322,9 +326,9 @@ fn diff_page(
     diff: &mut PageDiff,
 ) {
     let mut indexed = indexed.into_iter().peekable();
-    let to_deletion = |indexed: IndexEntry| (indexed.id, indexed.partition, indexed.key);
+    let to_deletion = |indexed: IndexEntry| (indexed.row_id, indexed.partition, indexed.key);
     let mut yielder = CpuYielder::start();
-    for (partition, key, state_hash, set) in cluster_items {
+    for (partition, key, state_hash, sibling_set) in cluster_items {
         yielder.yield_if_due();
         while let Some(entry) =
             indexed.next_if(|indexed| (indexed.partition, &indexed.key) < (partition, &key))
@@ -333,20 +337,20 @@ fn diff_page(
         }
         let previous_entry =
             indexed.next_if(|indexed| (indexed.partition, &indexed.key) == (partition, &key));
-        let same_state = previous_entry
+        let is_state_unchanged = previous_entry
             .as_ref()
             .is_some_and(|previous_entry| previous_entry.state_hash == state_hash);
-        // Skip an item whose state hash is unchanged, except in a full scan: there, a new module
-        // may produce a different value from the same state.
-        if same_state && !table.full_scan {
+        // Skip an item whose state hash is unchanged. A full scan does not skip such items, because
+        // a new reconciler module may produce a different value from the same state.
+        if is_state_unchanged && !table.full_scan {
             continue;
         }
-        let item = table.resolver.backup_item(&key, state_hash, set);
+        let item = table.resolver.backup_item(&key, state_hash, sibling_set);
         let checksum = item.checksum();
-        let is_same = |previous_entry: &IndexEntry| {
+        let is_unchanged = |previous_entry: &IndexEntry| {
             previous_entry.state_hash == state_hash && previous_entry.checksum == Some(checksum)
         };
-        if previous_entry.as_ref().is_some_and(is_same) {
+        if previous_entry.as_ref().is_some_and(is_unchanged) {
             continue;
         }
         diff.changed_items.push(ChangedItem {
@@ -355,7 +359,7 @@ fn diff_page(
             state_hash,
             item,
             checksum,
-            id: previous_entry.map(|previous_entry| previous_entry.id),
+            row_id: previous_entry.map(|previous_entry| previous_entry.row_id),
         });
     }
     diff.deleted_items.extend(indexed.map(to_deletion));

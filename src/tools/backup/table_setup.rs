@@ -17,7 +17,7 @@ use crate::{BackupError, verify};
 pub const PENDING_RECREATION: &str = "closed, to be made anew";
 
 /// Returns the majority quorum for replication factor `n`, capped by the cluster size.
-pub fn majority(n: u32, cluster: &ClusterInfo) -> u32 {
+pub fn majority_quorum(n: u32, cluster: &ClusterInfo) -> u32 {
     n.min(cluster.node_count) / 2 + 1
 }
 
@@ -28,11 +28,17 @@ pub fn key_scan_request<'a>(
     n: u32,
     segment: (u32, u32),
 ) -> SegmentRequest<'a> {
-    SegmentRequest { table, segment, r: majority(n, cluster), hashes_only: true, buckets: None }
+    SegmentRequest {
+        table,
+        segment,
+        read_quorum: majority_quorum(n, cluster),
+        hashes_only: true,
+        buckets: None,
+    }
 }
 
 /// Returns true if the table has no items.
-pub fn is_empty(
+pub fn is_table_empty(
     cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     existing_table: &ExistingTable,
@@ -49,15 +55,15 @@ pub fn is_empty(
     }
 }
 
-/// Drops an empty table, whose tombstones would otherwise conflict with the restored items. The
-/// table is closed before the final emptiness check, so that no client write is lost.
+/// Drops an empty table, whose tombstones would otherwise conflict with the restored items. Client
+/// access is blocked before the final emptiness check, so that no client write is lost.
 pub fn drop_empty_table(
     cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     existing_table: &ExistingTable,
 ) -> Result<(), BackupError> {
     cluster_client.patch_table(&existing_table.name, &json!({"restoring": PENDING_RECREATION}))?;
-    if !is_empty(cluster_client, cluster, existing_table)? {
+    if !is_table_empty(cluster_client, cluster, existing_table)? {
         cluster_client.patch_table(&existing_table.name, &json!({"restoring": null}))?;
         return Err(BackupError::Unsupported(format!(
             "the table {} was not restored, because a client is writing to it",
@@ -78,38 +84,39 @@ pub struct TableSpec<'a> {
     pub is_single_table_restore: bool,
 }
 
-/// Creates the table, closed to clients, and uploads its module if necessary.
+/// Creates a table for a restore with client access blocked, and uploads the table's reconciler
+/// module if the cluster lacks it.
 pub fn create_table(
     file: &BackupFile<'_>,
     cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     spec: &TableSpec<'_>,
 ) -> Result<(), BackupError> {
-    let mut json = spec.backup.settings();
-    if let Some((_, n)) = reduced_replication(&json, cluster)? {
-        json.insert("n".to_owned(), json!(n));
+    let mut table_settings = spec.backup.settings();
+    if let Some((_, n)) = reduced_replication(&table_settings, cluster)? {
+        table_settings.insert("n".to_owned(), json!(n));
         for quorum in ["r", "w"] {
             // Remove a numeric quorum, which may exceed the cluster size. A symbolic quorum such as
             // "quorum" or "all" always fits.
-            if json.get(quorum).is_some_and(Value::is_number) {
-                json.remove(quorum);
+            if table_settings.get(quorum).is_some_and(Value::is_number) {
+                table_settings.remove(quorum);
             }
         }
     }
     let module = spec.backup.module.as_ref();
     let module = module.map(|digest| verify::load_module(file, digest)).transpose()?;
-    let reconciler = json.get("reconciler").and_then(Value::as_str);
+    let reconciler = table_settings.get("reconciler").and_then(Value::as_str);
     match module.flatten().zip(reconciler.map(str::to_owned)) {
         // Create the table without a reconciler: the table had none, or its reconciler was deleted
         // before the backup.
         None => {
-            json.remove("reconciler");
-            json.remove("reconciler_digest");
+            table_settings.remove("reconciler");
+            table_settings.remove("reconciler_digest");
         }
         // Do not pin a built-in reconciler's digest: every node has that reconciler, with the same
         // merge behaviour.
         Some((module, name)) if module.built_in && is_built_in(&name) => {
-            json.remove("reconciler_digest");
+            table_settings.remove("reconciler_digest");
         }
         Some((module, name)) => {
             // Use the reconciler name from the table definition, because the backup may store the
@@ -122,19 +129,20 @@ pub fn create_table(
             if !has_module {
                 cluster_client.add_module(&module)?;
             }
-            let is_current = digests.is_none_or(|(current, _)| current == module.digest);
-            if !is_current {
-                json.insert("reconciler_digest".to_owned(), json!(module.digest));
+            let is_current_module =
+                digests.is_none_or(|(current_digest, _)| current_digest == module.digest);
+            if !is_current_module {
+                table_settings.insert("reconciler_digest".to_owned(), json!(module.digest));
             }
         }
     }
     if spec.is_single_table_restore {
-        // Clear `moved_to` for a table that was requested by name, so that the restored table is
-        // writable even if a table copy had replaced the original.
-        json.remove("moved_to");
+        // Clear the `moved_to` redirect in a single-table restore, so that the restored table is
+        // writable even if another table had replaced the original.
+        table_settings.remove("moved_to");
     }
-    json.insert("restoring".to_owned(), json!(spec.run_id));
-    cluster_client.put_table(spec.name, &json)
+    table_settings.insert("restoring".to_owned(), json!(spec.run_id));
+    cluster_client.put_table(spec.name, &table_settings)
 }
 
 /// Returns the original and the reduced replication factor if the cluster is too small for the
@@ -159,15 +167,15 @@ mod tests {
 
     #[test]
     fn replication_is_reduced_only_if_quorums_exceed_cluster_size() {
-        let reduce = |table: Value, node_count: u32| {
+        let reduced_replication_for = |table: Value, node_count: u32| {
             let cluster = ClusterInfo { node_count, ..ClusterInfo::default() };
             let json = table.as_object().expect("an object").clone();
             reduced_replication(&json, &cluster).expect("a definition")
         };
-        assert_eq!(reduce(json!({"n": 3}), 3), None);
-        assert_eq!(reduce(json!({"n": 3}), 2), None, "two are a majority");
-        assert_eq!(reduce(json!({"n": 3}), 1), Some((3, 1)));
-        assert_eq!(reduce(json!({"n": 3, "r": 1, "w": 1}), 1), None);
-        assert_eq!(reduce(json!({"n": 3, "w": "all"}), 2), Some((3, 2)));
+        assert_eq!(reduced_replication_for(json!({"n": 3}), 3), None);
+        assert_eq!(reduced_replication_for(json!({"n": 3}), 2), None, "two are a majority");
+        assert_eq!(reduced_replication_for(json!({"n": 3}), 1), Some((3, 1)));
+        assert_eq!(reduced_replication_for(json!({"n": 3, "r": 1, "w": 1}), 1), None);
+        assert_eq!(reduced_replication_for(json!({"n": 3, "w": "all"}), 2), Some((3, 2)));
     }
 }

@@ -12,7 +12,7 @@ use crate::item::BackupItem;
 /// Expected and actual item counts of a table to be restored.
 struct TableCounts {
     /// Whether the table has sort keys. `None` if its definition cannot be parsed.
-    sort_keys: Option<bool>,
+    has_sort_keys: Option<bool>,
     /// Number of items that the backup run recorded for the table.
     expected_items: u64,
     found_items: u64,
@@ -27,7 +27,7 @@ impl RestoreValidator {
         let table = |(name, backup): &(String, TableBackup)| {
             let definition = parse_definition(&backup.settings()).ok();
             let table = TableCounts {
-                sort_keys: definition.map(|definition| definition.sort_keys),
+                has_sort_keys: definition.map(|definition| definition.sort_keys),
                 expected_items: backup.items,
                 found_items: 0,
             };
@@ -43,13 +43,13 @@ impl RestoreValidator {
         table.is_none_or(|table| self.0.contains_key(table))
     }
 
-    /// Counts an item. Returns the reason why any cluster would reject it, or `None` if it is valid
-    /// or its table is not being validated.
-    pub fn check(&mut self, item: &BackupItem) -> Option<&'static str> {
+    /// Counts and validates a backed-up item. Returns the reason why the item cannot be restored,
+    /// or `None` if the item is valid or its table is not being validated.
+    pub fn check_item(&mut self, item: &BackupItem) -> Option<&'static str> {
         let table = self.0.get_mut(&item.table)?;
         table.found_items += 1;
         let has_sort_key = item.sort_key.is_some();
-        if table.sort_keys.is_some_and(|expects_sort_key| expects_sort_key != has_sort_key) {
+        if table.has_sort_keys.is_some_and(|expects_sort_key| expects_sort_key != has_sort_key) {
             return Some("the item's key does not match the table's sort key setting");
         }
         let stored_bytes = item.encoded_siblings.as_ref().map_or(0, Vec::len);

@@ -33,14 +33,14 @@ pub const MAX_LISTED_CORRUPT_ITEMS: usize = 1_000;
 #[derive(Clone, Debug, Default)]
 pub struct VerifyReport {
     /// Number of items in the latest backup run.
-    pub items: u64,
-    pub archived_items: u64,
-    pub tables: u64,
-    pub backups: u64,
+    pub item_count: u64,
+    pub archived_item_count: u64,
+    pub table_count: u64,
+    pub run_count: u64,
     pub finished_at: String,
     pub finished_us: u64,
-    /// The least recently backed-up table that was not dropped, and the start time of that run in
-    /// microseconds.
+    /// Name of the table with the oldest backup, ignoring dropped tables, and that backup's start
+    /// time in microseconds since the Unix epoch.
     pub stalest_table: Option<(String, u64)>,
     /// Names of the corrupt items, with the reasons.
     pub corrupt_items: Vec<(String, String)>,
@@ -62,7 +62,8 @@ struct ResolverCache {
     by_table: BTreeMap<String, Option<ValueResolver>>,
     /// Digests of the modules that failed their integrity check.
     corrupt_modules: BTreeSet<String>,
-    /// Tables for which no resolver could be created, with the reasons.
+    /// Tables whose definition or reconciler module could not be loaded, each with the error
+    /// message.
     unusable_tables: Vec<(String, String)>,
     module_cache: ModuleCache,
 }
@@ -89,16 +90,16 @@ pub struct StoredItem {
 
 impl StoredItem {
     /// Returns true if this item version was current at the end of the given backup run.
-    pub fn existed_in_run(&self, backup: i64) -> bool {
-        self.first_run <= backup
-            && self.superseded_by_run.is_none_or(|superseded_by_run| superseded_by_run > backup)
+    pub fn existed_in_run(&self, run_number: i64) -> bool {
+        self.first_run <= run_number
+            && self.superseded_by_run.is_none_or(|superseded_by_run| superseded_by_run > run_number)
     }
 }
 
 /// Verifies a backup file and reports all corruption found.
 pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyReport, BackupError> {
     let file = BackupFile::open(path, false)?;
-    let (newest_backup, expected_checksum) =
+    let (latest_run_number, expected_checksum) =
         latest_run(&file)?.ok_or_else(|| BackupError::NoCompleteBackup(path.to_owned()))?;
     let mut report = VerifyReport::default();
     check_sqlite_integrity(&file, &mut report)?;
@@ -106,7 +107,7 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
         corrupt_modules: check_manifest(&file, &mut report)?,
         ..ResolverCache::default()
     };
-    let expected_item_count = summarize_runs(&file, newest_backup, &mut report)?;
+    let expected_item_count = summarize_runs(&file, latest_run_number, &mut report)?;
     let tables = tables_as_of(&file, i64::MAX)?;
     for (name, table_backup) in &tables {
         if let Err(error) = parse_definition(&table_backup.settings()) {
@@ -116,18 +117,18 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
     let mut validator = RestoreValidator::new(&tables);
     let mut total_checksum = Checksum::default();
     let mut progress = Progress::default();
-    for_each_row(&file, None, &mut |result| {
-        match result {
+    for_each_row(&file, None, &mut |checked_row| {
+        match checked_row {
             CheckedRow::Corrupt { name, reason, .. } => report.record_corruption(name, reason),
             CheckedRow::Intact(stored_item) => {
                 let item = &stored_item.item;
                 progress.stage.clone_from(&item.table);
                 match stored_item.superseded_by_run {
-                    Some(_) => report.archived_items += 1,
+                    Some(_) => report.archived_item_count += 1,
                     None => {
-                        report.items += 1;
+                        report.item_count += 1;
                         total_checksum = total_checksum.wrapping_add(stored_item.checksum);
-                        let validation_error = validator.check(item).map(str::to_owned);
+                        let validation_error = validator.check_item(item).map(str::to_owned);
                         if let Some(reason) = validation_error
                             .or_else(|| check_resolved_value(&file, &mut resolvers, item))
                         {
@@ -152,12 +153,12 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
         }
     }
     check_orphans(&file, &mut report)?;
-    let totals_match =
-        report.items == expected_item_count.cast_unsigned() && total_checksum == expected_checksum;
-    let rows = query_i64(&file, "SELECT count(*) FROM items")?.cast_unsigned();
-    if report.corrupt_count == 0 && (!totals_match || rows != report.items) {
+    let totals_match = report.item_count == expected_item_count.cast_unsigned()
+        && total_checksum == expected_checksum;
+    let row_count = query_i64(&file, "SELECT count(*) FROM items")?.cast_unsigned();
+    if report.corrupt_count == 0 && (!totals_match || row_count != report.item_count) {
         let reason = format!(
-            "its {rows} items do not match the {expected_item_count} items of the newest backup"
+            "its {row_count} items do not match the {expected_item_count} items of the newest backup"
         );
         report.record_corruption("the file".to_owned(), reason);
     }
@@ -175,15 +176,15 @@ fn summarize_runs(
     latest_run_number: i64,
     report: &mut VerifyReport,
 ) -> Result<i64, BackupError> {
-    report.backups = query_i64(file, "SELECT count(*) FROM backups")?.cast_unsigned();
-    let tables = query_i64(file, "SELECT count(DISTINCT table_name) FROM tables")?;
-    report.tables = tables.cast_unsigned();
+    report.run_count = query_i64(file, "SELECT count(*) FROM backups")?.cast_unsigned();
+    let table_count = query_i64(file, "SELECT count(DISTINCT table_name) FROM tables")?;
+    report.table_count = table_count.cast_unsigned();
     let latest_run_row = file.connection.query_row(
         "SELECT finished_at, items FROM backups WHERE backup = ?1",
         [latest_run_number],
         |row| Ok((row.get(0)?, row.get(1)?)),
     );
-    let (finished_at, count): (String, i64) = file.with_path_context(latest_run_row)?;
+    let (finished_at, item_count): (String, i64) = file.with_path_context(latest_run_row)?;
     report.finished_us = parse_time_us(&finished_at).unwrap_or_default();
     report.finished_at = finished_at;
     let stalest_table_row = file.connection.query_row(
@@ -197,10 +198,11 @@ fn summarize_runs(
     let stalest_table_row = file.with_path_context(stalest_table_row.optional())?;
     report.stalest_table = stalest_table_row
         .map(|(table, started_at)| (table, parse_time_us(&started_at).unwrap_or_default()));
-    Ok(count)
+    Ok(item_count)
 }
 
-/// Reports items that are missing from the key index, and archived items without stored state.
+/// Reports items that are missing from the item key index, and archived item versions that have no
+/// row in the SQL table `stored`.
 fn check_orphans(file: &BackupFile<'_>, report: &mut VerifyReport) -> Result<(), BackupError> {
     let unindexed = "SELECT count(*) FROM items WHERE id NOT IN (SELECT id FROM places)";
     let unindexed = query_i64(file, unindexed)?;
@@ -236,7 +238,8 @@ pub fn tables_as_of(
     Ok(tables)
 }
 
-/// Checks the manifest hash and each module's digest. Returns the digests of the corrupt modules.
+/// Verifies the hash of the backup's metadata and the digest of each WASM module. Returns the
+/// digests of the corrupt modules.
 fn check_manifest(
     file: &BackupFile<'_>,
     report: &mut VerifyReport,
@@ -265,8 +268,8 @@ fn check_sqlite_integrity(
     report: &mut VerifyReport,
 ) -> Result<(), BackupError> {
     let run_check = || -> rusqlite::Result<Vec<String>> {
-        let mut check = file.connection.prepare("PRAGMA integrity_check(8)")?;
-        check.query_map([], |row| row.get(0))?.collect()
+        let mut check_statement = file.connection.prepare("PRAGMA integrity_check(8)")?;
+        check_statement.query_map([], |row| row.get(0))?.collect()
     };
     let messages = match run_check() {
         Ok(messages) => messages,
@@ -287,13 +290,14 @@ fn check_resolved_value(
 ) -> Option<String> {
     let encoded_siblings = item.encoded_siblings.as_ref()?;
     let key = item.key();
-    let (set, state) = match backup_stream::decode_row(&key, encoded_siblings) {
-        Ok(decoded) => decoded,
+    let (sibling_set, state_hash) = match backup_stream::decode_row(&key, encoded_siblings) {
+        Ok(decoded_row) => decoded_row,
         Err(corruption) => return Some(corruption.to_string()),
     };
     if !resolvers.by_table.contains_key(&item.table) {
-        // Record the error and continue, so that the other tables are still checked.
-        let resolver = resolver_for(
+        // If the table's value resolver cannot be created, record the error and continue, so that
+        // the other tables are still checked.
+        let resolver = create_table_resolver(
             file,
             &item.table,
             &resolvers.corrupt_modules,
@@ -307,14 +311,14 @@ fn check_resolved_value(
         resolvers.by_table.insert(item.table.clone(), resolver);
     }
     let recomputed_item =
-        resolvers.by_table.get(&item.table)?.as_ref()?.backup_item(&key, state, set);
+        resolvers.by_table.get(&item.table)?.as_ref()?.backup_item(&key, state_hash, sibling_set);
     (recomputed_item.value != item.value)
         .then(|| "the module now returns a different value".to_owned())
 }
 
 /// Creates a resolver from a table's latest definition and module. Returns `None` if the table is
 /// unknown or its module is corrupt.
-fn resolver_for(
+fn create_table_resolver(
     file: &BackupFile<'_>,
     table: &str,
     corrupt_modules: &BTreeSet<String>,
@@ -387,7 +391,7 @@ pub fn for_each_row(
     for sql_table in sql_tables {
         let mut cursor = 0;
         loop {
-            let ids = file.with_path_context(next_ids(file, sql_table, table, cursor))?;
+            let ids = file.with_path_context(next_row_ids(file, sql_table, table, cursor))?;
             let Some(&last_id) = ids.last() else {
                 break;
             };
@@ -418,29 +422,30 @@ pub fn for_each_row(
 }
 
 /// Returns the next batch of row ids from `sql_table`, optionally only for the items of `table`.
-fn next_ids(
+fn next_row_ids(
     file: &BackupFile<'_>,
     sql_table: &str,
     table: Option<&str>,
-    after: i64,
+    after_id: i64,
 ) -> rusqlite::Result<Vec<i64>> {
-    let filter = match table {
+    let table_filter_sql = match table {
         Some(_) => "AND table_name = ?3",
         None => "AND ?3 IS NULL",
     };
-    let query = format!("SELECT id FROM {sql_table} WHERE id > ?1 {filter} ORDER BY id LIMIT ?2");
+    let query =
+        format!("SELECT id FROM {sql_table} WHERE id > ?1 {table_filter_sql} ORDER BY id LIMIT ?2");
     let mut query = file.connection.prepare_cached(&query)?;
-    query.query_map((after, ID_BATCH_SIZE, table), |row| row.get(0))?.collect()
+    query.query_map((after_id, ID_BATCH_SIZE, table), |row| row.get(0))?.collect()
 }
 
 /// Reads a current or archived item by row id. Returns `None` if the row does not exist.
 fn read_by_id(file: &BackupFile<'_>, id: i64) -> rusqlite::Result<Option<CheckedRow>> {
     for (sql_table, until_column) in [("items", "NULL"), ("earlier_items", "until_backup")] {
-        let mut select = file.connection.prepare_cached(&format!(
+        let mut select_item = file.connection.prepare_cached(&format!(
             "SELECT {ITEM_COLUMNS}, row, checksum, {until_column} FROM {sql_table} JOIN stored USING (id)
              WHERE id = ?1"
         ))?;
-        let result = select.query_row([id], parse_row).optional()?;
+        let result = select_item.query_row([id], parse_row).optional()?;
         if result.is_some() {
             return Ok(result);
         }
@@ -448,7 +453,7 @@ fn read_by_id(file: &BackupFile<'_>, id: i64) -> rusqlite::Result<Option<Checked
     Ok(None)
 }
 
-/// Reads all items with a partition key, including archived versions.
+/// Reads all backed-up items that have the given partition key, including archived item versions.
 pub fn read_partition_key(
     file: &BackupFile<'_>,
     table: &str,

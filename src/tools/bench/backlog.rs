@@ -12,8 +12,8 @@ use tokio::sync::Semaphore;
 
 use super::pacing::ArrivalSchedule;
 
-/// Maximum number of queued open-loop requests. Further requests are dropped and counted, which
-/// reveals overload just as a longer queue would.
+/// Maximum number of open-loop requests waiting for a connection. Further requests are dropped, and
+/// the report shows how many.
 pub const MAX_BACKLOG: usize = 65_536;
 /// Maximum sleep of the pacer (the thread that enqueues scheduled requests), so that it notices a
 /// stop request promptly.
@@ -30,11 +30,11 @@ pub struct Backlog {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScheduleStats {
     /// Number of requests scheduled, whether or not they were sent.
-    pub scheduled: u64,
+    pub scheduled_count: u64,
     /// Number of requests dropped because the backlog was full.
-    pub dropped: u64,
+    pub dropped_count: u64,
     /// Number of requests still queued when the run ended.
-    pub still_queued: u64,
+    pub still_queued_count: u64,
 }
 
 impl Backlog {
@@ -79,29 +79,29 @@ impl Backlog {
     ) -> ScheduleStats {
         let mut stats = ScheduleStats::default();
         let mut batch = VecDeque::new();
-        let mut next_ns = start_ns + schedule.next_ns();
+        let mut next_send_ns = start_ns + schedule.next_send_time_ns();
         loop {
             let until_ns = until_ns();
             let now_ns = stopwatch.elapsed_ns();
-            while next_ns <= now_ns.min(until_ns) {
-                batch.push_back(next_ns);
-                stats.scheduled += u64::from(next_ns >= measure_from_ns);
-                next_ns = start_ns + schedule.next_ns();
+            while next_send_ns <= now_ns.min(until_ns) {
+                batch.push_back(next_send_ns);
+                stats.scheduled_count += u64::from(next_send_ns >= measure_from_ns);
+                next_send_ns = start_ns + schedule.next_send_time_ns();
             }
             self.push(&mut batch);
-            let overflow = batch.drain(..).filter(|due_ns| *due_ns >= measure_from_ns);
-            stats.dropped += overflow.count() as u64;
+            let dropped_requests = batch.drain(..).filter(|due_ns| *due_ns >= measure_from_ns);
+            stats.dropped_count += dropped_requests.count() as u64;
             if now_ns >= until_ns {
                 break;
             }
-            let wake_ns = next_ns.min(until_ns);
+            let wake_ns = next_send_ns.min(until_ns);
             std::thread::sleep(
                 MAX_PACER_SLEEP.min(Duration::from_nanos(wake_ns.saturating_sub(now_ns))),
             );
         }
         self.permits.close();
         let mut still_queued = self.lock();
-        stats.still_queued =
+        stats.still_queued_count =
             still_queued.iter().filter(|due_ns| **due_ns >= measure_from_ns).count() as u64;
         still_queued.clear();
         stats
@@ -121,10 +121,11 @@ mod tests {
         let per_second = 10_000_000.0;
         let schedule = ArrivalSchedule::new(ArrivalProcess::Even, per_second, 1);
         let stats = backlog.run_pacer(schedule, stopwatch, 0, 0, &|| 50_000_000);
-        assert_eq!(stats.still_queued, MAX_BACKLOG as u64);
-        assert_eq!(stats.scheduled, stats.still_queued + stats.dropped);
-        // The count depends only on the schedule, not on when the pacer thread ran.
-        assert_eq!(stats.scheduled, 500_000);
+        assert_eq!(stats.still_queued_count, MAX_BACKLOG as u64);
+        assert_eq!(stats.scheduled_count, stats.still_queued_count + stats.dropped_count);
+        // Expect exactly 10 million requests per second for 50 ms, regardless of when the pacer
+        // thread was scheduled.
+        assert_eq!(stats.scheduled_count, 500_000);
     }
 
     #[tokio::test]
@@ -136,7 +137,7 @@ mod tests {
         let until_ns = || 0;
         let schedule = ArrivalSchedule::new(ArrivalProcess::Poisson, 1.0, 1);
         let stats = backlog.run_pacer(schedule, Stopwatch::start(), 0, 2, &until_ns);
-        assert_eq!((stats.scheduled, stats.still_queued), (0, 1));
+        assert_eq!((stats.scheduled_count, stats.still_queued_count), (0, 1));
         assert_eq!(backlog.pop().await, None, "the backlog is closed");
     }
 }

@@ -21,10 +21,10 @@ use super::recorder::Outcome;
 
 /// Delay after a failed connection attempt, to avoid hammering a node that is down.
 pub const RECONNECT_DELAY: Duration = Duration::from_millis(50);
-/// Size of the buffer that request paths are split from. It is reallocated when nearly used up.
+/// Size of the reusable buffer in which request paths are built.
 const PATH_BUFFER_BYTES: usize = 4096;
-/// Number of distinct values. Conflicting writes must differ in content, but generating a value per
-/// write would be too slow.
+/// Number of distinct pregenerated values for writes. Conflicting writes must differ in content,
+/// but generating a value per write would be too slow.
 const DISTINCT_VALUES: usize = 65_536;
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -97,15 +97,15 @@ enum CallFailure {
 impl CallResult {
     fn from_response(response: ResponseSummary) -> CallResult {
         let status = response.status;
-        let problem =
+        let parse_problem =
             || serde_json::from_slice::<Problem>(&response.error_body).unwrap_or_default();
         let outcome = match status.as_u16() {
             200 | 204 => Outcome::Ok,
             300 => Outcome::Siblings,
-            404 if !problem().code.starts_with("no_such_") => Outcome::Absent,
-            409 if problem().code == "too_many_siblings" => Outcome::TooManySiblings,
+            404 if !parse_problem().code.starts_with("no_such_") => Outcome::Absent,
+            409 if parse_problem().code == "too_many_siblings" => Outcome::TooManySiblings,
             429 => Outcome::Throttled,
-            503 | 504 => match problem().code.as_str() {
+            503 | 504 => match parse_problem().code.as_str() {
                 "overloaded" => Outcome::Overloaded,
                 "quorum_unmet" => Outcome::QuorumUnmet,
                 _ => Outcome::Rejected,
@@ -165,7 +165,7 @@ pub struct BenchClient {
     values: ValuePool,
     timeout: Duration,
     connection: Option<Connection>,
-    /// Buffer that request paths are split from, to avoid an allocation per request.
+    /// Reusable buffer in which request paths are built, to avoid an allocation per request.
     path_buffer: BytesMut,
     value_index: u64,
 }
@@ -200,7 +200,7 @@ impl BenchClient {
 
     /// Reads an item.
     pub async fn read(&mut self, key: u64) -> CallResult {
-        self.call(Method::GET, key, None, Bytes::new()).await
+        self.send_item_request(Method::GET, key, None, Bytes::new()).await
     }
 
     /// Scans up to `items` items, starting at `key`.
@@ -214,7 +214,11 @@ impl BenchClient {
     }
 
     /// Reads or writes the given items in one batch request.
-    pub async fn batch(&mut self, keys: impl Iterator<Item = u64>, is_write: bool) -> CallResult {
+    pub async fn send_batch(
+        &mut self,
+        keys: impl Iterator<Item = u64>,
+        is_write: bool,
+    ) -> CallResult {
         let mut body = BytesMut::from("{\"requests\":[");
         for (index, key) in keys.enumerate() {
             if index > 0 {
@@ -236,17 +240,17 @@ impl BenchClient {
 
     /// Sends a HEAD request to get an item's existence and value length.
     pub async fn head(&mut self, key: u64) -> CallResult {
-        self.call(Method::HEAD, key, None, Bytes::new()).await
+        self.send_item_request(Method::HEAD, key, None, Bytes::new()).await
     }
 
     /// Writes an item, superseding the versions that the causal `context` covers.
     pub async fn write(&mut self, key: u64, context: Option<HeaderValue>) -> CallResult {
         self.value_index = self.value_index.wrapping_add(1);
         let value = self.values.nth(self.value_index);
-        self.call(Method::PUT, key, context, value).await
+        self.send_item_request(Method::PUT, key, context, value).await
     }
 
-    async fn call(
+    async fn send_item_request(
         &mut self,
         method: Method,
         key: u64,
@@ -317,8 +321,8 @@ impl BenchClient {
         *request.method_mut() = method;
         *request.uri_mut() = Uri::from_maybe_shared(path)?;
         request.headers_mut().insert(HOST, self.host.clone());
-        if let Some(key) = &self.authorization {
-            request.headers_mut().insert(AUTHORIZATION, key.clone());
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
         }
         Ok(request)
     }
@@ -334,9 +338,11 @@ impl BenchClient {
         mut request: Request<Full<Bytes>>,
     ) -> Result<ResponseSummary, CallError> {
         loop {
-            let cached = self.connection.take();
-            let (mut connection, is_new_connection) = match cached {
-                Some(cached) if !cached.is_closed() => (cached, false),
+            let cached_connection = self.connection.take();
+            let (mut connection, is_new_connection) = match cached_connection {
+                Some(cached_connection) if !cached_connection.is_closed() => {
+                    (cached_connection, false)
+                }
                 _ => (self.connect().await?, true),
             };
             match connection.round_trip(request).await {
@@ -344,10 +350,12 @@ impl BenchClient {
                     self.connection = Some(connection);
                     return Ok(response);
                 }
-                // Nodes close idle connections, and connections whose request they rejected without
-                // reading the body. This request was never sent, so retry it on a new connection.
-                Err(SendError { unsent_request: Some(unsent), .. }) if !is_new_connection => {
-                    request = *unsent
+                // Retry on a new connection: the node closed the reused connection (for example,
+                // for being idle) before any of this request was sent.
+                Err(SendError { unsent_request: Some(returned_request), .. })
+                    if !is_new_connection =>
+                {
+                    request = *returned_request
                 }
                 Err(SendError { source, .. }) => {
                     return Err(CallError::ConnectionLost {
@@ -396,8 +404,8 @@ impl ContextCache {
     pub fn insert(&mut self, key: u64, context: &HeaderValue) {
         if let Some(slot) = self.slot(key) {
             // Copy the header value, because the original would pin the whole response buffer.
-            let copy = HeaderValue::from_bytes(context.as_bytes());
-            *slot = copy.ok().map(|context| (key, context));
+            let context_copy = HeaderValue::from_bytes(context.as_bytes());
+            *slot = context_copy.ok().map(|context| (key, context));
         }
     }
 
@@ -417,20 +425,20 @@ mod tests {
 
     #[test]
     fn context_cache_distinguishes_keys_in_same_slot() {
-        let token = |text| HeaderValue::from_static(text);
+        let context_header = |text| HeaderValue::from_static(text);
         let mut contexts = ContextCache::with_slots(10);
-        contexts.insert(3, &token("three"));
-        contexts.insert(4, &token("four"));
-        assert_eq!(contexts.get(3), Some(token("three")));
+        contexts.insert(3, &context_header("three"));
+        contexts.insert(4, &context_header("four"));
+        assert_eq!(contexts.get(3), Some(context_header("three")));
         assert_eq!(contexts.get(13), None, "another key of the same slot");
         contexts.remove(13);
-        assert_eq!(contexts.get(3), Some(token("three")));
-        contexts.insert(13, &token("thirteen"));
+        assert_eq!(contexts.get(3), Some(context_header("three")));
+        contexts.insert(13, &context_header("thirteen"));
         assert_eq!(contexts.get(3), None);
         contexts.remove(13);
         assert_eq!(contexts.get(13), None);
         let mut disabled_cache = ContextCache::default();
-        disabled_cache.insert(1, &token("one"));
+        disabled_cache.insert(1, &context_header("one"));
         assert_eq!(disabled_cache.get(1), None);
     }
 

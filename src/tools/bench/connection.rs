@@ -74,8 +74,8 @@ impl Connection {
                 *is_closed = true;
                 driver_result = Some(result);
             }
-            // If the connection closed while the request is still pending, return the driver's
-            // error.
+            // If the connection closed while the request is still pending, fail the request with
+            // the connection's error.
             match (pending_response.as_mut().poll(cx), driver_result) {
                 (Poll::Pending, Some(result)) => Poll::Ready(Err(SendError {
                     unsent_request: None,
@@ -94,7 +94,8 @@ impl Connection {
 /// A transport error during a request.
 #[derive(Debug)]
 pub struct SendError {
-    /// The request, if none of it was sent, for example because the node closed an idle connection.
+    /// The request, handed back for a retry if no bytes were sent, for example because the node
+    /// closed an idle connection.
     pub unsent_request: Option<Box<Request<Full<Bytes>>>>,
     pub source: io::Error,
 }
@@ -133,8 +134,8 @@ async fn send_and_read(
     let is_error = parts.status.is_client_error() || parts.status.is_server_error();
     while let Some(frame) = body.frame().await {
         if let (true, Ok(data)) = (is_error, frame?.into_data()) {
-            let remaining = MAX_ERROR_BODY_BYTES.saturating_sub(response.error_body.len());
-            response.error_body.extend_from_slice(&data[..data.len().min(remaining)]);
+            let remaining_bytes = MAX_ERROR_BODY_BYTES.saturating_sub(response.error_body.len());
+            response.error_body.extend_from_slice(&data[..data.len().min(remaining_bytes)]);
         }
     }
     Ok(response)

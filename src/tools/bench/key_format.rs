@@ -18,13 +18,13 @@ const ITEMS_PER_PARTITION_KEY: u64 = 1_000;
 pub struct KeyFormatter {
     table: String,
     /// The part of an item's path before the key.
-    prefix: String,
+    path_prefix: String,
     has_sort_keys: bool,
     /// Query string for item requests, either empty or starting with `?`.
     query: String,
-    /// Number of keys written by the load phase. These keys do not include the run id, so later
-    /// runs reuse them.
-    loaded_keys: u64,
+    /// Number of items written by the load phase. The keys of those items do not include the
+    /// benchmark run id, so that later runs can reuse the items.
+    loaded_key_count: u64,
     /// Unique id that keeps this run's inserted keys distinct from those of other runs.
     run_id: String,
 }
@@ -35,21 +35,21 @@ impl KeyFormatter {
         table: &str,
         has_sort_keys: bool,
         query: &str,
-        loaded_keys: u64,
+        loaded_key_count: u64,
         run_id: &str,
     ) -> Self {
         KeyFormatter {
             table: table.to_owned(),
-            prefix: format!("/v1/tables/{}/items/", segment(table.as_bytes())),
+            path_prefix: format!("/v1/tables/{}/items/", segment(table.as_bytes())),
             has_sort_keys,
             query: query.to_owned(),
-            loaded_keys,
+            loaded_key_count,
             run_id: run_id.to_owned(),
         }
     }
 
     pub(super) fn write_path(&self, key: u64, path: &mut BytesMut) -> std::fmt::Result {
-        path.write_str(&self.prefix)?;
+        path.write_str(&self.path_prefix)?;
         self.write_partition_key(key, path)?;
         if self.has_sort_keys {
             write!(path, "/{:03}", key % ITEMS_PER_PARTITION_KEY)?;
@@ -64,7 +64,7 @@ impl KeyFormatter {
         items: u64,
         path: &mut BytesMut,
     ) -> std::fmt::Result {
-        path.write_str(&self.prefix)?;
+        path.write_str(&self.path_prefix)?;
         self.write_partition_key(key, path)?;
         let start = key % ITEMS_PER_PARTITION_KEY;
         write!(path, "?start={start:03}&limit={items}")?;
@@ -83,19 +83,20 @@ impl KeyFormatter {
 
     /// Returns the path of the batch endpoint, with the timeout parameter if set.
     pub(super) fn batch_path(&self) -> String {
-        let mut timeout = self.parameters().filter(|(name, _)| *name == "timeout_ms");
-        match timeout.next() {
-            Some((_, ms)) => format!("/v1/batch?timeout_ms={ms}"),
+        let mut timeout_parameters = self.parameters().filter(|(name, _)| *name == "timeout_ms");
+        match timeout_parameters.next() {
+            Some((_, timeout_ms)) => format!("/v1/batch?timeout_ms={timeout_ms}"),
             None => "/v1/batch".to_owned(),
         }
     }
 
     fn write_partition_key(&self, key: u64, path: &mut BytesMut) -> std::fmt::Result {
-        let number = if self.has_sort_keys { key / ITEMS_PER_PARTITION_KEY } else { key };
-        if key < self.loaded_keys {
-            write!(path, "bench-{number}")
+        let partition_key_number =
+            if self.has_sort_keys { key / ITEMS_PER_PARTITION_KEY } else { key };
+        if key < self.loaded_key_count {
+            write!(path, "bench-{partition_key_number}")
         } else {
-            write!(path, "bench-{}-{number}", self.run_id)
+            write!(path, "bench-{}-{partition_key_number}", self.run_id)
         }
     }
 
@@ -104,23 +105,23 @@ impl KeyFormatter {
         &self,
         key: u64,
         value: Option<&[u8]>,
-        text: &mut BytesMut,
+        json_body: &mut BytesMut,
     ) -> std::fmt::Result {
-        let verb = if value.is_some() { "put" } else { "get" };
+        let operation_name = if value.is_some() { "put" } else { "get" };
         let table = serde_json::Value::from(&*self.table);
-        write!(text, "{{\"{verb}\":{{\"table\":{table},\"partition_key\":\"")?;
-        self.write_partition_key(key, text)?;
-        text.write_str("\"")?;
+        write!(json_body, "{{\"{operation_name}\":{{\"table\":{table},\"partition_key\":\"")?;
+        self.write_partition_key(key, json_body)?;
+        json_body.write_str("\"")?;
         if self.has_sort_keys {
-            write!(text, ",\"sort_key\":\"{:03}\"", key % ITEMS_PER_PARTITION_KEY)?;
+            write!(json_body, ",\"sort_key\":\"{:03}\"", key % ITEMS_PER_PARTITION_KEY)?;
         }
         if let Some(value) = value {
-            write!(text, ",\"value_base64\":\"{}\"", STANDARD.encode(value))?;
+            write!(json_body, ",\"value_base64\":\"{}\"", STANDARD.encode(value))?;
         }
         for (name, value) in self.parameters().filter(|(name, _)| *name != "timeout_ms") {
-            write!(text, ",\"{name}\":\"{value}\"")?;
+            write!(json_body, ",\"{name}\":\"{value}\"")?;
         }
-        text.write_str("}}")
+        json_body.write_str("}}")
     }
 }
 
@@ -142,9 +143,9 @@ mod tests {
         assert_eq!(path(&formatter, 0), "/v1/tables/t/items/bench-0/000?r=1");
         let formatter = KeyFormatter::new("t", true, "", 10_000, "x1");
         assert_eq!(path(&formatter, 2_034), "/v1/tables/t/items/bench-2/034");
-        let mut list = BytesMut::new();
-        formatter.write_scan_path(2_034, 7, &mut list).unwrap();
-        assert_eq!(list, "/v1/tables/t/items/bench-2?start=034&limit=7");
+        let mut scan_path = BytesMut::new();
+        formatter.write_scan_path(2_034, 7, &mut scan_path).unwrap();
+        assert_eq!(scan_path, "/v1/tables/t/items/bench-2?start=034&limit=7");
         let mut request = BytesMut::new();
         formatter.write_batch_entry(2_034, Some(b"\0"), &mut request).unwrap();
         let request: serde_json::Value = serde_json::from_slice(&request).unwrap();

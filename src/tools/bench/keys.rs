@@ -10,8 +10,8 @@ use kinfold_base::clock::SeededRng;
 
 /// The Zipf exponent (skew) that YCSB uses.
 pub const ZIPFIAN_CONSTANT: f64 = 0.99;
-/// Number of ranks that YCSB samples from before hashing them onto the keys, so that popularity is
-/// independent of the item count.
+/// Number of popularity ranks in YCSB's scrambled Zipfian distribution. Sampled ranks are hashed to
+/// item keys, so the skew is independent of the item count.
 const SCRAMBLED_RANK_COUNT: u64 = 10_000_000_000;
 /// YCSB's precomputed Zipf normalization constant for [`SCRAMBLED_RANK_COUNT`] ranks.
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
@@ -39,10 +39,10 @@ pub fn random_below(items: u64, rng: &mut SeededRng) -> u64 {
 /// Returns the sum of `1 / i^θ` for `from < i <= to`.
 fn zeta(from: u64, to: u64) -> f64 {
     let theta = ZIPFIAN_CONSTANT;
-    let exact_to = to.min(from.max(EXACT_ZETA_TERMS));
-    let mut sum: f64 = (from + 1..=exact_to).map(|i| (i as f64).powf(-theta)).sum();
-    if exact_to < to {
-        let (m, n) = (exact_to as f64, to as f64);
+    let last_exact_term = to.min(from.max(EXACT_ZETA_TERMS));
+    let mut sum: f64 = (from + 1..=last_exact_term).map(|i| (i as f64).powf(-theta)).sum();
+    if last_exact_term < to {
+        let (m, n) = (last_exact_term as f64, to as f64);
         sum += (n.powf(1.0 - theta) - m.powf(1.0 - theta)) / (1.0 - theta);
         sum += (n.powf(-theta) - m.powf(-theta)) / 2.0;
         sum += theta / 12.0 * (m.powf(-theta - 1.0) - n.powf(-theta - 1.0));
@@ -54,7 +54,7 @@ fn zeta(from: u64, to: u64) -> f64 {
 /// 1)^0.99`.
 #[derive(Clone, Debug)]
 pub struct Zipfian {
-    items: u64,
+    item_count: u64,
     zeta: f64,
     eta: f64,
 }
@@ -70,30 +70,31 @@ impl Zipfian {
         Self::with_zeta(items, zeta(0, items))
     }
 
-    fn with_zeta(items: u64, sum: f64) -> Self {
+    fn with_zeta(item_count: u64, sum: f64) -> Self {
         let theta = ZIPFIAN_CONSTANT;
-        let eta = (1.0 - (2.0 / items as f64).powf(1.0 - theta)) / (1.0 - zeta(0, 2) / sum);
-        Zipfian { items, zeta: sum, eta }
+        let eta = (1.0 - (2.0 / item_count as f64).powf(1.0 - theta)) / (1.0 - zeta(0, 2) / sum);
+        Zipfian { item_count, zeta: sum, eta }
     }
 
     /// Extends the distribution to `items` ranks. Never shrinks it.
     pub fn grow(&mut self, items: u64) {
-        if items > self.items {
-            *self = Self::with_zeta(items, self.zeta + zeta(self.items, items));
+        if items > self.item_count {
+            *self = Self::with_zeta(items, self.zeta + zeta(self.item_count, items));
         }
     }
 
     /// Maps a uniform value in `[0, 1)` to a rank (approximate inverse CDF).
     fn rank(&self, fraction: f64) -> u64 {
-        let scaled = fraction * self.zeta;
-        if scaled < 1.0 || self.items == 1 {
+        let scaled_fraction = fraction * self.zeta;
+        if scaled_fraction < 1.0 || self.item_count == 1 {
             return 0;
         }
-        if scaled < 1.0 + 0.5_f64.powf(ZIPFIAN_CONSTANT) || self.items == 2 {
+        if scaled_fraction < 1.0 + 0.5_f64.powf(ZIPFIAN_CONSTANT) || self.item_count == 2 {
             return 1;
         }
-        let spread = (self.eta * fraction - self.eta + 1.0).powf(1.0 / (1.0 - ZIPFIAN_CONSTANT));
-        ((self.items as f64 * spread) as u64).min(self.items - 1)
+        let relative_rank =
+            (self.eta * fraction - self.eta + 1.0).powf(1.0 / (1.0 - ZIPFIAN_CONSTANT));
+        ((self.item_count as f64 * relative_rank) as u64).min(self.item_count - 1)
     }
 
     /// Draws a random popularity rank; rank 0 is the most frequent.
@@ -123,7 +124,7 @@ pub enum Distribution {
 }
 
 impl Distribution {
-    /// Returns the name used in flags and reports.
+    /// Returns the key distribution's name in command-line flags and benchmark reports.
     pub fn name(self) -> &'static str {
         match self {
             Distribution::Zipfian => "zipfian",
@@ -170,7 +171,8 @@ impl KeySampler {
             KeySampler::Uniform => random_below(items, rng),
             KeySampler::Latest(ranks) => {
                 ranks.grow(items);
-                // The item count never decreases in practice, but clamp the rank in case it does.
+                // Clamp the sampled rank, so that the subtraction cannot underflow even if the item
+                // count has decreased.
                 items - 1 - ranks.sample(rng).min(items - 1)
             }
         }
@@ -184,13 +186,13 @@ mod tests {
 
     #[test]
     fn zeta_matches_direct_summation() {
-        let term = |i: u64| (i as f64).powf(-ZIPFIAN_CONSTANT);
-        let exact: f64 = (1..=1_000_000).map(term).sum();
-        assert!((zeta(0, 1_000_000) - exact).abs() < 1e-9);
+        let zeta_term = |i: u64| (i as f64).powf(-ZIPFIAN_CONSTANT);
+        let exact_sum: f64 = (1..=1_000_000).map(zeta_term).sum();
+        assert!((zeta(0, 1_000_000) - exact_sum).abs() < 1e-9);
         // Check that partial zeta sums add up to the full sum, because `Zipfian::grow` extends the
         // sum incrementally.
         let sum_of_partials = zeta(0, 10) + zeta(10, 150_000) + zeta(150_000, 1_000_000);
-        assert!((sum_of_partials - exact).abs() < 1e-9, "{sum_of_partials} is not {exact}");
+        assert!((sum_of_partials - exact_sum).abs() < 1e-9, "{sum_of_partials} is not {exact_sum}");
         // Cross-check with the constant in YCSB's source.
         assert!((zeta(0, SCRAMBLED_RANK_COUNT) - SCRAMBLED_ZETA).abs() < 1e-6);
     }
@@ -207,19 +209,23 @@ mod tests {
         for _ in 0..SAMPLE_COUNT {
             counts[ranks.sample(&mut rng) as usize] += 1;
         }
-        let sum = zeta(0, ITEMS);
-        let expected = |rank: usize| (rank as f64 + 1.0).powf(-ZIPFIAN_CONSTANT) / sum;
-        let observed = |rank: usize| f64::from(counts[rank]) / f64::from(SAMPLE_COUNT);
+        let zeta_sum = zeta(0, ITEMS);
+        let expected_frequency =
+            |rank: usize| (rank as f64 + 1.0).powf(-ZIPFIAN_CONSTANT) / zeta_sum;
+        let observed_frequency = |rank: usize| f64::from(counts[rank]) / f64::from(SAMPLE_COUNT);
         for rank in [0, 1] {
-            assert!((observed(rank) / expected(rank) - 1.0).abs() < 0.02, "rank {rank}");
+            assert!(
+                (observed_frequency(rank) / expected_frequency(rank) - 1.0).abs() < 0.02,
+                "rank {rank}"
+            );
         }
         // Compare total frequencies over ranges of ranks, because the generator only approximates
         // the frequency of a single rank.
         for rank_range in [0..10, 10..100, 100..1_000] {
             let (mut expected_total, mut observed_total) = (0.0, 0.0);
             for rank in rank_range.clone() {
-                expected_total += expected(rank);
-                observed_total += observed(rank);
+                expected_total += expected_frequency(rank);
+                observed_total += observed_frequency(rank);
             }
             assert!(
                 (observed_total / expected_total - 1.0).abs() < 0.05,
@@ -230,18 +236,18 @@ mod tests {
 
     #[test]
     fn hot_keys_are_scrambled_and_stable_under_inserts() {
-        let mut keys = KeySampler::new(Distribution::Zipfian, 10_000);
+        let mut key_sampler = KeySampler::new(Distribution::Zipfian, 10_000);
         let mut rng = SeededRng::from_seed(1);
         let mut counts = vec![0_u32; 10_000];
         for sample in 0..200_000_u64 {
             // A growing item count must not change the distribution.
-            counts[keys.sample(10_000 + sample, &mut rng) as usize] += 1;
+            counts[key_sampler.sample(10_000 + sample, &mut rng) as usize] += 1;
         }
-        let hottest = (0..counts.len()).max_by_key(|key| counts[*key]).unwrap();
-        assert_eq!(hottest as u64, hash_rank(0) % 10_000);
-        let share = f64::from(counts[hottest]) / 200_000.0;
+        let hottest_key = (0..counts.len()).max_by_key(|key| counts[*key]).unwrap();
+        assert_eq!(hottest_key as u64, hash_rank(0) % 10_000);
+        let hit_fraction = f64::from(counts[hottest_key]) / 200_000.0;
         let expected = 1.0 / SCRAMBLED_ZETA;
-        assert!((share / expected - 1.0).abs() < 0.05, "{share}");
+        assert!((hit_fraction / expected - 1.0).abs() < 0.05, "{hit_fraction}");
         let lower_half_hits: u32 = counts[..5_000].iter().sum();
         assert!((60_000..140_000).contains(&lower_half_hits), "{lower_half_hits} of 200,000 below");
     }
@@ -255,16 +261,20 @@ mod tests {
 
     #[test]
     fn latest_distribution_favours_newest_key() {
-        let mut keys = KeySampler::new(Distribution::Latest, 1_000);
+        let mut key_sampler = KeySampler::new(Distribution::Latest, 1_000);
         let mut rng = SeededRng::from_seed(3);
         let mut newest_key_hits = [0_u32; 2];
-        for (index, items) in [(0, 1_000), (1, 5_000)] {
+        for (index, item_count) in [(0, 1_000), (1, 5_000)] {
             for _ in 0..100_000 {
-                newest_key_hits[index] += u32::from(keys.sample(items, &mut rng) == items - 1);
+                newest_key_hits[index] +=
+                    u32::from(key_sampler.sample(item_count, &mut rng) == item_count - 1);
             }
-            let expected = 1.0 / zeta(0, items);
-            let share = f64::from(newest_key_hits[index]) / 100_000.0;
-            assert!((share / expected - 1.0).abs() < 0.05, "{items} items: {share}");
+            let expected = 1.0 / zeta(0, item_count);
+            let hit_fraction = f64::from(newest_key_hits[index]) / 100_000.0;
+            assert!(
+                (hit_fraction / expected - 1.0).abs() < 0.05,
+                "{item_count} items: {hit_fraction}"
+            );
         }
     }
 

@@ -43,15 +43,14 @@ pub mod workload;
 
 pub use backlog::{MAX_BACKLOG, ScheduleStats};
 
-/// Maximum number of causal contexts cached across all connections. With their keys, they take
-/// about 60 MB.
+/// Maximum number of causal contexts cached across all connections. A full cache takes about 60 MB.
 const MAX_CACHED_CONTEXTS: usize = 1 << 18;
 
 /// Request rate of an open loop, which sends requests without waiting for earlier responses.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct OpenLoopRate {
-    pub per_second: f64,
-    pub arrivals: ArrivalProcess,
+    pub requests_per_second: f64,
+    pub arrival_process: ArrivalProcess,
 }
 
 /// Settings of a benchmark run.
@@ -64,7 +63,7 @@ pub struct BenchPlan {
     pub table: String,
     pub has_sort_keys: bool,
     /// Query string for item requests, either empty or starting with `?`.
-    pub query: String,
+    pub query_string: String,
     pub workload: Workload,
     /// Number of operations per request.
     pub batch_size: u64,
@@ -76,8 +75,8 @@ pub struct BenchPlan {
     pub threads: usize,
     pub duration: Duration,
     pub warmup: Duration,
-    /// `None` selects a closed loop, in which each connection sends its next request as soon as it
-    /// has a response.
+    /// Target request rate of an open-loop benchmark. `None` selects a closed loop, in which each
+    /// connection sends its next request on receiving a response.
     pub rate: Option<OpenLoopRate>,
     /// Fraction of writes sent without a causal context, which creates siblings.
     pub blind_write_ratio: f64,
@@ -89,7 +88,7 @@ pub struct BenchPlan {
     /// Timeout per request.
     pub timeout: Duration,
     /// Local processes whose CPU time is reported.
-    pub pids: Vec<u32>,
+    pub monitored_pids: Vec<u32>,
 }
 
 impl BenchPlan {
@@ -98,13 +97,13 @@ impl BenchPlan {
     }
 
     /// Returns the capacity of each causal context cache.
-    fn context_slots(&self) -> usize {
+    fn context_cache_capacity(&self) -> usize {
         if !self.workload.caches_contexts() {
             return 0;
         }
         let cache_count = if self.shares_contexts { 1 } else { self.connections };
-        let keys = usize::try_from(self.key_count).unwrap_or(usize::MAX);
-        (MAX_CACHED_CONTEXTS / cache_count).clamp(1, keys.max(1))
+        let key_count = usize::try_from(self.key_count).unwrap_or(usize::MAX);
+        (MAX_CACHED_CONTEXTS / cache_count).clamp(1, key_count.max(1))
     }
 }
 

@@ -15,7 +15,7 @@ use super::key_format::KeyFormatter;
 use super::recorder::Outcome;
 use super::{BenchError, BenchPlan, workers};
 
-/// Maximum attempts per key.
+/// Maximum number of attempts to read or write one item during the load phase.
 const MAX_ATTEMPTS: u32 = 10;
 /// Delay before the first retry. Doubles with each retry, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
@@ -61,7 +61,7 @@ fn new_key_formatter(plan: &BenchPlan) -> Arc<KeyFormatter> {
     Arc::new(KeyFormatter::new(
         &plan.table,
         plan.has_sort_keys,
-        &plan.query,
+        &plan.query_string,
         plan.key_count,
         &plan.run_id,
     ))
@@ -108,8 +108,8 @@ async fn head_with_retry(client: &mut BenchClient, key: u64) -> CallResult {
     }
 }
 
-/// Writes an item unless it exists with the right length. Skips the existence check if `may_exist`
-/// is false.
+/// Writes an item unless it already has a value of `length_bytes` bytes. Skips the existence check
+/// if `may_exist` is false.
 async fn ensure_item(
     client: &mut BenchClient,
     key: u64,
@@ -121,21 +121,22 @@ async fn ensure_item(
     loop {
         let mut context = None;
         if may_exist {
-            let existing = head_with_retry(client, key).await;
-            match existing.outcome {
-                Outcome::Ok if existing.length_bytes == Some(length_bytes) => {
+            let head_result = head_with_retry(client, key).await;
+            match head_result.outcome {
+                Outcome::Ok if head_result.length_bytes == Some(length_bytes) => {
                     return LoadOutcome::Reused;
                 }
                 // Use the causal context to replace a wrong-length value, siblings or a tombstone.
-                outcome if outcome.is_success() => context = existing.context,
-                _ => return LoadOutcome::Failed(existing),
+                outcome if outcome.is_success() => context = head_result.context,
+                _ => return LoadOutcome::Failed(head_result),
             }
         }
         let reply = client.write(key, context).await;
         match reply.outcome {
             Outcome::Ok => return LoadOutcome::Written,
             outcome if is_retryable(outcome) && attempts < MAX_ATTEMPTS => {
-                // The failed write may still have been stored, so check before retrying.
+                // Check whether the item exists before retrying, because the failed write may still
+                // have been stored.
                 may_exist = true;
                 tokio::time::sleep(backoff(attempts)).await;
                 attempts += 1;
@@ -151,7 +152,8 @@ enum LoadOutcome {
     Failed(CallResult),
 }
 
-/// Takes keys from the shared counter and loads them until none are left.
+/// Claims item keys from the counter shared by all connections, and writes each item, until all
+/// items are loaded.
 async fn load_keys(
     client: &mut BenchClient,
     plan: &BenchPlan,

@@ -21,7 +21,7 @@ pub enum ArrivalProcess {
 }
 
 impl ArrivalProcess {
-    /// Returns the name used in flags and reports.
+    /// Returns the arrival process's name in command-line flags and benchmark reports.
     pub fn name(self) -> &'static str {
         match self {
             ArrivalProcess::Poisson => "poisson",
@@ -32,11 +32,11 @@ impl ArrivalProcess {
 
 /// Generates the send times of an open loop.
 pub struct ArrivalSchedule {
-    arrivals: ArrivalProcess,
+    arrival_process: ArrivalProcess,
     per_second: f64,
     rng: SeededRng,
     /// Number of send times generated so far.
-    count: u64,
+    arrival_count: u64,
     /// The most recent send time, in seconds since the start.
     last_arrival_s: f64,
 }
@@ -47,23 +47,24 @@ impl ArrivalSchedule {
     /// # Panics
     ///
     /// Panics if the rate is not positive.
-    pub fn new(arrivals: ArrivalProcess, per_second: f64, seed: u64) -> Self {
+    pub fn new(arrival_process: ArrivalProcess, per_second: f64, seed: u64) -> Self {
         assert!(per_second > 0.0, "rate must be positive");
         ArrivalSchedule {
-            arrivals,
+            arrival_process,
             per_second,
             rng: SeededRng::from_seed(seed),
-            count: 0,
+            arrival_count: 0,
             last_arrival_s: 0.0,
         }
     }
 
     /// Returns the next send time, in nanoseconds since the start.
-    pub fn next_ns(&mut self) -> u64 {
-        self.count += 1;
-        self.last_arrival_s = match self.arrivals {
-            // Compute from the count, so that rounding errors do not accumulate.
-            ArrivalProcess::Even => self.count as f64 / self.per_second,
+    pub fn next_send_time_ns(&mut self) -> u64 {
+        self.arrival_count += 1;
+        self.last_arrival_s = match self.arrival_process {
+            // Compute the send time from the request count instead of adding up intervals, so that
+            // rounding errors do not accumulate.
+            ArrivalProcess::Even => self.arrival_count as f64 / self.per_second,
             // Add an exponentially distributed gap. The random fraction is below 1, so the
             // logarithm is finite.
             ArrivalProcess::Poisson => {
@@ -86,17 +87,17 @@ mod tests {
         count: usize,
     ) -> Vec<u64> {
         let mut schedule = ArrivalSchedule::new(arrivals, per_second, seed);
-        (0..count).map(|_| schedule.next_ns()).collect()
+        (0..count).map(|_| schedule.next_send_time_ns()).collect()
     }
 
     #[test]
     fn even_arrivals_have_fixed_intervals() {
         let times_ns = arrival_times(ArrivalProcess::Even, 4.0, 1, 4);
         assert_eq!(times_ns, [250_000_000, 500_000_000, 750_000_000, 1_000_000_000]);
-        // The schedule does not drift after a day.
+        // Check that send times have not drifted after one day at three requests per second.
         let mut schedule = ArrivalSchedule::new(ArrivalProcess::Even, 3.0, 1);
-        schedule.count = 3 * 86_400 - 1;
-        assert_eq!(schedule.next_ns(), 86_400_000_000_000);
+        schedule.arrival_count = 3 * 86_400 - 1;
+        assert_eq!(schedule.next_send_time_ns(), 86_400_000_000_000);
     }
 
     /// The inter-arrival times of a Poisson process have a standard deviation equal to their mean.

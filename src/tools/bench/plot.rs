@@ -33,9 +33,11 @@ const PANEL_HEIGHTS: [f64; 3] = [250.0, 120.0, 150.0];
 const LABEL_HEIGHT: f64 = 15.0;
 /// Maximum number of points per line. Longer runs are downsampled.
 const MAX_POINTS: usize = 400;
-/// Number of points per decade of the percentile axis.
+/// Number of plotted points per factor of ten on the logarithmic percentile axis, for example
+/// between p99 and p99.9.
 const POINTS_PER_DECADE: u32 = 24;
-/// The percentile axis ends at one in this many requests (p99.9999).
+/// Upper end of the percentile axis, expressed as `1 / (1 - quantile)`. One million corresponds to
+/// p99.9999.
 const MAX_TAIL_RATIO: f64 = 1e6;
 
 /// Light-mode and dark-mode colour of each operation type. The palette is colour-blind safe.
@@ -71,7 +73,7 @@ fn panels() -> [Panel; 3] {
 }
 
 /// Renders the results of a run as an SVG document.
-pub fn draw(plan: &BenchPlan, results: &BenchResults) -> String {
+pub fn render_svg(plan: &BenchPlan, results: &BenchResults) -> String {
     let [percentile_panel, throughput_panel, p99_panel] = panels();
     let height = p99_panel.bottom + 56.0;
     let mut svg = Svg::new(height);
@@ -136,14 +138,16 @@ impl Svg {
             None => "closed loop".to_owned(),
             Some(rate) => format!(
                 "open loop, {} per second ({})",
-                format_thousands(rate.per_second as u64),
-                rate.arrivals.name()
+                format_thousands(rate.requests_per_second as u64),
+                rate.arrival_process.name()
             ),
         };
         let throughput =
             results.recorder.operation_count(Outcome::is_success) as f64 / results.duration_s;
-        let failed = results.recorder.operation_count(|outcome| !outcome.is_success());
-        let unsent = results.schedule_stats.map_or(0, |due| due.dropped + due.still_queued);
+        let failed_count = results.recorder.operation_count(|outcome| !outcome.is_success());
+        let unsent = results.schedule_stats.map_or(0, |schedule_stats| {
+            schedule_stats.dropped_count + schedule_stats.still_queued_count
+        });
         let unsent = match unsent {
             0 => String::new(),
             unsent => format!(", {} never sent", format_thousands(unsent)),
@@ -156,20 +160,26 @@ impl Svg {
             format_thousands(plan.key_count),
             plan.distribution.name(),
             format_thousands(throughput as u64),
-            format_thousands(failed)
+            format_thousands(failed_count)
         );
         self.draw_text("words", "start", 24.0, 60.0, &text);
     }
 
     /// Draws a panel's title, horizontal grid lines and y-axis labels.
-    fn draw_y_axis(&mut self, panel: Panel, title: &str, y: &Axis, label: impl Fn(f64) -> String) {
+    fn draw_y_axis(
+        &mut self,
+        panel: Panel,
+        title: &str,
+        y_axis: &Axis,
+        format_label: impl Fn(f64) -> String,
+    ) {
         self.draw_text("name", "start", 24.0, panel.top - 16.0, title);
-        for tick in y.ticks() {
-            let position = y.position(tick);
+        for tick in y_axis.ticks() {
+            let position = y_axis.position(tick);
             self.append(format_args!(
                 "<path class=\"grid\" d=\"M{PLOT_LEFT} {position:.1}H{PLOT_RIGHT}\"/>\n"
             ));
-            self.draw_text("words", "end", PLOT_LEFT - 8.0, position + 4.0, &label(tick));
+            self.draw_text("words", "end", PLOT_LEFT - 8.0, position + 4.0, &format_label(tick));
         }
     }
 
@@ -203,16 +213,16 @@ impl Svg {
                 labels.push((*x, *y, line));
             }
         }
-        labels.sort_by(|(_, one, _), (_, other, _)| one.total_cmp(other));
+        labels.sort_by(|(_, left_y, _), (_, right_y, _)| left_y.total_cmp(right_y));
         let label_area_top = panel.bottom - LABEL_HEIGHT * labels.len() as f64;
         let mut previous_y = panel.top - LABEL_HEIGHT;
         for (index, (x, y, line)) in labels.iter().enumerate() {
             let max_label_y = label_area_top + LABEL_HEIGHT * (index as f64 + 1.0);
-            let position = (y + 4.0)
+            let label_y = (y + 4.0)
                 .max(previous_y + LABEL_HEIGHT)
                 .min(max_label_y.max(previous_y + LABEL_HEIGHT));
-            previous_y = position;
-            self.draw_text("name", "start", x + 9.0, position, &line.name);
+            previous_y = label_y;
+            self.draw_text("name", "start", x + 9.0, label_y, &line.name);
         }
     }
 
@@ -227,16 +237,16 @@ impl Svg {
             .collect();
         let max_sample_count = success_latencies.iter().map(|(_, latencies)| latencies.len()).max();
         let max_tail_ratio = (max_sample_count.unwrap_or(1) as f64).clamp(100.0, MAX_TAIL_RATIO);
-        let x = Axis::exact_log(1.0, max_tail_ratio, PLOT_LEFT, PLOT_RIGHT);
+        let x_axis = Axis::exact_log(1.0, max_tail_ratio, PLOT_LEFT, PLOT_RIGHT);
         let min_latency_us = success_latencies.iter().map(|(_, latencies)| latencies.min()).min();
         let max_latency_us = success_latencies.iter().map(|(_, latencies)| latencies.max()).max();
-        let y = Axis::log(
+        let y_axis = Axis::logarithmic(
             min_latency_us.unwrap_or(100).max(1) as f64,
             max_latency_us.unwrap_or(1_000) as f64,
             panel.bottom,
             panel.top,
         );
-        self.draw_y_axis(panel, "Latency of successful operations", &y, format_latency);
+        self.draw_y_axis(panel, "Latency of successful operations", &y_axis, format_latency);
         let percentiles = [
             (1.0, "0 %"),
             (2.0, "50 %"),
@@ -250,7 +260,7 @@ impl Svg {
         let ticks: Vec<(f64, String)> = percentiles
             .iter()
             .filter(|(tail_ratio, _)| *tail_ratio <= max_tail_ratio)
-            .map(|(tail_ratio, label)| (x.position(*tail_ratio), (*label).to_owned()))
+            .map(|(tail_ratio, label)| (x_axis.position(*tail_ratio), (*label).to_owned()))
             .collect();
         self.draw_x_axis(panel, &ticks, "percentile");
         let lines: Vec<Series> = success_latencies
@@ -258,7 +268,7 @@ impl Svg {
             .map(|(operation, latencies)| {
                 let points = tail_ratios(latencies.len(), max_tail_ratio).map(|tail_ratio| {
                     let latency_us = latencies.value_at_quantile(1.0 - 1.0 / tail_ratio);
-                    (x.position(tail_ratio), y.position(latency_us as f64))
+                    (x_axis.position(tail_ratio), y_axis.position(latency_us as f64))
                 });
                 Series {
                     css_class: operation_css_class(*operation),
@@ -271,51 +281,57 @@ impl Svg {
     }
 
     fn draw_time_axis(&mut self, panel: Panel, timeline: &[Vec<&IntervalSample>]) -> Axis {
-        let last = timeline.last().and_then(|group| group.last());
-        let x = Axis::exact_linear(last.map_or(1.0, |second| second.at_s), PLOT_LEFT, PLOT_RIGHT);
+        let last_sample = timeline.last().and_then(|sample_group| sample_group.last());
+        let x_axis = Axis::exact_linear(
+            last_sample.map_or(1.0, |sample| sample.end_time_s),
+            PLOT_LEFT,
+            PLOT_RIGHT,
+        );
         let ticks: Vec<(f64, String)> =
-            x.ticks().iter().map(|tick| (x.position(*tick), format!("{tick}"))).collect();
+            x_axis.ticks().iter().map(|tick| (x_axis.position(*tick), format!("{tick}"))).collect();
         self.draw_x_axis(panel, &ticks, "seconds after the warm-up");
-        x
+        x_axis
     }
 
     /// Draws throughput over time, and the failure rate if any request failed.
     fn draw_throughput(&mut self, panel: Panel, plan: &BenchPlan, results: &BenchResults) {
         let timeline = downsample(&results.timeline);
-        let per_second = |group: &[&IntervalSample], metric: fn(&IntervalSample) -> u64| {
-            let count: u64 = group.iter().map(|second| metric(second)).sum();
-            let duration_s: f64 = group.iter().map(|second| second.duration_s).sum();
+        let mean_rate = |sample_group: &[&IntervalSample], metric: fn(&IntervalSample) -> u64| {
+            let count: u64 = sample_group.iter().map(|sample| metric(sample)).sum();
+            let duration_s: f64 = sample_group.iter().map(|sample| sample.duration_s).sum();
             count as f64 / duration_s
         };
         let metrics: [(&str, &str, MetricFn); 2] = [
-            ("all", "answered", |second| second.succeeded),
-            ("bad", "failed", |second| second.failed),
+            ("all", "answered", |sample| sample.success_count),
+            ("bad", "failed", |sample| sample.failure_count),
         ];
-        let target_rate = plan.rate.map_or(0.0, |rate| rate.per_second);
+        let target_rate = plan.rate.map_or(0.0, |rate| rate.requests_per_second);
         let max_value = metrics
             .iter()
-            .flat_map(|(_, _, metric)| timeline.iter().map(|group| per_second(group, *metric)))
+            .flat_map(|(_, _, metric)| {
+                timeline.iter().map(|sample_group| mean_rate(sample_group, *metric))
+            })
             .fold(target_rate, f64::max);
         // Keep the axis non-empty even if the run has no samples.
-        let y = Axis::linear(max_value.max(1.0), panel.bottom, panel.top);
-        let label = |rate: f64| format_thousands(rate as u64);
-        self.draw_y_axis(panel, "Operations per second", &y, label);
-        let x = self.draw_time_axis(panel, &timeline);
+        let y_axis = Axis::linear(max_value.max(1.0), panel.bottom, panel.top);
+        let format_label = |rate: f64| format_thousands(rate as u64);
+        self.draw_y_axis(panel, "Operations per second", &y_axis, format_label);
+        let x_axis = self.draw_time_axis(panel, &timeline);
         if plan.rate.is_some() {
-            let position = y.position(target_rate);
+            let position = y_axis.position(target_rate);
             self.append(format_args!(
                 "<path class=\"due\" d=\"M{PLOT_LEFT} {position:.1}H{PLOT_RIGHT}\"/>\n"
             ));
             self.draw_text("words", "start", PLOT_LEFT + 6.0, position - 6.0, "due");
         }
-        let has_failures = results.timeline.iter().any(|second| second.failed > 0);
+        let has_failures = results.timeline.iter().any(|sample| sample.failure_count > 0);
         let lines: Vec<Series> = metrics
             .iter()
             .filter(|(css_class, _, _)| *css_class == "all" || has_failures)
             .map(|(css_class, name, metric)| {
-                let points = timeline.iter().filter_map(|group| {
-                    let at_s = group.last()?.at_s;
-                    Some((x.position(at_s), y.position(per_second(group, *metric))))
+                let points = timeline.iter().filter_map(|sample_group| {
+                    let at_s = sample_group.last()?.end_time_s;
+                    Some((x_axis.position(at_s), y_axis.position(mean_rate(sample_group, *metric))))
                 });
                 Series {
                     css_class: (*css_class).to_owned(),
@@ -331,34 +347,37 @@ impl Svg {
     fn draw_p99(&mut self, panel: Panel, results: &BenchResults) {
         let timeline = downsample(&results.timeline);
         // Downsample with the maximum, so that latency spikes stay visible.
-        let max_p99 = |group: &[&IntervalSample], selected: Operation| {
-            let values = group.iter().flat_map(|second| &second.operations);
+        let max_p99 = |sample_group: &[&IntervalSample], selected_operation: Operation| {
+            let values = sample_group.iter().flat_map(|sample| &sample.latency_by_operation);
             values
-                .filter(|(operation, _)| *operation == selected)
+                .filter(|(operation, _)| *operation == selected_operation)
                 .map(|(_, quantiles)| quantiles.p99_us)
                 .max()
         };
         let p99_values = Operation::ALL.into_iter().flat_map(|operation| {
-            let pairs = timeline.iter().map(move |group| (group, operation));
-            pairs.filter_map(|(group, operation)| max_p99(group, operation))
+            let pairs = timeline.iter().map(move |sample_group| (sample_group, operation));
+            pairs.filter_map(|(sample_group, operation)| max_p99(sample_group, operation))
         });
         let values: Vec<u64> = p99_values.collect();
-        let y = Axis::log(
+        let y_axis = Axis::logarithmic(
             values.iter().copied().min().unwrap_or(100).max(1) as f64,
             values.iter().copied().max().unwrap_or(1_000) as f64,
             panel.bottom,
             panel.top,
         );
-        self.draw_y_axis(panel, "p99 latency per second", &y, format_latency);
-        let x = self.draw_time_axis(panel, &timeline);
+        self.draw_y_axis(panel, "p99 latency per second", &y_axis, format_latency);
+        let x_axis = self.draw_time_axis(panel, &timeline);
         let lines: Vec<Series> = Operation::ALL
             .into_iter()
             .filter_map(|operation| {
                 let points: Vec<(f64, f64)> = timeline
                     .iter()
-                    .filter_map(|group| {
-                        let p99_us = max_p99(group, operation)?;
-                        Some((x.position(group.last()?.at_s), y.position(p99_us as f64)))
+                    .filter_map(|sample_group| {
+                        let p99_us = max_p99(sample_group, operation)?;
+                        Some((
+                            x_axis.position(sample_group.last()?.end_time_s),
+                            y_axis.position(p99_us as f64),
+                        ))
                     })
                     .collect();
                 (!points.is_empty()).then(|| Series {
@@ -378,17 +397,17 @@ fn operation_css_class(operation: Operation) -> String {
 
 /// Returns the x values of a percentile curve: log-spaced numbers `n`, each standing for the
 /// quantile `1 - 1/n`. No `n` exceeds the sample count or `max_tail_ratio`.
-fn tail_ratios(count: u64, max_tail_ratio: f64) -> impl Iterator<Item = f64> {
-    let last = (count as f64).clamp(1.0, max_tail_ratio);
-    let decades = last.log10();
+fn tail_ratios(sample_count: u64, max_tail_ratio: f64) -> impl Iterator<Item = f64> {
+    let last_tail_ratio = (sample_count as f64).clamp(1.0, max_tail_ratio);
+    let decades = last_tail_ratio.log10();
     let steps = (decades * f64::from(POINTS_PER_DECADE)).ceil().max(1.0) as u32;
     (0..=steps).map(move |step| 10_f64.powf(decades * f64::from(step) / f64::from(steps)))
 }
 
 /// Splits the timeline into at most `MAX_POINTS` groups, each drawn as one point.
 fn downsample(timeline: &[IntervalSample]) -> Vec<Vec<&IntervalSample>> {
-    let size = timeline.len().div_ceil(MAX_POINTS).max(1);
-    timeline.chunks(size).map(|seconds| seconds.iter().collect()).collect()
+    let samples_per_point = timeline.len().div_ceil(MAX_POINTS).max(1);
+    timeline.chunks(samples_per_point).map(|samples| samples.iter().collect()).collect()
 }
 
 fn stylesheet(
@@ -418,13 +437,13 @@ fn stylesheet(
 }
 
 /// Formats microseconds as a short axis label.
-fn format_latency(us: f64) -> String {
-    let (value, unit) = if us < 999.5 {
-        (us, "µs")
-    } else if us < 999_500.0 {
-        (us / 1e3, "ms")
+fn format_latency(latency_us: f64) -> String {
+    let (value, unit) = if latency_us < 999.5 {
+        (latency_us, "µs")
+    } else if latency_us < 999_500.0 {
+        (latency_us / 1e3, "ms")
     } else {
-        (us / 1e6, "s")
+        (latency_us / 1e6, "s")
     };
     format!("{} {unit}", (value * 10.0).round() / 10.0)
 }
@@ -455,24 +474,24 @@ mod tests {
         let (plan, results) = crate::report::tests::example_run();
         let results =
             BenchResults { timeline: Vec::new(), recorder: Default::default(), ..results };
-        let svg = draw(&plan, &results);
+        let svg = render_svg(&plan, &results);
         assert!(svg.ends_with("</svg>\n"));
         assert!(!svg.contains("NaN") && !svg.contains("inf"));
     }
 
     #[test]
     fn long_timeline_is_downsampled() {
-        let second = |at_s| IntervalSample {
-            at_s,
+        let sample_at = |end_time_s| IntervalSample {
+            end_time_s,
             duration_s: 1.0,
-            succeeded: 1,
-            siblings: 0,
-            failed: 0,
-            operations: Vec::new(),
+            success_count: 1,
+            sibling_read_count: 0,
+            failure_count: 0,
+            latency_by_operation: Vec::new(),
         };
         for count in [0, 1, MAX_POINTS, MAX_POINTS + 1, 86_400] {
             let timeline: Vec<IntervalSample> =
-                (0..count).map(|position| second(position as f64)).collect();
+                (0..count).map(|position| sample_at(position as f64)).collect();
             let groups = downsample(&timeline);
             assert!(groups.len() <= MAX_POINTS);
             assert_eq!(groups.iter().map(Vec::len).sum::<usize>(), count);

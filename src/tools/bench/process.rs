@@ -24,9 +24,11 @@ pub fn cpu_seconds(pid: u32) -> io::Result<f64> {
     // Split at the last parenthesis, because the command name may contain any character.
     let (_, fields) = stat.rsplit_once(") ").ok_or_else(malformed_error)?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
-    let ticks = |index: usize| -> Option<f64> { fields.get(index)?.parse().ok() };
-    let (user, system) = (ticks(UTIME_FIELD_INDEX), ticks(STIME_FIELD_INDEX));
-    Ok((user.ok_or_else(malformed_error)? + system.ok_or_else(malformed_error)?) / TICKS_PER_SECOND)
+    let parse_ticks = |index: usize| -> Option<f64> { fields.get(index)?.parse().ok() };
+    let (user_ticks, system_ticks) =
+        (parse_ticks(UTIME_FIELD_INDEX), parse_ticks(STIME_FIELD_INDEX));
+    Ok((user_ticks.ok_or_else(malformed_error)? + system_ticks.ok_or_else(malformed_error)?)
+        / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
@@ -35,13 +37,13 @@ mod tests {
 
     #[test]
     fn cpu_time_increases_with_work() {
-        let before = own_cpu_seconds().expect("read own CPU time");
+        let cpu_before_s = own_cpu_seconds().expect("read own CPU time");
         let mut sum = 0_u64;
-        while own_cpu_seconds().is_some_and(|now| now < before + 0.05) {
+        while own_cpu_seconds().is_some_and(|cpu_now_s| cpu_now_s < cpu_before_s + 0.05) {
             sum = (0..100_000).fold(sum, |sum, n| std::hint::black_box(sum ^ n));
         }
-        let after = cpu_seconds(std::process::id()).expect("read own CPU time");
-        assert!(after >= before + 0.05 - 1e-9, "{before} {after}");
+        let cpu_after_s = cpu_seconds(std::process::id()).expect("read own CPU time");
+        assert!(cpu_after_s >= cpu_before_s + 0.05 - 1e-9, "{cpu_before_s} {cpu_after_s}");
         assert!(cpu_seconds(u32::MAX).is_err(), "there is no such process");
     }
 }

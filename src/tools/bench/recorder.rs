@@ -18,7 +18,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 pub enum Outcome {
     /// The operation succeeded.
     Ok,
-    /// A read returned unmerged siblings (300). A read-modify-write then replaces them.
+    /// A read returned unmerged siblings (HTTP 300).
     Siblings,
     /// A read found no item (404).
     Absent,
@@ -101,7 +101,7 @@ pub struct LatencyRecorder {
     /// Delay between the scheduled and actual send times of open-loop requests.
     send_delay_us: Option<Box<Histogram<u64>>>,
     /// Largest `Retry-After` value received, in seconds.
-    pub retry_after_s: u64,
+    pub max_retry_after_s: u64,
     /// Error message of the first failed operation.
     pub first_failure: Option<String>,
 }
@@ -141,13 +141,13 @@ impl LatencyRecorder {
 
     /// Adds another recorder's samples to this one.
     pub fn merge(&mut self, other: &LatencyRecorder) {
-        for (target, others) in self.latencies_us.iter_mut().zip(&other.latencies_us) {
-            for (target, other) in target.iter_mut().zip(others) {
+        for (target, other_histograms) in self.latencies_us.iter_mut().zip(&other.latencies_us) {
+            for (target, other) in target.iter_mut().zip(other_histograms) {
                 merge_histogram(target, other);
             }
         }
         merge_histogram(&mut self.send_delay_us, &other.send_delay_us);
-        self.retry_after_s = self.retry_after_s.max(other.retry_after_s);
+        self.max_retry_after_s = self.max_retry_after_s.max(other.max_retry_after_s);
         if let Some(failure) = &other.first_failure {
             self.record_failure(|| failure.clone());
         }
@@ -159,7 +159,7 @@ impl LatencyRecorder {
         for histogram in histograms.chain([&mut self.send_delay_us]).flatten() {
             histogram.reset();
         }
-        self.retry_after_s = 0;
+        self.max_retry_after_s = 0;
         self.first_failure = None;
     }
 
@@ -176,7 +176,7 @@ impl LatencyRecorder {
     }
 
     /// Returns the number of samples for an operation and outcome.
-    pub fn count_of(&self, operation: Operation, outcome: Outcome) -> u64 {
+    pub fn sample_count(&self, operation: Operation, outcome: Outcome) -> u64 {
         let latencies = self.latencies_us(operation, outcome);
         latencies.map_or(0, Histogram::len)
     }
@@ -189,7 +189,7 @@ impl LatencyRecorder {
             .filter(|operation| *operation != Operation::ReadForContext)
             .flat_map(|operation| Outcome::ALL.map(|outcome| (operation, outcome)))
             .filter(|(_, outcome)| filter(*outcome))
-            .map(|(operation, outcome)| self.count_of(operation, outcome))
+            .map(|(operation, outcome)| self.sample_count(operation, outcome))
             .sum()
     }
 }
@@ -216,9 +216,9 @@ mod tests {
         }
         recorder.record(Operation::Read, Outcome::Overloaded, 1_000_000);
         recorder.record(Operation::Update, Outcome::Ok, 5_000);
-        let reads = recorder.latencies_us(Operation::Read, Outcome::Ok).unwrap();
-        assert_eq!((reads.len(), reads.max()), (100, 100));
-        assert_eq!(reads.value_at_quantile(0.5), 50);
+        let read_latencies = recorder.latencies_us(Operation::Read, Outcome::Ok).unwrap();
+        assert_eq!((read_latencies.len(), read_latencies.max()), (100, 100));
+        assert_eq!(read_latencies.value_at_quantile(0.5), 50);
         assert_eq!(recorder.operation_count(|_| true), 102);
         assert_eq!(recorder.operation_count(Outcome::is_success), 101);
         assert!(recorder.latencies_us(Operation::Insert, Outcome::Ok).is_none());
@@ -226,24 +226,28 @@ mod tests {
 
     #[test]
     fn merge_accumulates_and_clear_resets() {
-        let mut total = LatencyRecorder::default();
-        let mut interval = LatencyRecorder::default();
+        let mut total_recorder = LatencyRecorder::default();
+        let mut interval_recorder = LatencyRecorder::default();
         for round in 1..=3 {
-            interval.record(Operation::Insert, Outcome::NoResponse, MAX_LATENCY_US * 2);
-            interval.record(Operation::ReadForContext, Outcome::Ok, 10);
-            interval.record_send_delay(7);
-            interval.retry_after_s = round;
-            interval.record_failure(|| format!("failure {round}"));
-            total.merge(&interval);
-            interval.clear();
-            assert_eq!(interval.operation_count(|_| true), 0);
-            assert!(interval.send_delay_us().is_none());
+            interval_recorder.record(Operation::Insert, Outcome::NoResponse, MAX_LATENCY_US * 2);
+            interval_recorder.record(Operation::ReadForContext, Outcome::Ok, 10);
+            interval_recorder.record_send_delay(7);
+            interval_recorder.max_retry_after_s = round;
+            interval_recorder.record_failure(|| format!("failure {round}"));
+            total_recorder.merge(&interval_recorder);
+            interval_recorder.clear();
+            assert_eq!(interval_recorder.operation_count(|_| true), 0);
+            assert!(interval_recorder.send_delay_us().is_none());
         }
-        assert_eq!(total.operation_count(|_| true), 3, "context reads are not workload operations");
-        assert_eq!(total.count_of(Operation::ReadForContext, Outcome::Ok), 3);
-        assert_eq!(total.send_delay_us().map(Histogram::len), Some(3));
-        assert_eq!(total.retry_after_s, 3);
-        assert_eq!(total.first_failure.as_deref(), Some("failure 1"));
+        assert_eq!(
+            total_recorder.operation_count(|_| true),
+            3,
+            "context reads are not workload operations"
+        );
+        assert_eq!(total_recorder.sample_count(Operation::ReadForContext, Outcome::Ok), 3);
+        assert_eq!(total_recorder.send_delay_us().map(Histogram::len), Some(3));
+        assert_eq!(total_recorder.max_retry_after_s, 3);
+        assert_eq!(total_recorder.first_failure.as_deref(), Some("failure 1"));
     }
 
     #[test]

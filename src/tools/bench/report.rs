@@ -20,7 +20,8 @@ const QUANTILES: [(&str, &str, f64); 4] =
 /// CPU utilization of the client threads above which the report warns that the client is the
 /// bottleneck.
 const CLIENT_CPU_WARNING_RATIO: f64 = 0.85;
-/// The report warns if the p99 send delay of an open loop exceeds this.
+/// Threshold for the p99 delay between a request's scheduled and actual send time, above which the
+/// benchmark report shows a warning.
 const SEND_DELAY_WARNING_US: u64 = 2_000;
 
 /// Formats a number with thousands separators.
@@ -37,13 +38,13 @@ pub fn format_thousands(number: u64) -> String {
 }
 
 /// Formats microseconds with three significant digits and a suitable unit.
-pub fn format_duration(us: f64) -> String {
-    let (value, unit) = if us < 999.5 {
-        (us, "µs")
-    } else if us < 999_500.0 {
-        (us / 1e3, "ms")
+pub fn format_duration(duration_us: f64) -> String {
+    let (value, unit) = if duration_us < 999.5 {
+        (duration_us, "µs")
+    } else if duration_us < 999_500.0 {
+        (duration_us / 1e3, "ms")
     } else {
-        (us / 1e6, "s")
+        (duration_us / 1e6, "s")
     };
     let digits = match value {
         value if unit == "µs" && value.fract() == 0.0 => 0,
@@ -66,36 +67,36 @@ fn format_rate(per_second: f64) -> String {
 /// A human-readable benchmark report: heading, latency table and summary lines.
 pub struct TextReport {
     pub heading: String,
-    pub header: Vec<&'static str>,
+    pub column_names: Vec<&'static str>,
     pub rows: Vec<Vec<String>>,
     /// Number of leading columns that hold labels rather than numbers.
-    pub label_columns: usize,
-    pub lines: Vec<String>,
+    pub label_column_count: usize,
+    pub summary_lines: Vec<String>,
 }
 
 /// Formats the run's settings as a two-line heading.
-fn heading(plan: &BenchPlan, results: &BenchResults) -> String {
-    let nodes = plan.servers.len();
+fn format_heading(plan: &BenchPlan, results: &BenchResults) -> String {
+    let node_count = plan.servers.len();
     let loop_mode = match plan.rate {
         None => "closed loop".to_owned(),
         Some(target_rate) => format!(
             "open loop, {} per second ({})",
-            format_rate(target_rate.per_second),
-            target_rate.arrivals.name()
+            format_rate(target_rate.requests_per_second),
+            target_rate.arrival_process.name()
         ),
     };
-    let keys = if plan.workload.needs_loaded_items(plan.blind_write_ratio) {
+    let keys_text = if plan.workload.needs_loaded_items(plan.blind_write_ratio) {
         format!("{} keys, {}; ", format_thousands(plan.key_count), plan.distribution.name())
     } else {
         String::new()
     };
-    let conflicts = if plan.blind_write_ratio > 0.0 {
+    let blind_writes_text = if plan.blind_write_ratio > 0.0 {
         format!("{} % of writes blind; ", plan.blind_write_ratio * 100.0)
     } else {
         String::new()
     };
     format!(
-        "{}, workload {}: {}, {:.1} s after {} s of warm-up{}\n{keys}{conflicts}{} bytes; {} connections to {nodes} node{}, {loop_mode}; seed {}",
+        "{}, workload {}: {}, {:.1} s after {} s of warm-up{}\n{keys_text}{blind_writes_text}{} bytes; {} connections to {node_count} node{}, {loop_mode}; seed {}",
         plan.table,
         plan.workload.name(),
         plan.workload.describe(),
@@ -104,7 +105,7 @@ fn heading(plan: &BenchPlan, results: &BenchResults) -> String {
         if results.ended_early { " (ended early)" } else { "" },
         format_thousands(plan.value_bytes as u64),
         format_thousands(plan.connections as u64),
-        if nodes == 1 { "" } else { "s" },
+        if node_count == 1 { "" } else { "s" },
         plan.seed,
     )
 }
@@ -133,46 +134,46 @@ pub fn to_text(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) ->
             name = "";
         }
     }
-    let mut header = vec!["operation", "answer", "count", "a second"];
-    header.extend(QUANTILES.iter().map(|(name, _, _)| *name));
-    header.push("max");
+    let mut column_names = vec!["operation", "answer", "count", "a second"];
+    column_names.extend(QUANTILES.iter().map(|(name, _, _)| *name));
+    column_names.push("max");
     TextReport {
-        heading: heading(plan, results),
-        header,
+        heading: format_heading(plan, results),
+        column_names,
         rows,
-        label_columns: 2,
-        lines: summary_lines(plan, results, cluster_size),
+        label_column_count: 2,
+        summary_lines: summary_lines(plan, results, cluster_size),
     }
 }
 
 /// Formats the lines below the latency table: throughput, CPU usage, failures and warnings.
 fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Vec<String> {
     let recorder = &results.recorder;
-    let succeeded = recorder.operation_count(Outcome::is_success);
-    let failed = recorder.operation_count(|outcome| !outcome.is_success());
+    let success_count = recorder.operation_count(Outcome::is_success);
+    let failure_count = recorder.operation_count(|outcome| !outcome.is_success());
     let mut lines = vec![format!(
         "total    {} operations per second completed, {} failed",
-        format_rate(succeeded as f64 / results.duration_s),
-        format_thousands(failed),
+        format_rate(success_count as f64 / results.duration_s),
+        format_thousands(failure_count),
     )];
     if let Some(schedule) = &results.schedule_stats {
         lines.push(format!(
             "due      {} requests, of which {} were never sent",
-            format_thousands(schedule.scheduled),
-            format_thousands(schedule.dropped + schedule.still_queued)
+            format_thousands(schedule.scheduled_count),
+            format_thousands(schedule.dropped_count + schedule.still_queued_count)
         ));
         if let Some(send_delays) = recorder.send_delay_us() {
-            let delay_at =
+            let format_delay_quantile =
                 |quantile| format_duration(send_delays.value_at_quantile(quantile) as f64);
             lines.push(format!(
                 "waited   {} (p50), {} (p99) between scheduled and actual send time; latencies \
                  include it",
-                delay_at(0.5),
-                delay_at(0.99)
+                format_delay_quantile(0.5),
+                format_delay_quantile(0.99)
             ));
         }
     }
-    let cpu_per_operation = |cpu_s: f64| match succeeded + failed {
+    let cpu_per_operation = |cpu_s: f64| match success_count + failure_count {
         0 => "no operation".to_owned(),
         operations => {
             format!("{} CPU per operation", format_duration(cpu_s * 1e6 / operations as f64))
@@ -188,7 +189,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
         ));
     }
     if !results.servers_cpu_s.is_empty() {
-        let parts: Vec<String> = results
+        let per_process_usage: Vec<String> = results
             .servers_cpu_s
             .iter()
             .map(|(pid, cpu_s)| match cpu_s {
@@ -196,7 +197,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
                 None => format!("{pid}: exited"),
             })
             .collect();
-        let total = servers_cpu_s(results).map_or_else(
+        let total_usage = servers_cpu_s(results).map_or_else(
             || "some processes have exited".to_owned(),
             |total_s| {
                 format!(
@@ -206,7 +207,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
                 )
             },
         );
-        lines.push(format!("servers  {total} ({})", parts.join(", ")));
+        lines.push(format!("servers  {total_usage} ({})", per_process_usage.join(", ")));
     }
     if let Some(failure) = &recorder.first_failure {
         lines.push(format!("failure  first error: {failure}"));
@@ -260,10 +261,10 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
             format_thousands(sibling_read_count)
         ));
     }
-    if recorder.retry_after_s > 0 {
+    if recorder.max_retry_after_s > 0 {
         warnings.push(format!(
             "rejections had a Retry-After of {} s, which the load generator deliberately ignores",
-            recorder.retry_after_s
+            recorder.max_retry_after_s
         ));
     }
     let not_found_count = recorder.operation_count(|outcome| outcome == Outcome::Absent);
@@ -274,11 +275,11 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
         ));
     }
     if let Some(schedule) = &results.schedule_stats {
-        if schedule.dropped > 0 {
+        if schedule.dropped_count > 0 {
             warnings.push(format!(
                 "{} requests were not sent because {} were already queued: the rate exceeds the \
                  capacity of the cluster with {} connections",
-                format_thousands(schedule.dropped),
+                format_thousands(schedule.dropped_count),
                 format_thousands(MAX_BACKLOG as u64),
                 plan.connections
             ));
@@ -297,9 +298,12 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
 
 /// Formats the progress line for one second of the run.
 pub fn format_sample(sample: &IntervalSample) -> String {
-    let mut text =
-        format!("{:>5.0} s  {:>9}/s", sample.at_s.round(), format_rate(sample.per_second()));
-    for (operation, quantiles) in &sample.operations {
+    let mut text = format!(
+        "{:>5.0} s  {:>9}/s",
+        sample.end_time_s.round(),
+        format_rate(sample.successes_per_second())
+    );
+    for (operation, quantiles) in &sample.latency_by_operation {
         text.push_str(&format!(
             "   {} p50 {} p99 {}",
             operation.name(),
@@ -307,10 +311,10 @@ pub fn format_sample(sample: &IntervalSample) -> String {
             format_duration(quantiles.p99_us as f64)
         ));
     }
-    if sample.siblings > 0 {
-        text.push_str(&format!("   siblings {}", format_thousands(sample.siblings)));
+    if sample.sibling_read_count > 0 {
+        text.push_str(&format!("   siblings {}", format_thousands(sample.sibling_read_count)));
     }
-    text.push_str(&format!("   failed {}", format_thousands(sample.failed)));
+    text.push_str(&format!("   failed {}", format_thousands(sample.failure_count)));
     text
 }
 
@@ -352,11 +356,11 @@ pub fn config_to_json(plan: &BenchPlan) -> Value {
         "seconds": plan.duration.as_secs_f64(),
         "warmup_seconds": plan.warmup.as_secs_f64(),
         "loop": if plan.rate.is_some() { "open" } else { "closed" },
-        "rate": plan.rate.map(|rate| rate.per_second),
-        "arrivals": plan.rate.map(|rate| rate.arrivals.name()),
+        "rate": plan.rate.map(|rate| rate.requests_per_second),
+        "arrivals": plan.rate.map(|rate| rate.arrival_process.name()),
         "conflicts": plan.blind_write_ratio,
         "contexts": if plan.shares_contexts { "shared" } else { "connection" },
-        "query": plan.query,
+        "query": plan.query_string,
         "seed": plan.seed,
         "run": plan.run_id,
     })
@@ -403,7 +407,7 @@ fn operations_to_json(results: &BenchResults) -> Value {
 
 fn sample_to_json(sample: &IntervalSample) -> Value {
     let operations: Map<String, Value> = sample
-        .operations
+        .latency_by_operation
         .iter()
         .map(|(operation, quantiles)| {
             let stats = json!({
@@ -415,11 +419,11 @@ fn sample_to_json(sample: &IntervalSample) -> Value {
         })
         .collect();
     json!({
-        "at_seconds": sample.at_s,
-        "per_second": sample.per_second(),
-        "answered": sample.succeeded,
-        "siblings": sample.siblings,
-        "failed": sample.failed,
+        "at_seconds": sample.end_time_s,
+        "per_second": sample.successes_per_second(),
+        "answered": sample.success_count,
+        "siblings": sample.sibling_read_count,
+        "failed": sample.failure_count,
         "operations": operations,
     })
 }
@@ -432,15 +436,15 @@ pub fn to_json(
     cluster_size: usize,
 ) -> Value {
     let recorder = &results.recorder;
-    let succeeded = recorder.operation_count(Outcome::is_success);
-    let operations = recorder.operation_count(|_| true);
+    let success_count = recorder.operation_count(Outcome::is_success);
+    let operation_count = recorder.operation_count(|_| true);
     let cpu_us_per_operation =
-        |cpu_s: f64| (operations > 0).then(|| cpu_s * 1e6 / operations as f64);
-    let open_loop = results.schedule_stats.map(|schedule| {
+        |cpu_s: f64| (operation_count > 0).then(|| cpu_s * 1e6 / operation_count as f64);
+    let open_loop_json = results.schedule_stats.map(|schedule| {
         json!({
-            "due": schedule.scheduled,
-            "sent": operations,
-            "unsent": {"backlog_full": schedule.dropped, "not_before_the_end": schedule.still_queued},
+            "due": schedule.scheduled_count,
+            "sent": operation_count,
+            "unsent": {"backlog_full": schedule.dropped_count, "not_before_the_end": schedule.still_queued_count},
             "waited_us": recorder.send_delay_us().map(latencies_to_json),
         })
     });
@@ -464,15 +468,15 @@ pub fn to_json(
         "ended_early": results.ended_early,
         "seconds": results.duration_s,
         "total": {
-            "count": operations,
-            "answered": succeeded,
-            "failed": operations - succeeded,
-            "per_second": succeeded as f64 / results.duration_s,
+            "count": operation_count,
+            "answered": success_count,
+            "failed": operation_count - success_count,
+            "per_second": success_count as f64 / results.duration_s,
             "first_failure": recorder.first_failure,
-            "retry_after_seconds": recorder.retry_after_s,
+            "retry_after_seconds": recorder.max_retry_after_s,
         },
         "operations": operations_to_json(results),
-        "open_loop": open_loop,
+        "open_loop": open_loop_json,
         "timeline": results.timeline.iter().map(sample_to_json).collect::<Vec<_>>(),
         "client": {
             "threads": plan.threads,

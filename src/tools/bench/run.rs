@@ -24,23 +24,23 @@ use super::{BenchError, BenchPlan, workers};
 
 const NS_PER_US: u64 = 1_000;
 const NS_PER_SECOND: u64 = 1_000_000_000;
-/// A final interval shorter than this counts towards the totals but is left out of the timeline,
-/// because its rate would be noisy.
+/// Minimum length of the last interval in the throughput timeline. A shorter interval counts only
+/// towards the totals, because its rate would be noisy.
 const MIN_SAMPLE_SECONDS: f64 = 0.5;
 
 /// Throughput and latency during one second of a run.
 #[derive(Clone, Debug)]
 pub struct IntervalSample {
     /// End of the interval, in seconds after the warm-up.
-    pub at_s: f64,
+    pub end_time_s: f64,
     /// Measured length of the interval, in seconds.
     pub duration_s: f64,
     /// Number of successful operations.
-    pub succeeded: u64,
-    pub siblings: u64,
-    pub failed: u64,
+    pub success_count: u64,
+    pub sibling_read_count: u64,
+    pub failure_count: u64,
     /// Count and latency quantiles of each operation type that succeeded.
-    pub operations: Vec<(Operation, LatencyQuantiles)>,
+    pub latency_by_operation: Vec<(Operation, LatencyQuantiles)>,
 }
 
 /// Sample count, median and p99 latency of one operation type.
@@ -52,7 +52,11 @@ pub struct LatencyQuantiles {
 }
 
 impl IntervalSample {
-    fn from_recorder(recorder: &LatencyRecorder, at_s: f64, duration_s: f64) -> IntervalSample {
+    fn from_recorder(
+        recorder: &LatencyRecorder,
+        end_time_s: f64,
+        duration_s: f64,
+    ) -> IntervalSample {
         let operations = Operation::ALL.into_iter().filter_map(|operation| {
             let latencies = recorder.latencies_us(operation, Outcome::Ok)?;
             let quantiles = LatencyQuantiles {
@@ -63,18 +67,18 @@ impl IntervalSample {
             Some((operation, quantiles))
         });
         IntervalSample {
-            at_s,
+            end_time_s,
             duration_s,
-            succeeded: recorder.operation_count(Outcome::is_success),
-            siblings: recorder.operation_count(|outcome| outcome == Outcome::Siblings),
-            failed: recorder.operation_count(|outcome| !outcome.is_success()),
-            operations: operations.collect(),
+            success_count: recorder.operation_count(Outcome::is_success),
+            sibling_read_count: recorder.operation_count(|outcome| outcome == Outcome::Siblings),
+            failure_count: recorder.operation_count(|outcome| !outcome.is_success()),
+            latency_by_operation: operations.collect(),
         }
     }
 
     /// Returns the successful operations per second.
-    pub fn per_second(&self) -> f64 {
-        self.succeeded as f64 / self.duration_s
+    pub fn successes_per_second(&self) -> f64 {
+        self.success_count as f64 / self.duration_s
     }
 }
 
@@ -165,30 +169,31 @@ impl RunState {
 
 /// Runs the workload on one connection.
 struct Worker {
-    shared: Arc<RunState>,
+    run_state: Arc<RunState>,
     client: BenchClient,
     generator: WorkloadGenerator,
-    contexts: Arc<Mutex<ContextCache>>,
+    context_cache: Arc<Mutex<ContextCache>>,
     /// Index of this worker's thread in the list of recorders.
     thread_index: usize,
 }
 
 impl Worker {
-    async fn closed_loop(&mut self) {
-        while !self.shared.is_past_deadline() {
-            let start_ns = self.shared.stopwatch.elapsed_ns();
+    async fn run_closed_loop(&mut self) {
+        while !self.run_state.is_past_deadline() {
+            let start_ns = self.run_state.stopwatch.elapsed_ns();
             self.run_next_operation(start_ns).await;
         }
     }
 
-    async fn open_loop(&mut self) {
-        let shared = self.shared.clone();
-        while let Some(due_ns) = shared.backlog.pop().await {
-            let measure_from_ns = shared.measure_from_ns.load(Ordering::Relaxed);
-            let now_ns = shared.stopwatch.elapsed_ns();
+    async fn run_open_loop(&mut self) {
+        let run_state = self.run_state.clone();
+        while let Some(due_ns) = run_state.backlog.pop().await {
+            let measure_from_ns = run_state.measure_from_ns.load(Ordering::Relaxed);
+            let now_ns = run_state.stopwatch.elapsed_ns();
             if due_ns >= measure_from_ns {
                 let delay_ns = now_ns.saturating_sub(due_ns);
-                lock(&shared.recorders[self.thread_index]).record_send_delay(delay_ns / NS_PER_US);
+                lock(&run_state.recorders[self.thread_index])
+                    .record_send_delay(delay_ns / NS_PER_US);
             } else if now_ns >= measure_from_ns {
                 // Drop requests left over from the warm-up, which would delay the measured ones.
                 continue;
@@ -200,11 +205,11 @@ impl Worker {
     /// Runs the next operation. Latency is measured from `start_ns`, which in an open loop is the
     /// scheduled send time.
     async fn run_next_operation(&mut self, start_ns: u64) {
-        let items = self.shared.item_count.load(Ordering::Relaxed);
-        if self.shared.plan.batch_size > 1 {
-            return self.run_batch(items, start_ns).await;
+        let item_count = self.run_state.item_count.load(Ordering::Relaxed);
+        if self.run_state.plan.batch_size > 1 {
+            return self.run_batch(item_count, start_ns).await;
         }
-        let step = self.generator.next(items);
+        let step = self.generator.next(item_count);
         let reply = match step.operation {
             Operation::Read => self.read(step, start_ns).await,
             Operation::Update => self.update(step, start_ns).await,
@@ -225,19 +230,20 @@ impl Worker {
     }
 
     /// Reads or inserts one batch of items.
-    async fn run_batch(&mut self, items: u64, start_ns: u64) {
-        let shared = self.shared.clone();
-        let size = shared.plan.batch_size;
-        let is_write = shared.plan.workload.has_writes();
+    async fn run_batch(&mut self, readable_item_count: u64, start_ns: u64) {
+        let run_state = self.run_state.clone();
+        let batch_size = run_state.plan.batch_size;
+        let is_write = run_state.plan.workload.has_writes();
         let (operation, reply, item_count) = if is_write {
-            let first = shared.next_insert_key.fetch_add(size, Ordering::Relaxed);
-            let reply = self.client.batch(first..first + size, true).await;
-            (Operation::Insert, reply, size)
+            let first_key = run_state.next_insert_key.fetch_add(batch_size, Ordering::Relaxed);
+            let reply = self.client.send_batch(first_key..first_key + batch_size, true).await;
+            (Operation::Insert, reply, batch_size)
         } else {
             // Deduplicate the sampled item keys, because a batch must not contain a key twice.
-            let keys: BTreeSet<u64> = (0..size).map(|_| self.generator.next(items).key).collect();
+            let keys: BTreeSet<u64> =
+                (0..batch_size).map(|_| self.generator.next(readable_item_count).key).collect();
             let item_count = keys.len() as u64;
-            let reply = self.client.batch(keys.into_iter(), false).await;
+            let reply = self.client.send_batch(keys.into_iter(), false).await;
             (Operation::Read, reply, item_count)
         };
         self.record_n(operation, reply.outcome, start_ns, &reply, item_count);
@@ -258,21 +264,21 @@ impl Worker {
         reply: &CallResult,
         count: u64,
     ) {
-        if start_ns < self.shared.measure_from_ns.load(Ordering::Relaxed) {
+        if start_ns < self.run_state.measure_from_ns.load(Ordering::Relaxed) {
             return;
         }
-        let latency_ns = self.shared.stopwatch.elapsed_ns().saturating_sub(start_ns);
-        let mut recorder = lock(&self.shared.recorders[self.thread_index]);
+        let latency_ns = self.run_state.stopwatch.elapsed_ns().saturating_sub(start_ns);
+        let mut recorder = lock(&self.run_state.recorders[self.thread_index]);
         recorder.record_n(operation, outcome, latency_ns / NS_PER_US, count);
         if !outcome.is_success() {
-            recorder.retry_after_s = recorder.retry_after_s.max(reply.retry_after_s);
+            recorder.max_retry_after_s = recorder.max_retry_after_s.max(reply.retry_after_s);
             recorder.record_failure(|| reply.error_message());
         }
     }
 
     fn cache_context(&self, key: u64, context: Option<&HeaderValue>) {
         if let Some(context) = context {
-            lock(&self.contexts).insert(key, context);
+            lock(&self.context_cache).insert(key, context);
         }
     }
 
@@ -283,51 +289,53 @@ impl Worker {
         reply
     }
 
-    /// Overwrites an item using its cached causal context. On a cache miss, reads the item first
-    /// and records that read separately. A blind write evicts the context, so that the next update
-    /// reads the siblings and resolves them.
+    /// Overwrites an item using its cached causal context. On a cache miss, first reads the item
+    /// and records that read separately. A blind write (sent without a context) evicts the cached
+    /// context, so that the next update resolves the resulting siblings.
     async fn update(&mut self, step: WorkloadStep, start_ns: u64) -> CallResult {
         let mut start_ns = start_ns;
         let mut context = None;
-        if step.is_blind {
-            lock(&self.contexts).remove(step.key);
+        if step.is_blind_write {
+            lock(&self.context_cache).remove(step.key);
         } else {
-            context = lock(&self.contexts).get(step.key);
+            context = lock(&self.context_cache).get(step.key);
             if context.is_none() {
-                let sent_ns = self.shared.stopwatch.elapsed_ns();
+                let sent_ns = self.run_state.stopwatch.elapsed_ns();
                 let read_result = self.client.read(step.key).await;
                 self.record(Operation::ReadForContext, read_result.outcome, start_ns, &read_result);
                 if !read_result.outcome.is_success() {
                     self.record(Operation::Update, read_result.outcome, start_ns, &read_result);
                     return read_result;
                 }
-                // Exclude the read from the update's latency, but keep any queueing delay before
-                // it.
-                start_ns += self.shared.stopwatch.elapsed_ns() - sent_ns;
+                // Exclude the causal context read from the update's latency, while still counting
+                // any earlier queueing delay.
+                start_ns += self.run_state.stopwatch.elapsed_ns() - sent_ns;
                 context = read_result.context;
             }
         }
         let reply = self.client.write(step.key, context).await;
         self.record(Operation::Update, reply.outcome, start_ns, &reply);
         match reply.outcome {
-            Outcome::Ok if !step.is_blind => self.cache_context(step.key, reply.context.as_ref()),
+            Outcome::Ok if !step.is_blind_write => {
+                self.cache_context(step.key, reply.context.as_ref())
+            }
             Outcome::Ok => {}
             // Evict the cached causal context after a failed write: the item may have siblings that
             // the context does not cover.
-            _ => lock(&self.contexts).remove(step.key),
+            _ => lock(&self.context_cache).remove(step.key),
         }
         reply
     }
 
     async fn insert(&mut self, start_ns: u64) -> CallResult {
-        let shared = self.shared.clone();
-        let key = shared.next_insert_key.fetch_add(1, Ordering::Relaxed);
+        let run_state = self.run_state.clone();
+        let key = run_state.next_insert_key.fetch_add(1, Ordering::Relaxed);
         let reply = self.client.write(key, None).await;
         self.record(Operation::Insert, reply.outcome, start_ns, &reply);
         // Mark the insert as completed even if it failed. Otherwise the contiguous range of
         // readable keys would stop growing at this key.
-        let items = lock(&shared.completed_inserts).complete(key);
-        shared.item_count.fetch_max(items, Ordering::Relaxed);
+        let readable_item_count = lock(&run_state.completed_inserts).complete(key);
+        run_state.item_count.fetch_max(readable_item_count, Ordering::Relaxed);
         reply
     }
 
@@ -337,10 +345,10 @@ impl Worker {
             self.record(Operation::ReadModifyWrite, read_result.outcome, start_ns, &read_result);
             return read_result;
         }
-        let context = read_result.context.filter(|_| !step.is_blind);
+        let context = read_result.context.filter(|_| !step.is_blind_write);
         let reply = self.client.write(step.key, context).await;
-        // Record reads of siblings as a separate outcome, because they are larger and need
-        // resolving.
+        // Record a separate outcome if the read returned siblings, because such responses are
+        // larger and need conflict resolution.
         let outcome = match (reply.outcome, read_result.outcome) {
             (Outcome::Ok, Outcome::Siblings) => Outcome::Siblings,
             (outcome, _) => outcome,
@@ -353,34 +361,35 @@ impl Worker {
 /// Spawns one worker per connection. Each connects, waits for the start signal and runs until the
 /// deadline.
 fn spawn_workers(
-    shared: &Arc<RunState>,
+    run_state: &Arc<RunState>,
     start_receiver: &watch::Receiver<bool>,
 ) -> tokio::task::JoinSet<Result<(), BenchError>> {
-    let plan = &shared.plan;
+    let plan = &run_state.plan;
     let formatter = Arc::new(KeyFormatter::new(
         &plan.table,
         plan.has_sort_keys,
-        &plan.query,
+        &plan.query_string,
         plan.key_count,
         &plan.run_id,
     ));
     let values = ValuePool::new(plan.value_bytes, plan.seed);
-    let shared_contexts = Arc::new(Mutex::new(ContextCache::with_slots(plan.context_slots())));
-    let (shared, start_receiver) = (shared.clone(), start_receiver.clone());
+    let shared_contexts =
+        Arc::new(Mutex::new(ContextCache::with_slots(plan.context_cache_capacity())));
+    let (run_state, start_receiver) = (run_state.clone(), start_receiver.clone());
     workers::spawn(plan.threads, plan.connections, move |connection_index| {
-        let shared = shared.clone();
+        let run_state = run_state.clone();
         let (formatter, values, shared_contexts) =
             (formatter.clone(), values.clone(), shared_contexts.clone());
         let mut start_receiver = start_receiver.clone();
         async move {
-            let plan = &shared.plan;
+            let plan = &run_state.plan;
             // Mix the seed, so that runs with adjacent seeds do not share per-connection seeds.
             let seed =
                 SeededRng::from_seed(plan.seed ^ ((connection_index as u64 + 1) << 32)).next_u64();
-            let contexts = if plan.shares_contexts {
+            let context_cache = if plan.shares_contexts {
                 shared_contexts
             } else {
-                Arc::new(Mutex::new(ContextCache::with_slots(plan.context_slots())))
+                Arc::new(Mutex::new(ContextCache::with_slots(plan.context_cache_capacity())))
             };
             let (node, authorization) = (plan.server(connection_index), plan.authorization.clone());
             let client =
@@ -396,18 +405,18 @@ fn spawn_workers(
                     plan.blind_write_ratio,
                     seed,
                 ),
-                contexts,
+                context_cache,
                 thread_index: connection_index % plan.threads,
-                shared: shared.clone(),
+                run_state: run_state.clone(),
             };
-            shared.connected_workers.add_permits(1);
+            run_state.connected_workers.add_permits(1);
             if start_receiver.wait_for(|start_receiver| *start_receiver).await.is_err() {
                 // The run was aborted before it started.
                 return Ok(());
             }
             match plan.rate {
-                None => worker.closed_loop().await,
-                Some(_) => worker.open_loop().await,
+                None => worker.run_closed_loop().await,
+                Some(_) => worker.run_open_loop().await,
             }
             Ok(())
         }
@@ -426,15 +435,16 @@ pub fn check_pids(pids: &[u32]) -> Result<(), BenchError> {
 struct CpuSnapshot {
     at_ns: u64,
     client_cpu_s: Option<f64>,
-    /// CPU time per monitored PID, in plan order. `None` if the process has exited.
+    /// CPU time of each monitored process, in the order of the PIDs in `BenchPlan`. `None` if the
+    /// process has exited.
     servers_cpu_s: Vec<Option<f64>>,
 }
 
 impl CpuSnapshot {
-    fn read(shared: &RunState) -> CpuSnapshot {
-        let servers_cpu_s = shared.plan.pids.iter().map(|pid| cpu_seconds(*pid).ok());
+    fn read(run_state: &RunState) -> CpuSnapshot {
+        let servers_cpu_s = run_state.plan.monitored_pids.iter().map(|pid| cpu_seconds(*pid).ok());
         CpuSnapshot {
-            at_ns: shared.stopwatch.elapsed_ns(),
+            at_ns: run_state.stopwatch.elapsed_ns(),
             client_cpu_s: own_cpu_seconds(),
             servers_cpu_s: servers_cpu_s.collect(),
         }
@@ -465,20 +475,20 @@ impl SampleCollector {
 
     fn take_sample(
         &mut self,
-        shared: &RunState,
+        run_state: &RunState,
         measure_from_ns: u64,
         min_duration_s: f64,
     ) -> Option<&IntervalSample> {
-        let now_ns = shared.stopwatch.elapsed_ns();
-        let recorder = shared.drain_recorders(&mut self.spare_recorder);
+        let now_ns = run_state.stopwatch.elapsed_ns();
+        let recorder = run_state.drain_recorders(&mut self.spare_recorder);
         self.total.merge(&recorder);
-        let seconds = |ns: u64| ns as f64 / NS_PER_SECOND as f64;
-        let duration_s = seconds(now_ns.saturating_sub(self.last_sample_ns));
+        let ns_to_seconds = |ns: u64| ns as f64 / NS_PER_SECOND as f64;
+        let duration_s = ns_to_seconds(now_ns.saturating_sub(self.last_sample_ns));
         self.last_sample_ns = now_ns;
         if duration_s < min_duration_s {
             return None;
         }
-        let at_s = seconds(now_ns.saturating_sub(measure_from_ns));
+        let at_s = ns_to_seconds(now_ns.saturating_sub(measure_from_ns));
         self.timeline.push(IntervalSample::from_recorder(&recorder, at_s, duration_s));
         self.timeline.last()
     }
@@ -491,27 +501,27 @@ pub async fn run(
     on_progress: &mut dyn FnMut(BenchProgress<'_>),
     stop: impl Future<Output = ()>,
 ) -> Result<BenchResults, BenchError> {
-    let shared = RunState::new(plan);
+    let run_state = RunState::new(plan);
     let (start_signal, start_receiver) = watch::channel(false);
-    let mut workers = spawn_workers(&shared, &start_receiver);
-    let result = measure(&shared, &start_signal, &mut workers, on_progress, stop).await;
+    let mut workers = spawn_workers(&run_state, &start_receiver);
+    let result = run_measurement(&run_state, &start_signal, &mut workers, on_progress, stop).await;
     if result.is_err() {
         // Stop the remaining workers, whose results are no longer needed.
-        shared.stop();
+        run_state.stop();
     }
     result
 }
 
 /// Waits until every connection is open.
 async fn wait_for_connections(
-    shared: &RunState,
+    run_state: &RunState,
     workers: &mut tokio::task::JoinSet<Result<(), BenchError>>,
 ) -> Result<(), BenchError> {
-    let connections = u32::try_from(shared.plan.connections).unwrap_or(u32::MAX);
+    let connection_count = u32::try_from(run_state.plan.connections).unwrap_or(u32::MAX);
     tokio::select! {
         result = workers::join_all(workers) => result.and(Err(BenchError::NoOperationsStarted)),
-        connected = shared.connected_workers.acquire_many(connections) => {
-            connected.expect("the semaphore is never closed").forget();
+        permits = run_state.connected_workers.acquire_many(connection_count) => {
+            permits.expect("the semaphore is never closed").forget();
             Ok(())
         }
     }
@@ -519,18 +529,22 @@ async fn wait_for_connections(
 
 /// Spawns the thread that schedules open-loop requests. Returns `None` for a closed loop.
 fn spawn_pacer(
-    shared: &Arc<RunState>,
+    run_state: &Arc<RunState>,
     start_ns: u64,
     measure_from_ns: u64,
 ) -> Option<tokio::task::JoinHandle<ScheduleStats>> {
-    shared.plan.rate.map(|rate| {
-        let shared = shared.clone();
-        let schedule = ArrivalSchedule::new(rate.arrivals, rate.per_second, shared.plan.seed);
+    run_state.plan.rate.map(|rate| {
+        let run_state = run_state.clone();
+        let schedule = ArrivalSchedule::new(
+            rate.arrival_process,
+            rate.requests_per_second,
+            run_state.plan.seed,
+        );
         tokio::task::spawn_blocking(move || {
-            let deadline_ns = || shared.deadline_ns.load(Ordering::Relaxed);
-            shared.backlog.run_pacer(
+            let deadline_ns = || run_state.deadline_ns.load(Ordering::Relaxed);
+            run_state.backlog.run_pacer(
                 schedule,
-                shared.stopwatch,
+                run_state.stopwatch,
                 start_ns,
                 measure_from_ns,
                 &deadline_ns,
@@ -539,33 +553,33 @@ fn spawn_pacer(
     })
 }
 
-async fn measure(
-    shared: &Arc<RunState>,
+async fn run_measurement(
+    run_state: &Arc<RunState>,
     start_signal: &watch::Sender<bool>,
     workers: &mut tokio::task::JoinSet<Result<(), BenchError>>,
     on_progress: &mut dyn FnMut(BenchProgress<'_>),
     stop: impl Future<Output = ()>,
 ) -> Result<BenchResults, BenchError> {
-    let plan = &shared.plan;
-    wait_for_connections(shared, workers).await?;
-    let ns = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-    let start_ns = shared.stopwatch.elapsed_ns();
-    let measure_from_ns = start_ns.saturating_add(ns(plan.warmup));
-    let planned_end_ns = measure_from_ns.saturating_add(ns(plan.duration));
-    shared.measure_from_ns.store(measure_from_ns, Ordering::Relaxed);
-    shared.deadline_ns.store(planned_end_ns, Ordering::Relaxed);
+    let plan = &run_state.plan;
+    wait_for_connections(run_state, workers).await?;
+    let to_nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+    let start_ns = run_state.stopwatch.elapsed_ns();
+    let measure_from_ns = start_ns.saturating_add(to_nanos(plan.warmup));
+    let planned_end_ns = measure_from_ns.saturating_add(to_nanos(plan.duration));
+    run_state.measure_from_ns.store(measure_from_ns, Ordering::Relaxed);
+    run_state.deadline_ns.store(planned_end_ns, Ordering::Relaxed);
     start_signal.send_replace(true);
-    let pacer = spawn_pacer(shared, start_ns, measure_from_ns);
-    let mut cpu_at_start = CpuSnapshot::read(shared);
+    let pacer = spawn_pacer(run_state, start_ns, measure_from_ns);
+    let mut cpu_at_start = CpuSnapshot::read(run_state);
     let mut collector = SampleCollector::new(measure_from_ns);
     let mut stop = std::pin::pin!(stop);
     let mut ended_early = false;
-    let mut tick_ns = measure_from_ns;
+    let mut next_sample_ns = measure_from_ns;
     if start_ns < measure_from_ns {
         on_progress(BenchProgress::WarmingUp);
     }
     loop {
-        let now_ns = shared.stopwatch.elapsed_ns();
+        let now_ns = run_state.stopwatch.elapsed_ns();
         tokio::select! {
             result = workers::join_all(workers) => {
                 result?;
@@ -573,37 +587,38 @@ async fn measure(
             }
             () = &mut stop, if !ended_early => {
                 ended_early = true;
-                shared.stop();
+                run_state.stop();
             }
-            () = tokio::time::sleep(Duration::from_nanos(tick_ns.saturating_sub(now_ns))) => {
-                if tick_ns == measure_from_ns {
-                    cpu_at_start = CpuSnapshot::read(shared);
-                } else if let Some(sample) = collector.take_sample(shared, measure_from_ns, 0.0) {
+            () = tokio::time::sleep(Duration::from_nanos(next_sample_ns.saturating_sub(now_ns))) => {
+                if next_sample_ns == measure_from_ns {
+                    cpu_at_start = CpuSnapshot::read(run_state);
+                } else if let Some(sample) = collector.take_sample(run_state, measure_from_ns, 0.0) {
                     on_progress(BenchProgress::Sample(sample));
                 }
-                tick_ns += NS_PER_SECOND;
+                next_sample_ns += NS_PER_SECOND;
             }
         }
     }
-    if let Some(sample) = collector.take_sample(shared, measure_from_ns, MIN_SAMPLE_SECONDS) {
+    if let Some(sample) = collector.take_sample(run_state, measure_from_ns, MIN_SAMPLE_SECONDS) {
         on_progress(BenchProgress::Sample(sample));
     }
     let schedule_stats = match pacer {
         None => None,
         Some(pacer) => Some(pacer.await?),
     };
-    let deadline_ns = shared.deadline_ns.load(Ordering::Relaxed);
-    let end = CpuSnapshot::read(shared);
-    let servers = cpu_at_start.servers_cpu_s.iter().zip(&end.servers_cpu_s);
-    let servers_cpu_s = servers.map(|(begin_s, end_s)| cpu_delta_s(*begin_s, *end_s));
+    let deadline_ns = run_state.deadline_ns.load(Ordering::Relaxed);
+    let cpu_at_end = CpuSnapshot::read(run_state);
+    let server_cpu_pairs = cpu_at_start.servers_cpu_s.iter().zip(&cpu_at_end.servers_cpu_s);
+    let servers_cpu_s = server_cpu_pairs.map(|(begin_s, end_s)| cpu_delta_s(*begin_s, *end_s));
     Ok(BenchResults {
         recorder: collector.total,
         timeline: collector.timeline,
         duration_s: deadline_ns.saturating_sub(measure_from_ns) as f64 / NS_PER_SECOND as f64,
         ended_early,
         schedule_stats,
-        cpu_window_s: end.at_ns.saturating_sub(cpu_at_start.at_ns) as f64 / NS_PER_SECOND as f64,
-        client_cpu_s: cpu_delta_s(cpu_at_start.client_cpu_s, end.client_cpu_s),
-        servers_cpu_s: plan.pids.iter().copied().zip(servers_cpu_s).collect(),
+        cpu_window_s: cpu_at_end.at_ns.saturating_sub(cpu_at_start.at_ns) as f64
+            / NS_PER_SECOND as f64,
+        client_cpu_s: cpu_delta_s(cpu_at_start.client_cpu_s, cpu_at_end.client_cpu_s),
+        servers_cpu_s: plan.monitored_pids.iter().copied().zip(servers_cpu_s).collect(),
     })
 }

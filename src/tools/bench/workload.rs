@@ -23,8 +23,8 @@ pub enum Operation {
     Scan,
     /// A read followed by a write with the returned causal context, timed as one operation.
     ReadModifyWrite,
-    /// A read that fetches the causal context for an update after a cache miss. Never generated as
-    /// a workload step.
+    /// A read that fetches the causal context for an update after a cache miss. The workload
+    /// generator never produces this operation on its own.
     ReadForContext,
 }
 
@@ -90,7 +90,7 @@ struct OperationMix {
 }
 
 impl Workload {
-    /// Returns the name used in flags and reports.
+    /// Returns the workload's name in command-line flags and benchmark reports.
     pub fn name(self) -> &'static str {
         match self {
             Workload::A => "a",
@@ -137,26 +137,26 @@ impl Workload {
 
     /// Returns true if the workload has updates, which need cached causal contexts.
     pub fn caches_contexts(self) -> bool {
-        self.mix().update > 0.0
+        self.operation_mix().update > 0.0
     }
 
     /// Returns true if items must be loaded before the workload runs. Only an insert-only workload
     /// without blind overwrites needs no items.
     pub fn needs_loaded_items(self, blind_write_ratio: f64) -> bool {
-        self.mix().insert < 1.0 || blind_write_ratio > 0.0
+        self.operation_mix().insert < 1.0 || blind_write_ratio > 0.0
     }
 
     /// Returns true if the workload includes writes.
     pub fn has_writes(self) -> bool {
-        self.mix().read + self.mix().scan < 1.0
+        self.operation_mix().read + self.operation_mix().scan < 1.0
     }
 
     /// Returns true if the workload includes range queries, which need a table with sort keys.
     pub fn has_scans(self) -> bool {
-        self.mix().scan > 0.0
+        self.operation_mix().scan > 0.0
     }
 
-    fn mix(self) -> OperationMix {
+    fn operation_mix(self) -> OperationMix {
         let (read, update, insert, scan) = match self {
             Workload::A => (0.5, 0.5, 0.0, 0.0),
             Workload::B => (0.95, 0.05, 0.0, 0.0),
@@ -181,7 +181,7 @@ pub struct WorkloadStep {
     /// Number of items to scan, or 1 for other operations.
     pub scan_length: u64,
     /// Whether to write without a causal context, which creates a sibling.
-    pub is_blind: bool,
+    pub is_blind_write: bool,
 }
 
 /// Generates the sequence of operations for one connection.
@@ -195,8 +195,9 @@ pub struct WorkloadGenerator {
 }
 
 impl WorkloadGenerator {
-    /// Creates a generator over `items` keys. `blind_write_ratio` is the fraction of writes without
-    /// a causal context. An insert chosen to be blind becomes an update.
+    /// Creates an operation generator for a table of `items` items. `blind_write_ratio` is the
+    /// fraction of writes sent without a causal context. Such writes always overwrite an existing
+    /// item, even in an insert workload.
     pub fn new(
         workload: Workload,
         distribution: Distribution,
@@ -205,7 +206,7 @@ impl WorkloadGenerator {
         seed: u64,
     ) -> Self {
         WorkloadGenerator {
-            mix: workload.mix(),
+            mix: workload.operation_mix(),
             fixed_scan_length: workload == Workload::List,
             blind_write_ratio,
             // Create no key sampler if there are no items, which is valid for an insert-only
@@ -230,15 +231,15 @@ impl WorkloadGenerator {
         } else {
             Operation::ReadModifyWrite
         };
-        let is_blind = !matches!(operation, Operation::Read | Operation::Scan)
+        let is_blind_write = !matches!(operation, Operation::Read | Operation::Scan)
             && random_fraction(&mut self.rng) < self.blind_write_ratio
             && items > 0;
-        if is_blind && operation == Operation::Insert {
+        if is_blind_write && operation == Operation::Insert {
             operation = Operation::Update;
         }
         let key = match (&mut self.key_sampler, operation) {
-            (Some(keys), operation) if operation != Operation::Insert => {
-                keys.sample(items, &mut self.rng)
+            (Some(key_sampler), operation) if operation != Operation::Insert => {
+                key_sampler.sample(items, &mut self.rng)
             }
             _ => 0,
         };
@@ -247,7 +248,7 @@ impl WorkloadGenerator {
             Operation::Scan => 1 + self.rng.next_u64() % MAX_SCAN_LENGTH,
             _ => 1,
         };
-        WorkloadStep { operation, key, scan_length, is_blind }
+        WorkloadStep { operation, key, scan_length, is_blind_write }
     }
 }
 
@@ -257,22 +258,23 @@ impl WorkloadGenerator {
 pub struct InsertWatermark {
     /// The lowest item key whose insert has not completed yet.
     watermark: u64,
-    /// Completed inserts above the watermark.
-    out_of_order: BTreeSet<u64>,
+    /// Keys of the inserts that completed while the insert of a lower key was still in flight.
+    out_of_order_keys: BTreeSet<u64>,
 }
 
 impl InsertWatermark {
     /// Starts with all keys below `watermark` completed.
     pub fn new(watermark: u64) -> Self {
-        InsertWatermark { watermark, out_of_order: BTreeSet::new() }
+        InsertWatermark { watermark, out_of_order_keys: BTreeSet::new() }
     }
 
-    /// Marks an insert as completed and returns the new watermark.
+    /// Marks the insert of `key` as completed and returns the lowest key whose insert has not
+    /// completed yet.
     pub fn complete(&mut self, key: u64) -> u64 {
         if key >= self.watermark {
-            self.out_of_order.insert(key);
+            self.out_of_order_keys.insert(key);
         }
-        while self.out_of_order.remove(&self.watermark) {
+        while self.out_of_order_keys.remove(&self.watermark) {
             self.watermark += 1;
         }
         self.watermark
@@ -300,27 +302,27 @@ mod tests {
 
     fn measure_mix(workload: Workload, blind_write_ratio: f64) -> (BTreeMap<Operation, f64>, f64) {
         const STEPS: u32 = 100_000;
-        let mut steps = WorkloadGenerator::new(
+        let mut generator = WorkloadGenerator::new(
             workload,
             workload.default_distribution(),
             1_000,
             blind_write_ratio,
             11,
         );
-        let (mut counts, mut writes, mut blind) = (BTreeMap::new(), 0_u32, 0_u32);
+        let (mut counts, mut write_count, mut blind_write_count) = (BTreeMap::new(), 0_u32, 0_u32);
         for _ in 0..STEPS {
-            let step = steps.next(1_000);
+            let step = generator.next(1_000);
             *counts.entry(step.operation).or_insert(0_u32) += 1;
             if matches!(step.operation, Operation::Read | Operation::Scan) {
-                assert!(!step.is_blind, "reads need no context");
+                assert!(!step.is_blind_write, "reads need no context");
             } else {
-                writes += 1;
-                blind += u32::from(step.is_blind);
+                write_count += 1;
+                blind_write_count += u32::from(step.is_blind_write);
             }
         }
         let fraction = |count: u32| f64::from(count) / f64::from(STEPS);
         let counts = counts.iter().map(|(op, count)| (*op, fraction(*count)));
-        (counts.collect(), f64::from(blind) / f64::from(writes.max(1)))
+        (counts.collect(), f64::from(blind_write_count) / f64::from(write_count.max(1)))
     }
 
     #[test]
@@ -338,7 +340,7 @@ mod tests {
             (Workload::Get, &[(Read, 1.0)]),
             (Workload::ReadModifyWrite, &[(ReadModifyWrite, 1.0)]),
         ] {
-            let (observed, blind) = measure_mix(workload, 0.0);
+            let (observed, blind_write_fraction) = measure_mix(workload, 0.0);
             assert_eq!(observed.len(), expected.len(), "{workload:?}: {observed:?}");
             for (operation, fraction) in expected {
                 let observed = observed[operation];
@@ -347,18 +349,24 @@ mod tests {
                     "{workload:?} {operation:?} {observed}"
                 );
             }
-            assert_eq!(blind, 0.0);
+            assert_eq!(blind_write_fraction, 0.0);
         }
     }
 
     #[test]
     fn blind_write_ratio_matches_setting() {
         for workload in ALL_WORKLOADS.into_iter().filter(|workload| workload.has_writes()) {
-            let (_, blind) = measure_mix(workload, 0.2);
-            assert!((blind - 0.2).abs() < 0.02, "{workload:?}: {blind}");
+            let (_, blind_write_fraction) = measure_mix(workload, 0.2);
+            assert!(
+                (blind_write_fraction - 0.2).abs() < 0.02,
+                "{workload:?}: {blind_write_fraction}"
+            );
         }
-        let (observed, _) = measure_mix(Workload::Put, 0.2);
-        assert!((observed[&Operation::Update] - 0.2).abs() < 0.02, "blind inserts become updates");
+        let (observed_mix, _) = measure_mix(Workload::Put, 0.2);
+        assert!(
+            (observed_mix[&Operation::Update] - 0.2).abs() < 0.02,
+            "blind inserts become updates"
+        );
     }
 
     proptest! {
@@ -387,7 +395,7 @@ mod tests {
                 let first_gap = (10..).find(|key| !observed.contains(key)).unwrap();
                 prop_assert_eq!(watermark, first_gap);
             }
-            prop_assert!(inserts.out_of_order.is_empty());
+            prop_assert!(inserts.out_of_order_keys.is_empty());
         }
     }
 }

@@ -21,7 +21,8 @@ use crate::disk::{SimDisk, execute_sync};
 use crate::members::NodeRole;
 use crate::{SimEvent, Simulation, address};
 
-/// Interval between admission checks, for both running and waiting nodes.
+/// Interval between checks of whether a node may be a cluster member. Applies to running nodes and
+/// to nodes waiting to start.
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
 
 impl Simulation {
@@ -34,22 +35,25 @@ impl Simulation {
         }
     }
 
-    /// Returns the reply that the peer at `address` would give to an admission query.
+    /// Simulates node `from` asking the peer at `address` for its view of the membership, and
+    /// returns the response or the connection failure.
     fn query_peer(&self, from: usize, address: &Address) -> QueryOutcome {
         let Some(&target) = self.node_by_address.get(address) else {
             return QueryOutcome::ConnectionRefused;
         };
         let sim_node = &self.nodes[target];
-        let is_cut = self.network.is_blocked(from, target) || self.network.is_blocked(target, from);
+        let is_link_cut =
+            self.network.is_blocked(from, target) || self.network.is_blocked(target, from);
         let Some(machine) = &sim_node.machine else {
-            let is_silent = is_cut || sim_node.last_crash.is_some_and(|crash| crash.silent);
-            return if is_silent {
+            let drops_packets =
+                is_link_cut || sim_node.last_crash.is_some_and(|crash| crash.drops_packets);
+            return if drops_packets {
                 QueryOutcome::NoResponse
             } else {
                 QueryOutcome::ConnectionRefused
             };
         };
-        if is_cut || sim_node.paused_events.is_some() {
+        if is_link_cut || sim_node.paused_events.is_some() {
             return QueryOutcome::NoResponse;
         }
         let mut report = machine.peer_report(&self.nodes[from].identity.name);
@@ -63,14 +67,16 @@ impl Simulation {
         admission_request: &AdmissionCheck<'_>,
     ) -> AdmissionDecision {
         let mut replies = QueryOutcomes::new();
-        let mut to_query = admission_request.initial_addresses();
+        let mut addresses_to_query = admission_request.initial_addresses();
         loop {
-            for address in to_query {
+            for address in addresses_to_query {
                 let reply = self.query_peer(node, &address);
                 replies.insert(address, reply);
             }
-            match admission_request.evaluate(&replies) {
-                AdmissionDecision::QueryMore(additional) => to_query = additional,
+            match admission_request.decide_admission(&replies) {
+                AdmissionDecision::QueryMore(additional_addresses) => {
+                    addresses_to_query = additional_addresses
+                }
                 decision => return decision,
             }
         }
@@ -99,63 +105,68 @@ impl Simulation {
         &self,
         node: usize,
     ) -> (Option<MembershipRecord>, Option<HeartbeatLease>) {
-        let record = |name| {
+        let read_record = |name| {
             let store = &self.nodes[node].disk.store;
             store.read_metadata(name).expect("the in-memory store cannot fail")
         };
-        let persisted = record(MEMBERSHIP_RECORD).map(|bytes| {
+        let persisted_membership = read_record(MEMBERSHIP_RECORD).map(|bytes| {
             Machine::decode_membership_record(&bytes).expect("the membership record is valid")
         });
-        let lease = record(LEASE_RECORD).and_then(|bytes| HeartbeatLease::from_bytes(&bytes));
-        (persisted, lease)
+        let lease = read_record(LEASE_RECORD).and_then(|bytes| HeartbeatLease::from_bytes(&bytes));
+        (persisted_membership, lease)
     }
 
     /// Runs the admission check of a starting node. Returns the membership state to start with, or
     /// `None` if the node is rejected or must wait. A waiting node retries later.
-    pub(super) fn admit(&mut self, node: usize) -> Option<Option<MembershipRecord>> {
-        if self.nodes[node].disk.full {
-            // Retry the start later: a real server exits if a full disk prevents it from persisting
-            // its new incarnation number, and is then restarted.
+    pub(super) fn admit_starting_node(&mut self, node: usize) -> Option<Option<MembershipRecord>> {
+        if self.nodes[node].disk.is_full {
+            // Retry the start later if the disk is full. A real server would fail to persist its
+            // new incarnation number, exit, and be restarted.
             let incarnation = self.nodes[node].incarnation;
             self.schedule(ADMISSION_INTERVAL_MS, SimEvent::RetryAdmission { node, incarnation });
             return None;
         }
-        let (mut persisted, lease) = self.load_membership_state(node);
-        let prior_state =
-            persisted.as_ref().map(|persisted| StoredIdentity::from_record(persisted, lease));
+        let (mut persisted_membership, lease) = self.load_membership_state(node);
+        let stored_identity = persisted_membership
+            .as_ref()
+            .map(|persisted_membership| StoredIdentity::from_record(persisted_membership, lease));
         let identity = self.nodes[node].identity.clone();
         let decision = self.run_admission_check(
             node,
-            &self.admission_request(node, &identity, prior_state.as_ref(), false),
+            &self.admission_request(node, &identity, stored_identity.as_ref(), false),
         );
         let name = self.trace_name(node);
         match decision {
             AdmissionDecision::Start { is_stale } => {
-                if let Some(persisted) = persisted.as_mut().filter(|_| is_stale) {
-                    persisted.mark_data_lost();
+                if let Some(persisted_membership) =
+                    persisted_membership.as_mut().filter(|_| is_stale)
+                {
+                    persisted_membership.mark_data_lost();
                 }
-                // Discard a stale node's Raft data, unless a full disk explains the staleness: Raft
-                // acknowledged nothing while the disk was full.
-                if is_stale && !self.nodes[node].disk.was_full {
+                // Discard the Raft state of a node whose data directory is out of date. Keep the
+                // state if the cause was a full disk, because the node acknowledged no Raft log
+                // entries while the disk was full.
+                if is_stale && !self.nodes[node].disk.was_full_since_lease {
                     self.reset_strict_store(node);
                 }
-                Some(persisted)
+                Some(persisted_membership)
             }
             AdmissionDecision::DiscardAndRebuild { .. } => {
                 self.trace_event(None, || format!("{name} discards its outdated data"));
                 let incarnation = self.rng.next_u64();
-                let old = std::mem::replace(&mut self.nodes[node].disk, SimDisk::new(incarnation));
-                if old.was_full {
-                    self.nodes[node].disk.replace_strict_file(&old.store)
+                let old_disk =
+                    std::mem::replace(&mut self.nodes[node].disk, SimDisk::new(incarnation));
+                if old_disk.was_full_since_lease {
+                    self.nodes[node].disk.replace_strict_file(&old_disk.store)
                 } else {
                     self.strict_store_resets += u64::from(!self.strict_items.is_empty())
                 }
-                persisted.iter_mut().for_each(MembershipRecord::mark_data_lost);
-                Some(persisted)
+                persisted_membership.iter_mut().for_each(MembershipRecord::mark_data_lost);
+                Some(persisted_membership)
             }
             AdmissionDecision::Join { .. } => {
                 self.trace_event(None, || format!("{name} abandons its single-node cluster"));
-                self.wipe(node);
+                self.wipe_disk(node);
                 Some(None)
             }
             AdmissionDecision::Wait(fault) => {
@@ -182,9 +193,9 @@ impl Simulation {
         }
     }
 
-    /// Persists a starting node's incarnation number before gossiping it, as the server does.
-    /// Otherwise, at the next start, peers would know a higher number and the data directory would
-    /// look rolled back.
+    /// Persists a starting node's incarnation number before the number is gossiped, as the server
+    /// does. Otherwise, at the next start, peers would know a higher number than the disk, which
+    /// would look like a rollback of the data directory.
     pub(super) fn persist_incarnation(&mut self, node: usize) {
         let Some(machine) = self.machine(node) else {
             return;
@@ -196,8 +207,8 @@ impl Simulation {
         self.on_metadata_write(node, name);
     }
 
-    /// Tries again to start a node that was not admitted, unless it has started or been removed
-    /// since.
+    /// Retries the start of a node that failed the cluster admission check, unless the node has
+    /// since started or been removed.
     pub(super) fn retry_admission(&mut self, node: usize, incarnation: u64) {
         let sim_node = &self.nodes[node];
         let should_restart =
@@ -207,8 +218,8 @@ impl Simulation {
         }
     }
 
-    /// Repeats the admission check of a running node. Stops the node if it is rejected, or wipes
-    /// and restarts it if it must join another cluster.
+    /// Checks again whether a running node may be a cluster member. A rejected node is stopped. A
+    /// node that must join another cluster is wiped and restarted.
     pub(super) fn recheck_admission(&mut self, node: usize) {
         let uptime_ms = self.now_ms - self.nodes[node].started_ms;
         if !self.rechecks_admission || !uptime_ms.is_multiple_of(ADMISSION_INTERVAL_MS) {
@@ -218,27 +229,28 @@ impl Simulation {
             return;
         };
         let membership = machine.membership();
-        let me = membership.me();
-        let others = membership
-            .members()
-            .filter(|member| member.node != me.node && member.status != MemberStatus::Removed);
-        let prior_state = StoredIdentity {
-            node: me.node,
+        let local_member = membership.local_member();
+        let other_members = membership.members().filter(|member| {
+            member.node != local_member.node && member.status != MemberStatus::Removed
+        });
+        let stored_identity = StoredIdentity {
+            node: local_member.node,
             cluster: membership.cluster(),
-            status: me.status,
+            status: local_member.status,
             address: None,
-            join_incarnation: me.join_incarnation,
+            join_incarnation: local_member.join_incarnation,
             incarnation: 0,
-            peer_addresses: others.map(|member| member.address.clone()).collect(),
+            peer_addresses: other_members.map(|member| member.address.clone()).collect(),
             lease: None,
         };
         let identity = self.nodes[node].identity.clone();
-        let admission_request = self.admission_request(node, &identity, Some(&prior_state), true);
+        let admission_request =
+            self.admission_request(node, &identity, Some(&stored_identity), true);
         match self.run_admission_check(node, &admission_request) {
             AdmissionDecision::Reject(_) => self.terminate(node, false),
             AdmissionDecision::Join { .. } => {
                 self.terminate(node, false);
-                self.wipe(node);
+                self.wipe_disk(node);
                 self.start(node);
             }
             _ => {}
@@ -246,21 +258,21 @@ impl Simulation {
     }
 
     /// Starts a clone of a node at a new address, with the same name and a copy of its disk.
-    pub(super) fn start_clone(&mut self, original: usize) {
+    pub(super) fn start_clone(&mut self, original_node: usize) {
         let clone_node = self.add_node();
-        let image = self.nodes[original].disk.store.snapshot();
-        self.nodes[clone_node].disk.store.restore(image);
+        let disk_snapshot = self.nodes[original_node].disk.store.snapshot();
+        self.nodes[clone_node].disk.store.restore(disk_snapshot);
         self.nodes[clone_node].role = NodeRole::Cloned;
-        let identity = self.nodes[original].identity.clone();
+        let identity = self.nodes[original_node].identity.clone();
         self.nodes[clone_node].identity = NodeIdentity { address: address(clone_node), ..identity };
         self.record_cluster_fault();
         self.start(clone_node);
     }
 
     /// Starts a stopped node under a wrong name and checks that its disk is unchanged.
-    pub(super) fn start_misnamed(&mut self, node: usize) {
+    pub(super) fn start_with_wrong_name(&mut self, node: usize) {
         let real_identity = self.nodes[node].identity.clone();
-        let before = self.nodes[node].disk.store.snapshot();
+        let disk_before_start = self.nodes[node].disk.store.snapshot();
         self.nodes[node].identity = NodeIdentity {
             name: "typo".into(),
             node: NodeId::from_name("typo"),
@@ -273,7 +285,7 @@ impl Simulation {
             self.terminate(node, false);
         }
         self.nodes[node].identity = real_identity;
-        if self.nodes[node].disk.store.snapshot() != before {
+        if self.nodes[node].disk.store.snapshot() != disk_before_start {
             self.report_violation(0, None, || {
                 format!("a start of n{node} under another name changed its disk")
             });
@@ -326,11 +338,11 @@ mod tests {
     /// Restarts n0 on a healthy disk, and returns the number of replicas that end up with the write.
     fn replicas_after_restart(mut sim: Simulation) -> usize {
         sim.crash(0);
-        sim.nodes[0].disk.full = false;
+        sim.nodes[0].disk.is_full = false;
         sim.nodes[0].disk.read_error_percent = 0;
         sim.heal();
-        let converged = |sim: &Simulation| sim.is_stable() && sim.divergence_reason().is_none();
-        assert!(sim.run_until(60_000, converged));
+        let has_converged = |sim: &Simulation| sim.is_stable() && sim.divergence_reason().is_none();
+        assert!(sim.run_until(60_000, has_converged));
         let has_write = |node: &usize| sim.has_row(*node, RAW_TABLE, KEY);
         (0..3).filter(has_write).count()
     }
@@ -339,7 +351,7 @@ mod tests {
     fn start_on_full_disk_is_not_mistaken_for_rollback() {
         let mut sim = cluster_with_unreplicated_write();
         sim.crash(0);
-        sim.nodes[0].disk.full = true;
+        sim.nodes[0].disk.is_full = true;
         sim.start(0);
         sim.run(LONG_WAIT_MS);
         assert_eq!(replicas_after_restart(sim), 3);
@@ -350,7 +362,7 @@ mod tests {
     #[test]
     fn data_is_discarded_after_disk_full_longer_than_gc_grace() {
         let mut sim = cluster_with_unreplicated_write();
-        sim.nodes[0].disk.full = true;
+        sim.nodes[0].disk.is_full = true;
         sim.run(LONG_WAIT_MS);
         assert_eq!(replicas_after_restart(sim), 0);
     }

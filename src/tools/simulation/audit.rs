@@ -1,5 +1,5 @@
-//! Records how stores handled client writes, so that a check is waived only for the exact
-//! documented cause and not whenever a fault was injected.
+//! Records how the simulated stores handled client writes. The invariant checks use these records
+//! to tell whether a failure is explained by a documented limitation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,15 @@ type ChangeLogId = (u64, u32);
 /// Store-internal events that clients cannot observe. Memory use grows with the length of the run.
 #[derive(Debug, Default)]
 pub(super) struct StoreAudit {
-    /// Creation time of each client write's dot.
+    /// Simulation time at which each client write was first executed, keyed by the write's dot
+    /// (unique write id).
     dot_created_ms: BTreeMap<Dot, u64>,
     /// Values written by a coordinator whose estimate of cluster time was behind the true time.
     slow_clock_values: BTreeSet<Bytes>,
     /// The highest sequence number that each change log ever assigned, across rollbacks.
     highest_sequences: BTreeMap<ChangeLogId, u64>,
-    /// Change logs whose node last started with its clock behind the log's highest sequence number.
+    /// Change logs that may reuse sequence numbers. Sequence numbers start from the clock time, and
+    /// at the node's last start the clock was below a number already assigned.
     logs_with_slow_clock: BTreeSet<ChangeLogId>,
     /// Items whose change got an already used sequence number, because the change log's node
     /// restarted with a slow clock.
@@ -35,7 +37,7 @@ impl StoreAudit {
 
     /// Returns true if the write identified by `dot` was first executed at or after `since_ms`.
     pub fn was_dot_created_since(&self, dot: Dot, since_ms: u64) -> bool {
-        self.dot_created_ms.get(&dot).is_some_and(|ms| *ms >= since_ms)
+        self.dot_created_ms.get(&dot).is_some_and(|created_ms| *created_ms >= since_ms)
     }
 
     /// Records that this value was written by a coordinator whose clock was behind the true time.
@@ -51,9 +53,9 @@ impl StoreAudit {
 
     /// Records that a starting node seeds its change log's sequence numbers from the time `now_us`.
     pub fn record_log_start(&mut self, incarnation: u64, now_us: u64) {
-        let files = (incarnation, 0)..=(incarnation, u32::MAX);
-        for (log, highest) in self.highest_sequences.range(files) {
-            if now_us < *highest {
+        let store_logs = (incarnation, 0)..=(incarnation, u32::MAX);
+        for (log, highest_sequence) in self.highest_sequences.range(store_logs) {
+            if now_us < *highest_sequence {
                 self.logs_with_slow_clock.insert(*log);
             } else {
                 self.logs_with_slow_clock.remove(log);
@@ -63,11 +65,11 @@ impl StoreAudit {
 
     /// Records that a change log assigned a sequence number to a change of an item.
     pub fn record_change(&mut self, log: ChangeLogId, sequence: u64, key: &ItemKey) {
-        let highest = self.highest_sequences.entry(log).or_default();
-        if sequence <= *highest && self.logs_with_slow_clock.contains(&log) {
+        let highest_sequence = self.highest_sequences.entry(log).or_default();
+        if sequence <= *highest_sequence && self.logs_with_slow_clock.contains(&log) {
             self.items_with_reused_sequence.insert(key.clone());
         }
-        *highest = sequence.max(*highest);
+        *highest_sequence = sequence.max(*highest_sequence);
     }
 
     /// Returns true if change feed readers may have skipped a change of this item. That happens
@@ -87,15 +89,15 @@ mod tests {
     #[test]
     fn reused_sequence_is_attributed_only_to_a_start_with_a_slow_clock() {
         let key = ItemKey::new(TableId(1), b"key", None);
-        let is_attributed = |start_us, sequence| {
+        let is_reuse_detected = |start_us, sequence| {
             let mut audit = StoreAudit::default();
             audit.record_change((1, 0), 100, &key);
             audit.record_log_start(1, start_us);
             audit.record_change((1, 0), sequence, &key);
             audit.has_reused_sequence(&key)
         };
-        assert!(is_attributed(50, 90));
-        assert!(!is_attributed(50, 101), "the disk was not rolled back");
-        assert!(!is_attributed(200, 90), "the clock was right");
+        assert!(is_reuse_detected(50, 90));
+        assert!(!is_reuse_detected(50, 101), "the disk was not rolled back");
+        assert!(!is_reuse_detected(200, 90), "the clock was right");
     }
 }

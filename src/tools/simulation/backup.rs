@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::restore::restored;
+use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
 use kinfold_protocol::effect::{RequestId, ScanPageRequest, ScanPosition};
@@ -53,7 +53,8 @@ impl BackupClient {
     pub fn step(&mut self, sim: &mut Simulation, plan: &SimulationPlan, items: &[ItemHistory]) {
         if let Some((id, scan, sent_at_ms)) = self.pending_request.take() {
             match sim.scan_responses.remove(&id) {
-                // Wait only until a timeout, because a crashed node never responds.
+                // Keep waiting for the scan page, but only until a timeout, because a crashed node
+                // never responds.
                 None if sim.now_ms < sent_at_ms + 2 * scan.timeout_ms => {
                     self.pending_request = Some((id, scan, sent_at_ms));
                     return;
@@ -65,10 +66,10 @@ impl BackupClient {
                             self.partial_backup.insert(item.key, set);
                         }
                     }
-                    if page.next.is_none() {
+                    if page.next_position.is_none() {
                         self.completed_backup = Some(std::mem::take(&mut self.partial_backup));
                     }
-                    self.cursor = page.next.unwrap_or_default();
+                    self.cursor = page.next_position.unwrap_or_default();
                 }
                 // Retry the page on a random node.
                 Some(Err(_)) | None => {}
@@ -92,7 +93,7 @@ impl BackupClient {
             include_deleted: false,
             r: 2,
             strict_quorum: true,
-            background: true,
+            low_priority: true,
             timeout_ms: 1_000,
         };
         let id = sim.request_page(node, scan.clone());
@@ -101,7 +102,7 @@ impl BackupClient {
 
     /// Restores the latest backup into a new table of the healed cluster, and checks that the table
     /// equals the backup.
-    pub fn check(
+    pub fn check_restore(
         mut self,
         sim: &mut Simulation,
         plan: &SimulationPlan,
@@ -112,17 +113,17 @@ impl BackupClient {
             self.step(sim, plan, items);
             sim.run(sim.settings.tick_ms);
         }
-        let violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
+        let new_violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
             invariant: 1,
             item: item.cloned(),
             at_ms: sim.now_ms,
             message,
         };
         let Some(completed_backup) = self.completed_backup else {
-            return Err(violation(sim, None, "no backup completed".to_owned()));
+            return Err(new_violation(sim, None, "no backup completed".to_owned()));
         };
         if !create_restore_table(sim) {
-            return Err(violation(
+            return Err(new_violation(
                 sim,
                 None,
                 "failed to create the table for the restore".to_owned(),
@@ -131,35 +132,35 @@ impl BackupClient {
         // Send every item twice, through different nodes, as a retrying client would.
         for attempt in 0..2 {
             for (key, set) in &completed_backup {
-                let set = restored(set, RESTORE_RUN_ID);
+                let set = rewrite_for_restore(set, RESTORE_RUN_ID);
                 let response = request_restored_item(sim, attempt, key, |request| ItemRequest {
                     operation: ItemOperation::Restore { set },
                     ..request
                 });
                 if !matches!(response, Some(Response::Written { .. })) {
                     let message = format!("an item is not restored: {response:?}");
-                    return Err(violation(sim, Some(key), message));
+                    return Err(new_violation(sim, Some(key), message));
                 }
             }
         }
         for history in items.iter().filter(|history| history.table.name == TABLE) {
-            let key = &history.item;
+            let key = &history.item_key;
             let response =
                 request_restored_item(sim, 0, key, |request| ItemRequest { r: 3, ..request });
-            let is_same = match (&response, completed_backup.get(key)) {
-                (Some(Response::Siblings { set, .. }), Some(backed_up)) => {
-                    *set == restored(backed_up, RESTORE_RUN_ID)
+            let matches_backup = match (&response, completed_backup.get(key)) {
+                (Some(Response::Siblings { set, .. }), Some(backed_up_siblings)) => {
+                    *set == rewrite_for_restore(backed_up_siblings, RESTORE_RUN_ID)
                 }
                 (Some(Response::Absent { context: None }), None) => true,
                 _ => false,
             };
-            if !is_same {
+            if !matches_backup {
                 let name = history.name();
                 let message = format!(
                     "{name} was restored as {response:?}, but backed up as {:?}",
                     completed_backup.get(key)
                 );
-                return Err(violation(sim, Some(key), message));
+                return Err(new_violation(sim, Some(key), message));
             }
         }
         Ok(())
@@ -206,7 +207,7 @@ mod tests {
     use crate::explore::run_seed;
     use crate::plan::Tempo;
 
-    /// Enough seeds to cover every fault kind within a few seconds.
+    /// Number of random seeds to test: enough to cover every fault kind in a few seconds.
     const SEED_COUNT: u64 = 24;
 
     #[test]

@@ -40,20 +40,21 @@ pub struct FeedConsumer {
     pending_request: Option<(RequestId, u64)>,
     cursor: Option<ChangeFeedCursor>,
     /// The latest state hash (`None` if absent) and causal context received for each item.
-    mirror: BTreeMap<ItemKey, (Option<StateHash>, Context)>,
+    mirrored_items: BTreeMap<ItemKey, (Option<StateHash>, Context)>,
     /// Whether a node reported that the changes after the cursor are no longer retained.
     cursor_expired: bool,
 }
 
 impl FeedConsumer {
-    /// Creates a consumer and runs the simulation until it has its first cursor.
+    /// Creates a change feed consumer and runs the simulation until the consumer has received its
+    /// first cursor.
     pub fn new(seed: u64, sim: &mut Simulation) -> Result<Self, String> {
         let mut consumer = FeedConsumer {
             rng: SeededRng::from_seed(seed ^ 0x6665_6564_6665_6564),
             table: TABLES[(seed / 2 % 2) as usize],
             pending_request: None,
             cursor: None,
-            mirror: BTreeMap::new(),
+            mirrored_items: BTreeMap::new(),
             cursor_expired: false,
         };
         let deadline_ms = sim.now_ms + CATCH_UP_TIMEOUT_MS;
@@ -73,7 +74,8 @@ impl FeedConsumer {
         let mut received_count = None;
         if let Some((id, sent_at_ms)) = self.pending_request.take() {
             match sim.change_feed_responses.remove(&id) {
-                // Wait only until a timeout, because a crashed node never responds.
+                // Keep waiting for the change feed response, but only until a timeout, because a
+                // crashed node never responds.
                 None if sim.now_ms < sent_at_ms + REQUEST_TIMEOUT_MS => {
                     self.pending_request = Some((id, sent_at_ms));
                     return None;
@@ -107,7 +109,7 @@ impl FeedConsumer {
                 Response::Siblings { set, .. } => (Some(item.state_hash), set.context().clone()),
                 other => unreachable!("a change feed returned {other:?}"),
             };
-            self.mirror.insert(item.key, (state, context));
+            self.mirrored_items.insert(item.key, (state, context));
         }
         self.cursor = Some(changes.cursor);
         count
@@ -129,14 +131,15 @@ impl FeedConsumer {
         empty_polls == 2
     }
 
-    /// Checks that the mirror equals the converged table, then checks failover.
-    pub fn check(
+    /// Checks that the consumer's copy of the table equals the converged table, and that the
+    /// consumer can fail over to another node.
+    pub fn check_mirror(
         mut self,
         sim: &mut Simulation,
         plan: &SimulationPlan,
         items: &[ItemHistory],
     ) -> Result<(), Violation> {
-        let violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
+        let new_violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
             invariant: 1,
             item: item.cloned(),
             at_ms: sim.now_ms,
@@ -145,35 +148,36 @@ impl FeedConsumer {
         let caught_up = self.catch_up(sim);
         if self.cursor_expired {
             let message = "a change feed reader's cursor expired within the retention time";
-            return Err(violation(sim, None, message.to_owned()));
+            return Err(new_violation(sim, None, message.to_owned()));
         }
         if !caught_up {
             let message = "a change feed reader did not catch up".to_owned();
-            return Err(violation(sim, None, message));
+            return Err(new_violation(sim, None, message));
         }
         sim.coverage.record(Check::ChangeFeed);
         for history in items.iter().filter(|history| history.table.name == self.table) {
             let primary = sim.preference_list(self.table, &history.key)[0];
             let node = (0..sim.len()).find(|node| sim.node_id(*node) == primary);
-            let set = sim.stored_state(node.unwrap_or_default(), self.table, &history.key);
-            let exists = !set.is_absent() && !set.is_expired(sim.true_time_us());
-            let stored = exists.then(|| set.hash());
+            let sibling_set = sim.stored_state(node.unwrap_or_default(), self.table, &history.key);
+            let exists = !sibling_set.is_absent() && !sibling_set.is_expired(sim.true_time_us());
+            let stored_hash = exists.then(|| sibling_set.hash());
             let (mirrored_hash, reader_context) =
-                self.mirror.remove(&history.item).unwrap_or_default();
-            if mirrored_hash == stored {
+                self.mirrored_items.remove(&history.item_key).unwrap_or_default();
+            if mirrored_hash == stored_hash {
                 continue;
             }
-            let exemption = if plan.may_lose_data() && saw_lost_write(&reader_context, &set) {
+            let exemption = if plan.may_lose_data() && saw_lost_write(&reader_context, &sibling_set)
+            {
                 Exemption::FeedSawLostWrite
-            } else if sim.audit.has_reused_sequence(&history.item) {
+            } else if sim.audit.has_reused_sequence(&history.item_key) {
                 Exemption::FeedSequenceReused
             } else {
                 let message = format!(
-                    "a change feed reader has {mirrored_hash:?} of {} with {reader_context:?}, but {stored:?} is \
-                     stored: {set:?}",
+                    "a change feed reader has {mirrored_hash:?} of {} with {reader_context:?}, but {stored_hash:?} is \
+                     stored: {sibling_set:?}",
                     history.name()
                 );
-                return Err(violation(sim, Some(&history.item), message));
+                return Err(new_violation(sim, Some(&history.item_key), message));
             };
             sim.coverage.record_exemption(exemption);
         }
@@ -223,9 +227,9 @@ impl FeedConsumer {
     }
 }
 
-/// Returns whether a reader is strictly ahead of the table: it saw every stored write, and also one
-/// that no replica has any more.
-fn saw_lost_write(reader_context: &Context, stored: &SiblingSet) -> bool {
+/// Returns true if a change feed reader has seen every stored write of an item, plus at least one
+/// write that all replicas have since lost.
+fn saw_lost_write(reader_context: &Context, stored_siblings: &SiblingSet) -> bool {
     let covers = |context: &Context, other: &Context| {
         let mut writers = other.iter().filter(|(actor, _)| !is_idempotency_key(*actor));
         writers.all(|(actor, counters)| {
@@ -233,7 +237,8 @@ fn saw_lost_write(reader_context: &Context, stored: &SiblingSet) -> bool {
             dots.filter(|dot| other.covers(*dot)).all(|dot| context.covers(dot))
         })
     };
-    covers(reader_context, stored.context()) && !covers(stored.context(), reader_context)
+    covers(reader_context, stored_siblings.context())
+        && !covers(stored_siblings.context(), reader_context)
 }
 
 impl Simulation {
@@ -258,7 +263,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns the state after one write at each of these nodes.
+    /// Returns an item's sibling set after one concurrent write at each of `nodes`.
     fn state_after_writes_at(nodes: &[u64]) -> SiblingSet {
         let mut set = SiblingSet::new();
         for &node in nodes {
@@ -272,10 +277,10 @@ pub(crate) mod tests {
 
     #[test]
     fn lost_write_does_not_excuse_a_missed_one() {
-        let is_exempt = |reader_context: &[u64], stored: &[u64]| {
+        let is_exempt = |observed_writers: &[u64], stored_writers: &[u64]| {
             saw_lost_write(
-                state_after_writes_at(reader_context).context(),
-                &state_after_writes_at(stored),
+                state_after_writes_at(observed_writers).context(),
+                &state_after_writes_at(stored_writers),
             )
         };
         assert!(is_exempt(&[1], &[]));

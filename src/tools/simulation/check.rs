@@ -34,7 +34,8 @@ const CONVERGENCE_TIMEOUT_MS: u64 = 240_000;
 /// Time to wait after a read for its read repair to finish.
 const READ_REPAIR_WAIT_MS: u64 = 100;
 
-/// Default number of actors at which causal contexts are truncated.
+/// Default limit on the number of actors (writers) in a causal context, above which the context is
+/// truncated.
 const MAX_ACTORS: usize = DEFAULT_MAX_ACTORS as usize;
 
 /// Returns whether a Raft member may have lost votes or log entries without detecting it.
@@ -46,7 +47,7 @@ pub(super) fn raft_state_may_be_lost(run: &WorkloadRun) -> bool {
 fn violation(run: &WorkloadRun, invariant: u8, item: Option<usize>, message: String) -> Violation {
     Violation {
         invariant,
-        item: item.map(|item| run.items[item].item.clone()),
+        item: item.map(|item| run.items[item].item_key.clone()),
         at_ms: run.sim.now_ms,
         message,
     }
@@ -58,7 +59,7 @@ pub(super) fn wait_for_convergence(
     sim: &mut Simulation,
     raft_state_lost: bool,
 ) -> Result<(), Violation> {
-    let violation = |sim: &Simulation, invariant, message| Violation {
+    let new_violation = |sim: &Simulation, invariant, message| Violation {
         invariant,
         item: None,
         at_ms: sim.now_ms,
@@ -67,14 +68,14 @@ pub(super) fn wait_for_convergence(
     if !sim.run_until(STABILIZE_TIMEOUT_MS, Simulation::is_stable) {
         let reason = sim.instability_reason().unwrap_or_default();
         let message = format!("the cluster did not settle after it was healed: {reason}");
-        return Err(violation(sim, 0, message));
+        return Err(new_violation(sim, 0, message));
     }
     if !sim.run_until(HANDOFF_TIMEOUT_MS, |sim| sim.pending_hints() == 0) {
         let message = format!("{} hints were not delivered", sim.pending_hints());
-        return Err(violation(sim, 2, message));
+        return Err(new_violation(sim, 2, message));
     }
     let replication_result = sim.wait_for_full_replication(raft_state_lost);
-    replication_result.map_err(|message| violation(sim, 0, message))?;
+    replication_result.map_err(|message| new_violation(sim, 0, message))?;
     // Disable tombstone GC from here on, because it would remove state that the checks need.
     let repair_settings = sim.settings.repair;
     sim.set_repair_settings(RepairSettings {
@@ -88,24 +89,29 @@ pub(super) fn wait_for_convergence(
     if !converged {
         let reason = sim.divergence_reason();
         let message = format!("the replicas do not agree: {}", reason.unwrap_or_default());
-        return Err(violation(sim, 2, message));
+        return Err(new_violation(sim, 2, message));
     }
     Ok(())
 }
 
-/// Adds the replica states of the first diverged item to a violation.
+/// Finds the first item whose replicas differ, and appends each replica's state to the violation's
+/// message.
 pub(super) fn describe_divergence(run: &WorkloadRun, mut violation: Violation) -> Violation {
     let sim = &run.sim;
     let replica_states = |history: &ItemHistory| -> Vec<SiblingSet> {
-        let state_on = |node| sim.stored_state(node, history.table.name, &history.key);
-        let sets = sim.members().into_iter().map(state_on);
-        sets.filter(|set| !set.is_empty()).collect()
+        let stored_state_on = |node| sim.stored_state(node, history.table.name, &history.key);
+        let sibling_sets = sim.members().into_iter().map(stored_state_on);
+        sibling_sets.filter(|set| !set.is_empty()).collect()
     };
-    let differs = |sets: &Vec<SiblingSet>| sets.windows(2).any(|pair| pair[0] != pair[1]);
+    let replicas_differ =
+        |sibling_sets: &Vec<SiblingSet>| sibling_sets.windows(2).any(|pair| pair[0] != pair[1]);
     let mut items = run.items.iter().map(|history| (history, replica_states(history)));
-    if let Some((history, sets)) = items.find(|(_, sets)| differs(sets)) {
-        violation.item = Some(history.item.clone());
-        violation.message += &format!("; of {}/{:?}: {sets:?}", history.table.name, history.key);
+    if let Some((history, sibling_sets)) =
+        items.find(|(_, sibling_sets)| replicas_differ(sibling_sets))
+    {
+        violation.item = Some(history.item_key.clone());
+        violation.message +=
+            &format!("; of {}/{:?}: {sibling_sets:?}", history.table.name, history.key);
     }
     violation
 }
@@ -113,14 +119,14 @@ pub(super) fn describe_divergence(run: &WorkloadRun, mut violation: Violation) -
 /// Reads an item with `r = n`, which triggers read repair of stale replicas.
 fn read_from_all_replicas(
     run: &mut WorkloadRun,
-    item: usize,
+    item_index: usize,
     node: usize,
 ) -> Result<SiblingSet, Violation> {
-    let history = &run.items[item];
-    let n = history.table.n.min(run.sim.members().len() as u32);
+    let history = &run.items[item_index];
+    let replica_count = history.table.replication_factor.min(run.sim.members().len() as u32);
     let id = run.sim.send_request(node, history.table.name, &history.key, |request| ItemRequest {
         operation: ItemOperation::Get { raw: true },
-        r: n,
+        r: replica_count,
         strict_quorum: true,
         timeout_ms: 10_000,
         ..request
@@ -132,16 +138,16 @@ fn read_from_all_replicas(
         Some(Response::Absent { context: None }) => Ok(SiblingSet::new()),
         // The item has expired, so use the merged stored rows for the checks.
         Some(Response::Absent { .. }) if run.plan.uses_ttl => {
-            let history = &run.items[item];
-            let mut merged = SiblingSet::new();
+            let history = &run.items[item_index];
+            let mut merged_siblings = SiblingSet::new();
             for node in run.sim.members() {
-                merged.sync(&run.sim.stored_state(node, history.table.name, &history.key));
+                merged_siblings.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
-            Ok(merged)
+            Ok(merged_siblings)
         }
         other => {
             let message = format!("a read of a healed cluster gave {other:?}");
-            Err(violation(run, 0, Some(item), message))
+            Err(violation(run, 0, Some(item_index), message))
         }
     }
 }
@@ -162,25 +168,25 @@ pub(super) fn read_all_items(run: &mut WorkloadRun) -> Result<(), Violation> {
 
 /// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
 /// nothing.
-fn check_replicas(run: &WorkloadRun, item: usize, set: &SiblingSet) -> Result<(), Violation> {
-    let history = &run.items[item];
-    let preference = run.sim.preference_list(history.table.name, &history.key);
-    let n = (history.table.n as usize).min(preference.len());
+fn check_replicas(run: &WorkloadRun, item_index: usize, set: &SiblingSet) -> Result<(), Violation> {
+    let history = &run.items[item_index];
+    let preference_list = run.sim.preference_list(history.table.name, &history.key);
+    let replica_count = (history.table.replication_factor as usize).min(preference_list.len());
     for node in run.sim.members() {
-        let stored = run.sim.stored_state(node, history.table.name, &history.key);
-        let is_primary = preference[..n].contains(&run.sim.node_id(node));
+        let stored_siblings = run.sim.stored_state(node, history.table.name, &history.key);
+        let is_primary = preference_list[..replica_count].contains(&run.sim.node_id(node));
         let expected = if is_primary { set.clone() } else { SiblingSet::new() };
-        if stored != expected {
+        if stored_siblings != expected {
             let name = history.name();
-            let message = format!("{name} on n{node} is {stored:?}, not {expected:?}");
-            return Err(violation(run, 2, Some(item), message));
+            let message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
+            return Err(violation(run, 2, Some(item_index), message));
         }
     }
     Ok(())
 }
 
 /// Checks all invariants at the end of a run.
-pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
+pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
     if let Some(violation) = &run.sim.violation {
         return Err(violation.clone());
     }
@@ -191,37 +197,37 @@ pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
     if run.plan.uses_ttl && run.plan.settings.repair != NO_REPAIR {
         expiry::wait_for_expired_removal(&mut run.sim, &run.items)?;
     }
-    let items = run.items.len();
+    let item_count = run.items.len();
     if !run.plan.faults.contains_any(&HINT_LOSS_FAULTS) {
         // No hints were lost, so every primary must have the merged state even before read repair.
         run.sim.run(2_000);
         if run.plan.settings.repair == NO_REPAIR {
-            // Count this as coverage of hinted handoff only if anti-entropy could not have done the
-            // repair.
+            // Record that this run tested hinted handoff: anti-entropy is off, so it cannot have
+            // repaired the replicas.
             run.sim.coverage.record(Check::HintedHandoff);
         }
-        for item in 0..items {
-            let history = &run.items[item];
-            let mut merged = SiblingSet::new();
+        for item_index in 0..item_count {
+            let history = &run.items[item_index];
+            let mut merged_siblings = SiblingSet::new();
             for node in 0..run.sim.len() {
-                merged.sync(&run.sim.stored_state(node, history.table.name, &history.key));
+                merged_siblings.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
-            if history.table.kind != (WorkloadKind::Register { truncates_context: true }) {
-                check_replicas(run, item, &merged)?;
+            if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true }) {
+                check_replicas(run, item_index, &merged_siblings)?;
             }
         }
     }
     read_all_items(run)?;
     // Invariant 6: reading converged data causes no writes.
-    let writes = run.sim.row_writes;
-    for item in 0..items {
-        let set = read_from_all_replicas(run, item, pick_member(run, item + 1))?;
+    let row_writes_before_reads = run.sim.row_writes;
+    for item_index in 0..item_count {
+        let set = read_from_all_replicas(run, item_index, pick_member(run, item_index + 1))?;
         run.sim.coverage.record(Check::Convergence);
-        check_replicas(run, item, &set)?;
-        let result = match run.items[item].table.kind {
+        check_replicas(run, item_index, &set)?;
+        let result = match run.items[item_index].table.workload_kind {
             kind @ WorkloadKind::Register { .. } => {
                 let may_be_truncated = context_may_be_truncated(kind, &set);
-                let (sim, history) = (&mut run.sim, &run.items[item]);
+                let (sim, history) = (&mut run.sim, &run.items[item_index]);
                 match check_register(sim, history, &set, may_be_truncated) {
                     Ok(()) if !may_be_truncated => check_no_resurrection(sim, history, &set),
                     result => result,
@@ -229,29 +235,29 @@ pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
             }
             WorkloadKind::Lines | WorkloadKind::Set => {
                 run.sim.coverage.record(Check::Sets);
-                check_set(&run.items[item], &set)
+                check_set(&run.items[item_index], &set)
             }
             WorkloadKind::Counter => {
                 run.sim.coverage.record(Check::Counters);
-                check_counter(run, item)
+                check_counter(run, item_index)
             }
         };
         result.map_err(|(invariant, message)| {
-            let name = run.items[item].name();
-            violation(run, invariant, Some(item), format!("{name}: {message}"))
+            let name = run.items[item_index].name();
+            violation(run, invariant, Some(item_index), format!("{name}: {message}"))
         })?;
     }
     run.sim.coverage.record(Check::ReadOnlyReads);
-    if run.sim.row_writes != writes {
+    if run.sim.row_writes != row_writes_before_reads {
         let message = "reads of converged data wrote something".to_owned();
         return Err(violation(run, 6, None, message));
     }
-    check_strict(run)?;
+    check_strict_table(run)?;
     if let Some(backup) = run.backup_client.take() {
-        backup.check(&mut run.sim, &run.plan, &run.items)?;
+        backup.check_restore(&mut run.sim, &run.plan, &run.items)?;
     }
     if let Some(consumer) = run.change_consumer.take() {
-        consumer.check(&mut run.sim, &run.plan, &run.items)?;
+        consumer.check_mirror(&mut run.sim, &run.plan, &run.items)?;
     }
     match &run.sim.violation {
         Some(violation) => Err(violation.clone()),
@@ -261,9 +267,10 @@ pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
 
 /// Checks the guarantees of the strict (Raft) table, if the run has one. Skips guarantees that do
 /// not hold under the injected faults.
-fn check_strict(run: &mut WorkloadRun) -> Result<(), Violation> {
-    let counts = &run.nemesis.fault_counts;
-    let any_injected = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
+fn check_strict_table(run: &mut WorkloadRun) -> Result<(), Violation> {
+    let fault_counts = &run.nemesis.fault_counts;
+    let any_injected =
+        |kinds: &[FaultKind]| kinds.iter().any(|kind| fault_counts.contains_key(kind));
     let expect_linearizable = !raft_state_may_be_lost(run);
     if run.sim.strict_store_resets > 0
         && expect_linearizable
@@ -328,9 +335,9 @@ fn check_register(
         let Some(&dot) = visible_dots.get(&write_index) else {
             continue;
         };
-        // Tolerate the superseded value only if a retry reached new primaries after its idempotency
-        // key was evicted, and so ran as a new write. `docs/guarantees.md` documents this
-        // limitation.
+        // Report the resurrected value, except in one documented case (`docs/guarantees.md`): a
+        // client retry reached new primaries after its idempotency key was evicted, and was
+        // executed as a new write.
         let retry = retry_that_created(sim, write, dot);
         if !(retry.is_some_and(|retry| retry.has_new_primaries)
             && may_have_evicted_idempotency_keys(set))
@@ -355,7 +362,7 @@ fn check_no_resurrection(
     history: &ItemHistory,
     set: &SiblingSet,
 ) -> CheckResult {
-    let Some(recreation_index) = expiry::last_recreation(&sim.audit, history) else {
+    let Some(recreation_index) = expiry::last_recreating_write(&sim.audit, history) else {
         return Ok(());
     };
     sim.coverage.record(Check::TtlNoResurrection);
@@ -365,8 +372,9 @@ fn check_no_resurrection(
         };
         let earlier_write_index =
             history.write_index_of(value).filter(|write| *write < recreation_index);
-        // Report a value written before the item was recreated, unless a delayed retry stored it:
-        // such a write took effect after the recreation.
+        // Report a value that was written before the item expired and was recreated. Allow the
+        // value if a delayed client retry stored it, because that write took effect after the
+        // recreation.
         if earlier_write_index
             .is_some_and(|index| retry_that_created(sim, &history.writes[index], dot).is_none())
         {
@@ -377,8 +385,8 @@ fn check_no_resurrection(
     Ok(())
 }
 
-/// Checks that a set of lines has every acknowledged line (invariant 1) and no line that was never
-/// added (4).
+/// Checks a set item, stored as one element per line: every acknowledged element must be present
+/// (invariant 1), and every element must have been added by a client (invariant 4).
 fn check_set(history: &ItemHistory, set: &SiblingSet) -> CheckResult {
     let lines: BTreeSet<String> = set
         .siblings()
@@ -391,28 +399,28 @@ fn check_set(history: &ItemHistory, set: &SiblingSet) -> CheckResult {
                 .collect::<Vec<_>>()
         })
         .collect();
-    if let Some(lost) = history.lines_acknowledged.difference(&lines).next() {
-        return Err((1, format!("the acknowledged line {lost} is lost: {set:?}")));
+    if let Some(lost_line) = history.lines_acknowledged.difference(&lines).next() {
+        return Err((1, format!("the acknowledged line {lost_line} is lost: {set:?}")));
     }
     match lines.difference(&history.lines_sent).next() {
-        Some(phantom) => Err((4, format!("no client wrote the line {phantom}"))),
+        Some(phantom_line) => Err((4, format!("no client wrote the line {phantom_line}"))),
         None => Ok(()),
     }
 }
 
 /// Checks that a counter is within the bounds set by its acknowledged and indeterminate increments
 /// (invariants 1 and 4).
-fn check_counter(run: &mut WorkloadRun, item: usize) -> CheckResult {
+fn check_counter(run: &mut WorkloadRun, item_index: usize) -> CheckResult {
     let node = pick_member(run, 0);
-    let history = &run.items[item];
+    let history = &run.items[item_index];
     let id = run.sim.send_request(node, history.table.name, &history.key, |request| ItemRequest {
         operation: ItemOperation::Get { raw: false },
         ..request
     });
     run.sim.run(1_500);
     let (lower_bound, upper_bound) = (
-        history.acknowledged_sum + history.indeterminate_min,
-        history.acknowledged_sum + history.indeterminate_max,
+        history.acknowledged_sum + history.indeterminate_negative_sum,
+        history.acknowledged_sum + history.indeterminate_positive_sum,
     );
     let actual = match run.sim.responses.remove(&id) {
         Some(Response::Value(value)) => String::from_utf8_lossy(&value.value).parse::<i64>().ok(),
@@ -431,17 +439,17 @@ fn check_counter(run: &mut WorkloadRun, item: usize) -> CheckResult {
     }
 }
 
-/// Returns true if `dot` represents an idempotency key and the item's causal context is full, so
-/// that this idempotency key may have been evicted.
-fn may_be_evicted(dot: Dot, set: &SiblingSet) -> bool {
+/// Returns true if the causal context entry `dot` stands for an idempotency key that may have been
+/// evicted, because the item holds the maximum number of idempotency keys.
+fn may_be_evicted_idempotency_key(dot: Dot, set: &SiblingSet) -> bool {
     is_idempotency_key(dot.actor) && may_have_evicted_idempotency_keys(set)
 }
 
 /// Returns true if an item's causal context holds the maximum number of idempotency keys, so that
 /// the oldest may have been evicted.
 fn may_have_evicted_idempotency_keys(set: &SiblingSet) -> bool {
-    let keys = set.context().iter().filter(|(actor, _)| is_idempotency_key(*actor));
-    keys.count() >= MAX_IDEMPOTENCY_KEYS
+    let idempotency_keys = set.context().iter().filter(|(actor, _)| is_idempotency_key(*actor));
+    idempotency_keys.count() >= MAX_IDEMPOTENCY_KEYS
 }
 
 /// Checks the siblings that a register read returned. Each must have been written by a client
@@ -461,28 +469,28 @@ pub(super) fn check_read(
             && history.write_index_of(value).is_none()
         {
             let value = value.escape_ascii().to_string();
-            sim.report_violation(4, Some(&history.item), || format!("no client wrote {value}"));
+            sim.report_violation(4, Some(&history.item_key), || format!("no client wrote {value}"));
         }
     }
-    if strict && !context_may_be_truncated(history.table.kind, set) {
-        let n = history.table.n.min(plan.settings.nodes as u32);
+    if strict && !context_may_be_truncated(history.table.workload_kind, set) {
+        let n = history.table.replication_factor.min(plan.settings.node_count as u32);
         let strict = history.quorum_writes.iter();
         for quorum_write in
-            strict.filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.w))
+            strict.filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.write_quorum))
         {
             let value = history.writes[quorum_write.write_index].value.as_ref();
             let dot = value.and_then(|value| sim.dot_by_value.get(value)).copied();
-            let Some(dot) = dot.filter(|dot| !may_be_evicted(*dot, set)) else {
+            let Some(dot) = dot.filter(|dot| !may_be_evicted_idempotency_key(*dot, set)) else {
                 continue;
             };
             let acked_before_read = quorum_write.acked_at_ms < sent_at_ms;
-            if !acked_before_read || quorum_write.w + r <= n {
+            if !acked_before_read || quorum_write.write_quorum + r <= n {
                 continue;
             }
             sim.coverage.record(Check::QuorumReads);
             if !set.context().covers(dot) {
-                sim.report_violation(1, Some(&history.item), || {
-                    let w = quorum_write.w;
+                sim.report_violation(1, Some(&history.item_key), || {
+                    let w = quorum_write.write_quorum;
                     format!(
                         "a strict read (r={r}) sent at {sent_at_ms} ms did not see the strict \
                          write of {dot:?} (w={w}), acknowledged at {} ms: {set:?}",
@@ -494,26 +502,25 @@ pub(super) fn check_read(
     }
 }
 
-/// Checks a read that reported an item as never written. That violates invariant 8 if all primaries
-/// had acknowledged a write before the read.
+/// Checks a read that reported an item as never written. Reports a false "not found" (invariant 8)
+/// if all primaries had acknowledged a write before the read.
 pub(super) fn check_absent_read(
     sim: &mut Simulation,
     plan: &SimulationPlan,
     history: &ItemHistory,
     sent_at_ms: u64,
 ) {
-    let n = history.table.n.min(plan.settings.nodes as u32);
+    let n = history.table.replication_factor.min(plan.settings.node_count as u32);
     if !plan.guarantees_quorum_reads(n) {
         return;
     }
     sim.coverage.record(Check::AbsentReads);
-    let fully_acked_write = history
-        .quorum_writes
-        .iter()
-        .find(|quorum_write| quorum_write.w == n && quorum_write.acked_at_ms < sent_at_ms);
+    let fully_acked_write = history.quorum_writes.iter().find(|quorum_write| {
+        quorum_write.write_quorum == n && quorum_write.acked_at_ms < sent_at_ms
+    });
     if let Some(quorum_write) = fully_acked_write {
         let at_ms = quorum_write.acked_at_ms;
-        sim.report_violation(8, Some(&history.item), || {
+        sim.report_violation(8, Some(&history.item_key), || {
             format!(
                 "a read sent at {sent_at_ms} ms reported the item as never written, after all \
                  primaries acknowledged a write at {at_ms} ms"

@@ -21,18 +21,19 @@ use crate::{SimEvent, Simulation, trace};
 /// short for a node to detect.
 const DEADLINE_GRACE_MS: u64 = PAUSE_THRESHOLD_MS + 10;
 
-/// The client deadline of each write, keyed by its unique value.
+/// The time at which each write's client times out, keyed by the written value, which is unique per
+/// write.
 #[derive(Debug, Default)]
 pub(super) struct WriteDeadlines {
     deadline_by_value: BTreeMap<Bytes, u64>,
 }
 
 impl WriteDeadlines {
-    fn register(&mut self, item: &ItemRequest, now_ms: u64) {
-        if let ItemOperation::Put { value, .. } = &item.operation {
-            let deadline_ms = now_ms + item.timeout_ms;
-            let latest_ms = self.deadline_by_value.entry(value.clone()).or_default();
-            *latest_ms = deadline_ms.max(*latest_ms);
+    fn register(&mut self, item_request: &ItemRequest, now_ms: u64) {
+        if let ItemOperation::Put { value, .. } = &item_request.operation {
+            let deadline_ms = now_ms + item_request.timeout_ms;
+            let latest_deadline_ms = self.deadline_by_value.entry(value.clone()).or_default();
+            *latest_deadline_ms = deadline_ms.max(*latest_deadline_ms);
         }
     }
 
@@ -45,14 +46,14 @@ impl WriteDeadlines {
 }
 
 impl Simulation {
-    /// Sends an item request to a node. The `request` closure customizes a default raw read with `r
-    /// = w = 2`.
+    /// Sends an item request to a node. The closure customizes the default request, which reads the
+    /// unmerged siblings and has quorums `r = w = 2`.
     pub fn send_request(
         &mut self,
         node: usize,
         table: &str,
         key: &[u8],
-        request: impl FnOnce(ItemRequest) -> ItemRequest,
+        customize_request: impl FnOnce(ItemRequest) -> ItemRequest,
     ) -> RequestId {
         self.last_request_id += 1;
         let id = RequestId(self.last_request_id);
@@ -65,7 +66,7 @@ impl Simulation {
             return id;
         };
         let position = RingPosition::from_key(&table.name, key);
-        let item = request(ItemRequest {
+        let item = customize_request(ItemRequest {
             table: table.id,
             partition: ring.partition(position),
             key: ItemKey::new(table.id, key, None),
@@ -79,16 +80,17 @@ impl Simulation {
         });
         if let Some(tracer) = &mut self.tracer {
             tracer.on_request(id, &item.key);
-            let (r, w, strict) = (item.r, item.w, if item.strict_quorum { ", strict" } else { "" });
+            let (r, w, strict_label) =
+                (item.r, item.w, if item.strict_quorum { ", strict" } else { "" });
             let operation = trace::describe_operation(&item.operation);
-            let text = format!("n{node} receives {operation} (r={r}, w={w}{strict})");
+            let text = format!("n{node} receives {operation} (r={r}, w={w}{strict_label})");
             tracer.record(self.now_ms, Some(&item.key), text);
         }
         self.write_deadlines.register(&item, self.now_ms);
         let sent_at_ms = self.now_ms;
         let sim_node = &mut self.nodes[node];
-        if let Some(buffered) = &mut sim_node.paused_events {
-            buffered.push(SimEvent::ClientRequest {
+        if let Some(buffered_events) = &mut sim_node.paused_events {
+            buffered_events.push(SimEvent::ClientRequest {
                 node,
                 incarnation: sim_node.incarnation,
                 request: id,

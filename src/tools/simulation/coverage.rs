@@ -22,7 +22,7 @@ pub enum Check {
     Sets,
     /// A counter is within the bounds of its acknowledged and indeterminate operations.
     Counters,
-    /// No dot is assigned to two different writes.
+    /// No dot (unique write id) is assigned to two different writes.
     UniqueDots,
     /// Reads of converged replicas write nothing.
     ReadOnlyReads,
@@ -48,7 +48,8 @@ pub enum Check {
     StrictAvailability,
     /// The history of each item of the strict table is linearizable.
     Linearizability,
-    /// Every read-only transaction sees balances that add up.
+    /// In the bank transfer workload, every read-only transaction sees account balances that sum to
+    /// the expected total.
     Transactions,
     /// Replicas of a Raft group that applied the same entries hold the same items.
     StrictReplicas,
@@ -108,7 +109,7 @@ impl Check {
     }
 }
 
-/// A documented limit that explains a result which would otherwise fail a check.
+/// A documented limitation of the database that excuses a failed invariant check.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Exemption {
     /// A retry was executed again because all primaries that knew its idempotency key were
@@ -182,8 +183,8 @@ impl Coverage {
 
     /// Returns the names of the checks that no run evaluated.
     pub fn unevaluated_checks(&self) -> Vec<&'static str> {
-        let missing = self.checks().filter(|(_, runs)| *runs == 0);
-        missing.map(|(name, _)| name).collect()
+        let unevaluated_counts = self.checks().filter(|(_, runs)| *runs == 0);
+        unevaluated_counts.map(|(name, _)| name).collect()
     }
 }
 
@@ -202,15 +203,17 @@ mod tests {
 
     #[test]
     fn counts_runs_and_names_checks_that_never_ran() {
-        let mut run = Coverage::default();
-        run.record(Check::Lists);
-        run.record(Check::Lists);
-        let mut total = Coverage::default();
-        total.merge(&run);
-        total.merge(&run);
-        assert_eq!(total.run_count(Check::Lists), 2);
-        let missing = total.unevaluated_checks();
-        assert_eq!(missing.len(), Check::ALL.len() - 1);
-        assert!(missing.contains(&"linearizability") && !missing.contains(&"lists"));
+        let mut run_coverage = Coverage::default();
+        run_coverage.record(Check::Lists);
+        run_coverage.record(Check::Lists);
+        let mut total_coverage = Coverage::default();
+        total_coverage.merge(&run_coverage);
+        total_coverage.merge(&run_coverage);
+        assert_eq!(total_coverage.run_count(Check::Lists), 2);
+        let unevaluated_names = total_coverage.unevaluated_checks();
+        assert_eq!(unevaluated_names.len(), Check::ALL.len() - 1);
+        assert!(
+            unevaluated_names.contains(&"linearizability") && !unevaluated_names.contains(&"lists")
+        );
     }
 }

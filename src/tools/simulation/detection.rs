@@ -38,7 +38,7 @@ pub struct FailureDetectorStats {
 pub(super) struct CrashRecord {
     pub at_ms: u64,
     /// Whether the host drops packets instead of refusing connections.
-    pub silent: bool,
+    pub drops_packets: bool,
 }
 
 impl FailureDetectorStats {
@@ -53,17 +53,17 @@ impl FailureDetectorStats {
 
     /// Returns the given percentile of the samples, or `None` if there are none.
     pub fn percentile_ms(times_ms: &[u64], percent: usize) -> Option<u64> {
-        let mut sorted = times_ms.to_vec();
-        sorted.sort_unstable();
-        let last = sorted.len().checked_sub(1)?;
-        sorted.get((sorted.len() * percent / 100).min(last)).copied()
+        let mut sorted_times_ms = times_ms.to_vec();
+        sorted_times_ms.sort_unstable();
+        let last_index = sorted_times_ms.len().checked_sub(1)?;
+        sorted_times_ms.get((sorted_times_ms.len() * percent / 100).min(last_index)).copied()
     }
 }
 
 impl Simulation {
     /// Records that a fault affects the link between two nodes.
-    pub(super) fn record_link_fault(&mut self, a: usize, b: usize) {
-        let link = (a.min(b), a.max(b));
+    pub(super) fn record_link_fault(&mut self, first_node: usize, second_node: usize) {
+        let link = (first_node.min(second_node), first_node.max(second_node));
         self.failure_detector_stats.last_fault_ms.insert(link, self.now_ms);
     }
 
@@ -108,39 +108,43 @@ impl Simulation {
             || self.network.delay_max_ms.is_some()
             || self.network.is_blocked(observer, peer)
             || self.network.is_blocked(peer, observer)
-            || self.slowdown(observer) > 1
-            || self.slowdown(peer) > 1;
+            || self.slowdown_factor(observer) > 1
+            || self.slowdown_factor(peer) > 1;
         let link = (observer.min(peer), observer.max(peer));
         let last_fault_ms = self.failure_detector_stats.last_fault_ms.get(&link).copied();
         let is_fault_induced = has_active_fault
             || last_fault_ms.is_some_and(|since_ms| now_ms < since_ms + FAULT_GRACE_MS);
-        let (from, to) = (self.trace_name(observer), self.trace_name(peer));
+        let (observer_name, peer_name) = (self.trace_name(observer), self.trace_name(peer));
         match self.nodes[peer].last_crash {
             Some(crash) if !self.is_up(peer) => {
                 // Measure detection latency only for observers that are not themselves affected by
                 // a fault.
                 if !is_fault_induced && self.nodes[observer].started_ms < crash.at_ms {
-                    let times_ms = if crash.silent {
+                    let times_ms = if crash.drops_packets {
                         &mut self.failure_detector_stats.silent_detection_ms
                     } else {
                         &mut self.failure_detector_stats.kill_detection_ms
                     };
                     times_ms.push(now_ms - crash.at_ms);
                 }
-                self.trace_event(None, || format!("{from} marks {to} down (correct)"));
+                self.trace_event(None, || {
+                    format!("{observer_name} marks {peer_name} down (correct)")
+                });
             }
             _ if is_fault_induced => {
                 self.failure_detector_stats.fault_induced_suspicions += 1;
-                self.trace_event(None, || format!("{from} marks {to} down"));
+                self.trace_event(None, || format!("{observer_name} marks {peer_name} down"));
             }
             _ => {
                 self.failure_detector_stats.false_positives += 1;
-                self.trace_event(None, || format!("{from} marks {to} down (false positive)"));
+                self.trace_event(None, || {
+                    format!("{observer_name} marks {peer_name} down (false positive)")
+                });
             }
         }
     }
 
-    /// Clears the sampled liveness view of a node that restarts.
+    /// Forgets which peers the restarting node `observer` last considered up.
     pub(super) fn reset_liveness_view(&mut self, observer: usize) {
         self.failure_detector_stats.liveness_views.retain(|(other, _), _| *other != observer);
     }

@@ -23,13 +23,15 @@ use kinfold_cluster::membership::lease::LEASE_RECORD;
 use kinfold_protocol::effect::{JobId, StoreError, StoreReply, StoreRequest};
 use kinfold_protocol::replica::{Mutation, MutationOutcome};
 use kinfold_store::Store;
-use kinfold_store::memory::{FILE_COUNT, MemoryStore, STRICT_FILE, StoreSnapshot, file_of};
+use kinfold_store::memory::{
+    FILE_COUNT, MemoryStore, STRICT_FILE_INDEX, StoreSnapshot, file_for_partition,
+};
 use kinfold_strict::storage::StrictStoreRequest;
 
 use crate::coverage::Check;
 use crate::{SimEvent, Simulation};
 
-/// Without fsync, a file is written back after about one in this many commits.
+/// Mean number of commits between simulated OS writebacks of a file when fsync is not used.
 const WRITEBACK_ONE_IN: u64 = 16;
 
 /// Maximum number of old disk images kept for rollback faults.
@@ -41,8 +43,8 @@ pub enum Durability {
     /// Every acknowledged write is fsynced and survives. This is the real store's default.
     #[default]
     Synced,
-    /// Writes since the last OS writeback are lost. The store detects the unclean shutdown and
-    /// starts a new incarnation.
+    /// Writes since the last OS writeback are lost on power failure. The store detects the unclean
+    /// shutdown and takes a new incarnation id.
     Os,
 }
 
@@ -52,18 +54,18 @@ pub(super) struct SimDisk {
     /// Digests of the modules stored on this disk.
     pub stored_modules: BTreeSet<Digest>,
     /// Writes waiting to be committed, oldest first.
-    pub queue: VecDeque<(JobId, StoreRequest)>,
+    pub write_queue: VecDeque<(JobId, StoreRequest)>,
     /// Arrival time of the latest scheduled reply, used to keep replies in order.
     last_reply_ms: u64,
     /// Whether writes fail because the disk is full.
-    pub full: bool,
-    /// Whether a metadata write has failed on a full disk since the node last persisted its
-    /// heartbeat lease.
-    pub was_full: bool,
+    pub is_full: bool,
+    /// Whether a full disk has made a metadata write fail since the node last persisted its
+    /// reservation of heartbeat numbers (the heartbeat lease).
+    pub was_full_since_lease: bool,
     /// Percentage of reads that fail with an I/O error.
     pub read_error_percent: u64,
     /// Factor by which I/O latency is multiplied.
-    pub slowdown: u64,
+    pub slowdown_factor: u64,
     /// The state that would survive a power failure. Tracked under [`Durability::Os`] or while
     /// fsync is ignored.
     synced_state: Option<StoreSnapshot>,
@@ -72,7 +74,7 @@ pub(super) struct SimDisk {
     /// The row most recently written to each file, which a torn write corrupts.
     last_written_rows: BTreeMap<u32, (Partition, ItemKey)>,
     /// Old disk images, oldest first.
-    backups: VecDeque<StoreSnapshot>,
+    saved_images: VecDeque<StoreSnapshot>,
 }
 
 impl SimDisk {
@@ -80,47 +82,47 @@ impl SimDisk {
         SimDisk {
             store: Arc::new(MemoryStore::new(incarnation)),
             stored_modules: BTreeSet::new(),
-            queue: VecDeque::new(),
+            write_queue: VecDeque::new(),
             last_reply_ms: 0,
-            full: false,
-            was_full: false,
+            is_full: false,
+            was_full_since_lease: false,
             read_error_percent: 0,
-            slowdown: 1,
+            slowdown_factor: 1,
             synced_state: None,
             ignores_fsync: false,
             last_written_rows: BTreeMap::new(),
-            backups: VecDeque::new(),
+            saved_images: VecDeque::new(),
         }
     }
 
     /// Saves an image of the disk for a later rollback.
-    pub fn back_up(&mut self) {
-        if self.backups.len() == MAX_DISK_BACKUPS {
-            self.backups.pop_front();
+    pub fn save_image(&mut self) {
+        if self.saved_images.len() == MAX_DISK_BACKUPS {
+            self.saved_images.pop_front();
         }
-        self.backups.push_back(self.store.snapshot());
+        self.saved_images.push_back(self.store.snapshot());
     }
 
     /// Returns true if a disk image has been saved.
     pub fn can_restore(&self) -> bool {
-        !self.backups.is_empty()
+        !self.saved_images.is_empty()
     }
 
     /// Rolls the disk back to a saved image, including the store's incarnation number and
     /// membership state. Panics if no image has been saved.
     pub fn restore(&mut self, choice: usize) {
-        let copy = self.backups[choice % self.backups.len()].clone();
-        self.store.restore(copy);
+        let disk_image = self.saved_images[choice % self.saved_images.len()].clone();
+        self.store.restore(disk_image);
     }
 
     /// Discards unsynced writes and starts a new store incarnation, as after a detected unclean
     /// shutdown.
-    pub fn lose_unsynced(&mut self, incarnation: u64) {
+    pub fn lose_unsynced_writes(&mut self, incarnation: u64) {
         if let Some(synced_state) = &self.synced_state {
             let mut snapshot = synced_state.clone();
             // Keep the current contents of the strict (Raft) tables' file, because every commit to
             // that file is fsynced.
-            snapshot.restore_file(STRICT_FILE, &self.store.snapshot());
+            snapshot.restore_file(STRICT_FILE_INDEX, &self.store.snapshot());
             self.store.restore(snapshot);
         }
         self.store.renew_incarnation(incarnation).expect("the in-memory store cannot fail");
@@ -129,7 +131,7 @@ impl SimDisk {
     /// Replaces this disk's strict table data with the data of `other`.
     pub fn replace_strict_file(&mut self, other: &MemoryStore) {
         let mut snapshot = self.store.snapshot();
-        snapshot.restore_file(STRICT_FILE, &other.snapshot());
+        snapshot.restore_file(STRICT_FILE_INDEX, &other.snapshot());
         self.store.restore(snapshot);
     }
 
@@ -160,11 +162,11 @@ impl SimDisk {
             | StoreRequest::DeleteRows { partition, .. }
             | StoreRequest::DeleteCorruptRows { partition, .. }
             | StoreRequest::CountPartitionHints { partition }
-            | StoreRequest::ScanLeaves { partition, .. } => file_of(*partition),
+            | StoreRequest::ScanLeaves { partition, .. } => file_for_partition(*partition),
             StoreRequest::DropHints { hints } => {
-                hints.first().map_or(0, |(_, partition, ..)| file_of(*partition))
+                hints.first().map_or(0, |(_, partition, ..)| file_for_partition(*partition))
             }
-            StoreRequest::Strict(_) => STRICT_FILE,
+            StoreRequest::Strict(_) => STRICT_FILE_INDEX,
             _ => 0,
         }
     }
@@ -173,15 +175,16 @@ impl SimDisk {
     /// queue is empty.
     fn pop_write(&mut self, choice: u64) -> Option<(JobId, StoreRequest)> {
         let mut files: Vec<u32> = Vec::new();
-        for (_, request) in &self.queue {
+        for (_, request) in &self.write_queue {
             let file = SimDisk::file_of(request);
             if !files.contains(&file) {
                 files.push(file);
             }
         }
         let file = *files.get((choice % files.len().max(1) as u64) as usize)?;
-        let index = self.queue.iter().position(|(_, request)| SimDisk::file_of(request) == file)?;
-        self.queue.remove(index)
+        let index =
+            self.write_queue.iter().position(|(_, request)| SimDisk::file_of(request) == file)?;
+        self.write_queue.remove(index)
     }
 }
 
@@ -194,8 +197,8 @@ impl Simulation {
         self.check_write_deadline(&request);
         self.record_slow_clock(node, &request);
         let incarnation = self.nodes[node].incarnation;
-        let slowdown = self.nodes[node].disk.slowdown * self.slowdown(node);
-        let delay_ms = self.random_below(self.settings.commit_max_ms + 1) * slowdown;
+        let slowdown = self.nodes[node].disk.slowdown_factor * self.slowdown_factor(node);
+        let delay_ms = self.random_below(self.settings.max_commit_latency_ms + 1) * slowdown;
         let event = match request {
             StoreRequest::Read { .. }
             | StoreRequest::ReadStateHash { .. }
@@ -215,8 +218,8 @@ impl Simulation {
                 | StrictStoreRequest::Scan { .. }
                 | StrictStoreRequest::ReadChanges { .. },
             ) => SimEvent::StoreRead { node, incarnation, job, request: Box::new(request) },
-            change => {
-                self.nodes[node].disk.queue.push_back((job, change));
+            write_request => {
+                self.nodes[node].disk.write_queue.push_back((job, write_request));
                 SimEvent::Commit { node, incarnation }
             }
         };
@@ -224,25 +227,25 @@ impl Simulation {
     }
 
     /// Commits the oldest queued write of a random file.
-    pub(super) fn commit(&mut self, node: usize) {
+    pub(super) fn commit_next_write(&mut self, node: usize) {
         let choice = self.rng.next_u64();
         if let Some((job, request)) = self.nodes[node].disk.pop_write(choice) {
-            // These requests go through the write queue but modify nothing, so they succeed on a
-            // full disk.
+            // Let Merkle leaf scans and hint counts succeed on a full disk: these requests use the
+            // write queue but modify nothing.
             let is_read_only = matches!(
                 request,
                 StoreRequest::ScanLeaves { .. } | StoreRequest::CountPartitionHints { .. }
             );
-            let record = match &request {
+            let metadata_name = match &request {
                 StoreRequest::PutMeta { name, .. } => Some(*name),
                 _ => None,
             };
-            let reply = if self.nodes[node].disk.full && !is_read_only {
+            let reply = if self.nodes[node].disk.is_full && !is_read_only {
                 Err(StoreError::Full)
             } else {
                 self.execute_write(node, request)
             };
-            if let Some(name) = record {
+            if let Some(name) = metadata_name {
                 self.on_metadata_write(node, name);
             }
             self.schedule_store_reply(node, job, reply);
@@ -254,7 +257,8 @@ impl Simulation {
     /// is fsynced in every durability mode.
     pub(super) fn on_metadata_write(&mut self, node: usize, name: &str) {
         let disk = &mut self.nodes[node].disk;
-        disk.was_full = disk.full || disk.was_full && name != LEASE_RECORD;
+        disk.was_full_since_lease =
+            disk.is_full || disk.was_full_since_lease && name != LEASE_RECORD;
         let is_synced = !self.strict_items.is_empty() && !disk.ignores_fsync;
         if let Some(synced_state) = disk.synced_state.as_mut().filter(|_| is_synced) {
             synced_state.restore_file(0, &disk.store.snapshot());
@@ -270,27 +274,29 @@ impl Simulation {
         let (should_flush, file) =
             (self.random_below(WRITEBACK_ONE_IN) == 0, self.random_below(FILE_COUNT.into()));
         let disk = &mut self.nodes[node].disk;
-        let current = disk.store.snapshot();
+        let current_state = disk.store.snapshot();
         match &mut disk.synced_state {
-            None => disk.synced_state = Some(current),
-            Some(synced_state) if should_flush => synced_state.restore_file(file as u32, &current),
+            None => disk.synced_state = Some(current_state),
+            Some(synced_state) if should_flush => {
+                synced_state.restore_file(file as u32, &current_state)
+            }
             Some(_) => {}
         }
     }
 
     /// Simulates a power failure during I/O: a random prefix of each file's queued writes is
     /// committed, and none is acknowledged.
-    pub(super) fn tear_writes(&mut self, node: usize) {
-        self.nodes[node].disk.slowdown = 1;
-        if self.nodes[node].disk.full {
+    pub(super) fn simulate_torn_writes(&mut self, node: usize) {
+        self.nodes[node].disk.slowdown_factor = 1;
+        if self.nodes[node].disk.is_full {
             return;
         }
-        let queued_writes = std::mem::take(&mut self.nodes[node].disk.queue);
+        let queued_writes = std::mem::take(&mut self.nodes[node].disk.write_queue);
         let mut durable_counts: BTreeMap<u32, u64> = BTreeMap::new();
         for (_, request) in queued_writes {
             let file = SimDisk::file_of(&request);
-            // Pick a random number (0 to 9) of this file's queued writes to commit. Queues are
-            // short, so about half of the time that is all of them.
+            // Pick how many of this file's queued writes (0 to 9) reach the disk before the crash.
+            // Queues are short, so about half of the time the whole queue is committed.
             let remaining_commits = durable_counts
                 .entry(file)
                 .or_insert_with(|| self.random_below(4) * self.random_below(4));
@@ -327,7 +333,7 @@ impl Simulation {
         job: JobId,
         reply: Result<StoreReply, StoreError>,
     ) {
-        let delay_ms = self.random_below(2) * self.slowdown(node);
+        let delay_ms = self.random_below(2) * self.slowdown_factor(node);
         let at_ms = (self.now_ms + delay_ms).max(self.nodes[node].disk.last_reply_ms);
         let incarnation = self.nodes[node].incarnation;
         self.nodes[node].disk.last_reply_ms = at_ms;
@@ -353,7 +359,7 @@ impl Simulation {
         let StoreRequest::Update { partition, key, mutation, .. } = &request else {
             return execute_sync(&*self.nodes[node].disk.store, request);
         };
-        let (file, key) = (file_of(*partition), key.clone());
+        let (file, key) = (file_for_partition(*partition), key.clone());
         let written = &mut self.nodes[node].disk.last_written_rows;
         written.insert(file, (*partition, key.clone()));
         let mut incoming_versions: Vec<(Dot, Option<Bytes>)> = Vec::new();
@@ -369,9 +375,10 @@ impl Simulation {
                 incoming_versions.extend(dotted_values(set))
             }
         }
-        // Do not count a repair without values as a row write: a replica that missed a tombstone GC
-        // sends the deleted item's causal context back through anti-entropy.
-        let is_leftover_context =
+        // Do not count an anti-entropy repair that carries only a causal context as a row write.
+        // Such repairs are expected from a replica that missed the garbage collection of a
+        // tombstone.
+        let is_context_only_repair =
             matches!(mutation, Mutation::Repair { set, .. } if set.is_absent());
         let reply = execute_sync(&*self.nodes[node].disk.store, request);
         if let Ok(StoreReply::Updated(outcome, leaf)) = &reply {
@@ -400,9 +407,9 @@ impl Simulation {
                     self.check_written_once(&key, &incoming_versions);
                 }
                 MutationOutcome::Synced { changed: true } | MutationOutcome::Replaced => {
-                    self.row_writes += u64::from(!is_leftover_context);
+                    self.row_writes += u64::from(!is_context_only_repair);
                 }
-                // Nothing was stored, so there are no dots to check.
+                // Skip the check for duplicate write ids (dots), because nothing was stored.
                 MutationOutcome::Synced { changed: false }
                 | MutationOutcome::NeedsMerge(_)
                 | MutationOutcome::KeyReused
@@ -415,8 +422,9 @@ impl Simulation {
             });
             for (dot, value) in incoming_versions {
                 self.coverage.record(Check::UniqueDots);
-                let first_seen = self.value_by_dot.entry(dot).or_insert_with(|| value.clone());
-                if *first_seen != value {
+                let first_seen_value =
+                    self.value_by_dot.entry(dot).or_insert_with(|| value.clone());
+                if *first_seen_value != value {
                     self.report_violation(5, Some(&key), || {
                         format!("{dot:?} was assigned to two writes")
                     });
@@ -426,17 +434,19 @@ impl Simulation {
         reply
     }
 
-    /// Checks that each client write has exactly one dot. A write executed twice would reappear
-    /// after its first copy is superseded.
+    /// Checks that each client write was executed only once, and so has one dot (unique write id).
+    /// A write executed twice would reappear after its first copy is superseded.
     fn check_written_once(&mut self, key: &ItemKey, incoming_versions: &[(Dot, Option<Bytes>)]) {
         let is_register = self.register_tables.contains(&key.table());
         for (dot, value) in incoming_versions.iter().filter(|_| is_register) {
             let Some(value) = value else { continue };
-            let first_seen = *self.dot_by_value.entry(value.clone()).or_insert(*dot);
-            if first_seen != *dot {
+            let first_seen_dot = *self.dot_by_value.entry(value.clone()).or_insert(*dot);
+            if first_seen_dot != *dot {
                 self.report_violation(3, Some(key), || {
                     let value = value.escape_ascii();
-                    format!("the write {value} was executed twice, as {first_seen:?} and {dot:?}")
+                    format!(
+                        "the write {value} was executed twice, as {first_seen_dot:?} and {dot:?}"
+                    )
                 });
             }
         }
@@ -454,13 +464,13 @@ pub(super) fn execute_sync(
     store: &dyn Store,
     request: StoreRequest,
 ) -> Result<StoreReply, StoreError> {
-    let slot = Arc::new(Mutex::new(None));
-    let callback_slot = slot.clone();
+    let reply_slot = Arc::new(Mutex::new(None));
+    let callback_slot = reply_slot.clone();
     store.submit(
         request,
         Box::new(move |reply| *callback_slot.lock().expect("no panic") = Some(reply)),
     );
-    slot.lock().expect("no panic").take().expect("the in-memory store replies synchronously")
+    reply_slot.lock().expect("no panic").take().expect("the in-memory store replies synchronously")
 }
 
 /// Reads an item's sibling set directly from a store. Fails if the row is corrupt.

@@ -9,8 +9,8 @@ use kinfold_store::Store;
 use crate::network::{Frame, RouteOutcome};
 use crate::{SimEvent, Simulation};
 
-/// Upper bound on message delay, including all slowdowns, so that no message outlives the wait at
-/// the end of a run.
+/// Upper bound on message delay, including all slowdowns, so that every message arrives within the
+/// settling period at the end of a simulation run.
 const MAX_MESSAGE_DELAY_MS: u64 = 1_900;
 /// Maximum additional delay of a duplicated message.
 const MAX_DUPLICATE_DELAY_MS: u64 = 50;
@@ -18,8 +18,8 @@ const MAX_DUPLICATE_DELAY_MS: u64 = 50;
 /// A crash that happens after a node has processed a given number of events.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScheduledCrash {
-    pub after_events: u64,
-    pub silent: bool,
+    pub events_until_crash: u64,
+    pub drops_packets: bool,
     /// Whether the crash commits only part of the store's queued writes.
     pub tears_writes: bool,
 }
@@ -44,7 +44,7 @@ impl SimEvent {
 
     fn incarnation(&self) -> u64 {
         match self {
-            SimEvent::Deliver(frame) => frame.incarnation,
+            SimEvent::Deliver(frame) => frame.receiver_incarnation,
             SimEvent::Tick { incarnation, .. }
             | SimEvent::Undelivered { incarnation, .. }
             | SimEvent::Disconnected { incarnation, .. }
@@ -69,12 +69,12 @@ impl Simulation {
         if sim_node.incarnation != event.incarnation() || sim_node.machine.is_none() {
             return;
         }
-        if let Some(buffered) = &mut sim_node.paused_events {
-            buffered.push(event);
+        if let Some(buffered_events) = &mut sim_node.paused_events {
+            buffered_events.push(event);
             return;
         }
         if let Some(crash) = &mut sim_node.scheduled_crash {
-            crash.after_events = crash.after_events.saturating_sub(1);
+            crash.events_until_crash = crash.events_until_crash.saturating_sub(1);
         }
         self.events_processed += 1;
         match event {
@@ -88,7 +88,7 @@ impl Simulation {
             SimEvent::Disconnected { node, peer, .. } => {
                 self.step(node, Input::Disconnected { peer });
             }
-            SimEvent::Commit { node, .. } => self.commit(node),
+            SimEvent::Commit { node, .. } => self.commit_next_write(node),
             SimEvent::StoreRead { node, job, request, .. } => {
                 self.execute_read(node, job, *request)
             }
@@ -112,12 +112,12 @@ impl Simulation {
 
     fn on_tick(&mut self, node: usize, incarnation: u64) {
         self.advance_removals(node);
-        let delay_ms = self.settings.tick_ms * self.slowdown(node).min(4);
+        let delay_ms = self.settings.tick_ms * self.slowdown_factor(node).min(4);
         self.schedule(delay_ms, SimEvent::Tick { node, incarnation });
         self.step(node, Input::Tick);
         self.sample_failure_detector(node);
         self.recheck_admission(node);
-        self.reset_if_outdated(node);
+        self.reset_outdated_raft_store(node);
     }
 
     fn on_module_completed(
@@ -138,7 +138,7 @@ impl Simulation {
     }
 
     fn deliver(&mut self, frame: &Frame) {
-        let mut message = frame::decode_one(&frame.bytes, frame.version)
+        let mut message = frame::decode_one(&frame.bytes, frame.wire_version)
             .expect("our own frame")
             .expect("frame is complete");
         message.deduct_elapsed(self.now_ms - frame.sent_ms);
@@ -164,7 +164,7 @@ impl Simulation {
         };
         let mut effects = machine.step(now, input);
         let due_crash = match self.nodes[node].scheduled_crash {
-            Some(crash) if crash.after_events == 0 => Some(crash),
+            Some(crash) if crash.events_until_crash == 0 => Some(crash),
             _ => None,
         };
         if due_crash.is_some() {
@@ -174,9 +174,9 @@ impl Simulation {
         self.execute_effects(node, effects);
         if let Some(crash) = due_crash {
             if crash.tears_writes {
-                self.tear_writes(node);
+                self.simulate_torn_writes(node);
             }
-            self.terminate(node, crash.silent);
+            self.terminate(node, crash.drops_packets);
         }
     }
 
@@ -244,14 +244,15 @@ impl Simulation {
         let target = self.node_by_address.get(address).copied();
         let delay_max_ms = self.network.delay_max_ms;
         let delay_max_ms = delay_max_ms.unwrap_or(self.settings.delay_max_ms);
-        let delay_ms =
-            ((1 + self.random_below(delay_max_ms)) * self.slowdown(from)).min(MAX_MESSAGE_DELAY_MS);
+        let delay_ms = ((1 + self.random_below(delay_max_ms)) * self.slowdown_factor(from))
+            .min(MAX_MESSAGE_DELAY_MS);
         let Some(target) = target else { return };
-        let is_cut = self.network.is_blocked(from, target);
+        let is_link_cut = self.network.is_blocked(from, target);
         if !self.is_up(target) || self.network.secrets_differ(from, target) {
             let crash = self.nodes[target].last_crash;
-            let silent = !self.is_up(target) && crash.is_some_and(|crash| crash.silent);
-            if !silent && !is_cut {
+            let drops_packets =
+                !self.is_up(target) && crash.is_some_and(|crash| crash.drops_packets);
+            if !drops_packets && !is_link_cut {
                 // Simulate "connection refused".
                 let incarnation = self.nodes[from].incarnation;
                 let message = Box::new(message);
@@ -273,8 +274,8 @@ impl Simulation {
         }
         let mut bytes = bytes::BytesMut::new();
         let wire_version = |node: usize| self.nodes[node].identity.wire_version;
-        let version = wire_version(from).min(wire_version(target));
-        if let Err(error) = frame::encode(&message, version, &mut bytes) {
+        let wire_version = wire_version(from).min(wire_version(target));
+        if let Err(error) = frame::encode(&message, wire_version, &mut bytes) {
             assert!(matches!(error, FrameError::TooNew(_)), "{error}");
             let failure = SimEvent::Undelivered {
                 node: from,
@@ -289,17 +290,17 @@ impl Simulation {
             from,
             sender: self.nodes[from].identity.node,
             to: target,
-            incarnation: self.nodes[target].incarnation,
-            version,
+            receiver_incarnation: self.nodes[target].incarnation,
+            wire_version,
             sent_ms: self.now_ms,
             bytes: bytes.to_vec(),
         };
-        let delay_ms = (delay_ms * self.slowdown(target)).min(MAX_MESSAGE_DELAY_MS);
+        let delay_ms = (delay_ms * self.slowdown_factor(target)).min(MAX_MESSAGE_DELAY_MS);
         match self.network.route(frame) {
             RouteOutcome::Deliver(frame) => {
-                let duplication =
+                let duplication_percent =
                     self.settings.duplication_percent + self.network.extra_duplication_percent;
-                if self.random_below(100) < duplication {
+                if self.random_below(100) < duplication_percent {
                     let duplicate_delay_ms = delay_ms + self.random_below(MAX_DUPLICATE_DELAY_MS);
                     self.schedule(duplicate_delay_ms, SimEvent::Deliver(frame.clone()));
                 }
@@ -309,7 +310,7 @@ impl Simulation {
         }
     }
 
-    /// Delivers the messages that a clogged link had queued, in order.
+    /// Delivers, in order, the messages that were queued while a network link was stalled.
     pub(super) fn release_frames(&mut self, frames: Vec<Frame>) {
         for frame in frames {
             self.schedule(1, SimEvent::Deliver(frame));
@@ -317,10 +318,13 @@ impl Simulation {
     }
 
     /// Notifies every reachable peer of a killed process, as TCP resets would.
-    pub(super) fn break_connections(&mut self, crashed: usize) {
-        let peer = self.nodes[crashed].identity.node;
+    pub(super) fn break_connections(&mut self, crashed_node: usize) {
+        let peer = self.nodes[crashed_node].identity.node;
         for node in 0..self.nodes.len() {
-            if node == crashed || !self.is_up(node) || self.network.is_blocked(crashed, node) {
+            if node == crashed_node
+                || !self.is_up(node)
+                || self.network.is_blocked(crashed_node, node)
+            {
                 continue;
             }
             let delay_ms = 1 + self.random_below(self.settings.delay_max_ms);

@@ -29,9 +29,9 @@ const LONG_TTL_MS: u64 = 1_800_000;
 const REMOVAL_TIMEOUT_MS: u64 = 900_000;
 
 /// Picks the expiry time of a write sent at `now_ms`: a short TTL, a long TTL or `None`.
-pub(super) fn random_expiry_ms(now_ms: u64, random: u64) -> Option<u64> {
-    match random % 4 {
-        0 | 1 => Some(now_ms + 200 + random / 4 % 1_500),
+pub(super) fn random_expiry_ms(now_ms: u64, random_value: u64) -> Option<u64> {
+    match random_value % 4 {
+        0 | 1 => Some(now_ms + 200 + random_value / 4 % 1_500),
         2 => Some(now_ms + LONG_TTL_MS),
         _ => None,
     }
@@ -49,8 +49,8 @@ impl Simulation {
     }
 
     /// Returns true if a node's estimate of cluster time lags the true time by more than the
-    /// tolerated error. That can happen while the node has sampled at most one peer's clock,
-    /// because the node then uses the slower of the two clocks.
+    /// tolerated error. Such a lag is possible while the node knows only its own clock and at most
+    /// one peer's, because it then follows the slower clock.
     fn cluster_clock_is_behind(&self, node: usize) -> bool {
         // Zero the local wall clock, so that a node with no estimate of cluster time counts as
         // behind.
@@ -93,14 +93,14 @@ pub(super) fn covered_writes(
     history: &ItemHistory,
     context: &Context,
 ) -> WriteSet {
-    let mut covered = WriteSet::default();
+    let mut covered_indices = WriteSet::default();
     for (write_index, write) in history.writes.iter().enumerate() {
         let dot = write.value.as_ref().and_then(|value| sim.dot_by_value.get(value));
         if dot.is_some_and(|dot| context.covers(*dot)) {
-            covered.insert(write_index);
+            covered_indices.insert(write_index);
         }
     }
-    covered
+    covered_indices
 }
 
 /// Checks a read that reported an item as expired: every write in `covered` must have expired or
@@ -123,12 +123,14 @@ pub(super) fn check_expired_read(
     let now_ms = sim.now_ms;
     let writes = history.writes.iter().enumerate();
     let mut lost_writes = writes.filter(|(write_index, write)| {
-        let is_value = write.value.is_some() && covered.contains(*write_index);
-        is_value && write.is_definitely_live(now_ms) && !maybe_superseded.contains(*write_index)
+        let is_covered_put = write.value.is_some() && covered.contains(*write_index);
+        is_covered_put
+            && write.is_definitely_live(now_ms)
+            && !maybe_superseded.contains(*write_index)
     });
     if let Some((_, write)) = lost_writes.next() {
         let value = write.value.clone().unwrap_or_default();
-        sim.report_violation(1, Some(&history.item), || {
+        sim.report_violation(1, Some(&history.item_key), || {
             format!(
                 "a read sent at {sent_at_ms} ms reported the item as expired, but {} is live",
                 value.escape_ascii()
@@ -139,7 +141,7 @@ pub(super) fn check_expired_read(
 
 /// Returns the index of the last durable write that recreated the item after all earlier writes had
 /// expired, if any. Ignores writes whose coordinator had a slow clock.
-pub(super) fn last_recreation(audit: &StoreAudit, history: &ItemHistory) -> Option<usize> {
+pub(super) fn last_recreating_write(audit: &StoreAudit, history: &ItemHistory) -> Option<usize> {
     (1..history.writes.len()).rev().find(|&write_index| {
         let write = &history.writes[write_index];
         let had_accurate_clock = |value| !audit.had_slow_clock(value);
@@ -147,7 +149,8 @@ pub(super) fn last_recreation(audit: &StoreAudit, history: &ItemHistory) -> Opti
         let mut earlier_writes = history.writes[..write_index].iter();
         is_durable
             && write.value.as_ref().is_some_and(had_accurate_clock)
-            && earlier_writes.all(|other| other.is_definitely_expired(write.sent_at_ms))
+            && earlier_writes
+                .all(|earlier_write| earlier_write.is_definitely_expired(write.sent_at_ms))
     })
 }
 
@@ -159,15 +162,15 @@ pub(super) fn wait_for_expired_removal(
 ) -> Result<(), Violation> {
     let find_stored_expired_item = |sim: &Simulation| {
         let now_us = to_expiry_us(Some(sim.now_ms.saturating_sub(MAX_CLOCK_ERROR_MS)));
-        let is_unremoved = |set: SiblingSet| set.has_versions() && set.is_expired(now_us);
+        let is_expired_but_stored = |set: SiblingSet| set.has_versions() && set.is_expired(now_us);
         let mut items = items.iter();
         items.position(|history| {
-            if history.table.n < 3 {
+            if history.table.replication_factor < 3 {
                 return false;
             }
             let (table, key) = (history.table.name, &history.key);
             let mut members = sim.members().into_iter();
-            members.any(|node| is_unremoved(sim.stored_state(node, table, key)))
+            members.any(|node| is_expired_but_stored(sim.stored_state(node, table, key)))
         })
     };
     // Wait for all short TTLs to expire.
@@ -177,23 +180,23 @@ pub(super) fn wait_for_expired_removal(
         return Ok(());
     }
     let index = find_stored_expired_item(sim);
-    let describe = |sim: &Simulation| {
+    let describe_replicas = |sim: &Simulation| {
         let history = index.map(|index| &items[index]);
         history.map_or_else(String::new, |history| {
             let members = sim.members().into_iter();
-            let sets = members.map(|node| {
+            let replica_descriptions = members.map(|node| {
                 let set = sim.stored_state(node, history.table.name, &history.key);
                 format!("n{node} {set:?}")
             });
-            format!("{}: {}", history.name(), sets.collect::<Vec<_>>().join(", "))
+            format!("{}: {}", history.name(), replica_descriptions.collect::<Vec<_>>().join(", "))
         })
     };
-    let item = index.map(|index| items[index].item.clone());
+    let item = index.map(|index| items[index].item_key.clone());
     Err(Violation {
         invariant: 2,
         item,
         at_ms: sim.now_ms,
-        message: format!("an expired item is still stored: {}", describe(sim)),
+        message: format!("an expired item is still stored: {}", describe_replicas(sim)),
     })
 }
 
@@ -231,33 +234,35 @@ mod tests {
         assert!(sim.run_until(10 * MINUTE_MS, Simulation::is_stable));
         let start_ms = sim.now_ms;
         let mut hourly_row_counts = Vec::new();
-        let mut sessions = 0;
+        let mut session_count = 0;
         for hour in 1..=24 {
             while sim.now_ms < start_ms + hour * 60 * MINUTE_MS {
-                sessions += 1;
-                let key = format!("session {sessions}");
+                session_count += 1;
+                let key = format!("session {session_count}");
                 let expires_at_us = to_expiry_us(Some(sim.now_ms + SESSION_TTL_MS));
-                let id = sim.send_request(sessions % 3, RAW_TABLE, key.as_bytes(), |request| {
-                    ItemRequest {
-                        operation: ItemOperation::Put {
-                            client_context: Context::new(),
-                            value: Bytes::from_static(b"alice"),
-                            content_type: "text/plain".into(),
-                            return_item: false,
-                        },
-                        expires_at_us: Some(expires_at_us),
-                        timeout_ms: 10_000,
-                        ..request
-                    }
-                });
+                let id =
+                    sim.send_request(session_count % 3, RAW_TABLE, key.as_bytes(), |request| {
+                        ItemRequest {
+                            operation: ItemOperation::Put {
+                                client_context: Context::new(),
+                                value: Bytes::from_static(b"alice"),
+                                content_type: "text/plain".into(),
+                                return_item: false,
+                            },
+                            expires_at_us: Some(expires_at_us),
+                            timeout_ms: 10_000,
+                            ..request
+                        }
+                    });
                 sim.run(SESSION_INTERVAL_MS);
                 let response = sim.responses.remove(&id);
                 assert!(matches!(response, Some(Response::Written { .. })), "{response:?}");
             }
             hourly_row_counts.push(sim.nodes[0].disk.store.rows().len());
         }
-        // Expect fewer than three hours' worth of rows: a row remains for its 30-minute TTL, the
-        // wait for the next expiry scan, and three rounds of tombstone GC voting.
+        // Expect fewer than three hours' worth of rows: a row remains for its 30-minute TTL, then
+        // until the next expiry scan, and then until the replicas agree to garbage-collect its
+        // tombstone.
         let sessions_per_hour = (60 * MINUTE_MS / SESSION_INTERVAL_MS) as usize;
         let peak_rows = hourly_row_counts.iter().copied().max().unwrap_or_default();
         assert!(peak_rows < 3 * sessions_per_hour, "{hourly_row_counts:?}");

@@ -1,13 +1,14 @@
-//! Runs seeds and shrinks failing runs.
+//! Runs the simulation for given random seeds, and minimizes failing runs.
 //!
-//! Guarantees: a panic in the code under test is reported as a violation. The same seed and plan
-//! give the same result. A shrunk plan violates the same invariant as the original.
+//! Guarantees: a panic in the code under test is reported as an invariant violation. The same seed
+//! and simulation plan give the same result. A minimized plan violates the same invariant as the
+//! original.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::Violation;
-use crate::check::check;
+use crate::check::check_invariants;
 use crate::coverage::Coverage;
 use crate::detection::FailureDetectorStats;
 use crate::faults::FaultKind;
@@ -29,7 +30,7 @@ thread_local! {
 pub fn capture_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = info.to_string();
-        LAST_PANIC.with(|last| *last.borrow_mut() = Some(text));
+        LAST_PANIC.with(|last_panic| *last_panic.borrow_mut() = Some(text));
     }));
 }
 
@@ -40,14 +41,14 @@ pub struct RunResult {
     /// The events leading up to the violation, if the plan enables tracing.
     pub trace: Vec<String>,
     pub simulated_ms: u64,
-    pub events: u64,
-    pub operations: u64,
+    pub event_count: u64,
+    pub operation_count: u64,
     pub acknowledged_writes: u64,
     pub rejected_requests: u64,
     /// Number of strict table requests that got a definite result.
-    pub strict_responses: u64,
-    pub faults: BTreeMap<FaultKind, u64>,
-    pub detection: FailureDetectorStats,
+    pub strict_response_count: u64,
+    pub fault_counts: BTreeMap<FaultKind, u64>,
+    pub failure_detector_stats: FailureDetectorStats,
     /// Records which invariant checks were evaluated, and which failures were waived as documented
     /// limitations.
     pub coverage: Coverage,
@@ -58,15 +59,15 @@ impl RunResult {
     /// Adds the statistics of another run.
     pub fn merge(&mut self, other: &RunResult) {
         self.simulated_ms += other.simulated_ms;
-        self.events += other.events;
-        self.operations += other.operations;
+        self.event_count += other.event_count;
+        self.operation_count += other.operation_count;
         self.acknowledged_writes += other.acknowledged_writes;
         self.rejected_requests += other.rejected_requests;
-        self.strict_responses += other.strict_responses;
-        for (kind, count) in &other.faults {
-            *self.faults.entry(*kind).or_default() += count;
+        self.strict_response_count += other.strict_response_count;
+        for (kind, count) in &other.fault_counts {
+            *self.fault_counts.entry(*kind).or_default() += count;
         }
-        self.detection.merge(&other.detection);
+        self.failure_detector_stats.merge(&other.failure_detector_stats);
         self.coverage.merge(&other.coverage);
     }
 }
@@ -79,7 +80,7 @@ pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
         Ok(new_run) => {
             let run = run.insert(new_run);
             run.run_workload();
-            check(run)
+            check_invariants(run)
         }
         Err(message) => Err(Violation { invariant: 0, item: None, at_ms: 0, message }),
     }));
@@ -104,23 +105,23 @@ pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
         violation,
         trace,
         simulated_ms: run.sim.now_ms,
-        events: run.sim.events_processed,
-        operations: run.operation_count,
+        event_count: run.sim.events_processed,
+        operation_count: run.operation_count,
         acknowledged_writes: run.acknowledged_writes,
         rejected_requests: run.rejected_requests,
-        strict_responses: run
+        strict_response_count: run
             .strict_clients
             .as_ref()
             .map_or(0, |clients| clients.completed_requests),
-        faults: run.nemesis.fault_counts.clone(),
+        fault_counts: run.nemesis.fault_counts.clone(),
         trace_hash: run.sim.trace_hash(),
-        detection: run.sim.failure_detector_stats,
+        failure_detector_stats: run.sim.failure_detector_stats,
         coverage: run.sim.coverage,
     }
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    if let Some(text) = LAST_PANIC.with(|last| last.borrow_mut().take()) {
+    if let Some(text) = LAST_PANIC.with(|last_panic| last_panic.borrow_mut().take()) {
         return text;
     }
     panic
@@ -132,7 +133,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 
 /// Searches for a shorter plan with fewer fault kinds that violates the same invariant. Returns
 /// `plan` if there is none.
-pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> SimulationPlan {
+pub fn shrink_plan(seed: u64, plan: SimulationPlan, violation: &Violation) -> SimulationPlan {
     let mut attempts = 0;
     let mut still_fails = |plan: SimulationPlan| {
         attempts += 1;
@@ -150,10 +151,10 @@ pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> Simulat
     }
     for _ in 0..2 {
         for kind in smallest_plan.faults.kinds() {
-            let fewer_faults =
+            let plan_with_fewer_faults =
                 SimulationPlan { faults: smallest_plan.faults.without(kind), ..smallest_plan };
-            if still_fails(fewer_faults) {
-                smallest_plan = fewer_faults;
+            if still_fails(plan_with_fewer_faults) {
+                smallest_plan = plan_with_fewer_faults;
             }
         }
         let mut step_ms = smallest_plan.duration_ms / 2;
@@ -173,14 +174,14 @@ pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> Simulat
 
 /// Returns the command line that reproduces this run.
 pub fn replay_command(seed: u64, plan: &SimulationPlan) -> String {
-    let tempo = match plan.tempo {
+    let tempo_name = match plan.tempo {
         Tempo::Hectic => "hectic",
         Tempo::Calm => "calm",
     };
-    let strict = if plan.strict { " --strict" } else { "" };
+    let strict_flag = if plan.has_strict_table { " --strict" } else { "" };
     format!(
-        "kinfold simulate --seed {seed} --tempo {tempo}{strict} --nodes {} --minutes {} --faults {} --trace",
-        plan.settings.nodes,
+        "kinfold simulate --seed {seed} --tempo {tempo_name}{strict_flag} --nodes {} --minutes {} --faults {} --trace",
+        plan.settings.node_count,
         plan.duration_ms as f64 / 60_000.0,
         plan.faults
     )

@@ -17,8 +17,8 @@ pub enum FaultKind {
     OneWayCut,
     /// A network partition, which may be asymmetric or have a bridge node that reaches both sides.
     Partition,
-    /// Links stall and later release their messages, in a random order of links (FoundationDB's
-    /// swizzle-clogging).
+    /// Network links stall and buffer their messages, then resume one by one in random order
+    /// (FoundationDB's "swizzle-clogging").
     Clog,
     /// All of a node's operations take twenty times as long.
     SlowNode,
@@ -142,7 +142,7 @@ pub struct FaultSet(u32);
 impl FaultSet {
     pub const NONE: FaultSet = FaultSet(0);
 
-    pub fn of(kinds: &[FaultKind]) -> Self {
+    pub fn from_kinds(kinds: &[FaultKind]) -> Self {
         kinds.iter().fold(FaultSet::NONE, |set, kind| set.with(*kind))
     }
 
@@ -159,7 +159,7 @@ impl FaultSet {
     }
 
     pub fn contains_any(self, kinds: &[FaultKind]) -> bool {
-        self.0 & FaultSet::of(kinds).0 != 0
+        self.0 & FaultSet::from_kinds(kinds).0 != 0
     }
 
     pub fn kinds(self) -> impl Iterator<Item = FaultKind> {
@@ -177,7 +177,7 @@ impl fmt::Display for FaultSet {
 
 /// Error for an unrecognized fault name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("unknown fault {name:?}; supported faults: {}", FaultSet::of(&FaultKind::ALL))]
+#[error("unknown fault {name:?}; supported faults: {}", FaultSet::from_kinds(&FaultKind::ALL))]
 pub struct UnknownFault {
     name: String,
 }

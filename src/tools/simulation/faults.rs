@@ -56,7 +56,7 @@ enum HealAction {
 /// Injects and heals the faults of a run, like Jepsen's nemesis.
 pub struct Nemesis {
     rng: SeededRng,
-    kinds: FaultSet,
+    enabled_faults: FaultSet,
     /// Mean interval between faults. Fault durations scale with it.
     fault_interval_ms: u64,
     next_fault_ms: u64,
@@ -68,37 +68,42 @@ pub struct Nemesis {
     /// Whether a disk has lost data. No new fault is injected until that disk's data is rebuilt
     /// from other replicas.
     has_data_loss: bool,
-    /// Number of times that nodes had discarded their Raft data as of the previous call to `step`.
-    /// An increase counts as data loss.
-    seen_strict_resets: u64,
+    /// Number of times that nodes had discarded their Raft data when the fault injector last
+    /// checked. An increase counts as data loss.
+    seen_raft_store_resets: u64,
     /// Number of nodes that may still be added.
-    joins_left: usize,
+    remaining_joins: usize,
     /// A disk snapshot of a running node: the node, the earliest restore time and the contents.
-    snapshot: Option<(usize, u64, StoreSnapshot)>,
+    pending_rollback: Option<(usize, u64, StoreSnapshot)>,
 }
 
 impl Nemesis {
-    pub fn new(seed: u64, kinds: FaultSet, fault_interval_ms: u64, sim: &mut Simulation) -> Self {
+    pub fn new(
+        seed: u64,
+        enabled_faults: FaultSet,
+        fault_interval_ms: u64,
+        sim: &mut Simulation,
+    ) -> Self {
         let mut nemesis = Nemesis {
             rng: SeededRng::from_seed(seed ^ 0x6e65_6d65_7369_7321),
-            kinds,
+            enabled_faults,
             fault_interval_ms,
             next_fault_ms: sim.now_ms,
             scheduled_heals: BTreeMap::new(),
             heal_sequence: 0,
             fault_counts: BTreeMap::new(),
             has_data_loss: false,
-            seen_strict_resets: 0,
-            joins_left: 2,
-            snapshot: None,
+            seen_raft_store_resets: 0,
+            remaining_joins: 2,
+            pending_rollback: None,
         };
         // Enable periodic admission checks for faults that can confuse a node's identity. These
         // include disk wipes, because an isolated node with an empty disk may bootstrap a second
         // cluster.
         let identity_faults =
             [FaultKind::ClonedNode, FaultKind::IsolatedBootstrap, FaultKind::Wipe];
-        sim.rechecks_admission = kinds.contains_any(&identity_faults);
-        if kinds.contains(FaultKind::ClockDrift) {
+        sim.rechecks_admission = enabled_faults.contains_any(&identity_faults);
+        if enabled_faults.contains(FaultKind::ClockDrift) {
             for node in 0..sim.len() {
                 let offset_us = if node < sim.settings.max_wrong_clocks {
                     nemesis.random_clock_offset_us()
@@ -122,8 +127,8 @@ impl Nemesis {
     }
 
     fn random_clock_offset_us(&mut self) -> i64 {
-        let range = 2 * MAX_CLOCK_OFFSET_S * 1_000_000 + 1;
-        self.random_below(range as u64) as i64 - MAX_CLOCK_OFFSET_S * 1_000_000
+        let offset_range_us = 2 * MAX_CLOCK_OFFSET_S * 1_000_000 + 1;
+        self.random_below(offset_range_us as u64) as i64 - MAX_CLOCK_OFFSET_S * 1_000_000
     }
 
     fn count_fault(&mut self, kind: FaultKind) {
@@ -150,8 +155,8 @@ impl Nemesis {
             let heal_action = entry.remove();
             self.heal(sim, heal_action);
         }
-        self.has_data_loss |= sim.strict_store_resets > self.seen_strict_resets;
-        self.seen_strict_resets = sim.strict_store_resets;
+        self.has_data_loss |= sim.strict_store_resets > self.seen_raft_store_resets;
+        self.seen_raft_store_resets = sim.strict_store_resets;
         if sim.now_ms < self.next_fault_ms {
             return;
         }
@@ -162,21 +167,22 @@ impl Nemesis {
         }
     }
 
-    /// Picks a random enabled fault kind, or `None` if every draw hits a disabled kind. Draws from
-    /// all kinds, so that disabling one kind barely changes the rest of the fault schedule.
-    /// `WrongSecret` isolates a node too, so it replaces some `Partition` draws.
+    /// Picks a random enabled fault kind, or `None` if every draw hits a disabled kind.
+    ///
+    /// Draws include disabled kinds, so that disabling one kind barely changes the rest of the
+    /// fault schedule. Some draws of `Partition` become `WrongSecret`, which also isolates a node.
     fn choose_fault(&mut self) -> Option<FaultKind> {
         let use_wrong_secret =
-            self.heal_sequence % 2 == 1 || !self.kinds.contains(FaultKind::Partition);
+            self.heal_sequence % 2 == 1 || !self.enabled_faults.contains(FaultKind::Partition);
         (0..MAX_FAULT_DRAWS).find_map(|_| {
-            let choice = self.random_below(FaultKind::WrongSecret as u64) as usize;
-            let kind = match FaultKind::ALL[choice] {
+            let kind_index = self.random_below(FaultKind::WrongSecret as u64) as usize;
+            let kind = match FaultKind::ALL[kind_index] {
                 FaultKind::Partition if use_wrong_secret => FaultKind::WrongSecret,
                 kind => kind,
             };
-            let is_enabled = |kind: &FaultKind| self.kinds.contains(*kind);
+            let is_enabled = |kind: &FaultKind| self.enabled_faults.contains(*kind);
             let drawn_kind = Some(kind).filter(is_enabled);
-            drawn_kind.or(Some(FaultKind::ALL[choice]).filter(is_enabled))
+            drawn_kind.or(Some(FaultKind::ALL[kind_index]).filter(is_enabled))
         })
     }
 
@@ -238,22 +244,22 @@ impl Nemesis {
             }
             HealAction::UnclogLinks(links) => {
                 for (from, to) in links {
-                    let frames = sim.network.unclog(from, to);
+                    let frames = sim.network.resume_link(from, to);
                     sim.release_frames(frames);
                     sim.record_link_fault(from, to);
                 }
             }
             HealAction::RestoreNodeSpeed(node) => {
-                sim.nodes[node].slowdown = 1;
+                sim.nodes[node].slowdown_factor = 1;
                 sim.record_node_fault(node);
             }
-            HealAction::RestoreDiskSpeed(node) => sim.nodes[node].disk.slowdown = 1,
+            HealAction::RestoreDiskSpeed(node) => sim.nodes[node].disk.slowdown_factor = 1,
             HealAction::RestoreSecret => sim.network.wrong_secret_nodes.clear(),
             HealAction::Resume(node) => sim.resume(node),
             HealAction::Restart(node) => {
                 let scheduled_crash = sim.nodes[node].scheduled_crash.take();
                 if scheduled_crash.is_some_and(|crash| crash.tears_writes) {
-                    sim.nodes[node].disk.slowdown = 1;
+                    sim.nodes[node].disk.slowdown_factor = 1;
                 }
                 let should_restart =
                     matches!(sim.nodes[node].role, NodeRole::Member | NodeRole::Leaving);
@@ -261,7 +267,7 @@ impl Nemesis {
                     sim.start(node);
                 }
             }
-            HealAction::FreeDiskSpace(node) => sim.nodes[node].disk.full = false,
+            HealAction::FreeDiskSpace(node) => sim.nodes[node].disk.is_full = false,
             HealAction::StopReadErrors(node) => sim.nodes[node].disk.read_error_percent = 0,
             HealAction::RestoreModules(node) => {
                 sim.nodes[node].module_behavior = ModuleBehavior::Normal

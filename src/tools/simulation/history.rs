@@ -44,9 +44,10 @@ pub struct ClientWrite {
     pub value: Option<Bytes>,
     /// Earlier writes of the item that the client had observed, which this write supersedes.
     pub observed_writes: WriteSet,
-    /// Whether the client received an acknowledgement.
+    /// Whether the client received a success response for this write.
     pub acknowledged: bool,
-    /// Whether enough replicas acknowledged the write that it must survive the plan's faults.
+    /// Whether the write was acknowledged by enough replicas to be guaranteed durable under the
+    /// simulated faults.
     pub must_survive: bool,
     pub sent_at_ms: u64,
     /// Expiry time in simulation time, if the write has a TTL.
@@ -70,7 +71,7 @@ pub struct LateRetry {
 #[derive(Clone, Copy, Debug)]
 pub struct StrictQuorumWrite {
     pub write_index: usize,
-    pub w: u32,
+    pub write_quorum: u32,
     pub acked_at_ms: u64,
 }
 
@@ -86,7 +87,7 @@ struct DuplicatedIncrement {
 pub struct ItemHistory {
     pub table: SimTable,
     pub key: Vec<u8>,
-    pub item: ItemKey,
+    pub item_key: ItemKey,
     pub writes: Vec<ClientWrite>,
     write_index_by_value: BTreeMap<Bytes, usize>,
     pub quorum_writes: Vec<StrictQuorumWrite>,
@@ -97,8 +98,8 @@ pub struct ItemHistory {
     /// Sum of the acknowledged counter increments.
     pub acknowledged_sum: i64,
     /// Sum of the negative increments whose outcome is unknown.
-    pub indeterminate_min: i64,
-    pub indeterminate_max: i64,
+    pub indeterminate_negative_sum: i64,
+    pub indeterminate_positive_sum: i64,
 }
 
 impl ItemHistory {
@@ -113,7 +114,7 @@ impl ItemHistory {
                 let key = format!("k{index}").into_bytes();
                 items.push(ItemHistory {
                     table,
-                    item: ItemKey::new(id, &key, None),
+                    item_key: ItemKey::new(id, &key, None),
                     key,
                     writes: Vec::new(),
                     write_index_by_value: BTreeMap::new(),
@@ -122,8 +123,8 @@ impl ItemHistory {
                     lines_acknowledged: BTreeSet::new(),
                     duplicated_increments: BTreeMap::new(),
                     acknowledged_sum: 0,
-                    indeterminate_min: 0,
-                    indeterminate_max: 0,
+                    indeterminate_negative_sum: 0,
+                    indeterminate_positive_sum: 0,
                 });
             }
         }
@@ -150,8 +151,8 @@ impl ItemHistory {
         self.write_index_by_value.get(value).copied()
     }
 
-    /// Returns the writes that a client observes by reading `set`: the writes that created the
-    /// siblings, and all writes that those had observed.
+    /// Returns the causal history of the siblings in `set`: the writes that created the siblings,
+    /// and all writes that causally precede them.
     pub fn writes_observed_in(&self, set: &SiblingSet) -> WriteSet {
         let mut observed_writes = WriteSet::default();
         for (_, version) in set.siblings() {
@@ -165,8 +166,8 @@ impl ItemHistory {
     }
 
     /// Records that a strict quorum of `w` primaries acknowledged a write.
-    pub fn record_quorum_write(&mut self, write_index: usize, w: u32, acked_at_ms: u64) {
-        self.quorum_writes.push(StrictQuorumWrite { write_index, w, acked_at_ms });
+    pub fn record_quorum_write(&mut self, write_index: usize, write_quorum: u32, acked_at_ms: u64) {
+        self.quorum_writes.push(StrictQuorumWrite { write_index, write_quorum, acked_at_ms });
     }
 
     /// Records an acknowledged or indeterminate counter increment. Attempts with the same
@@ -186,21 +187,22 @@ impl ItemHistory {
                 increment.is_acknowledged |= is_acknowledged;
             }
             None if is_acknowledged => self.acknowledged_sum += amount,
-            None => self.record_indeterminate(amount),
+            None => self.record_indeterminate_increment(amount),
         }
     }
 
-    /// Adds each duplicated increment to the totals once. Call this after all attempts have
-    /// finished.
+    /// Adds each counter increment that was sent twice to the expected totals, counting it once.
+    /// Call this after all attempts have finished.
     pub fn finalize_duplicates(&mut self) {
         for (_, increment) in std::mem::take(&mut self.duplicated_increments) {
             self.record_increment(increment.amount, None, increment.is_acknowledged);
         }
     }
 
-    /// Widens the counter's bounds by an increment whose outcome is unknown.
-    fn record_indeterminate(&mut self, amount: i64) {
-        self.indeterminate_min += amount.min(0);
-        self.indeterminate_max += amount.max(0);
+    /// Widens the range of acceptable counter values to allow for an increment that may or may not
+    /// have been applied.
+    fn record_indeterminate_increment(&mut self, amount: i64) {
+        self.indeterminate_negative_sum += amount.min(0);
+        self.indeterminate_positive_sum += amount.max(0);
     }
 }

@@ -167,18 +167,19 @@ struct SimNode {
     module_behavior: ModuleBehavior,
     /// The node's state machine, or `None` while the node is down.
     machine: Option<Machine>,
-    /// Incremented at each start. Events addressed to earlier incarnations are dropped.
+    /// Counter that is incremented each time the node starts. Events addressed to earlier
+    /// incarnations of the node are dropped.
     incarnation: u64,
     started_ms: u64,
     /// When and how the node last crashed.
     last_crash: Option<CrashRecord>,
     /// Factor by which all of the node's delays are multiplied.
-    slowdown: u64,
+    slowdown_factor: u64,
     /// Events buffered while the node is paused. `None` if it is not paused.
     paused_events: Option<Vec<SimEvent>>,
     /// Start time of the node's latest pause.
     paused_at_ms: u64,
-    /// A pending crash that interrupts the node in the middle of a future event.
+    /// A scheduled crash that will interrupt the node while it is processing an event.
     scheduled_crash: Option<ScheduledCrash>,
     role: NodeRole,
 }
@@ -227,8 +228,8 @@ pub struct Simulation {
     /// documented limitations.
     coverage: Coverage,
     audit: StoreAudit,
-    /// Whether running nodes periodically ask their peers to confirm their cluster membership. Set
-    /// if faults can give a node a wrong identity.
+    /// Whether running nodes periodically ask their peers to confirm their cluster membership.
+    /// Enabled when the simulation injects node identity faults, such as cloned nodes.
     rechecks_admission: bool,
     scenario: Scenario,
     tracer: Option<Tracer>,
@@ -284,10 +285,10 @@ impl Simulation {
             tracer: None,
             trace_hasher: DefaultHasher::new(),
         };
-        for _ in 0..settings.nodes {
+        for _ in 0..settings.node_count {
             sim.add_node();
         }
-        for node in 0..settings.nodes {
+        for node in 0..settings.node_count {
             sim.start(node);
         }
         sim
@@ -309,7 +310,7 @@ impl Simulation {
             weight_milli: 1000,
             zone: "z".into(),
             wire_version: kinfold_protocol::format::NEWEST,
-            seeds: (0..self.settings.nodes.min(SEED_NODE_COUNT)).map(address).collect(),
+            seeds: (0..self.settings.node_count.min(SEED_NODE_COUNT)).map(address).collect(),
             partitions: self.settings.partitions,
             replicas: 3,
         };
@@ -324,7 +325,7 @@ impl Simulation {
             incarnation: 0,
             started_ms: 0,
             last_crash: None,
-            slowdown: 1,
+            slowdown_factor: 1,
             paused_events: None,
             paused_at_ms: 0,
             scheduled_crash: None,
@@ -342,8 +343,8 @@ impl Simulation {
     }
 
     /// Returns the factor by which a node's delays are multiplied.
-    fn slowdown(&self, node: usize) -> u64 {
-        self.nodes[node].slowdown
+    fn slowdown_factor(&self, node: usize) -> u64 {
+        self.nodes[node].slowdown_factor
     }
 
     fn schedule(&mut self, delay_ms: u64, event: SimEvent) {
@@ -381,11 +382,11 @@ impl Simulation {
         tracer.map_or_else(Vec::new, |tracer| tracer.trace_lines(item))
     }
 
-    /// Starts a stopped node from its on-disk state. The node stays down if the admission check,
-    /// which verifies its identity with its peers, fails.
+    /// Starts a stopped node from its on-disk state. The node stays down if it fails the admission
+    /// check, in which peers verify the node's identity.
     pub fn start(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
-        let Some(persisted) = self.admit(node) else {
+        let Some(persisted_membership) = self.admit_starting_node(node) else {
             return;
         };
         let seed = self.rng.next_u64();
@@ -401,8 +402,8 @@ impl Simulation {
         let sim_node = &mut self.nodes[node];
         sim_node.incarnation += 1;
         sim_node.started_ms = self.now_ms;
-        // Every third incarnation uses the 0.1 wire version, so that restarts exercise upgrades,
-        // downgrades and mixed-version clusters.
+        // In a mixed-version simulation, use the wire protocol of release 0.1 on every third start
+        // of a node, so that restarts exercise upgrades and downgrades.
         let runs_old_version = (node as u64 + sim_node.incarnation).is_multiple_of(3);
         sim_node.identity.wire_version = if self.settings.mixed_versions && runs_old_version {
             kinfold_protocol::format::FIRST_VERSION
@@ -414,7 +415,7 @@ impl Simulation {
         let (mut machine, mut effects) = Machine::new(
             sim_node.identity.clone(),
             gossip_timing,
-            persisted,
+            persisted_membership,
             sim_node.disk.store.incarnation(),
             now,
             Box::new(move || rng.next_u64()),
@@ -423,7 +424,7 @@ impl Simulation {
         let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
         effects.extend(machine.load_raft_state(strict_state));
         // Add the scenario's tables to the catalog, as if every node's config file defined them.
-        let define_tables = self.scenario.tables.clone();
+        let define_tables = self.scenario.define_tables.clone();
         let (_, catalog_effects) = machine.change_catalog(now, |catalog| define_tables(catalog));
         effects.extend(catalog_effects);
         let sim_node = &mut self.nodes[node];
@@ -447,27 +448,27 @@ impl Simulation {
 
     /// Terminates a node's process. If `silent`, its host drops packets instead of refusing
     /// connections.
-    fn terminate(&mut self, node: usize, silent: bool) {
+    fn terminate(&mut self, node: usize, drops_packets: bool) {
         let at_ms = self.now_ms;
         let sim_node = &mut self.nodes[node];
         sim_node.machine = None;
-        sim_node.disk.queue.clear();
+        sim_node.disk.write_queue.clear();
         sim_node.paused_events = None;
         sim_node.scheduled_crash = None;
-        sim_node.last_crash = Some(CrashRecord { at_ms, silent });
+        sim_node.last_crash = Some(CrashRecord { at_ms, drops_packets });
         self.hash_event(&[1, node as u8]);
         let name = self.trace_name(node);
         self.trace_event(None, || {
-            let suffix = if silent { " silently" } else { "" };
+            let suffix = if drops_packets { " silently" } else { "" };
             format!("{name} crashes{suffix}")
         });
-        if !silent {
+        if !drops_packets {
             self.break_connections(node);
         }
     }
 
     /// Erases a node's disk. The node must be down.
-    pub fn wipe(&mut self, node: usize) {
+    pub fn wipe_disk(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
         let incarnation = self.rng.next_u64();
         self.nodes[node].disk = SimDisk::new(incarnation);
@@ -481,7 +482,7 @@ impl Simulation {
     /// Cuts a link in one direction.
     #[cfg(test)]
     pub fn cut_link(&mut self, from: usize, to: usize) {
-        self.network.cut(from, to);
+        self.network.cut_link(from, to);
     }
 
     /// Restores all cut links. Does not restart nodes or stop random message loss.

@@ -59,7 +59,7 @@ impl Simulation {
         let Some(machine) = &mut self.nodes[node].machine else {
             return false;
         };
-        let (result, effects) = machine.leave(now);
+        let (result, effects) = machine.leave_cluster(now);
         self.execute_effects(node, effects);
         if result.is_ok() {
             self.nodes[node].role = NodeRole::Leaving;
@@ -67,7 +67,8 @@ impl Simulation {
         result.is_ok()
     }
 
-    /// Kills a node permanently. The first member that detects the failure removes it.
+    /// Kills a node permanently. The first member that detects the failure removes the node from
+    /// the cluster.
     pub fn fail_permanently(&mut self, node: usize) {
         if self.is_up(node) {
             self.crash(node);
@@ -75,11 +76,11 @@ impl Simulation {
         self.nodes[node].role = NodeRole::AwaitingRemoval;
     }
 
-    /// Simulates the operator at each tick of the node `observer`: completes that node's
-    /// decommissioning, if any, and uses the node to remove permanently failed peers.
+    /// Simulates an operator's actions on each tick of the node `observer`: advances that node's
+    /// decommissioning, if any, and asks the node to remove permanently failed peers.
     pub(super) fn advance_removals(&mut self, observer: usize) {
         let status = self.nodes[observer].machine.as_ref();
-        let status = status.map(|machine| machine.membership().me().status);
+        let status = status.map(|machine| machine.membership().local_member().status);
         if self.nodes[observer].role == NodeRole::Leaving && status == Some(MemberStatus::Removed) {
             self.nodes[observer].role = NodeRole::Removed;
         }
@@ -101,10 +102,10 @@ impl Simulation {
             if machine.is_up(id) && machine.membership().member(id).is_some() {
                 continue;
             }
-            let (result, effects) = machine.remove(now, id);
+            let (result, effects) = machine.remove_member(now, id);
             self.execute_effects(observer, effects);
-            // Also mark a long-dead node as removed if the observer does not know it: a node may
-            // fail before any member learns that it joined.
+            // Also count a long-dead node as removed if the observer has never heard of that node,
+            // which may have failed before any member learned of its join.
             if result.is_ok() || result == Err(RemoveError::UnknownNode) && self.is_long_dead(node)
             {
                 self.nodes[node].role = NodeRole::Removed;
@@ -112,8 +113,8 @@ impl Simulation {
         }
     }
 
-    /// Returns true if `node` crashed right after leaving and `observer` never learned of the
-    /// departure. An operator would then remove it.
+    /// Returns true if `node` crashed right after leaving the cluster and `observer` still lists it
+    /// as a member. An operator would then remove `node` manually.
     fn missed_departure(&self, node: usize, observer: usize) -> bool {
         let sim_node = &self.nodes[node];
         if sim_node.role != NodeRole::Removed || !self.is_long_dead(node) {
@@ -127,8 +128,8 @@ impl Simulation {
     }
 
     fn is_long_dead(&self, node: usize) -> bool {
-        let is_long_ago = |crash: CrashRecord| self.now_ms > crash.at_ms + GOSSIP_PROPAGATION_MS;
-        self.nodes[node].last_crash.is_some_and(is_long_ago)
+        let is_old_crash = |crash: CrashRecord| self.now_ms > crash.at_ms + GOSSIP_PROPAGATION_MS;
+        self.nodes[node].last_crash.is_some_and(is_old_crash)
     }
 
     /// Changes the anti-entropy and tombstone GC settings of every node.
@@ -153,7 +154,7 @@ impl Simulation {
         for (node, sim_node) in self.nodes.iter().enumerate() {
             if matches!(sim_node.role, NodeRole::Leaving | NodeRole::AwaitingRemoval) {
                 let details = sim_node.machine.as_ref().map(|machine| {
-                    let status = machine.membership().me().status;
+                    let status = machine.membership().local_member().status;
                     (status, machine.misplaced_item_count(), machine.counters().hints_held)
                 });
                 return Some(format!(
@@ -174,9 +175,9 @@ impl Simulation {
                 || machine.write_rings().len() != 1
                 || !machine.membership().is_synced_for_reads()
             {
-                let write_layouts: Vec<u64> =
+                let write_layout_versions: Vec<u64> =
                     machine.write_rings().iter().map(|ring| ring.layout().version()).collect();
-                let summarize = |member: &kinfold_cluster::membership::Member| {
+                let summarize_member = |member: &kinfold_cluster::membership::Member| {
                     (
                         member.name.clone(),
                         member.status,
@@ -185,18 +186,19 @@ impl Simulation {
                         member.layout_read,
                     )
                 };
-                let member_states: Vec<_> = machine.membership().members().map(summarize).collect();
+                let member_states: Vec<_> =
+                    machine.membership().members().map(summarize_member).collect();
                 return Some(format!(
-                    "n{node} writes to {write_layouts:?}, is synced: {}, has sync target \
+                    "n{node} writes to {write_layout_versions:?}, is synced: {}, has sync target \
                      {:?}, transfers {:?}, and knows {member_states:?}",
                     machine.membership().is_synced_for_reads(),
                     machine.membership().version_to_sync(),
                     machine.transfers(),
                 ));
             }
-            for &other in &members {
-                if !machine.is_up(self.node_id(other)) {
-                    return Some(format!("n{node} considers n{other} down"));
+            for &other_node in &members {
+                if !machine.is_up(self.node_id(other_node)) {
+                    return Some(format!("n{node} considers n{other_node} down"));
                 }
             }
         }
@@ -215,11 +217,11 @@ impl Simulation {
 
     /// Returns the total number of undelivered hints on all members.
     pub fn pending_hints(&self) -> usize {
-        let hints_on = |&node: &usize| match count_hints(&self.nodes[node].disk.store) {
+        let hint_count_on = |&node: &usize| match count_hints(&self.nodes[node].disk.store) {
             Ok(count) => count as usize,
             Err(error) => panic!("the in-memory store cannot fail: {error}"),
         };
-        self.members().iter().map(hints_on).sum()
+        self.members().iter().map(hint_count_on).sum()
     }
 
     /// Returns the reason why the replicas have not converged, or `None` if all Merkle trees are
@@ -249,21 +251,21 @@ impl Simulation {
         if self.settings.repair == NO_REPAIR {
             return None;
         }
-        let (_, first) = machines.first()?;
-        let ring = first.ring()?;
+        let (_, first_machine) = machines.first()?;
+        let ring = first_machine.ring()?;
         for partition in (0..ring.layout().partitions()).map(Partition) {
             for replication_factor in 1..=5u8 {
                 let primaries = ring.primaries(partition, replication_factor as usize);
-                let roots: Vec<(usize, Option<(MerkleHash, u64)>)> = machines
+                let merkle_roots: Vec<(usize, Option<(MerkleHash, u64)>)> = machines
                     .iter()
                     .filter(|(node, _)| primaries.contains(&self.node_id(*node)))
                     .map(|(node, machine)| {
                         (*node, machine.trees().root(partition, replication_factor))
                     })
                     .collect();
-                if roots.iter().any(|(_, root)| *root != roots[0].1) {
+                if merkle_roots.iter().any(|(_, root)| *root != merkle_roots[0].1) {
                     return Some(format!(
-                        "the trees of {partition:?} for n={replication_factor} differ: {roots:?}"
+                        "the trees of {partition:?} for n={replication_factor} differ: {merkle_roots:?}"
                     ));
                 }
             }
@@ -288,9 +290,9 @@ impl Simulation {
             return false;
         };
         // Never corrupt the only replica, because no guarantee could survive that.
-        let has_other_replica = (0..self.nodes.len()).any(|other| {
-            let copy = self.nodes[other].disk.store.row(*partition, key);
-            other != node && copy.is_some_and(|copy| copy.set == row.set)
+        let has_other_replica = (0..self.nodes.len()).any(|other_node| {
+            let replica_row = self.nodes[other_node].disk.store.row(*partition, key);
+            other_node != node && replica_row.is_some_and(|replica_row| replica_row.set == row.set)
         });
         has_other_replica && store.corrupt_row(*partition, key)
     }

@@ -26,21 +26,22 @@ pub(super) enum ModuleBehavior {
 /// The tables and merge modules of a simulated cluster.
 pub(super) struct Scenario {
     /// Callback that adds the scenario's table definitions to a starting node's catalog.
-    pub tables: Rc<dyn Fn(&mut Catalog)>,
-    /// Runs the user's module under test and records its merges. `None` selects the native modules.
+    pub define_tables: Rc<dyn Fn(&mut Catalog)>,
+    /// Runs the user's module under test and records its merges. `None` selects the native Rust
+    /// merge implementations.
     pub ledger: Option<Box<VersionLedger>>,
 }
 
 impl Scenario {
     /// Returns the default scenario with change feeds enabled on some tables.
     pub fn with_change_feeds() -> Self {
-        Scenario { tables: Rc::new(propose_tables_with_change_feed), ledger: None }
+        Scenario { define_tables: Rc::new(propose_tables_with_change_feed), ledger: None }
     }
 }
 
 impl Default for Scenario {
     fn default() -> Self {
-        Scenario { tables: Rc::new(propose_tables), ledger: None }
+        Scenario { define_tables: Rc::new(propose_tables), ledger: None }
     }
 }
 
@@ -58,7 +59,7 @@ impl Simulation {
             ModuleBehavior::Decline => ModuleResponse::Unresolved,
             ModuleBehavior::Missing => ModuleResponse::Missing,
         };
-        let delay_ms = self.random_below(5) * self.slowdown(node);
+        let delay_ms = self.random_below(5) * self.slowdown_factor(node);
         self.schedule(delay_ms, SimEvent::ModuleCompleted { node, incarnation, job, reply });
     }
 }

@@ -16,9 +16,9 @@ pub(super) struct Frame {
     pub to: usize,
     /// The receiver's incarnation at send time. The message is dropped if the receiver has
     /// restarted since.
-    pub incarnation: u64,
+    pub receiver_incarnation: u64,
     /// The negotiated wire format version.
-    pub version: u32,
+    pub wire_version: u32,
     pub sent_ms: u64,
     pub bytes: Vec<u8>,
 }
@@ -54,7 +54,7 @@ pub(super) enum RouteOutcome {
 }
 
 impl Network {
-    pub fn cut(&mut self, from: usize, to: usize) {
+    pub fn cut_link(&mut self, from: usize, to: usize) {
         *self.cut_links.entry((from, to)).or_default() += 1;
     }
 
@@ -77,19 +77,19 @@ impl Network {
         self.cut_links.clear();
     }
 
-    pub fn clog(&mut self, from: usize, to: usize) {
+    pub fn stall_link(&mut self, from: usize, to: usize) {
         self.clogged_links.entry((from, to)).or_default().fault_count += 1;
     }
 
     /// Ends one fault that stalls a link. Returns the link's queued messages if no other such fault
     /// remains.
-    pub fn unclog(&mut self, from: usize, to: usize) -> Vec<Frame> {
-        if let Some(clog) = self.clogged_links.get_mut(&(from, to)) {
-            clog.fault_count -= 1;
-            if clog.fault_count == 0
-                && let Some(clog) = self.clogged_links.remove(&(from, to))
+    pub fn resume_link(&mut self, from: usize, to: usize) -> Vec<Frame> {
+        if let Some(stalled_link) = self.clogged_links.get_mut(&(from, to)) {
+            stalled_link.fault_count -= 1;
+            if stalled_link.fault_count == 0
+                && let Some(stalled_link) = self.clogged_links.remove(&(from, to))
             {
-                return clog.queued_frames;
+                return stalled_link.queued_frames;
             }
         }
         Vec::new()
@@ -106,8 +106,8 @@ impl Network {
             return RouteOutcome::Lost;
         }
         match self.clogged_links.get_mut(&link) {
-            Some(clog) => {
-                clog.queued_frames.push(frame);
+            Some(stalled_link) => {
+                stalled_link.queued_frames.push(frame);
                 RouteOutcome::Queued
             }
             None => RouteOutcome::Deliver(frame),

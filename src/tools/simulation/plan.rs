@@ -6,7 +6,7 @@ use crate::disk::Durability;
 use crate::faults::{FaultKind, FaultSet};
 use crate::{NO_REPAIR, NORMAL_REPAIR, SimSettings};
 
-/// Number of acknowledgements that a write needs to survive the loss of one disk.
+/// Number of replicas that must acknowledge a write for the write to survive the loss of one disk.
 pub(super) const MIN_DURABLE_ACKS: u32 = 2;
 
 /// Rate of gossip, client operations and faults in a run.
@@ -25,7 +25,7 @@ pub enum Tempo {
 pub struct SimulationPlan {
     pub settings: SimSettings,
     pub tempo: Tempo,
-    pub clients: usize,
+    pub client_count: usize,
     /// Simulated time during which clients and faults are active.
     pub duration_ms: u64,
     pub faults: FaultSet,
@@ -42,9 +42,9 @@ pub struct SimulationPlan {
     /// Whether a client takes backups continuously and restores the last one.
     pub runs_backups: bool,
     /// Whether the cluster also has a strict table.
-    pub strict: bool,
+    pub has_strict_table: bool,
     /// Whether to record a per-item event trace.
-    pub tracing: bool,
+    pub records_trace: bool,
 }
 
 /// Faults that can destroy data on a disk.
@@ -58,8 +58,8 @@ pub const DATA_LOSS_FAULTS: [FaultKind; 8] = [
     FaultKind::Corruption,
     FaultKind::Remove,
 ];
-/// The faults after which a Raft member may have lost votes and log entries without detecting it.
-/// Strict tables are not linearizable then, so these faults switch that check off.
+/// Faults that can make a Raft member lose votes and log entries undetected. Runs with these faults
+/// skip the linearizability check.
 pub const SILENT_ROLLBACK_FAULTS: [FaultKind; 3] =
     [FaultKind::LyingDisk, FaultKind::DiskRollback, FaultKind::ClonedNode];
 /// Faults after which hinted handoff alone may not repair every replica, because in-memory state or
@@ -82,35 +82,35 @@ pub(super) const HINT_LOSS_FAULTS: [FaultKind; 16] = [
     FaultKind::Leave,
     FaultKind::Remove,
 ];
-/// One in this many seeds has faults that destroy data.
+/// One in this many simulation runs has faults that destroy data.
 const DATA_LOSS_ONE_IN: u64 = 3;
-/// Controls how often seeds with data loss include [`SILENT_ROLLBACK_FAULTS`], which disable the
-/// linearizability check. Out of this many such seeds, one has a silent rollback plus other data
-/// loss, one has only a silent rollback, and the rest have no silent rollback.
+/// Out of this many simulation runs with data loss, two include one of the
+/// [`SILENT_ROLLBACK_FAULTS`]: one run with other data loss faults and one without. Kept rare
+/// because those faults disable the linearizability check.
 const SILENT_ROLLBACK_CYCLE: u64 = 8;
-/// One in this many seeds without data loss disables anti-entropy and all faults that lose hints,
-/// so that hinted handoff can be checked in isolation.
+/// One in this many simulation runs without data loss tests hinted handoff in isolation, by
+/// disabling anti-entropy and all faults that lose hints.
 const HINTS_ONLY_ONE_IN: u64 = 12;
-/// One in this many seeds retries writes after a long delay.
+/// One in this many simulation runs retries writes after a long delay.
 const LATE_RETRY_ONE_IN: u64 = 4;
-/// One in this many seeds runs table scans.
+/// One in this many simulation runs includes table scans.
 const SCAN_ONE_IN: u64 = 3;
-/// One in this many seeds writes values with a TTL.
+/// One in this many simulation runs writes values with a TTL.
 const TTL_ONE_IN: u64 = 3;
-/// One in this many seeds runs a change feed consumer.
+/// One in this many simulation runs has a change feed consumer.
 const CHANGE_FEED_ONE_IN: u64 = 3;
-/// Two in this many seeds have a strict table.
+/// Two out of this many simulation runs have a strict (Raft-based) table.
 const STRICT_TABLE_TWO_IN: u64 = 5;
-/// One in this many seeds injects a wrong cluster secret.
+/// One in this many simulation runs gives a node the wrong cluster secret.
 const WRONG_SECRET_ONE_IN: u64 = 4;
 
 impl SimulationPlan {
     /// Creates a fault-free plan with the defaults for `tempo`.
-    pub fn new(tempo: Tempo, nodes: usize) -> Self {
+    pub fn new(tempo: Tempo, node_count: usize) -> Self {
         let settings = match tempo {
-            Tempo::Hectic => SimSettings { nodes, ..SimSettings::default() },
+            Tempo::Hectic => SimSettings { node_count, ..SimSettings::default() },
             Tempo::Calm => SimSettings {
-                nodes,
+                node_count,
                 loss_percent: 0,
                 duplication_percent: 0,
                 tick_ms: 50,
@@ -126,7 +126,7 @@ impl SimulationPlan {
         SimulationPlan {
             settings,
             tempo,
-            clients: 4,
+            client_count: 4,
             duration_ms,
             faults: FaultSet::NONE,
             duplicate_writes: false,
@@ -135,8 +135,8 @@ impl SimulationPlan {
             uses_ttl: false,
             reads_change_feed: false,
             runs_backups: false,
-            strict: false,
-            tracing: false,
+            has_strict_table: false,
+            records_trace: false,
         }
     }
 
@@ -162,8 +162,8 @@ impl SimulationPlan {
         self
     }
 
-    /// Gives writes random TTLs and allows only one wrong clock. Disables version 0.1 nodes, which
-    /// ignore TTLs.
+    /// Gives writes random TTLs and limits clock offset faults to one node. Excludes nodes of
+    /// release 0.1, which ignore TTLs.
     pub fn with_ttl(mut self) -> Self {
         self.uses_ttl = true;
         self.settings.max_wrong_clocks = 1;
@@ -180,8 +180,8 @@ impl SimulationPlan {
     }
 
     /// Adds a strict table. Disables version 0.1 nodes, which do not support strict tables.
-    pub fn with_strict(mut self) -> Self {
-        self.strict = true;
+    pub fn with_strict_table(mut self) -> Self {
+        self.has_strict_table = true;
         self.settings.mixed_versions = false;
         self
     }
@@ -207,7 +207,7 @@ impl SimulationPlan {
             plan = plan.with_change_feed();
         }
         if matches!(seed % STRICT_TABLE_TWO_IN, 2 | 4) {
-            plan = plan.with_strict();
+            plan = plan.with_strict_table();
         }
         let may_lose_data = rng.next_u64().is_multiple_of(DATA_LOSS_ONE_IN);
         if seed % WRONG_SECRET_ONE_IN == 2 {
@@ -224,8 +224,8 @@ impl SimulationPlan {
             }
         }
         if plan.uses_ttl {
-            // Disable the isolated-bootstrap fault in TTL runs: node 0 may have a wrong clock,
-            // which no peer could correct in a single-node cluster.
+            // In runs with TTLs, disable the fault that makes node 0 bootstrap its own cluster:
+            // that node may have a wrong clock, and would have no peer to correct it.
             plan.faults = plan.faults.without(FaultKind::IsolatedBootstrap);
         }
         if may_lose_data && rng.next_u64().is_multiple_of(2) {
@@ -257,7 +257,7 @@ impl SimulationPlan {
     pub fn with_faults(mut self, faults: FaultSet) -> Self {
         self.faults = faults;
         if self.settings.repair == NO_REPAIR && faults.contains_any(&HINT_LOSS_FAULTS) {
-            let defaults = SimulationPlan::new(self.tempo, self.settings.nodes);
+            let defaults = SimulationPlan::new(self.tempo, self.settings.node_count);
             self.settings.repair = defaults.settings.repair;
         }
         if faults.contains_any(&[
@@ -283,7 +283,7 @@ impl SimulationPlan {
     /// nodes acknowledged. Wipes are tolerated, because a wiped node does not count towards quorums
     /// until it is rebuilt.
     pub fn guarantees_quorum_reads(&self, w: u32) -> bool {
-        let unsafe_faults = [
+        let quorum_breaking_faults = [
             FaultKind::LyingDisk,
             FaultKind::DiskRollback,
             FaultKind::Corruption,
@@ -294,11 +294,11 @@ impl SimulationPlan {
             FaultKind::IsolatedBootstrap,
         ];
         let detectable_data_loss_faults = [FaultKind::Wipe, FaultKind::SnapshotRollback];
-        let survives_wipes = self.faults.contains_any(&detectable_data_loss_faults)
+        let survives_data_loss = self.faults.contains_any(&detectable_data_loss_faults)
             && self.settings.durability == Durability::Synced
-            && !self.faults.contains_any(&unsafe_faults)
+            && !self.faults.contains_any(&quorum_breaking_faults)
             && w >= MIN_DURABLE_ACKS;
-        survives_wipes || (!self.may_lose_data() && !self.faults.contains(FaultKind::Join))
+        survives_data_loss || (!self.may_lose_data() && !self.faults.contains(FaultKind::Join))
     }
 
     pub(super) fn fault_interval_ms(&self) -> u64 {
@@ -308,10 +308,10 @@ impl SimulationPlan {
         }
     }
 
-    pub(super) fn request_gap_ms(&self, random: u64) -> u64 {
+    pub(super) fn request_gap_ms(&self, random_value: u64) -> u64 {
         match self.tempo {
-            Tempo::Hectic => (random % 32).saturating_sub(16),
-            Tempo::Calm => 50 + random % 600,
+            Tempo::Hectic => (random_value % 32).saturating_sub(16),
+            Tempo::Calm => 50 + random_value % 600,
         }
     }
 }
@@ -323,15 +323,20 @@ mod tests {
     #[test]
     fn most_destructive_strict_seeds_keep_the_linearizability_check() {
         let plans = (0..5_000).map(|seed| SimulationPlan::from_seed(seed, Tempo::Hectic));
-        let plans: Vec<_> = plans.filter(|plan| plan.strict && plan.may_lose_data()).collect();
-        let count = |kinds: &[FaultKind]| {
+        let plans: Vec<_> =
+            plans.filter(|plan| plan.has_strict_table && plan.may_lose_data()).collect();
+        let count_plans_with = |kinds: &[FaultKind]| {
             let plans = plans.iter();
             plans.filter(|plan| plan.faults.contains_any(kinds)).count()
         };
-        let (rollback, total) = (count(&SILENT_ROLLBACK_FAULTS), plans.len());
-        assert!(rollback * 10 < total * 3, "{rollback} of {total} are unchecked");
+        let (rollback_plan_count, plan_count) =
+            (count_plans_with(&SILENT_ROLLBACK_FAULTS), plans.len());
+        assert!(
+            rollback_plan_count * 10 < plan_count * 3,
+            "{rollback_plan_count} of {plan_count} are unchecked"
+        );
         for kind in SILENT_ROLLBACK_FAULTS {
-            assert!(count(&[kind]) * 20 > total, "{kind:?} is too rare");
+            assert!(count_plans_with(&[kind]) * 20 > plan_count, "{kind:?} is too rare");
         }
     }
 }

@@ -52,11 +52,12 @@ impl Simulation {
     /// Persists a received module after a random delay.
     pub(super) fn schedule_module_store(&mut self, node: usize, digest: Digest) {
         let incarnation = self.nodes[node].incarnation;
-        let delay_ms = (1 + self.random_below(MAX_MODULE_STORE_MS)) * self.slowdown(node);
+        let delay_ms = (1 + self.random_below(MAX_MODULE_STORE_MS)) * self.slowdown_factor(node);
         self.schedule(delay_ms, SimEvent::ModulePersisted { node, incarnation, digest });
     }
 
-    /// Sends a module to a peer that requested it. Does nothing if this node does not have it.
+    /// Sends a module to the peer that requested it. Does nothing if the module is not on this
+    /// node's disk.
     pub(super) fn serve_module(
         &mut self,
         node: usize,

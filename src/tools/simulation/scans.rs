@@ -52,7 +52,8 @@ impl ScanClient {
     pub fn step(&mut self, sim: &mut Simulation, plan: &SimulationPlan, items: &[ItemHistory]) {
         if let Some((id, scan, sent_at_ms)) = self.pending_request.take() {
             match sim.scan_responses.remove(&id) {
-                // Wait only until a timeout, because a crashed node never responds.
+                // Keep waiting for the scan page, but only until a timeout, because a crashed node
+                // never responds.
                 None if sim.now_ms < sent_at_ms + 2 * scan.timeout_ms => {
                     self.pending_request = Some((id, scan, sent_at_ms));
                     return;
@@ -60,7 +61,7 @@ impl ScanClient {
                 Some(Ok(page)) => {
                     self.pages_received += 1;
                     check_page(sim, plan, items, &scan, &page, sent_at_ms);
-                    self.cursor = page.next.unwrap_or_default();
+                    self.cursor = page.next_position.unwrap_or_default();
                     if self.cursor == ScanPosition::default() {
                         self.reverse = self.rng.next_u64().is_multiple_of(2);
                     }
@@ -89,7 +90,7 @@ impl ScanClient {
             include_deleted: false,
             r: 1 + random_below(3) as u32,
             strict_quorum: true,
-            background: random_below(4) == 0,
+            low_priority: random_below(4) == 0,
             timeout_ms: 1_000,
         };
         let id = sim.request_page(node, scan.clone());
@@ -107,7 +108,7 @@ impl Simulation {
     }
 
     /// Returns the partition count according to the first running node, or `None` if it is unknown.
-    fn partitions(&self) -> Option<u32> {
+    fn partition_count(&self) -> Option<u32> {
         let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref())?;
         Some(machine.ring()?.layout().partitions())
     }
@@ -120,9 +121,10 @@ fn is_after_cursor(
     key: &ItemKey,
     reverse: bool,
 ) -> bool {
-    let follows = |after: &ItemKey| if reverse { key < after } else { key > after };
+    let sorts_after =
+        |cursor_key: &ItemKey| if reverse { key < cursor_key } else { key > cursor_key };
     partition > cursor.partition
-        || partition == cursor.partition && cursor.after.as_ref().is_none_or(follows)
+        || partition == cursor.partition && cursor.after.as_ref().is_none_or(sorts_after)
 }
 
 /// Checks that a page reflects the writes acknowledged before it was requested.
@@ -134,7 +136,7 @@ pub(super) fn check_page(
     page: &ScanPage,
     sent_at_ms: u64,
 ) {
-    let Some(partitions) = sim.partitions() else {
+    let Some(partitions) = sim.partition_count() else {
         return;
     };
     sim.coverage.record(Check::Lists);
@@ -142,15 +144,15 @@ pub(super) fn check_page(
     for history in items.iter().filter(|history| history.table.name == TABLE) {
         let partition = RingPosition::from_key(TABLE, &history.key).partition(partitions);
         let is_after_cursor =
-            |cursor| is_after_cursor(cursor, partition, &history.item, scan.reverse);
-        let is_covered =
-            is_after_cursor(&scan.position) && !page.next.as_ref().is_some_and(is_after_cursor);
-        let mut matches = page.items.iter().filter(|item| item.key == history.item);
-        let item = matches.next();
-        let occurrences = usize::from(item.is_some()) + matches.count();
+            |cursor| is_after_cursor(cursor, partition, &history.item_key, scan.reverse);
+        let is_in_page_range = is_after_cursor(&scan.position)
+            && !page.next_position.as_ref().is_some_and(is_after_cursor);
+        let mut matching_items = page.items.iter().filter(|item| item.key == history.item_key);
+        let item = matching_items.next();
+        let occurrences = usize::from(item.is_some()) + matching_items.count();
         matched_items += occurrences;
-        if occurrences > usize::from(is_covered) {
-            sim.report_violation(3, Some(&history.item), || {
+        if occurrences > usize::from(is_in_page_range) {
+            sim.report_violation(3, Some(&history.item_key), || {
                 format!("a scan from {:?} returned the item {occurrences} times", scan.position)
             });
         }
@@ -162,7 +164,7 @@ pub(super) fn check_page(
                     if let Some(resurrected_write) =
                         find_superseded_sibling(history, required_write, set)
                     {
-                        sim.report_violation(3, Some(&history.item), || {
+                        sim.report_violation(3, Some(&history.item_key), || {
                             format!(
                                 "a scan returned write {resurrected_write}, which write {required_write} had \
                                  replaced"
@@ -171,16 +173,17 @@ pub(super) fn check_page(
                     }
                 }
             }
-            Some(other) => sim
-                .report_violation(4, Some(&history.item), || format!("a scan returned {other:?}")),
-            None if is_covered => {
+            Some(other) => sim.report_violation(4, Some(&history.item_key), || {
+                format!("a scan returned {other:?}")
+            }),
+            None if is_in_page_range => {
                 let required_write = required_writes(plan, history, scan.r, sent_at_ms);
                 if let Some(lost_write) = first_live_write(history, required_write) {
-                    sim.report_violation(1, Some(&history.item), || {
+                    sim.report_violation(1, Some(&history.item_key), || {
                         format!(
                             "a scan (r={}) sent at {sent_at_ms} ms from {:?} to {:?} missed the \
                              item, although write {lost_write} was acknowledged before",
-                            scan.r, scan.position, page.next
+                            scan.r, scan.position, page.next_position
                         )
                     });
                 }
@@ -208,7 +211,7 @@ fn find_superseded_sibling(history: &ItemHistory, write: usize, set: &SiblingSet
 fn first_live_write(history: &ItemHistory, writes: Vec<usize>) -> Option<usize> {
     let is_superseded = |write: usize| {
         let mut writes = history.writes.iter();
-        writes.any(|other| other.observed_writes.contains(write))
+        writes.any(|other_write| other_write.observed_writes.contains(write))
     };
     writes
         .into_iter()
@@ -222,11 +225,13 @@ fn required_writes(
     r: u32,
     sent_at_ms: u64,
 ) -> Vec<usize> {
-    let n = history.table.n.min(plan.settings.nodes as u32);
+    let n = history.table.replication_factor.min(plan.settings.node_count as u32);
     let quorum_writes = history.quorum_writes.iter();
     quorum_writes
-        .filter(|quorum_write| quorum_write.w + r > n && quorum_write.acked_at_ms < sent_at_ms)
-        .filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.w))
+        .filter(|quorum_write| {
+            quorum_write.write_quorum + r > n && quorum_write.acked_at_ms < sent_at_ms
+        })
+        .filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.write_quorum))
         .map(|quorum_write| quorum_write.write_index)
         .collect()
 }

@@ -202,7 +202,7 @@ mod tests {
 
     /// Runs the plans, and asserts that all pass and that every check ran in at least one.
     fn assert_all_pass(plans: &[(u64, SimulationPlan)]) -> RunResult {
-        let mut total = RunResult::default();
+        let mut combined_result = RunResult::default();
         let mut failed = Vec::new();
         for &(seed, plan) in plans {
             let result = run_seed(seed, plan);
@@ -212,30 +212,30 @@ mod tests {
             }
             // Exempt regression seeds from the progress check: their minimized runs may be too
             // short to acknowledge many writes.
-            let is_shrunk = REGRESSION_SEEDS.iter().any(|failed| failed.seed == seed);
+            let is_regression_seed = REGRESSION_SEEDS.iter().any(|failed| failed.seed == seed);
             assert!(
-                result.acknowledged_writes > 30 || is_shrunk,
+                result.acknowledged_writes > 30 || is_regression_seed,
                 "seed {seed} ({:?}) made too little progress: {} of {} acknowledged",
                 plan.tempo,
                 result.acknowledged_writes,
-                result.operations
+                result.operation_count
             );
-            assert!(result.strict_responses > 0 || !plan.strict, "seed {seed}");
-            total.merge(&result);
+            assert!(result.strict_response_count > 0 || !plan.has_strict_table, "seed {seed}");
+            combined_result.merge(&result);
         }
         assert!(failed.is_empty(), "{}", failed.join("\n"));
-        let coverage = &total.coverage;
+        let coverage = &combined_result.coverage;
         println!(
             "{:.2} simulated hours over {} seeds, {} writes acknowledged",
-            total.simulated_ms as f64 / 3_600_000.0,
+            combined_result.simulated_ms as f64 / 3_600_000.0,
             plans.len(),
-            total.acknowledged_writes
+            combined_result.acknowledged_writes
         );
         println!("checks: {}", format_counts(coverage.checks()));
         println!("exemptions: {}", format_counts(coverage.exemptions()));
-        let never_ran = coverage.unevaluated_checks();
-        assert!(never_ran.is_empty(), "checks that never ran: {never_ran:?}");
-        total
+        let unevaluated_checks = coverage.unevaluated_checks();
+        assert!(unevaluated_checks.is_empty(), "checks that never ran: {unevaluated_checks:?}");
+        combined_result
     }
 
     #[test]
@@ -251,28 +251,28 @@ mod tests {
         let total = assert_all_pass(&plans());
         let missing_faults = FaultKind::ALL.into_iter();
         let missing_faults: Vec<_> =
-            missing_faults.filter(|kind| !total.faults.contains_key(kind)).collect();
+            missing_faults.filter(|kind| !total.fault_counts.contains_key(kind)).collect();
         assert!(missing_faults.is_empty(), "faults that never occurred: {missing_faults:?}");
     }
 
-    /// In this run two nodes leave while their anti-entropy sessions are stalled. If the sessions
-    /// resumed, they would write rows during the final reads.
+    /// With this seed, two nodes leave while their anti-entropy sessions are stalled. The sessions
+    /// must end, or they would modify rows during the final check that reads cause no writes.
     #[test]
     fn node_that_has_left_ends_its_anti_entropy_sessions() {
         let seed = 4_133;
         let result = run_seed(seed, SimulationPlan::from_seed(seed, Tempo::Hectic));
-        assert!(result.faults.contains_key(&FaultKind::Leave));
+        assert!(result.fault_counts.contains_key(&FaultKind::Leave));
         assert_eq!(result.violation, None);
     }
 
     #[test]
     fn simulation_is_deterministic() {
-        let hash = |seed| {
+        let trace_hash_for = |seed| {
             let mut plan = SimulationPlan::from_seed(seed, Tempo::Hectic);
             plan.duration_ms = 1_500;
             run_seed(seed, plan).trace_hash
         };
-        assert_eq!(hash(7), hash(7));
-        assert_ne!(hash(7), hash(8));
+        assert_eq!(trace_hash_for(7), trace_hash_for(7));
+        assert_ne!(trace_hash_for(7), trace_hash_for(8));
     }
 }

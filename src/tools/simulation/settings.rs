@@ -28,7 +28,7 @@ pub const NO_REPAIR: RepairSettings = RepairSettings {
 /// Cluster size and behaviour in the absence of injected faults.
 #[derive(Clone, Copy, Debug)]
 pub struct SimSettings {
-    pub nodes: usize,
+    pub node_count: usize,
     /// The number of partitions, a power of two.
     pub partitions: u32,
     /// Percentage of messages that are dropped.
@@ -38,7 +38,7 @@ pub struct SimSettings {
     /// Maximum message delay. Delays are uniform from 1 ms, so messages get reordered.
     pub delay_max_ms: u64,
     /// Maximum latency of a store commit.
-    pub commit_max_ms: u64,
+    pub max_commit_latency_ms: u64,
     /// Interval between ticks of a node's state machine.
     pub tick_ms: u64,
     pub gossip_interval_ms: u64,
@@ -46,7 +46,8 @@ pub struct SimSettings {
     pub repair: RepairSettings,
     /// Number of nodes, counting from node 0, whose wall clock may be wrong.
     pub max_wrong_clocks: usize,
-    /// Whether nodes sometimes start with the 0.1 wire version.
+    /// Whether nodes sometimes start with the wire protocol of release 0.1, to simulate a
+    /// mixed-version cluster.
     pub mixed_versions: bool,
     /// Whether some tables have a change feed.
     pub change_feeds: bool,
@@ -55,12 +56,12 @@ pub struct SimSettings {
 impl Default for SimSettings {
     fn default() -> Self {
         SimSettings {
-            nodes: 3,
+            node_count: 3,
             partitions: 16,
             loss_percent: 2,
             duplication_percent: 2,
             delay_max_ms: 8,
-            commit_max_ms: 4,
+            max_commit_latency_ms: 4,
             tick_ms: 10,
             gossip_interval_ms: 200,
             durability: Durability::Synced,
@@ -76,13 +77,13 @@ impl SimSettings {
     /// Returns settings with a fast, reliable network and no background repair, for tests that
     /// script their own faults.
     #[cfg(test)]
-    pub fn fault_free(nodes: usize) -> Self {
+    pub fn fault_free(node_count: usize) -> Self {
         SimSettings {
-            nodes,
+            node_count,
             loss_percent: 0,
             duplication_percent: 0,
             delay_max_ms: 1,
-            commit_max_ms: 0,
+            max_commit_latency_ms: 0,
             repair: NO_REPAIR,
             ..SimSettings::default()
         }

@@ -62,8 +62,8 @@ impl Simulation {
         if let Some(tracer) = &mut self.tracer {
             tracer.on_request(request, &item.key);
         }
-        let text = || format!("n{node} receives request {}: {:?}", request.0, item.kind);
-        self.trace_event(Some(&item.key), text);
+        let format_event = || format!("n{node} receives request {}: {:?}", request.0, item.kind);
+        self.trace_event(Some(&item.key), format_event);
         let (incarnation, sent_at_ms) = (self.nodes[node].incarnation, self.now_ms);
         self.dispatch(SimEvent::StrictClientRequest {
             node,
@@ -78,7 +78,7 @@ impl Simulation {
     /// a long process pause.
     pub(super) fn on_strict_request(&mut self, node: usize, mut input: Input, sent_at_ms: u64) {
         if self.now_ms >= sent_at_ms + PAUSE_THRESHOLD_MS {
-            input.expire();
+            input.mark_timed_out();
         }
         self.step(node, input);
     }
@@ -93,8 +93,8 @@ impl Simulation {
         self.hash_event(&request.0.to_be_bytes());
         if let Some(item) = self.tracer.as_ref().and_then(|tracer| tracer.item_of_request(request))
         {
-            let text = || format!("n{node} responds to {}: {response:?}", request.0);
-            self.trace_event(Some(&item), text);
+            let format_event = || format!("n{node} responds to {}: {response:?}", request.0);
+            self.trace_event(Some(&item), format_event);
         }
         let is_duplicate = self.strict_responses.insert(request, response).is_some();
         assert!(!is_duplicate, "duplicate response to a strict request");
@@ -102,8 +102,8 @@ impl Simulation {
 
     /// Restarts a node with an empty Raft store if the node has detected that its Raft data was
     /// rolled back.
-    pub(super) fn reset_if_outdated(&mut self, node: usize) {
-        if self.machine(node).is_some_and(|machine| machine.is_strict_outdated()) {
+    pub(super) fn reset_outdated_raft_store(&mut self, node: usize) {
+        if self.machine(node).is_some_and(|machine| machine.is_raft_state_rolled_back()) {
             self.terminate(node, false);
             self.reset_strict_store(node);
             self.start(node);
@@ -129,7 +129,7 @@ impl Simulation {
         let Some(location) = self.strict_items.get(location) else {
             return;
         };
-        let is_corrupt = |node| self.read_strict(node, location).is_none();
+        let is_corrupt = |node| self.read_strict_item(node, location).is_none();
         let is_replica = |node: &usize| self.applied_index(*node, location.0).is_some();
         if !self.members().into_iter().filter(is_replica).any(is_corrupt) {
             self.nodes[node].disk.store.corrupt_strict_item(location.0, &location.1);
@@ -137,13 +137,14 @@ impl Simulation {
     }
 
     /// Reads a strict item directly from a node's store. Returns `None` if it is unreadable.
-    fn read_strict(
+    fn read_strict_item(
         &self,
         node: usize,
         (group, key): &StrictItemLocation,
     ) -> Option<StrictStoreReply> {
-        let read = StrictStoreRequest::Read { group: *group, key: key.clone(), request_id: None };
-        match execute_sync(&*self.nodes[node].disk.store, StoreRequest::Strict(read)) {
+        let read_request =
+            StrictStoreRequest::Read { group: *group, key: key.clone(), request_id: None };
+        match execute_sync(&*self.nodes[node].disk.store, StoreRequest::Strict(read_request)) {
             Ok(StoreReply::Strict(reply)) => Some(reply),
             _ => None,
         }
@@ -151,8 +152,8 @@ impl Simulation {
 
     /// Returns a node's persisted Raft state for a group, or `None` if it has none.
     fn stored_group(&self, node: usize, group: Partition) -> Option<StoredGroup> {
-        let stored = self.nodes[node].disk.store.load_strict_state();
-        let groups = stored.expect("memory is readable").groups;
+        let raft_state = self.nodes[node].disk.store.load_strict_state();
+        let groups = raft_state.expect("memory is readable").groups;
         groups.into_iter().find(|stored_group| stored_group.group == group)
     }
 
@@ -160,20 +161,20 @@ impl Simulation {
     /// the group's data.
     fn applied_index(&self, node: usize, group: Partition) -> Option<u64> {
         let stored_group = self.stored_group(node, group)?;
-        stored_group.missing.is_none().then_some(stored_group.applied.0)
+        stored_group.missing_state.is_none().then_some(stored_group.applied.0)
     }
 
     /// Describes each member's Raft state for a group, for failure messages.
     fn describe_group(&self, group: Partition) -> String {
-        let describe = |node| {
+        let describe_member = |node| {
             let state = self.stored_group(node, group)?;
-            let (id, unapplied) = (self.node_id(node), state.unapplied_entries.len());
+            let (id, unapplied_count) = (self.node_id(node), state.unapplied_entries.len());
             Some(format!(
-                "; n{node} ({id}) in term {} has applied {:?}, has {unapplied} more, lacks {:?}, knows {:?}",
-                state.hard_state.term, state.applied, state.missing, state.members
+                "; n{node} ({id}) in term {} has applied {:?}, has {unapplied_count} more, lacks {:?}, knows {:?}",
+                state.hard_state.term, state.applied, state.missing_state, state.members
             ))
         };
-        self.members().into_iter().filter_map(describe).collect()
+        self.members().into_iter().filter_map(describe_member).collect()
     }
 
     /// Returns the strict table warning that `kinfold cluster status` would show on this node, if
@@ -195,9 +196,9 @@ impl Simulation {
         let Some(status) = status(self) else {
             return Some(format!("the status query of n{node} timed out"));
         };
-        let under_replicated = status.first()?;
-        let replicas = self.describe_group(under_replicated.partition);
-        Some(format!("n{node} sees {under_replicated:?}{replicas}"))
+        let under_replicated_group = status.first()?;
+        let replicas = self.describe_group(under_replicated_group.partition);
+        Some(format!("n{node} sees {under_replicated_group:?}{replicas}"))
     }
 
     /// Runs until no member reports an under-replicated Raft group. A timeout is tolerated if
@@ -226,11 +227,11 @@ impl Simulation {
     fn memberships_diverge(&self) -> bool {
         let mut members_by_index = BTreeMap::new();
         self.members().into_iter().any(|node| {
-            let stored = self.nodes[node].disk.store.load_strict_state();
-            let groups = stored.expect("memory is readable").groups.into_iter();
-            groups.filter(|state| state.missing.is_none()).any(|state| {
-                let first = members_by_index.entry((state.group, state.applied.0));
-                *first.or_insert_with(|| state.members.clone()) != state.members
+            let raft_state = self.nodes[node].disk.store.load_strict_state();
+            let groups = raft_state.expect("memory is readable").groups.into_iter();
+            groups.filter(|state| state.missing_state.is_none()).any(|state| {
+                let first_seen_members = members_by_index.entry((state.group, state.applied.0));
+                *first_seen_members.or_insert_with(|| state.members.clone()) != state.members
             })
         })
     }
@@ -245,17 +246,18 @@ impl Simulation {
             }
         }
         for location in &self.strict_items {
-            let mut first_by_index = BTreeMap::new();
+            let mut item_by_applied_index = BTreeMap::new();
             for node in self.members() {
-                let applied = self.applied_index(node, location.0);
-                let Some((index, item)) = applied.zip(self.read_strict(node, location)) else {
+                let applied_index = self.applied_index(node, location.0);
+                let Some((index, item)) = applied_index.zip(self.read_strict_item(node, location))
+                else {
                     continue;
                 };
-                let (other, other_item) =
-                    first_by_index.entry(index).or_insert((node, item.clone()));
+                let (other_node, other_item) =
+                    item_by_applied_index.entry(index).or_insert((node, item.clone()));
                 if *other_item != item {
                     return Err(format!(
-                        "at entry {index}, n{other} has {other_item:?} and n{node} has {item:?}"
+                        "at entry {index}, n{other_node} has {other_item:?} and n{node} has {item:?}"
                     ));
                 }
             }
@@ -278,7 +280,7 @@ mod tests {
     #[test]
     #[ignore = "full tier"]
     fn witness_transfers_leadership_if_first_commit_needs_lagging_member() {
-        let plan = SimulationPlan::from_seed(10_066, Tempo::Calm).with_strict();
+        let plan = SimulationPlan::from_seed(10_066, Tempo::Calm).with_strict_table();
         let faults = "loss,one-way,kill,power-loss,disk-full,read-errors,clock-step,wipe,join,\
                       torn-writes,wrong-name,wrong-secret";
         let plan = plan.with_faults(faults.parse().expect("names of faults"));
@@ -291,7 +293,7 @@ mod tests {
             // Use one partition. Otherwise the followers would detect the failure through another
             // Raft group.
             let settings = SimSettings {
-                nodes: 5,
+                node_count: 5,
                 partitions: 1,
                 mixed_versions: false,
                 ..SimSettings::default()
@@ -300,7 +302,7 @@ mod tests {
             assert!(sim.run_until(60_000, Simulation::is_stable));
             sim.create_strict_table().expect("a table");
             let (partition, key) = sim.strict_items[0].clone();
-            let read = StrictItemRequest {
+            let read_request = StrictItemRequest {
                 partition,
                 key,
                 kind: RequestKind::Get,
@@ -309,21 +311,22 @@ mod tests {
             };
             // Send a read to trigger an election: a Raft group elects a leader only on its first
             // request.
-            sim.send_strict_request(0, read);
+            sim.send_strict_request(0, read_request);
             sim.run(5_000);
             let first_primary = sim.preference_list(TABLE, &[0])[0];
             let leader = (0..5).find(|node| sim.node_id(*node) == first_primary);
             let leader = leader.expect("the first owner leads");
-            let remover = (leader + remover_offset) % 5;
-            // Only one node sees "connection refused". It removes the leader and gossips the
-            // removal to the others.
-            let others = (0..5).filter(|node| *node != remover);
-            others.for_each(|node| sim.cut_link(node, leader));
+            let removing_node = (leader + remover_offset) % 5;
+            // Cut the other nodes' links to the leader, so that only one node sees "connection
+            // refused". That node removes the leader and gossips the removal.
+            let other_nodes = (0..5).filter(|node| *node != removing_node);
+            other_nodes.for_each(|node| sim.cut_link(node, leader));
             sim.terminate(leader, true);
-            sim.nodes[leader].last_crash.as_mut().expect("the leader has crashed").silent = false;
+            sim.nodes[leader].last_crash.as_mut().expect("the leader has crashed").drops_packets =
+                false;
             sim.fail_permanently(leader);
             assert!(sim.run_until(60_000, Simulation::is_stable));
-            assert_eq!(sim.wait_for_full_replication(false), Ok(()), "n{remover}");
+            assert_eq!(sim.wait_for_full_replication(false), Ok(()), "n{removing_node}");
         }
     }
 }

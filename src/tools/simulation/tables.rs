@@ -33,7 +33,8 @@ const SET_TABLE: &str = "set";
 /// A table of CRDT counters, updated by operations.
 const COUNTER_TABLE: &str = "counter";
 
-/// Placeholder digest of the native line-union reconciler, which accepts any digest.
+/// Placeholder module digest for the native reconciler that merges values into the union of their
+/// lines. The digest's value is arbitrary.
 const LINES_DIGEST: Digest = Digest([0x6b; 32]);
 /// Maximum number of actors in a causal context of the table `short`.
 const SHORT_CONTEXT_MAX_ACTORS: u32 = 2;
@@ -58,8 +59,8 @@ pub enum WorkloadKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SimTable {
     pub name: &'static str,
-    pub n: u32,
-    pub kind: WorkloadKind,
+    pub replication_factor: u32,
+    pub workload_kind: WorkloadKind,
     /// Number of distinct keys that clients use.
     pub key_count: usize,
 }
@@ -68,44 +69,60 @@ pub struct SimTable {
 pub const TABLES: [SimTable; 8] = [
     SimTable {
         name: RAW_TABLE,
-        n: 3,
-        kind: WorkloadKind::Register { truncates_context: false },
+        replication_factor: 3,
+        workload_kind: WorkloadKind::Register { truncates_context: false },
         key_count: 3,
     },
     SimTable {
         name: COLD_TABLE,
-        n: 3,
-        kind: WorkloadKind::Register { truncates_context: false },
+        replication_factor: 3,
+        workload_kind: WorkloadKind::Register { truncates_context: false },
         key_count: 20,
     },
     SimTable {
         name: FIVE_REPLICA_TABLE,
-        n: 5,
-        kind: WorkloadKind::Register { truncates_context: false },
+        replication_factor: 5,
+        workload_kind: WorkloadKind::Register { truncates_context: false },
         key_count: 1,
     },
     SimTable {
         name: TWO_REPLICA_TABLE,
-        n: 2,
-        kind: WorkloadKind::Register { truncates_context: false },
+        replication_factor: 2,
+        workload_kind: WorkloadKind::Register { truncates_context: false },
         key_count: 1,
     },
     SimTable {
         name: SHORT_CONTEXT_TABLE,
-        n: 3,
-        kind: WorkloadKind::Register { truncates_context: true },
+        replication_factor: 3,
+        workload_kind: WorkloadKind::Register { truncates_context: true },
         key_count: 1,
     },
-    SimTable { name: UNION_TABLE, n: 3, kind: WorkloadKind::Lines, key_count: 1 },
-    SimTable { name: SET_TABLE, n: 3, kind: WorkloadKind::Set, key_count: 1 },
-    SimTable { name: COUNTER_TABLE, n: 3, kind: WorkloadKind::Counter, key_count: 1 },
+    SimTable {
+        name: UNION_TABLE,
+        replication_factor: 3,
+        workload_kind: WorkloadKind::Lines,
+        key_count: 1,
+    },
+    SimTable {
+        name: SET_TABLE,
+        replication_factor: 3,
+        workload_kind: WorkloadKind::Set,
+        key_count: 1,
+    },
+    SimTable {
+        name: COUNTER_TABLE,
+        replication_factor: 3,
+        workload_kind: WorkloadKind::Counter,
+        key_count: 1,
+    },
 ];
 
-/// Returns the ids of the register tables, in which every written value is unique.
+/// Returns the ids of the tables that run the read/write register workload, in which every written
+/// value is unique.
 pub(super) fn register_table_ids(tables: &Tables) -> BTreeSet<TableId> {
     TABLES
         .iter()
-        .filter(|table| matches!(table.kind, WorkloadKind::Register { .. }))
+        .filter(|table| matches!(table.workload_kind, WorkloadKind::Register { .. }))
         .filter_map(|table| Some(tables.get(table.name)?.id))
         .collect()
 }
@@ -119,14 +136,14 @@ impl Simulation {
             return Vec::new();
         };
         let position = RingPosition::from_key(table, key);
-        ring.preference(ring.partition(position)).to_vec()
+        ring.preference_list(ring.partition(position)).to_vec()
     }
 
     /// Returns the node id and store incarnation of each primary replica of an item. The
     /// incarnation changes when a disk is wiped.
-    pub fn primary_disks(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
+    pub fn primary_store_ids(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
         let mut primaries = self.preference_list(table.name, key);
-        primaries.truncate(table.n as usize);
+        primaries.truncate(table.replication_factor as usize);
         let disks = self.nodes.iter();
         let disks =
             disks.map(|sim_node| (sim_node.identity.node, sim_node.disk.store.incarnation()));
@@ -165,27 +182,27 @@ pub(super) fn propose_tables_with_change_feed(catalog: &mut Catalog) {
 }
 
 fn propose_catalog(catalog: &mut Catalog, change_retention_ms: Option<u64>) {
-    let lines = module_info(LINES_DIGEST, ModuleKind::Reconciler, "union of lines");
-    catalog.propose_reconciler("lines", lines);
-    let set = module_info(Digest([0x73; 32]), ModuleKind::DataType, "set of lines");
-    catalog.propose_reconciler("set", set);
-    let counter = module_info(COUNTER_DIGEST, ModuleKind::DataType, "counter");
-    catalog.propose_reconciler("counter", counter);
+    let lines_module = module_info(LINES_DIGEST, ModuleKind::Reconciler, "union of lines");
+    catalog.propose_reconciler("lines", lines_module);
+    let set_module = module_info(Digest([0x73; 32]), ModuleKind::DataType, "set of lines");
+    catalog.propose_reconciler("set", set_module);
+    let counter_module = module_info(COUNTER_DIGEST, ModuleKind::DataType, "counter");
+    catalog.propose_reconciler("counter", counter_module);
     for table in TABLES {
-        let (reconciler, fold_above) = match table.kind {
+        let (reconciler, fold_above) = match table.workload_kind {
             WorkloadKind::Register { .. } => (None, None),
             WorkloadKind::Lines => (Some("lines"), Some(2)),
             WorkloadKind::Set => (Some("set"), None),
             WorkloadKind::Counter => (Some("counter"), None),
         };
         let mut definition = TableDefinition {
-            n: table.n,
+            n: table.replication_factor,
             reconciler: reconciler.map(Into::into),
             fold_above,
             changes: change_retention_ms.filter(|_| change_feed::TABLES.contains(&table.name)),
             ..TableDefinition::default()
         };
-        if table.kind == (WorkloadKind::Register { truncates_context: true }) {
+        if table.workload_kind == (WorkloadKind::Register { truncates_context: true }) {
             definition.max_actors = SHORT_CONTEXT_MAX_ACTORS;
         }
         catalog.propose_table(table.name, definition);

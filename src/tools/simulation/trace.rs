@@ -62,8 +62,8 @@ impl Tracer {
         match message {
             Message::Read { id, key, hash_only, .. } => {
                 track_request(id, key);
-                let requested = if *hash_only { "the hash" } else { "the state" };
-                Some((key.clone(), format!("requests {requested}")))
+                let requested_data = if *hash_only { "the hash" } else { "the state" };
+                Some((key.clone(), format!("requests {requested_data}")))
             }
             Message::Write { id, key, set, hint_for, .. } => {
                 track_request(id, key);

@@ -28,8 +28,8 @@ use crate::tables::WorkloadKind;
 use crate::{Simulation, expiry};
 
 const BOOTSTRAP_TIMEOUT_MS: u64 = 60_000;
-/// One in this many operations targets the hot item, in addition to its share of the uniformly
-/// chosen ones.
+/// One in this many operations is directed at the hot (most contended) item. The other operations
+/// pick a random item, which may also be the hot one.
 const HOT_ITEM_ONE_IN: usize = 4;
 
 /// Number of client requests sent while a node starts rebuilding its store.
@@ -38,7 +38,8 @@ const REQUESTS_DURING_REBUILD: usize = 60;
 /// Items are cold (rarely accessed) if their table has at least this many keys.
 const COLD_TABLE_MIN_KEYS: usize = 10;
 
-/// A client's state for one item: its causal context and the writes that the context covers.
+/// A client's state for one item: the last causal context received and the writes that the context
+/// covers.
 #[derive(Clone, Debug, Default)]
 struct ClientItemState {
     context: Context,
@@ -59,9 +60,9 @@ struct PendingRequest {
     item_index: usize,
     client_index: usize,
     sent_at_ms: u64,
-    r: u32,
-    w: u32,
-    strict: bool,
+    read_quorum: u32,
+    write_quorum: u32,
+    uses_strict_quorum: bool,
     kind: OperationKind,
 }
 
@@ -86,14 +87,14 @@ enum OperationKind {
 #[derive(Clone)]
 struct RetryableRequest {
     retry_at_operation: u64,
-    pending: PendingRequest,
+    pending_request: PendingRequest,
     operation: ItemOperation,
     idempotency: Option<IdempotencyRecord>,
     expires_at_us: Option<u64>,
 }
 
-/// Number of operations between a write and its delayed retry. Large enough that later writes to
-/// the hot item evict the write's idempotency key from the item's causal context.
+/// Number of operations between a write and its delayed retry. Large enough for a frequently
+/// written item to have evicted the write's idempotency key by then.
 const LATE_RETRY_DELAY_OPS: u64 = 150;
 
 /// The state of one simulation run: cluster, clients, fault injector and item histories.
@@ -126,7 +127,7 @@ impl WorkloadRun {
     /// Creates a simulated cluster, waits for it to form and sets up the clients.
     pub fn new(seed: u64, plan: SimulationPlan) -> Result<Self, String> {
         let mut sim = Simulation::new(seed, plan.settings);
-        if plan.tracing {
+        if plan.records_trace {
             sim.enable_tracing();
         }
         if !sim.run_until(BOOTSTRAP_TIMEOUT_MS, Simulation::is_stable) {
@@ -137,7 +138,7 @@ impl WorkloadRun {
             (0..items.len()).partition(|&item| items[item].table.key_count < COLD_TABLE_MIN_KEYS);
         let change_consumer =
             if plan.reads_change_feed { Some(FeedConsumer::new(seed, &mut sim)?) } else { None };
-        let strict = plan.strict.then(|| StrictClients::new(seed, &mut sim));
+        let strict = plan.has_strict_table.then(|| StrictClients::new(seed, &mut sim));
         let strict_clients = strict.transpose()?;
         let nemesis = Nemesis::new(seed, plan.faults, plan.fault_interval_ms(), &mut sim);
         Ok(WorkloadRun {
@@ -151,7 +152,7 @@ impl WorkloadRun {
             hot_item: warm_items[(seed % warm_items.len() as u64) as usize],
             warm_items,
             cold_items,
-            client_states: vec![vec![ClientItemState::default(); items.len()]; plan.clients],
+            client_states: vec![vec![ClientItemState::default(); items.len()]; plan.client_count],
             items,
             pending_requests: BTreeMap::new(),
             late_retries: VecDeque::new(),
@@ -170,8 +171,8 @@ impl WorkloadRun {
     /// all faults and lets in-flight requests finish.
     pub fn run_workload(&mut self) {
         let end_ms = self.sim.now_ms + self.plan.duration_ms;
-        // In the last quarter, clients stop while faults continue, so nodes must finish their
-        // background work without being triggered by requests.
+        // Stop client requests for the last quarter of the run while faults continue, so that nodes
+        // must finish background work without requests triggering it.
         let clients_stop_ms = end_ms - self.plan.duration_ms / 4;
         while self.sim.now_ms < end_ms && self.sim.violation.is_none() {
             self.nemesis.step(&mut self.sim);
@@ -192,8 +193,8 @@ impl WorkloadRun {
             if let Some(backup) = &mut self.backup_client {
                 backup.step(&mut self.sim, &self.plan, &self.items);
             }
-            let random = self.rng.next_u64();
-            self.sim.run(self.plan.request_gap_ms(random));
+            let random_value = self.rng.next_u64();
+            self.sim.run(self.plan.request_gap_ms(random_value));
             self.collect_responses();
         }
         self.nemesis.heal_all(&mut self.sim);
@@ -219,14 +220,14 @@ impl WorkloadRun {
         for _ in 0..REQUESTS_DURING_REBUILD {
             self.send_random_request();
             self.step_strict_clients(true);
-            let random = self.rng.next_u64();
-            self.sim.run(self.plan.request_gap_ms(random));
+            let random_value = self.rng.next_u64();
+            self.sim.run(self.plan.request_gap_ms(random_value));
             self.collect_responses();
         }
         self.sim.run(2_000);
         self.collect_responses();
-        let may_lose_data = crate::check::raft_state_may_be_lost(self);
-        match crate::check::wait_for_convergence(&mut self.sim, may_lose_data) {
+        let raft_state_lost = crate::check::raft_state_may_be_lost(self);
+        match crate::check::wait_for_convergence(&mut self.sim, raft_state_lost) {
             Ok(()) => self.nemesis.mark_rebuilt(),
             Err(violation) => {
                 let violation = crate::check::describe_divergence(self, violation);
@@ -237,12 +238,12 @@ impl WorkloadRun {
         self.sim.set_repair_settings(self.plan.settings.repair);
     }
 
-    /// Picks the item for the next request. One item is hot, to provoke write conflicts; all cold
-    /// items together get about as many requests.
+    /// Picks the item for the next request, favoring one hot item to provoke write conflicts.
     fn choose_item(&mut self) -> usize {
         match self.random_index(HOT_ITEM_ONE_IN) {
-            // Favor cold items, so that they change while a client is scanning them.
-            roll if self.plan.runs_scans && roll % 2 == 1 => {
+            // In runs with scans, favor the items of the scanned table, so that they change during
+            // a scan.
+            random_choice if self.plan.runs_scans && random_choice % 2 == 1 => {
                 let index = self.random_index(self.cold_items.len());
                 self.cold_items[index]
             }
@@ -257,17 +258,23 @@ impl WorkloadRun {
 
     /// Sends a random request from a random client to a random node, unless that node is down.
     fn send_random_request(&mut self) {
-        let client_index = self.random_index(self.plan.clients);
+        let client_index = self.random_index(self.plan.client_count);
         let item_index = self.choose_item();
         let node = self.random_index(self.sim.len());
         if !self.sim.is_up(node) {
             return;
         }
-        let n = self.items[item_index].table.n.min(self.plan.settings.nodes as u32) as usize;
-        let (r, w) = (1 + self.random_index(n) as u32, 1 + self.random_index(n) as u32);
-        let strict = self.random_index(3) == 0;
+        let replica_count = self.items[item_index]
+            .table
+            .replication_factor
+            .min(self.plan.settings.node_count as u32) as usize;
+        let (read_quorum, write_quorum) = (
+            1 + self.random_index(replica_count) as u32,
+            1 + self.random_index(replica_count) as u32,
+        );
+        let uses_strict_quorum = self.random_index(3) == 0;
         self.operation_count += 1;
-        let (operation, kind) = match self.items[item_index].table.kind {
+        let (operation, kind) = match self.items[item_index].table.workload_kind {
             WorkloadKind::Register { .. } => self.next_register_operation(client_index, item_index),
             WorkloadKind::Lines => self.next_lines_operation(client_index, item_index),
             WorkloadKind::Set => {
@@ -280,71 +287,81 @@ impl WorkloadRun {
         };
         let sent_at_ms = self.sim.now_ms;
         let idempotency = self.idempotency_record(item_index, &kind);
-        let pending = PendingRequest { item_index, client_index, sent_at_ms, r, w, strict, kind };
+        let pending_request = PendingRequest {
+            item_index,
+            client_index,
+            sent_at_ms,
+            read_quorum,
+            write_quorum,
+            uses_strict_quorum,
+            kind,
+        };
         // Send the retry concurrently to another node, like a client that never saw the first
         // response.
         let retry_node = idempotency.map(|_| (node + 1) % self.sim.len());
-        let expires_at_us = match pending.kind {
+        let expires_at_us = match pending_request.kind {
             OperationKind::Write { write, .. } if self.plan.uses_ttl => {
                 Some(expiry::to_expiry_us(self.items[item_index].writes[write].expires_at_ms))
             }
             _ => None,
         };
-        let retryable = RetryableRequest {
+        let retryable_request = RetryableRequest {
             retry_at_operation: self.operation_count + LATE_RETRY_DELAY_OPS,
-            pending,
+            pending_request,
             operation,
             idempotency,
             expires_at_us,
         };
         for node in retry_node.into_iter().chain([node]) {
-            self.send(node, retryable.clone());
+            self.send(node, retryable_request.clone());
         }
         if self.plan.late_retries && idempotency.is_some() {
-            self.late_retries.push_back((retryable, self.primary_disks(item_index)));
+            self.late_retries.push_back((retryable_request, self.primary_store_ids(item_index)));
         }
         self.send_due_retry(node);
     }
 
-    fn primary_disks(&self, item: usize) -> BTreeSet<(NodeId, u64)> {
-        let history = &self.items[item];
-        self.sim.primary_disks(history.table, &history.key)
+    fn primary_store_ids(&self, item_index: usize) -> BTreeSet<(NodeId, u64)> {
+        let history = &self.items[item_index];
+        self.sim.primary_store_ids(history.table, &history.key)
     }
 
     /// Retries the oldest queued write on `node`, if the retry is due.
     fn send_due_retry(&mut self, node: usize) {
         let operation_count = self.operation_count;
-        let Some((retry, primaries)) = self
+        let Some((retry, original_primaries)) = self
             .late_retries
             .pop_front_if(|(retry, _)| retry.retry_at_operation <= operation_count)
         else {
             return;
         };
-        let item = retry.pending.item_index;
-        if let OperationKind::Write { write, .. } = retry.pending.kind {
-            self.items[item].writes[write].late_retry = Some(LateRetry {
+        let item_index = retry.pending_request.item_index;
+        if let OperationKind::Write { write, .. } = retry.pending_request.kind {
+            self.items[item_index].writes[write].late_retry = Some(LateRetry {
                 sent_ms: self.sim.now_ms,
-                has_new_primaries: primaries.is_disjoint(&self.primary_disks(item)),
+                has_new_primaries: original_primaries
+                    .is_disjoint(&self.primary_store_ids(item_index)),
             });
         }
         self.send(node, retry);
     }
 
     /// Sends the first attempt or a retry of a request to a node.
-    fn send(&mut self, node: usize, retryable: RetryableRequest) {
-        let history = &self.items[retryable.pending.item_index];
+    fn send(&mut self, node: usize, retryable_request: RetryableRequest) {
+        let history = &self.items[retryable_request.pending_request.item_index];
         let (table, key) = (history.table.name, history.key.clone());
-        let PendingRequest { r, w, strict: strict_quorum, .. } = retryable.pending;
+        let PendingRequest { read_quorum, write_quorum, uses_strict_quorum: strict_quorum, .. } =
+            retryable_request.pending_request;
         let id = self.sim.send_request(node, table, &key, |request| ItemRequest {
-            operation: retryable.operation,
-            r,
-            w,
+            operation: retryable_request.operation,
+            r: read_quorum,
+            w: write_quorum,
             strict_quorum,
-            idempotency: retryable.idempotency,
-            expires_at_us: retryable.expires_at_us,
+            idempotency: retryable_request.idempotency,
+            expires_at_us: retryable_request.expires_at_us,
             ..request
         });
-        self.pending_requests.insert(id, retryable.pending);
+        self.pending_requests.insert(id, retryable_request.pending_request);
     }
 
     /// Returns true if the current operation is to be sent twice: every third one, if the plan
@@ -364,34 +381,35 @@ impl WorkloadRun {
             OperationKind::Read => false,
         };
         let idempotency_key = self.operation_count.to_be_bytes();
-        needs_idempotency_key
-            .then(|| IdempotencyRecord::new(&self.items[item].item, &idempotency_key, &[b"write"]))
+        needs_idempotency_key.then(|| {
+            IdempotencyRecord::new(&self.items[item].item_key, &idempotency_key, &[b"write"])
+        })
     }
 
     fn next_register_operation(
         &mut self,
-        client: usize,
-        item: usize,
+        client_index: usize,
+        item_index: usize,
     ) -> (ItemOperation, OperationKind) {
         if self.random_index(5) < 2 {
             return (ItemOperation::Get { raw: true }, OperationKind::Read);
         }
         let client_state = match self.random_index(4) {
             0 => ClientItemState::default(),
-            _ => self.client_states[client][item].clone(),
+            _ => self.client_states[client_index][item_index].clone(),
         };
-        // Delete more often in runs with scans, which need many deletions that a replica has
-        // missed.
+        // Delete more often in runs with scans, so that scans often encounter replicas that missed
+        // a delete.
         let delete_one_in = if self.plan.runs_scans { 2 } else { 8 };
         let value = (self.random_index(delete_one_in) > 0)
-            .then(|| format!("{client}.{}", self.operation_count));
+            .then(|| format!("{client_index}.{}", self.operation_count));
         let value = value.map(Bytes::from);
         let expires_at_ms = if self.plan.uses_ttl {
             expiry::random_expiry_ms(self.sim.now_ms, self.rng.next_u64())
         } else {
             None
         };
-        let write = self.items[item].add_write(ClientWrite {
+        let write_index = self.items[item_index].add_write(ClientWrite {
             value: value.clone(),
             observed_writes: client_state.observed_writes.clone(),
             acknowledged: false,
@@ -410,25 +428,25 @@ impl WorkloadRun {
             },
             None => ItemOperation::Delete { client_context: Some(client_state.context) },
         };
-        (operation, OperationKind::Write { write, observed_writes })
+        (operation, OperationKind::Write { write: write_index, observed_writes })
     }
 
-    /// Picks a read, or a write that adds a line either blindly or to the lines that the client
-    /// last read.
+    /// Picks the next shopping-cart operation: a read, a blind write of a new line, or a write that
+    /// appends a line to the value last read.
     fn next_lines_operation(
         &mut self,
-        client: usize,
-        item: usize,
+        client_index: usize,
+        item_index: usize,
     ) -> (ItemOperation, OperationKind) {
         if self.random_index(4) == 0 {
             return (ItemOperation::Get { raw: false }, OperationKind::Read);
         }
         let client_state = match self.random_index(2) {
             0 => ClientItemState::default(),
-            _ => self.client_states[client][item].clone(),
+            _ => self.client_states[client_index][item_index].clone(),
         };
-        let line = format!("{client}.{}", self.operation_count);
-        self.items[item].lines_sent.insert(line.clone());
+        let line = format!("{client_index}.{}", self.operation_count);
+        self.items[item_index].lines_sent.insert(line.clone());
         let value = Bytes::from(format!("{}\n{line}", client_state.lines));
         let operation = ItemOperation::Put {
             client_context: client_state.context,
@@ -458,45 +476,51 @@ impl WorkloadRun {
         }
     }
 
-    fn on_rejection(&mut self, pending: &PendingRequest, rejection: &Rejection) {
+    fn on_rejection(&mut self, pending_request: &PendingRequest, rejection: &Rejection) {
         self.rejected_requests += 1;
-        if let OperationKind::Increment { amount, duplicate_id } = pending.kind
+        if let OperationKind::Increment { amount, duplicate_id } = pending_request.kind
             && may_be_stored(rejection)
         {
-            self.items[pending.item_index].record_increment(amount, duplicate_id, false);
+            self.items[pending_request.item_index].record_increment(amount, duplicate_id, false);
         }
     }
 
-    fn on_response(&mut self, pending: PendingRequest, response: Response) {
+    fn on_response(&mut self, pending_request: PendingRequest, response: Response) {
         if let Response::Rejected(rejection) = &response {
-            return self.on_rejection(&pending, rejection);
+            return self.on_rejection(&pending_request, rejection);
         }
-        let history = &mut self.items[pending.item_index];
-        let client_state = &mut self.client_states[pending.client_index][pending.item_index];
-        let must_survive = !self.plan.may_lose_data() || pending.w >= MIN_DURABLE_ACKS;
-        match (pending.kind, response) {
+        let history = &mut self.items[pending_request.item_index];
+        let client_state =
+            &mut self.client_states[pending_request.client_index][pending_request.item_index];
+        let must_survive =
+            !self.plan.may_lose_data() || pending_request.write_quorum >= MIN_DURABLE_ACKS;
+        match (pending_request.kind, response) {
             (
-                OperationKind::Write { write, mut observed_writes },
+                OperationKind::Write { write: write_index, mut observed_writes },
                 Response::Written { context },
             ) => {
                 self.acknowledged_writes += 1;
-                history.writes[write].acknowledged = true;
-                history.writes[write].must_survive = must_survive;
-                if pending.strict {
-                    let (w, at_ms) = (pending.w, self.sim.now_ms);
-                    history.record_quorum_write(write, w, at_ms);
+                history.writes[write_index].acknowledged = true;
+                history.writes[write_index].must_survive = must_survive;
+                if pending_request.uses_strict_quorum {
+                    let (w, at_ms) = (pending_request.write_quorum, self.sim.now_ms);
+                    history.record_quorum_write(write_index, w, at_ms);
                 }
-                observed_writes.insert(write);
+                observed_writes.insert(write_index);
                 *client_state = ClientItemState::new(context, observed_writes);
             }
             (OperationKind::Read, Response::Siblings { set, raw: true, .. }) => {
-                let (r, strict, sent_at_ms) = (pending.r, pending.strict, pending.sent_at_ms);
+                let (r, strict, sent_at_ms) = (
+                    pending_request.read_quorum,
+                    pending_request.uses_strict_quorum,
+                    pending_request.sent_at_ms,
+                );
                 check_read(&mut self.sim, &self.plan, history, &set, r, strict, sent_at_ms);
                 let observed_writes = history.writes_observed_in(&set);
                 *client_state = ClientItemState::new(set.context().clone(), observed_writes);
             }
             (OperationKind::Read, Response::Value(value))
-                if history.table.kind == WorkloadKind::Lines =>
+                if history.table.workload_kind == WorkloadKind::Lines =>
             {
                 *client_state = ClientItemState {
                     context: value.context,
@@ -505,17 +529,17 @@ impl WorkloadRun {
                 };
             }
             (OperationKind::Read, Response::Absent { context: None }) => {
-                check_absent_read(&mut self.sim, &self.plan, history, pending.sent_at_ms);
+                check_absent_read(&mut self.sim, &self.plan, history, pending_request.sent_at_ms);
             }
             (OperationKind::Read, Response::Absent { context: Some(context) })
-                if matches!(history.table.kind, WorkloadKind::Register { .. }) =>
+                if matches!(history.table.workload_kind, WorkloadKind::Register { .. }) =>
             {
                 let observed_writes = expiry::covered_writes(&self.sim, history, &context);
                 expiry::check_expired_read(
                     &mut self.sim,
                     history,
                     &observed_writes,
-                    pending.sent_at_ms,
+                    pending_request.sent_at_ms,
                 );
                 *client_state = ClientItemState::new(context, observed_writes);
             }
@@ -525,8 +549,8 @@ impl WorkloadRun {
                     history.lines_acknowledged.insert(line);
                 }
             }
-            // Count a response with siblings as an acknowledgement too: a retried increment returns
-            // unmerged siblings if the node's merge module is failing.
+            // Treat a response with siblings as a successful increment too: a retried increment
+            // returns unmerged siblings if the node's merge module is failing.
             (
                 OperationKind::Increment { amount, duplicate_id },
                 Response::Value(_) | Response::Siblings { .. },

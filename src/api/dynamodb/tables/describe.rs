@@ -137,7 +137,7 @@ pub async fn describe_table(
     let table = context.authorized_table(&request.table_name()?, Action::Observe)?;
     let mut backfilling_indexes = BTreeSet::new();
     for index in &table.shape().indexes {
-        let Some(stored_index) = derivations::index(&table, &index.name) else {
+        let Some(stored_index) = derivations::index_definition(&table, &index.name) else {
             continue;
         };
         if !matches!(context.node.backfill_progress(&table, &stored_index).await, Ok(None)) {

@@ -210,7 +210,7 @@ impl KeyIssuer {
     fn check_delegation(&self, key: &AccessKey) -> Result<(), Problem> {
         check_delegation(&self.grants, &key.grants)
             .map_err(|grant| forbidden(&grant.to_string()))?;
-        if !key.limits.are_within(&self.limits) {
+        if !key.limits.is_at_least_as_strict_as(&self.limits) {
             return Err(Problem::new(
                 ErrorCode::Forbidden,
                 "the new key must have rate limits no higher than those of the key that creates \
@@ -322,7 +322,7 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
         created_at_us: now_us,
         limits: key_request.limits.flatten().unwrap_or_default(),
         is_revoked: false,
-        keeps_children: false,
+        child_keys_stay_valid: false,
         signing_secret: key_request.signing.as_ref().and_then(EncryptedSecret::from_json),
     };
     issuer.check_delegation(&key)?;
@@ -399,7 +399,7 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
         created_at_us: now_us,
         limits: key_request.limits.flatten().unwrap_or(issuer.limits),
         is_revoked: false,
-        keeps_children: false,
+        child_keys_stay_valid: false,
         signing_secret: signing.as_ref().map(|(secret, pads)| EncryptedSecret::new(secret, pads)),
     };
     issuer.check_delegation(&key)?;

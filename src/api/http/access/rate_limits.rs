@@ -44,7 +44,7 @@ impl RateLimitScope {
         };
         RateLimitScope {
             table: Some((table.id, table.name.clone())),
-            limits: (!limits.is_none()).then(limit_entry).into_iter().collect(),
+            limits: (!limits.is_unlimited()).then(limit_entry).into_iter().collect(),
         }
     }
 

@@ -27,8 +27,8 @@ pub fn status_to_json(view: &StrictTablesStatus) -> Value {
     };
     json!({
         "says": warnings(view),
-        "unwritable": degraded(&view.unavailable),
-        "under_replicated": degraded(&view.under_replicated),
+        "unwritable": degraded(&view.unavailable_partitions),
+        "under_replicated": degraded(&view.under_replicated_partitions),
     })
 }
 
@@ -38,7 +38,7 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     if let Some(reason) = &view.not_ready_reason {
         warnings.push(format!("strict tables cannot be used yet: {reason}"));
     }
-    let unavailable_partitions = &view.unavailable;
+    let unavailable_partitions = &view.unavailable_partitions;
     if !unavailable_partitions.partitions.is_empty() {
         let data_loss_label = "without their previous replicas";
         let down: Vec<&str> =
@@ -57,7 +57,7 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
             describe_nodes(unavailable_partitions, data_loss_label)
         ));
     }
-    let mut under_replicated = view.under_replicated.clone();
+    let mut under_replicated = view.under_replicated_partitions.clone();
     under_replicated
         .partitions
         .retain(|partition| !unavailable_partitions.partitions.contains(partition));
@@ -138,8 +138,8 @@ mod tests {
         assert_eq!(warnings(&healthy), Vec::<String>::new());
         let mut view = StrictTablesStatus {
             not_ready_reason: None,
-            unavailable: degraded(&[0, 1, 2, 7], &["a", "b"], &[]),
-            under_replicated: degraded(&[0, 1, 2, 7, 9], &["a", "b"], &["c"]),
+            unavailable_partitions: degraded(&[0, 1, 2, 7], &["a", "b"], &[]),
+            under_replicated_partitions: degraded(&[0, 1, 2, 7, 9], &["a", "b"], &["c"]),
         };
         let expected = [
             "strict tables: partitions 0-2, 7 cannot be written or read: a and b are missing; start \
@@ -149,9 +149,9 @@ mod tests {
         ];
         assert_eq!(warnings(&view), expected);
         assert_eq!(status_to_json(&view)["under_replicated"]["empty"], json!(["c"]));
-        view.unavailable = DegradedPartitions::default();
+        view.unavailable_partitions = DegradedPartitions::default();
         let many: Vec<u32> = (0..20).map(|number| number * 2).collect();
-        view.under_replicated = degraded(&many, &["a"], &[]);
+        view.under_replicated_partitions = degraded(&many, &["a"], &[]);
         let expected = "strict tables: partitions 0, 2, 4, 6, 8, 10, 12, 14 and 12 more have fewer \
                     replicas than configured: a is missing";
         assert_eq!(warnings(&view), [expected]);

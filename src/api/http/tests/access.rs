@@ -164,7 +164,7 @@ async fn unauthorized_responses_leak_no_information() {
     }
     let tables = server.send_with_key(Method::GET, "/v1/tables", &key, "").await;
     assert_eq!(tables.json(), json!({"tables": [{"name": "raw"}]}));
-    server.cluster.nodes[0].drain();
+    server.cluster.nodes[0].begin_shutdown();
     let detail = server.get("/readyz").await.assert_problem(503, "not_ready");
     assert!(!detail.contains("shutting down"), "{detail}");
 }

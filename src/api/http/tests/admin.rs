@@ -371,7 +371,7 @@ async fn health_readiness_and_metrics_reflect_node_state() {
 
     server.put_text("/v1/tables/raw/items/k", "x").await;
     server.get("/v1/tables/raw/items/k").await;
-    server.cluster.nodes[0].drain();
+    server.cluster.nodes[0].begin_shutdown();
     // A node that is not ready returns 503 for an unknown table: the node's catalog may be stale,
     // and a client would treat 404 as authoritative.
     let unknown = server.get("/v1/tables/unheard/items/k").await;

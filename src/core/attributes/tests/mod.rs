@@ -157,24 +157,24 @@ fn nesting_is_limited_to_32_levels() {
 }
 
 fn item_schema() -> ItemSchema {
-    let keys = |name: &str| KeySchema {
+    let key_schema_for = |name: &str| KeySchema {
         partition: KeyAttribute { name: name.into(), type_name: "S".into() },
         sort: None,
     };
     let index = Index {
         name: "by_g".into(),
-        keys: keys("g"),
+        keys: key_schema_for("g"),
         is_local: false,
         shows: Some(vec!["shown".into()]),
         throughput: None,
     };
-    ItemSchema { keys: keys("pk"), indexes: vec![index], expires_by: Some("ttl".into()) }
+    ItemSchema { keys: key_schema_for("pk"), indexes: vec![index], expires_by: Some("ttl".into()) }
 }
 
 #[test]
 fn index_update_costs_one_unit_and_key_change_costs_two() {
-    let old = br#"{"pk":{"S":"a"},"g":{"S":"1"}}"#;
-    for (new, units) in [
+    let old_item_json = br#"{"pk":{"S":"a"},"g":{"S":"1"}}"#;
+    for (new, write_units) in [
         (r#""g":{"S":"1"},"hidden":{"N":"1"}"#, None),
         (r#""g":{"S":"1"},"shown":{"N":"1"}"#, Some(1)),
         (r#""g":{"S":"2"}"#, Some(2)),
@@ -188,12 +188,12 @@ fn index_update_costs_one_unit_and_key_change_costs_two() {
             returns_capacity: true,
         };
         let ItemWriteOutcome::Applied(ItemChange::Written(..), Some(report)) =
-            execute(&write.encode(), Some(old), 0)
+            execute(&write.encode(), Some(old_item_json), 0)
         else {
             panic!("{new} was rejected");
         };
         let cost = WriteReport::decode(&report).expect("a report").consumed_capacity;
-        assert_eq!(cost.indexes.first().map(|(_, units)| *units), units, "{new}");
+        assert_eq!(cost.indexes.first().map(|(_, write_units)| *write_units), write_units, "{new}");
     }
 }
 
@@ -218,8 +218,8 @@ fn decoding_rejects_unbounded_nesting() {
     use crate::condition::{Condition, Operand};
     use crate::update::SetOperand;
 
-    fn assert_rejected<T: serde::de::DeserializeOwned>(level: &[u8]) {
-        let decoded = postcard::from_bytes::<T>(&level.repeat(1_000_000));
+    fn assert_rejected<T: serde::de::DeserializeOwned>(encoded_level: &[u8]) {
+        let decoded = postcard::from_bytes::<T>(&encoded_level.repeat(1_000_000));
         assert_eq!(decoded.err(), Some(postcard::Error::SerdeDeCustom));
     }
     // Each byte string below encodes one nesting level: the enum variant index, then the fields

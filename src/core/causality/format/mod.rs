@@ -73,8 +73,8 @@ pub struct RequiresNewerFormat {
 thread_local! {
     /// The format version that this thread is currently encoding or decoding.
     static ACTIVE_VERSION: Cell<u32> = const { Cell::new(NEWEST) };
-    /// The lowest format version that can represent the fields skipped during the current encoding,
-    /// or 0 if no required field was skipped.
+    /// The minimum format version needed by the value being encoded, or 0 if the active format
+    /// version is sufficient.
     static REQUIRED_VERSION: Cell<u32> = const { Cell::new(0) };
 }
 

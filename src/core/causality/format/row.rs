@@ -98,10 +98,10 @@ fn parse_version_byte(first_byte: u8) -> Result<u32, RowDecodeError> {
     }
 }
 
-fn checksum(key: &ItemKey, version: u8, rest: &[u8]) -> u32 {
+fn checksum(key: &ItemKey, version: u8, hash_and_body: &[u8]) -> u32 {
     let crc = crc32c::crc32c(key.as_bytes());
     let crc = crc32c::crc32c_append(crc, &[version]);
-    crc32c::crc32c_append(crc, rest)
+    crc32c::crc32c_append(crc, hash_and_body)
 }
 
 /// Encodes the row of item `key`, overwriting `buffer` so that callers can reuse it. `state_hash`
@@ -139,11 +139,11 @@ fn parse_header<'a>(
     key: &ItemKey,
     bytes: &'a [u8],
 ) -> Result<(StateHash, u32, &'a [u8]), RowDecodeError> {
-    let too_short = || RowDecodeError::TooShort(bytes.len());
-    let (&first_byte, rest) = bytes.split_first().ok_or_else(too_short)?;
+    let too_short_error = || RowDecodeError::TooShort(bytes.len());
+    let (&first_byte, rest) = bytes.split_first().ok_or_else(too_short_error)?;
     let version = parse_version_byte(first_byte)?;
-    let (found, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
-    let (hash, body) = rest.split_first_chunk().ok_or_else(too_short)?;
+    let (found, rest) = rest.split_first_chunk().ok_or_else(too_short_error)?;
+    let (hash, body) = rest.split_first_chunk().ok_or_else(too_short_error)?;
     let found = u32::from_le_bytes(*found);
     let expected = checksum(key, first_byte, rest);
     if found != expected {
@@ -178,14 +178,14 @@ pub fn state_hash(key: &ItemKey, bytes: &[u8]) -> Result<StateHash, RowDecodeErr
 }
 
 /// Returns whether release 0.1 can decode this encoded row.
-pub fn is_first_format(bytes: &[u8]) -> bool {
+pub fn is_legacy_format(bytes: &[u8]) -> bool {
     bytes.first() == Some(&LEGACY_VERSION_BYTE)
 }
 
 /// Decodes the row of item `key`, together with the state hash in its header.
 pub fn decode_with_hash(key: &ItemKey, bytes: &[u8]) -> Result<(Row, StateHash), RowDecodeError> {
-    let (state_hash, version, rest) = parse_header(key, bytes)?;
-    let row: Row = decode_body(rest, version)?;
+    let (state_hash, version, body_bytes) = parse_header(key, bytes)?;
+    let row: Row = decode_body(body_bytes, version)?;
     if !row.set.is_well_formed() {
         return Err(RowDecodeError::Malformed);
     }
@@ -226,7 +226,8 @@ fn deletion_time_us(context: &Context, versions: impl Iterator<Item = (bool, u64
         newest_us = newest_us.max(Some(written_at_us));
     }
     if newest_us.is_none() && !context.is_empty() {
-        // The item expired and has no siblings left, so use the time of its last write.
+        // The item expired and has no siblings left, so use the time of the item's last write as
+        // the deletion time.
         newest_us = Some(context.newest_us());
     }
     let has_idempotency_keys =
@@ -253,18 +254,18 @@ struct BorrowedSiblingSet<'a> {
 
 /// Decodes a row's metadata without copying its values. Detects the same corruption as [`decode`].
 pub fn decode_summary(key: &ItemKey, bytes: &[u8]) -> Result<RowSummary, RowDecodeError> {
-    let (state_hash, version, rest) = parse_header(key, bytes)?;
+    let (state_hash, version, body_bytes) = parse_header(key, bytes)?;
     if version > super::NEWEST {
         // Report no expiry or deletion time: this release cannot decode the row's body.
         return Ok(RowSummary {
             state_hash,
             deleted_at_us: None,
             expiry: ItemExpiry::default(),
-            value_bytes: rest.len(),
+            value_bytes: body_bytes.len(),
         });
     }
     let BorrowedSiblingSet { context, siblings } =
-        decode_body::<BorrowedRow<'_>>(rest, version)?.set;
+        decode_body::<BorrowedRow<'_>>(body_bytes, version)?.set;
     if !context.is_well_formed() || !siblings.keys().all(|dot| context.covers(*dot)) {
         return Err(RowDecodeError::Malformed);
     }
@@ -319,10 +320,10 @@ mod tests {
     }
 
     /// Prepends a valid version byte and checksum, so that arbitrary bytes reach the body decoder.
-    fn with_checksum(key: &ItemKey, rest: &[u8]) -> Vec<u8> {
+    fn with_checksum(key: &ItemKey, hash_and_body: &[u8]) -> Vec<u8> {
         let mut bytes = vec![LEGACY_VERSION_BYTE];
-        bytes.extend_from_slice(&checksum(key, LEGACY_VERSION_BYTE, rest).to_le_bytes());
-        bytes.extend_from_slice(rest);
+        bytes.extend_from_slice(&checksum(key, LEGACY_VERSION_BYTE, hash_and_body).to_le_bytes());
+        bytes.extend_from_slice(hash_and_body);
         bytes
     }
 
@@ -429,12 +430,12 @@ mod tests {
     #[test]
     fn invalid_body_with_valid_checksum_is_rejected() {
         let key = key(b"a");
-        let mut rest = vec![0; 16];
-        rest.extend_from_slice(&postcard::to_stdvec(&Row::default()).expect("encodes"));
-        assert!(decode(&key, &with_checksum(&key, &rest)).is_ok());
-        rest.push(0);
+        let mut hash_and_body = vec![0; 16];
+        hash_and_body.extend_from_slice(&postcard::to_stdvec(&Row::default()).expect("encodes"));
+        assert!(decode(&key, &with_checksum(&key, &hash_and_body)).is_ok());
+        hash_and_body.push(0);
         assert_eq!(
-            decode(&key, &with_checksum(&key, &rest)),
+            decode(&key, &with_checksum(&key, &hash_and_body)),
             Err(RowDecodeError::TrailingBytes(1))
         );
         // A row whose context has a length prefix of four billion actors.
@@ -444,13 +445,14 @@ mod tests {
             decode(&key, &with_checksum(&key, &oversized_body)),
             Err(RowDecodeError::InvalidBody(_))
         ));
-        // A context with one actor that has no counters, and no siblings.
-        let mut empty_actor = vec![0; 17];
-        empty_actor.push(1);
-        empty_actor.extend_from_slice(&[0; 16]);
-        empty_actor.extend_from_slice(&[0, 0, 0, 0]);
+        // Build an invalid row body: the causal context lists one actor, but no write counters for
+        // that actor.
+        let mut body_with_empty_actor = vec![0; 17];
+        body_with_empty_actor.push(1);
+        body_with_empty_actor.extend_from_slice(&[0; 16]);
+        body_with_empty_actor.extend_from_slice(&[0, 0, 0, 0]);
         assert_eq!(
-            decode(&key, &with_checksum(&key, &empty_actor)),
+            decode(&key, &with_checksum(&key, &body_with_empty_actor)),
             Err(RowDecodeError::Malformed)
         );
     }

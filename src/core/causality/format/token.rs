@@ -39,7 +39,7 @@ const KEY_HASH_BYTES: usize = 8;
 /// Tokens up to this size are built on the stack. A context with three actors takes about 100
 /// bytes.
 const STACK_BUFFER_BYTES: usize = 255;
-/// Length of a full stack buffer in base64.
+/// Number of base64 characters needed to encode [`STACK_BUFFER_BYTES`] bytes.
 const STACK_BUFFER_CHARS: usize = STACK_BUFFER_BYTES.div_ceil(3) * 4;
 
 /// Maximum size of each actor's dot cloud in the token that a write returns.
@@ -65,7 +65,7 @@ fn checksum(payload: &[u8]) -> u32 {
 }
 
 /// Encodes a token and passes its base64 text to `consume`. Does not allocate for typical sizes.
-fn with_encoded<T>(key: &ItemKey, context: &Context, consume: impl FnOnce(&[u8]) -> T) -> T {
+fn with_encoded_token<T>(key: &ItemKey, context: &Context, consume: impl FnOnce(&[u8]) -> T) -> T {
     let mut stack_buffer = [0; STACK_BUFFER_BYTES];
     // Write the header last, since its checksum covers the context.
     if let Ok(encoded) = postcard::to_slice(context, &mut stack_buffer[HEADER_BYTES..]) {
@@ -90,27 +90,27 @@ fn write_header(key: &ItemKey, token: &mut [u8]) {
     token[1..CHECKSUM_END].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Passes the token for a read response to `consume`. Truncates the dot clouds only if the token
-/// would exceed [`MAX_TOKEN_CHARS`].
+/// Encodes the causal context token for a read response and passes the token to `consume`. Drops
+/// the oldest out-of-order write counters only if the token would exceed [`MAX_TOKEN_CHARS`].
 pub fn with_read_token<T>(key: &ItemKey, context: &Context, consume: impl Fn(&[u8]) -> T) -> T {
     let consume_if_fits = |token: &[u8]| (token.len() <= MAX_TOKEN_CHARS).then(|| consume(token));
-    with_encoded(key, context, consume_if_fits)
+    with_encoded_token(key, context, consume_if_fits)
         .unwrap_or_else(|| with_write_token(key, context, consume))
 }
 
-/// Passes the token for a write response to `consume`. Truncates the dot clouds to
-/// [`MAX_TOKEN_CLOUD_DOTS`].
+/// Encodes the causal context token for a write response and passes the token to `consume`. Keeps
+/// at most [`MAX_TOKEN_CLOUD_DOTS`] out-of-order write counters per actor.
 pub fn with_write_token<T>(
     key: &ItemKey,
     context: &Context,
     consume: impl FnOnce(&[u8]) -> T,
 ) -> T {
     if context.iter().all(|(_, counters)| counters.dot_cloud.len() <= MAX_TOKEN_CLOUD_DOTS) {
-        return with_encoded(key, context, consume);
+        return with_encoded_token(key, context, consume);
     }
-    let mut truncated = context.clone();
-    truncated.truncate_dot_clouds(MAX_TOKEN_CLOUD_DOTS);
-    with_encoded(key, &truncated, consume)
+    let mut truncated_context = context.clone();
+    truncated_context.truncate_dot_clouds(MAX_TOKEN_CLOUD_DOTS);
+    with_encoded_token(key, &truncated_context, consume)
 }
 
 fn token_to_string(token: &[u8]) -> String {
@@ -144,7 +144,7 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     if bytes.len() < HEADER_BYTES {
         return Err("the token is too short");
     }
-    let (header, encoded) = bytes.split_at(HEADER_BYTES);
+    let (header, encoded_context) = bytes.split_at(HEADER_BYTES);
     let (version, crc, key_hash) = (header[0], &header[1..CHECKSUM_END], &header[CHECKSUM_END..]);
     if version != VERSION {
         return Err("the token has an unknown format version");
@@ -155,17 +155,16 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     if key_hash != hash_key(key) {
         return Err("the token belongs to another item");
     }
-    let (context, rest) = postcard::take_from_bytes::<Context>(encoded)
+    let (context, trailing_bytes) = postcard::take_from_bytes::<Context>(encoded_context)
         .map_err(|_| "the token does not hold a context")?;
     // Varints have overlong encodings. Re-encode the context to accept only the canonical one.
     let mut reencoded = [0; STACK_BUFFER_BYTES];
-    let is_canonical = match reencoded.get_mut(..encoded.len()) {
-        Some(reencoded) => {
-            postcard::to_slice(&context, reencoded).is_ok_and(|reencoded| reencoded == encoded)
-        }
-        None => postcard::to_stdvec(&context).is_ok_and(|reencoded| reencoded == encoded),
+    let is_canonical = match reencoded.get_mut(..encoded_context.len()) {
+        Some(reencoded) => postcard::to_slice(&context, reencoded)
+            .is_ok_and(|reencoded| reencoded == encoded_context),
+        None => postcard::to_stdvec(&context).is_ok_and(|reencoded| reencoded == encoded_context),
     };
-    if !rest.is_empty() || !is_canonical || !context.is_well_formed() {
+    if !trailing_bytes.is_empty() || !is_canonical || !context.is_well_formed() {
         return Err("the token does not hold a context that a node issued");
     }
     Ok(context)
@@ -291,10 +290,10 @@ mod tests {
         let even_dots: Vec<(u64, u64)> = (1..=500).map(|n| (1, n * 2)).collect();
         let full_context = context(&even_dots);
         let key = key(1, b"a");
-        let truncated = decode(&key, &encode_for_write(&key, &full_context)).unwrap();
+        let truncated_context = decode(&key, &encode_for_write(&key, &full_context)).unwrap();
         let actor = Actor { node: NodeId(1), epoch: Epoch(3) };
-        assert!(truncated.covers(Dot { actor, counter: 1000 }));
-        assert!(!truncated.covers(Dot { actor, counter: 2 }));
+        assert!(truncated_context.covers(Dot { actor, counter: 1000 }));
+        assert!(!truncated_context.covers(Dot { actor, counter: 2 }));
         assert_eq!(decode(&key, &encode_for_read(&key, &full_context)), Ok(full_context));
     }
 

@@ -30,8 +30,8 @@ pub(super) const NO_LIMITS: SiblingLimits =
 type CausalHistory = BTreeMap<Dot, BTreeSet<Dot>>;
 
 fn live_dots(history: &CausalHistory) -> BTreeSet<Dot> {
-    let seen: BTreeSet<Dot> = history.values().flatten().copied().collect();
-    history.keys().filter(|dot| !seen.contains(dot)).copied().collect()
+    let superseded_dots: BTreeSet<Dot> = history.values().flatten().copied().collect();
+    history.keys().filter(|dot| !superseded_dots.contains(dot)).copied().collect()
 }
 
 /// Returns the dots of all writes in the history and of their predecessors.
@@ -71,7 +71,7 @@ pub(super) struct CausalityModel {
     pub(super) rows: [Row; NODES],
     histories: [CausalHistory; NODES],
     /// For each client, its context token and the writes that the token should cover.
-    tokens: [(Context, BTreeSet<Dot>); CLIENTS],
+    client_tokens: [(Context, BTreeSet<Dot>); CLIENTS],
     deltas: Vec<(SiblingSet, Dot, BTreeSet<Dot>)>,
     issued_dots: BTreeSet<Dot>,
     epoch_counter: u64,
@@ -101,7 +101,7 @@ impl CausalityModel {
         match *step {
             Step::Write { client, node, blind, delete } => {
                 let (token, predecessors) =
-                    if blind { Default::default() } else { self.tokens[client].clone() };
+                    if blind { Default::default() } else { self.client_tokens[client].clone() };
                 let mint_params = self.mint_params(node);
                 let newest_us = self.rows[node].set.newest_us().max(token.newest_us());
                 let write = ClientWrite {
@@ -129,11 +129,11 @@ impl CausalityModel {
                 covered_dots.insert(written.dot);
                 let mut token = token;
                 token.join(written.delta.context());
-                self.tokens[client] = (token, covered_dots);
+                self.client_tokens[client] = (token, covered_dots);
                 self.deltas.push((written.delta, written.dot, predecessors));
             }
             Step::Read { client, node } => {
-                self.tokens[client] =
+                self.client_tokens[client] =
                     (self.rows[node].set.context().clone(), seen_dots(&self.histories[node]));
             }
             Step::Deliver { delta, node } => {
@@ -168,7 +168,7 @@ impl CausalityModel {
                 prop_assert_eq!(row.set.context().covers(*dot), covered_dots.contains(dot));
             }
         }
-        for (token, covered_dots) in &self.tokens {
+        for (token, covered_dots) in &self.client_tokens {
             for dot in &self.issued_dots {
                 prop_assert_eq!(
                     token.covers(*dot),
@@ -281,8 +281,8 @@ fn interleaved_writers_create_at_most_two_siblings() {
     model.check_invariants().expect("the model agrees");
 }
 
-/// A stored merge result supersedes only the merged siblings, and the context token of the
-/// triggering write does not cover the merge result.
+/// A stored merge result supersedes only the merged siblings. The client whose write triggered the
+/// merge gets a causal context that excludes the merge result.
 #[test]
 fn stored_merge_supersedes_only_its_inputs() {
     let mut model = CausalityModel::default();
@@ -336,7 +336,7 @@ fn stored_merge_supersedes_only_its_inputs() {
 /// last-write-wins would not be associative.
 #[test]
 fn merge_result_inherits_dot_of_newest_input() {
-    let sibling = |node, written_at_us| {
+    let make_sibling = |node, written_at_us| {
         let actor = crate::dot::Actor { node: NodeId(node), epoch: Epoch(1) };
         let dot = Dot { actor, counter: 1 };
         let version = crate::siblings::Version {
@@ -348,12 +348,12 @@ fn merge_result_inherits_dot_of_newest_input() {
         };
         (dot, SiblingSet::delta(&Context::new(), dot, version))
     };
-    let ((newest_dot, newer_set), (_, older_set)) = (sibling(1, 20), sibling(2, 10));
+    let ((newest_dot, newer_set), (_, older_set)) = (make_sibling(1, 20), make_sibling(2, 10));
     let mut row = Row { last_minted: None, set: newer_set };
     row.set.sync(&older_set);
     let mint_params = CausalityModel::default().mint_params(3);
-    let (merged, _) = plan_merge(row, (None, "".into()), None, &mint_params, 20);
-    let (_, version) = merged.set.siblings().next().expect("one version");
+    let (merged_row, _) = plan_merge(row, (None, "".into()), None, &mint_params, 20);
+    let (_, version) = merged_row.set.siblings().next().expect("one version");
     assert_eq!(version.origin_dot, Some(newest_dot));
     assert_eq!(version.written_at_us, 20);
 }

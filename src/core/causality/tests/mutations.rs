@@ -15,7 +15,7 @@ use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
 #[test]
 fn new_epoch_is_used_when_counter_may_be_stale() {
     let limits = NO_LIMITS;
-    let client_write = |client_context: Context| ClientWrite {
+    let make_write = |client_context: Context| ClientWrite {
         client_context,
         value: Some(Bytes::from_static(b"v")),
         content_type: "text/plain".into(),
@@ -29,34 +29,35 @@ fn new_epoch_is_used_when_counter_may_be_stale() {
         now_us: 5,
         fresh_epoch: Epoch(epoch),
     };
-    let write = |row: Option<Row>, client: Context, mint_params: MintParams| match apply(
-        row,
-        Mutation::Write { write: client_write(client), mint_params, limits },
-    ) {
-        (Some(row), MutationOutcome::Written(written)) => (row, written.dot),
-        other => panic!("{other:?}"),
-    };
-    let (row, first_dot) = write(None, Context::new(), mint_params(1, 100));
+    let apply_write =
+        |row: Option<Row>, client_context: Context, mint_params: MintParams| match apply(
+            row,
+            Mutation::Write { write: make_write(client_context), mint_params, limits },
+        ) {
+            (Some(row), MutationOutcome::Written(written)) => (row, written.dot),
+            other => panic!("{other:?}"),
+        };
+    let (row, first_dot) = apply_write(None, Context::new(), mint_params(1, 100));
     assert_eq!((first_dot.actor.epoch, first_dot.counter), (Epoch(100), 1));
     // The row records the node's last dot, so the next write keeps the epoch and increments the
     // counter.
-    let (row, second_dot) = write(Some(row), Context::new(), mint_params(1, 101));
+    let (row, second_dot) = apply_write(Some(row), Context::new(), mint_params(1, 101));
     assert_eq!((second_dot.actor.epoch, second_dot.counter), (Epoch(100), 2));
     // Expect a new epoch: the store's incarnation changed, so the row's write counter may be stale.
-    let (_, third_dot) = write(Some(row.clone()), Context::new(), mint_params(2, 102));
+    let (_, third_dot) = apply_write(Some(row.clone()), Context::new(), mint_params(2, 102));
     assert_eq!((third_dot.actor.epoch, third_dot.counter), (Epoch(102), 1));
     // Expect a new epoch: the client's context has a higher counter for this node than the row
     // does.
     let mut client_context = Context::new();
     client_context.add(Dot { counter: 3, ..second_dot }, 5);
-    let (_, fourth_dot) = write(Some(row.clone()), client_context, mint_params(1, 103));
+    let (_, fourth_dot) = apply_write(Some(row.clone()), client_context, mint_params(1, 103));
     assert_eq!((fourth_dot.actor.epoch, fourth_dot.counter), (Epoch(103), 1));
     // Expect the same epoch: truncation dropped the node's context entry, but the write counter is
     // stored outside the context.
     let mut truncated_row = row;
     truncated_row.set.truncate(0);
     truncated_row.set = SiblingSet::new();
-    let (_, fifth_dot) = write(Some(truncated_row), Context::new(), mint_params(1, 104));
+    let (_, fifth_dot) = apply_write(Some(truncated_row), Context::new(), mint_params(1, 104));
     assert_eq!((fifth_dot.actor.epoch, fifth_dot.counter), (Epoch(100), 3));
 }
 
@@ -65,7 +66,7 @@ fn sibling_limit_rejects_blind_write_but_allows_resolving_write() {
     let mut row = None;
     let limits = SiblingLimits { merge_threshold: None, max_siblings: 3, max_actors: 20 };
     let mut epoch = 0;
-    let mut write = |row: Option<Row>, client_context: Context, limits| {
+    let mut apply_write = |row: Option<Row>, client_context: Context, limits| {
         epoch += 1;
         let mint_params =
             MintParams { node: NodeId(1), incarnation: 1, now_us: 5, fresh_epoch: Epoch(epoch) };
@@ -80,18 +81,19 @@ fn sibling_limit_rejects_blind_write_but_allows_resolving_write() {
         apply(row, Mutation::Write { write: client_write, mint_params, limits })
     };
     for _ in 0..3 {
-        row = write(row, Context::new(), limits).0;
+        row = apply_write(row, Context::new(), limits).0;
     }
     let old_row = row.clone();
-    let (new_row, outcome) = write(row.clone(), Context::new(), limits);
+    let (new_row, outcome) = apply_write(row.clone(), Context::new(), limits);
     assert_eq!((new_row, outcome), (None, MutationOutcome::TooManySiblings(4)));
     // A write whose context covers all siblings is always accepted.
     let full_context = old_row.as_ref().expect("three writes").set.context().clone();
-    let (new_row, _) = write(row, full_context, limits);
+    let (new_row, _) = apply_write(row, full_context, limits);
     assert_eq!(new_row.expect("the write is accepted").set.len(), 1);
-    // Above the merge threshold, the write is not stored until the siblings are merged.
+    // With more siblings than `merge_threshold`, the write is not stored until the siblings are
+    // merged.
     let eager_limits = SiblingLimits { merge_threshold: Some(1), ..limits };
-    let (new_row, outcome) = write(old_row.clone(), Context::new(), eager_limits);
+    let (new_row, outcome) = apply_write(old_row.clone(), Context::new(), eager_limits);
     assert_eq!(new_row, None);
     assert_eq!(outcome, MutationOutcome::NeedsMerge(old_row.expect("three writes")));
 }
@@ -104,20 +106,24 @@ fn replace_conflicts_with_concurrent_write() {
         .expect("a write");
     let base_row = model.rows[0].clone();
     let mint_params = model.mint_params(0);
-    let (merged, _) = plan_merge(
+    let (merged_row, _) = plan_merge(
         base_row.clone(),
         (Some(Bytes::from_static(b"f")), "t/p".into()),
         None,
         &mint_params,
         20,
     );
-    let swap = Mutation::Replace { expected: base_row.set.hash(), row: merged.clone() };
+    let replace_mutation =
+        Mutation::Replace { expected: base_row.set.hash(), row: merged_row.clone() };
     model
         .apply_step(&Step::Write { client: 1, node: 0, blind: true, delete: false })
         .expect("a write");
-    let (row, outcome) = apply(Some(model.rows[0].clone()), swap.clone());
+    let (row, outcome) = apply(Some(model.rows[0].clone()), replace_mutation.clone());
     assert_eq!((row, outcome), (None, MutationOutcome::Conflict(model.rows[0].clone())));
-    assert_eq!(apply(Some(base_row), swap), (Some(merged), MutationOutcome::Replaced));
+    assert_eq!(
+        apply(Some(base_row), replace_mutation),
+        (Some(merged_row), MutationOutcome::Replaced)
+    );
 }
 
 #[test]
@@ -131,23 +137,24 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
     let state = Bytes::from_static(b"s");
     let operation_row =
         plan_operation(planned_row, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
-    let join = Mutation::Join {
+    let join_mutation = Mutation::Join {
         last_minted: base_row.last_minted,
         planned: operation_row.clone(),
         max_actors: 20,
     };
-    // Without concurrent writes, a join has the same result as a compare-and-swap.
+    // Without concurrent writes, `Mutation::Join` stores the planned row unchanged, like a
+    // compare-and-swap.
     assert_eq!(
-        apply(Some(base_row.clone()), join.clone()),
+        apply(Some(base_row.clone()), join_mutation.clone()),
         (Some(operation_row), MutationOutcome::Replaced)
     );
     // A concurrent write from a peer stays as a sibling, while the operation's inputs are
     // superseded.
     model.apply_step(&blind_write(1, 1)).expect("a write");
-    let sync = Mutation::Sync { set: model.rows[1].set.clone(), max_actors: 20 };
-    let (synced_row, _) = apply(Some(base_row.clone()), sync);
+    let sync_mutation = Mutation::Sync { set: model.rows[1].set.clone(), max_actors: 20 };
+    let (synced_row, _) = apply(Some(base_row.clone()), sync_mutation);
     let peer_dots: Vec<Dot> = model.rows[1].set.siblings().map(|(dot, _)| dot).collect();
-    let (joined_row, outcome) = apply(synced_row, join.clone());
+    let (joined_row, outcome) = apply(synced_row, join_mutation.clone());
     let joined_row = joined_row.expect("the join is stored");
     assert_eq!(outcome, MutationOutcome::Replaced);
     let mut expected = peer_dots;
@@ -155,10 +162,10 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
     expected.sort();
     let actual: Vec<Dot> = joined_row.set.siblings().map(|(dot, _)| dot).collect();
     assert_eq!(actual, expected);
-    // Expect a conflict after another local write, which may have used the same dot as the planned
-    // row.
+    // Expect a conflict after another local write, which may have reused the dot (write id) that
+    // the pending operation chose.
     model.apply_step(&blind_write(2, 0)).expect("a write");
-    let (row, outcome) = apply(Some(model.rows[0].clone()), join);
+    let (row, outcome) = apply(Some(model.rows[0].clone()), join_mutation);
     assert_eq!((row, outcome), (None, MutationOutcome::Conflict(model.rows[0].clone())));
 }
 
@@ -186,8 +193,8 @@ fn total_sibling_size_is_limited_to_one_message() {
             },
             limits,
         };
-        let (after, outcome) = apply(row.clone(), mutation);
-        row = after.or(row.take());
+        let (new_row, outcome) = apply(row.clone(), mutation);
+        row = new_row.or(row.take());
         outcome
     };
     assert!(matches!(write(1), MutationOutcome::Written(_)));

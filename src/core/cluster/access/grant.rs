@@ -91,7 +91,7 @@ pub struct Grant {
     /// Non-empty bit set of [`Action::bit`] values.
     actions: u8,
     /// A table name, or a table name prefix if `is_wildcard` is set.
-    tables: Arc<str>,
+    table_pattern: Arc<str>,
     /// Whether `tables` is a name prefix (written with a trailing `*`).
     is_wildcard: bool,
     /// Partition key prefix. An empty prefix matches all items.
@@ -133,8 +133,8 @@ const PREFIX_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_')
 /// Decodes percent-encoded text. Returns `None` if a `%` is not followed by two hex digits.
 fn decode_percent(text: &str) -> Option<Vec<u8>> {
     let mut escapes = text.split('%').skip(1);
-    let is_valid_escape = |rest: &str| {
-        let digits = rest.as_bytes().get(..2);
+    let is_valid_escape = |after_percent: &str| {
+        let digits = after_percent.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
     escapes.all(is_valid_escape).then(|| percent_decode_str(text).collect())
@@ -161,8 +161,8 @@ impl FromStr for Grant {
             Some(name_prefix) => (name_prefix, true),
             None => (tables, false),
         };
-        // A name prefix uses the same characters as a name, but may be empty or consist only of
-        // dots.
+        // Validate the table pattern. Unlike a full table name, a prefix before `*` may be empty or
+        // consist only of `.` characters.
         let is_valid = if is_wildcard {
             name.is_empty() || table_spec::is_valid_name(&format!("{name}x"))
         } else {
@@ -178,7 +178,7 @@ impl FromStr for Grant {
         });
         let grant = Grant {
             actions,
-            tables: name.into(),
+            table_pattern: name.into(),
             is_wildcard,
             prefix: bytes.ok_or_else(|| GrantError::InvalidPrefix(prefix.to_owned()))?.into(),
         };
@@ -187,7 +187,7 @@ impl FromStr for Grant {
         {
             return Err(GrantError::RequiresTableScope(action));
         }
-        let covers_all_tables = grant.is_wildcard && grant.tables.is_empty();
+        let covers_all_tables = grant.is_wildcard && grant.table_pattern.is_empty();
         if grant.has_action(Action::Operate) && !covers_all_tables {
             return Err(GrantError::RequiresClusterScope);
         }
@@ -199,7 +199,7 @@ impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.actions().map(Action::as_str).collect();
         let wildcard_suffix = if self.is_wildcard { "*" } else { "" };
-        write!(f, "{}:{}{wildcard_suffix}", names.join(","), self.tables)?;
+        write!(f, "{}:{}{wildcard_suffix}", names.join(","), self.table_pattern)?;
         if self.prefix.is_empty() {
             return Ok(());
         }
@@ -212,7 +212,7 @@ impl Grant {
     pub fn full_access() -> Self {
         Grant {
             actions: Action::ALL.iter().fold(0, |bits, action| bits | action.bit()),
-            tables: "".into(),
+            table_pattern: "".into(),
             is_wildcard: true,
             prefix: [].into(),
         }
@@ -229,7 +229,11 @@ impl Grant {
 
     /// Returns whether the grant's table pattern matches `table`.
     pub fn matches_table(&self, table: &str) -> bool {
-        if self.is_wildcard { table.starts_with(&*self.tables) } else { *table == *self.tables }
+        if self.is_wildcard {
+            table.starts_with(&*self.table_pattern)
+        } else {
+            *table == *self.table_pattern
+        }
     }
 
     /// Returns whether the grant allows `action` on `scope`.
@@ -237,7 +241,7 @@ impl Grant {
         self.has_action(action)
             && match scope {
                 Scope::Cluster => {
-                    self.is_wildcard && self.tables.is_empty() && self.prefix.is_empty()
+                    self.is_wildcard && self.table_pattern.is_empty() && self.prefix.is_empty()
                 }
                 Scope::Table(table) => self.prefix.is_empty() && self.matches_table(table),
                 Scope::Items(table, key) => {
@@ -255,9 +259,9 @@ impl Grant {
     /// actions.
     fn contains_scope_of(&self, other: &Grant) -> bool {
         let covers_tables = if other.is_wildcard {
-            self.is_wildcard && other.tables.starts_with(&*self.tables)
+            self.is_wildcard && other.table_pattern.starts_with(&*self.table_pattern)
         } else {
-            self.matches_table(&other.tables)
+            self.matches_table(&other.table_pattern)
         };
         covers_tables && other.prefix.starts_with(&self.prefix)
     }
@@ -270,7 +274,7 @@ impl Grant {
 
     /// Returns whether the partition key prefix ends in a letter or digit and may thus match more
     /// than intended. For example, `t1` also matches `t10`.
-    pub fn ends_within_word(&self) -> bool {
+    pub fn prefix_ends_with_alphanumeric(&self) -> bool {
         self.prefix.last().is_some_and(u8::is_ascii_alphanumeric)
     }
 }
@@ -321,12 +325,12 @@ mod tests {
             ("read:*/%C3%BC", "read:*/%C3%BC"),
             ("observe,operate:*", "operate,observe:*"),
         ] {
-            let parsed = grant(input);
-            assert_eq!(parsed.to_string(), canonical);
-            assert_eq!(grant(canonical), parsed);
+            let parsed_grant = grant(input);
+            assert_eq!(parsed_grant.to_string(), canonical);
+            assert_eq!(grant(canonical), parsed_grant);
         }
-        let all = "read,write,define,operate,observe,grant:*";
-        assert_eq!(Grant::full_access(), grant(all));
+        let all_actions_text = "read,write,define,operate,observe,grant:*";
+        assert_eq!(Grant::full_access(), grant(all_actions_text));
     }
 
     #[test]
@@ -354,14 +358,14 @@ mod tests {
     #[test]
     fn key_prefix_matches_bytes_not_words() {
         let tenant_grants = [grant("read:carts/t1")];
-        let items = |key| Scope::Items("carts", key);
-        assert!(allows(&tenant_grants, Action::Read, items(b"t1")));
-        assert!(allows(&tenant_grants, Action::Read, items(b"t10")));
-        assert!(!allows(&tenant_grants, Action::Read, items(b"t")));
-        assert!(!allows(&tenant_grants, Action::Write, items(b"t1")));
+        let item_scope = |key| Scope::Items("carts", key);
+        assert!(allows(&tenant_grants, Action::Read, item_scope(b"t1")));
+        assert!(allows(&tenant_grants, Action::Read, item_scope(b"t10")));
+        assert!(!allows(&tenant_grants, Action::Read, item_scope(b"t")));
+        assert!(!allows(&tenant_grants, Action::Write, item_scope(b"t1")));
         assert!(!allows(&tenant_grants, Action::Read, Scope::Table("carts")));
-        assert!(tenant_grants[0].ends_within_word());
-        assert!(!grant("read:carts/t1%2F").ends_within_word());
+        assert!(tenant_grants[0].prefix_ends_with_alphanumeric());
+        assert!(!grant("read:carts/t1%2F").prefix_ends_with_alphanumeric());
     }
 
     #[test]
@@ -400,7 +404,7 @@ mod tests {
         parts.prop_filter_map("no grant", |(actions, tables, is_wildcard, prefix)| {
             let grant = Grant {
                 actions,
-                tables: tables.into(),
+                table_pattern: tables.into(),
                 is_wildcard,
                 prefix: prefix.as_bytes().into(),
             };

@@ -109,8 +109,8 @@ impl FromStr for Token {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let rest = text.strip_prefix(TOKEN_PREFIX).ok_or(KeyError)?;
-        let (id, secret) = rest.split_once('_').ok_or(KeyError)?;
+        let id_and_secret = text.strip_prefix(TOKEN_PREFIX).ok_or(KeyError)?;
+        let (id, secret) = id_and_secret.split_once('_').ok_or(KeyError)?;
         Ok(Token { id: id.parse()?, secret: decode_base32(secret).map(Secret).ok_or(KeyError)? })
     }
 }
@@ -139,13 +139,13 @@ pub struct AccessKey {
     pub created_at_us: u64,
     /// Rate limits for requests that use this access key.
     pub limits: RateLimits,
-    /// Whether the access key was revoked. Revocation wins over concurrent changes to other
-    /// settings.
+    /// Whether the access key was revoked. Revocation takes precedence over concurrent edits of the
+    /// access key.
     pub is_revoked: bool,
     /// Whether the child access keys created with this revoked access key stay valid. If true,
     /// `created_at_us` holds the revocation time, and only children created by then stay valid.
-    pub keeps_children: bool,
-    /// The encrypted secret for signing DynamoDB API requests, if the key has one.
+    pub child_keys_stay_valid: bool,
+    /// The encrypted secret for signing DynamoDB API requests, if the access key has one.
     pub signing_secret: Option<EncryptedSecret>,
 }
 
@@ -180,41 +180,45 @@ impl AccessKey {
 
     /// Returns the minimal record kept for a revoked access key: enough to report the revocation to
     /// the holder and to name the access key in logs.
-    pub(crate) fn to_revoked(&self, keeps_children: bool, now_us: u64) -> AccessKey {
+    pub(crate) fn to_revoked(&self, child_keys_stay_valid: bool, now_us: u64) -> AccessKey {
         AccessKey {
             name: self.name.clone(),
             secret_hash: self.secret_hash,
             grants: Vec::new(),
             expires_at_us: None,
             created_by: KeyCreator::ClusterSecret,
-            created_at_us: if keeps_children { now_us } else { 0 },
+            created_at_us: if child_keys_stay_valid { now_us } else { 0 },
             limits: RateLimits::default(),
             is_revoked: true,
-            keeps_children,
+            child_keys_stay_valid,
             signing_secret: self.signing_secret.as_ref().map(|_| EncryptedSecret::default()),
         }
     }
 
-    /// Returns this access key with a client's edits applied. The edits are the differences between
-    /// `base`, which the client had read, and `changed`.
-    pub(crate) fn with_changes(&self, base: &AccessKey, changed: &AccessKey) -> AccessKey {
-        fn three_way_merge<T: PartialEq + Clone>(current: &T, base: &T, changed: &T) -> T {
-            let is_changed = base != changed;
-            (if is_changed { changed } else { current }).clone()
+    /// Performs a three-way merge: applies to this access key the fields that the client changed
+    /// between `base` and `edited_key`.
+    pub(crate) fn with_changes(&self, base: &AccessKey, edited_key: &AccessKey) -> AccessKey {
+        fn three_way_merge<T: PartialEq + Clone>(
+            current_value: &T,
+            base_value: &T,
+            edited_value: &T,
+        ) -> T {
+            let is_changed = base_value != edited_value;
+            (if is_changed { edited_value } else { current_value }).clone()
         }
         AccessKey {
-            name: three_way_merge(&self.name, &base.name, &changed.name),
-            grants: three_way_merge(&self.grants, &base.grants, &changed.grants),
+            name: three_way_merge(&self.name, &base.name, &edited_key.name),
+            grants: three_way_merge(&self.grants, &base.grants, &edited_key.grants),
             expires_at_us: three_way_merge(
                 &self.expires_at_us,
                 &base.expires_at_us,
-                &changed.expires_at_us,
+                &edited_key.expires_at_us,
             ),
-            limits: three_way_merge(&self.limits, &base.limits, &changed.limits),
+            limits: three_way_merge(&self.limits, &base.limits, &edited_key.limits),
             signing_secret: three_way_merge(
                 &self.signing_secret,
                 &base.signing_secret,
-                &changed.signing_secret,
+                &edited_key.signing_secret,
             ),
             ..self.clone()
         }
@@ -227,7 +231,7 @@ impl AccessKey {
             KeyCreator::ClusterSecret => Value::Null,
             KeyCreator::Key(id) => id.to_string().into(),
         };
-        let revoked_setting = match (self.is_revoked, self.keeps_children) {
+        let revoked_setting = match (self.is_revoked, self.child_keys_stay_valid) {
             (false, _) => Value::Null,
             (true, false) => true.into(),
             (true, true) => REVOKED_WITHOUT_CASCADE.into(),
@@ -252,17 +256,17 @@ impl AccessKey {
     /// Decodes an access key from its catalog settings. Returns `None` if a required setting is
     /// missing or invalid.
     pub(crate) fn from_settings(settings: &Settings) -> Option<AccessKey> {
-        let value = |name: &str| -> Value {
+        let read_setting = |name: &str| -> Value {
             let text = settings.get(name).map(|setting| &*setting.value);
             text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
         };
-        let grants_setting = value(GRANTS_SETTING);
+        let grants_setting = read_setting(GRANTS_SETTING);
         let grants = grants_setting.as_array().into_iter().flatten();
-        let created_by = value(CREATED_BY_SETTING);
-        let expiry_setting = value(EXPIRES_AT_SETTING);
+        let created_by = read_setting(CREATED_BY_SETTING);
+        let expiry_setting = read_setting(EXPIRES_AT_SETTING);
         Some(AccessKey {
-            name: value(NAME_SETTING).as_str().unwrap_or_default().into(),
-            secret_hash: value(HASH_SETTING).as_str().and_then(decode_base32)?,
+            name: read_setting(NAME_SETTING).as_str().unwrap_or_default().into(),
+            secret_hash: read_setting(HASH_SETTING).as_str().and_then(decode_base32)?,
             grants: grants
                 .filter_map(|grant| grant.as_str()?.parse().ok())
                 .take(MAX_GRANTS)
@@ -274,12 +278,12 @@ impl AccessKey {
                 None => KeyCreator::ClusterSecret,
                 Some(id) => KeyCreator::Key(id.parse().ok()?),
             },
-            signing_secret: EncryptedSecret::from_json(&value(SIGNING_SETTING)),
-            created_at_us: value(CREATED_AT_SETTING).as_u64().unwrap_or(0),
-            limits: serde_json::from_value(value(LIMITS_SETTING)).unwrap_or_default(),
+            signing_secret: EncryptedSecret::from_json(&read_setting(SIGNING_SETTING)),
+            created_at_us: read_setting(CREATED_AT_SETTING).as_u64().unwrap_or(0),
+            limits: serde_json::from_value(read_setting(LIMITS_SETTING)).unwrap_or_default(),
             // Treat any non-null `revoked` setting as a revocation of the access key.
-            is_revoked: !value(REVOKED_SETTING).is_null(),
-            keeps_children: value(REVOKED_SETTING) == REVOKED_WITHOUT_CASCADE,
+            is_revoked: !read_setting(REVOKED_SETTING).is_null(),
+            child_keys_stay_valid: read_setting(REVOKED_SETTING) == REVOKED_WITHOUT_CASCADE,
         })
     }
 }
@@ -298,10 +302,10 @@ mod tests {
         let text = token().reveal();
         assert_eq!(text.len(), 3 + 16 + 1 + 52);
         assert_eq!(text.parse(), Ok(token()));
-        let uppercase = format!("kf_{}", text[3..].to_uppercase());
-        assert_eq!(uppercase.parse(), Ok(token()));
-        for invalid in ["", "kf_", "kf_a_b", &text[1..], &text[..70], &format!("{text}a")] {
-            assert_eq!(invalid.parse::<Token>(), Err(KeyError), "{invalid}");
+        let uppercase_token = format!("kf_{}", text[3..].to_uppercase());
+        assert_eq!(uppercase_token.parse(), Ok(token()));
+        for invalid_token in ["", "kf_", "kf_a_b", &text[1..], &text[..70], &format!("{text}a")] {
+            assert_eq!(invalid_token.parse::<Token>(), Err(KeyError), "{invalid_token}");
         }
         assert!(!format!("{:?}", token()).contains("aaaq"));
     }
@@ -317,7 +321,7 @@ mod tests {
             created_at_us: 5,
             limits: RateLimits { reads_per_second: Some(7), ..RateLimits::default() },
             is_revoked: false,
-            keeps_children: false,
+            child_keys_stay_valid: false,
             signing_secret: None,
         };
         let entry = CatalogEntry::new(1, 1, key.to_settings());

@@ -20,7 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::KeyId;
 
-/// Capacity of a token bucket, in seconds of its rate.
+/// Burst window: a token bucket holds this many seconds' worth of tokens at the configured rate.
 const BURST_SECONDS: f64 = 10.0;
 /// Maximum number of token buckets per node, one for each rate-limited table or access key in use.
 /// The fullest bucket is evicted first, since a full bucket is equivalent to a new one.
@@ -50,7 +50,7 @@ pub const LIMIT_NAMES: [&str; 3] = ["reads_per_second", "writes_per_second", "by
 
 impl RateLimits {
     /// Returns whether no limit is set.
-    pub fn is_none(&self) -> bool {
+    pub fn is_unlimited(&self) -> bool {
         *self == RateLimits::default()
     }
 
@@ -59,21 +59,21 @@ impl RateLimits {
     }
 
     /// Returns whether every limit is at least as strict as its counterpart in `others`.
-    pub fn are_within(&self, others: &RateLimits) -> bool {
-        let mut pairs = self.rates().into_iter().zip(others.rates());
-        pairs.all(|(own_rate, other_rate)| match (own_rate, other_rate) {
+    pub fn is_at_least_as_strict_as(&self, others: &RateLimits) -> bool {
+        let mut rate_pairs = self.rates().into_iter().zip(others.rates());
+        rate_pairs.all(|(own_rate, other_rate)| match (own_rate, other_rate) {
             (_, None) => true,
             (None, Some(_)) => false,
             (Some(own_rate), Some(other_rate)) => own_rate <= other_rate,
         })
     }
 
-    fn set<E: de::Error>(&mut self, name: &str, rate: Option<u64>) -> Result<(), E> {
+    fn set_limit<E: de::Error>(&mut self, name: &str, rate: Option<u64>) -> Result<(), E> {
         let limit = match name.trim() {
             "reads_per_second" => &mut self.reads_per_second,
             "writes_per_second" => &mut self.writes_per_second,
             "bytes_per_second" => &mut self.bytes_per_second,
-            other => return Err(E::unknown_field(other, &LIMIT_NAMES)),
+            unknown_name => return Err(E::unknown_field(unknown_name, &LIMIT_NAMES)),
         };
         if rate.is_some_and(|rate| !(1..=MAX_RATE).contains(&rate)) {
             return Err(E::custom(format_args!("{name} must be from 1 to {MAX_RATE}")));
@@ -123,7 +123,7 @@ impl<'de> Deserialize<'de> for RateLimits {
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RateLimits, A::Error> {
                 let mut limits = RateLimits::default();
                 while let Some((name, RateValue(rate))) = map.next_entry::<String, RateValue>()? {
-                    limits.set(&name, rate)?;
+                    limits.set_limit(&name, rate)?;
                 }
                 Ok(limits)
             }
@@ -137,7 +137,7 @@ impl<'de> Deserialize<'de> for RateLimits {
                     let (name, value) = part
                         .split_once('=')
                         .ok_or_else(|| E::invalid_value(de::Unexpected::Str(part), &self))?;
-                    limits.set(name, Some(parse_rate(value)?))?;
+                    limits.set_limit(name, Some(parse_rate(value)?))?;
                 }
                 Ok(limits)
             }
@@ -193,7 +193,8 @@ pub struct LimitExceeded {
     pub retry_after_ms: u64,
 }
 
-/// A token bucket, stored as the tokens consumed and not yet refilled for each limit.
+/// A token bucket for the read, write and byte limits. Tracks consumed tokens instead of available
+/// tokens, so zero means full.
 #[derive(Clone, Copy, Debug, Default)]
 struct TokenBucket {
     consumed_tokens: [f64; 3],
@@ -213,7 +214,7 @@ impl TokenBucket {
         }
     }
 
-    fn check(&self, limits: &RateLimits, usage: Usage) -> Result<(), LimitExceeded> {
+    fn check_capacity(&self, limits: &RateLimits, usage: Usage) -> Result<(), LimitExceeded> {
         let requested_tokens = [
             usage.reads,
             usage.writes,
@@ -229,12 +230,12 @@ impl TokenBucket {
             // Cap the required tokens at the capacity, so that a full bucket admits a request of
             // any size.
             let required_tokens = (requested_tokens[index] as f64).min(capacity);
-            let deficit = required_tokens - (capacity - self.consumed_tokens[index]);
-            if deficit > 0.0 {
+            let missing_tokens = required_tokens - (capacity - self.consumed_tokens[index]);
+            if missing_tokens > 0.0 {
                 return Err(LimitExceeded {
                     limit: LIMIT_NAMES[index],
                     rate,
-                    retry_after_ms: (deficit * 1000.0 / rate as f64).ceil() as u64,
+                    retry_after_ms: (missing_tokens * 1000.0 / rate as f64).ceil() as u64,
                 });
             }
         }
@@ -264,9 +265,9 @@ impl TokenBuckets {
         now_ms: u64,
     ) -> Result<(), (usize, LimitExceeded)> {
         for (index, (id, limits, usage)) in charges.iter().enumerate() {
-            let bucket = self.bucket(*id, now_ms);
+            let bucket = self.get_or_create_bucket(*id, now_ms);
             bucket.refill(limits, now_ms);
-            bucket.check(limits, *usage).map_err(|exceeded| (index, exceeded))?;
+            bucket.check_capacity(limits, *usage).map_err(|exceeded| (index, exceeded))?;
         }
         self.charge(charges, now_ms);
         Ok(())
@@ -275,13 +276,13 @@ impl TokenBuckets {
     /// Charges usage unconditionally, such as usage that was not known at admission.
     pub fn charge(&mut self, charges: &[BucketCharge], now_ms: u64) {
         for (id, _, usage) in charges {
-            let bucket = self.bucket(*id, now_ms);
+            let bucket = self.get_or_create_bucket(*id, now_ms);
             bucket.consume(*usage);
             bucket.unreported_usage.add(*usage);
         }
     }
 
-    fn bucket(&mut self, id: BucketId, now_ms: u64) -> &mut TokenBucket {
+    fn get_or_create_bucket(&mut self, id: BucketId, now_ms: u64) -> &mut TokenBucket {
         if self.0.len() >= MAX_BUCKETS && !self.0.contains_key(&id) {
             self.evict_fullest();
         }
@@ -290,9 +291,9 @@ impl TokenBuckets {
 
     fn evict_fullest(&mut self) {
         let buckets = self.0.iter();
-        let fullest_bucket = buckets.min_by(|(_, one), (_, other)| {
+        let fullest_bucket = buckets.min_by(|(_, left_bucket), (_, right_bucket)| {
             let consumed_tokens = |bucket: &TokenBucket| bucket.consumed_tokens.iter().sum::<f64>();
-            consumed_tokens(one).total_cmp(&consumed_tokens(other))
+            consumed_tokens(left_bucket).total_cmp(&consumed_tokens(right_bucket))
         });
         if let Some(id) = fullest_bucket.map(|(id, _)| *id) {
             self.0.remove(&id);
@@ -316,7 +317,7 @@ impl TokenBuckets {
     /// Deducts another node's reported usage from the local buckets.
     pub fn apply_usage_report(&mut self, usage_report: &[(BucketId, Usage)], now_ms: u64) {
         for (id, usage) in usage_report.iter().take(MAX_REPORTED_BUCKETS) {
-            self.bucket(*id, now_ms).consume(*usage);
+            self.get_or_create_bucket(*id, now_ms).consume(*usage);
         }
     }
 }
@@ -342,34 +343,42 @@ mod tests {
         limits: RateLimits,
         time_range_ms: std::ops::Range<u64>,
     ) -> u64 {
-        let mut count = 0;
+        let mut admitted_count = 0;
         for now_ms in time_range_ms {
             for node in nodes.iter_mut() {
-                count += u64::from(node.admit(&[(TABLE, limits, read_usage(1))], now_ms).is_ok());
+                admitted_count +=
+                    u64::from(node.admit(&[(TABLE, limits, read_usage(1))], now_ms).is_ok());
             }
             if now_ms.is_multiple_of(1000) {
                 let reports: Vec<_> =
                     nodes.iter_mut().map(TokenBuckets::take_usage_report).collect();
                 for (sender, usage_report) in reports.iter().enumerate() {
-                    let others =
+                    let other_nodes =
                         nodes.iter_mut().enumerate().filter(|(receiver, _)| *receiver != sender);
-                    others.for_each(|(_, node)| node.apply_usage_report(usage_report, now_ms));
+                    other_nodes.for_each(|(_, node)| node.apply_usage_report(usage_report, now_ms));
                 }
             }
         }
-        count
+        admitted_count
     }
 
     #[test]
     fn rate_limit_is_cluster_wide() {
-        for count in [1, 3] {
+        for node_count in [1, 3] {
             let mut nodes: Vec<TokenBuckets> =
-                (0..count).map(|_| TokenBuckets::default()).collect();
-            // The initial burst capacity is consumed first.
-            let burst = count_admitted(&mut nodes, read_limit(100), 0..20_000);
-            assert!(burst <= 100 * 30 + 1000 * count, "{burst}");
-            let sustained = count_admitted(&mut nodes, read_limit(100), 20_000..80_000);
-            assert!((5_000..=6_600).contains(&sustained), "{sustained} of 6,000 at {count} nodes");
+                (0..node_count).map(|_| TokenBuckets::default()).collect();
+            // Run for 20 seconds to use up the initial burst capacity before measuring the
+            // sustained rate.
+            let admitted_during_burst = count_admitted(&mut nodes, read_limit(100), 0..20_000);
+            assert!(
+                admitted_during_burst <= 100 * 30 + 1000 * node_count,
+                "{admitted_during_burst}"
+            );
+            let admitted_after_burst = count_admitted(&mut nodes, read_limit(100), 20_000..80_000);
+            assert!(
+                (5_000..=6_600).contains(&admitted_after_burst),
+                "{admitted_after_burst} of 6,000 at {node_count} nodes"
+            );
         }
     }
 
@@ -379,11 +388,11 @@ mod tests {
         let mut admit_reads =
             |count, now_ms| buckets.admit(&[(TABLE, read_limit(10), read_usage(count))], now_ms);
         assert_eq!(admit_reads(1000, 0), Ok(()));
-        let (index, exceeded) = admit_reads(1, 0).expect_err("limit exceeded");
-        assert_eq!((index, exceeded.limit, exceeded.rate), (0, "reads_per_second", 10));
+        let (index, limit_error) = admit_reads(1, 0).expect_err("limit exceeded");
+        assert_eq!((index, limit_error.limit, limit_error.rate), (0, "reads_per_second", 10));
         // 1,000 reads against a capacity of 100 leave a debt of 900. At 10 per second it is repaid
         // after 90 s, and one more token takes 100 ms.
-        assert_eq!(exceeded.retry_after_ms, 90_100);
+        assert_eq!(limit_error.retry_after_ms, 90_100);
         assert!(admit_reads(1, 90_099).is_err());
         assert_eq!(admit_reads(1, 90_100), Ok(()));
     }
@@ -391,9 +400,12 @@ mod tests {
     #[test]
     fn rejected_request_charges_no_bucket() {
         let mut buckets = TokenBuckets::default();
-        let other = BucketId(2);
+        let other_bucket_id = BucketId(2);
         let charges_for_both_buckets = |count| {
-            [(other, read_limit(10), read_usage(count)), (TABLE, read_limit(1), read_usage(count))]
+            [
+                (other_bucket_id, read_limit(10), read_usage(count)),
+                (TABLE, read_limit(1), read_usage(count)),
+            ]
         };
         assert_eq!(buckets.admit(&charges_for_both_buckets(10), 0), Ok(()));
         for _ in 0..100 {
@@ -404,8 +416,8 @@ mod tests {
         assert_eq!(buckets.admit(&charges_for_both_buckets(90)[..1], 0), Ok(()));
         assert!(buckets.admit(&charges_for_both_buckets(1)[..1], 0).is_err());
         // Writes are limited separately from reads.
-        let write = Usage { writes: 1, ..Usage::default() };
-        assert_eq!(buckets.admit(&[(TABLE, read_limit(1), write)], 0), Ok(()));
+        let write_usage = Usage { writes: 1, ..Usage::default() };
+        assert_eq!(buckets.admit(&[(TABLE, read_limit(1), write_usage)], 0), Ok(()));
     }
 
     #[test]
@@ -423,12 +435,12 @@ mod tests {
         assert_eq!(parse("\"none\"").expect("none"), RateLimits::default());
         let serialized = serde_json::to_string(&read_and_byte_limits).expect("JSON");
         assert_eq!(parse(&serialized).expect("the same"), read_and_byte_limits);
-        for invalid in [r#"{"reads": 1}"#, r#"{"reads_per_second": 0}"#, "3", "\"100\""] {
-            assert!(parse(invalid).is_err(), "{invalid}");
+        for invalid_json in [r#"{"reads": 1}"#, r#"{"reads_per_second": 0}"#, "3", "\"100\""] {
+            assert!(parse(invalid_json).is_err(), "{invalid_json}");
         }
         assert!(
-            read_and_byte_limits.are_within(&read_limit(100))
-                && !read_limit(100).are_within(&read_and_byte_limits)
+            read_and_byte_limits.is_at_least_as_strict_as(&read_limit(100))
+                && !read_limit(100).is_at_least_as_strict_as(&read_and_byte_limits)
         );
     }
 

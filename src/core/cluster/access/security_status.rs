@@ -11,7 +11,7 @@ pub enum AuthMode {
     /// Authentication is off.
     #[default]
     Off,
-    /// Unauthenticated requests are served, and counted.
+    /// Unauthenticated requests are counted but still served.
     Warn,
     /// Unauthenticated requests are rejected.
     Enforce,
@@ -47,7 +47,7 @@ impl SecurityStatus {
     /// Returns the fingerprints of the configured secrets in hex, for display.
     pub fn fingerprints(&self) -> Vec<String> {
         let configured_fingerprints =
-            self.secret_fingerprints.iter().filter(|secret| **secret != 0);
-        configured_fingerprints.map(|secret| format!("{secret:08x}")).collect()
+            self.secret_fingerprints.iter().filter(|fingerprint| **fingerprint != 0);
+        configured_fingerprints.map(|fingerprint| format!("{fingerprint:08x}")).collect()
     }
 }

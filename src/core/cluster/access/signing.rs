@@ -41,13 +41,13 @@ impl EncryptedSecret {
         pads.iter().find_map(decrypt)
     }
 
-    /// Re-encrypts the signing secret with each of `pads`. Other ciphertexts are kept only if
-    /// `is_used` accepts their cluster secret's fingerprint. Returns `None` if no pad can decrypt
-    /// the signing secret.
+    /// Re-encrypts the signing secret with each one-time pad in `pads`. Keeps an existing
+    /// ciphertext only if `is_used` reports that the ciphertext's cluster secret is still in use.
+    /// Returns `None` if no pad can decrypt the signing secret.
     pub fn reencrypted(&self, pads: &[OneTimePad], is_used: impl Fn(u32) -> bool) -> Option<Self> {
         let mut reencrypted = EncryptedSecret::new(&self.decrypt(pads)?, pads);
-        let still_used = self.0.iter().filter(|(fingerprint, _)| is_used(**fingerprint));
-        reencrypted.0.extend(still_used);
+        let retained_ciphertexts = self.0.iter().filter(|(fingerprint, _)| is_used(**fingerprint));
+        reencrypted.0.extend(retained_ciphertexts);
         Some(reencrypted)
     }
 
@@ -106,13 +106,19 @@ mod tests {
             encrypted_with_both.reencrypted(&[old_pad], |_| true).as_ref(),
             Some(&encrypted_with_both)
         );
-        let new_only = encrypted_with_both
+        let encrypted_with_new_only = encrypted_with_both
             .reencrypted(&[new_pad], |fingerprint| fingerprint == 2)
             .expect("the secret decrypts");
         assert_eq!(
-            (new_only.decrypt(&[old_pad]), new_only.decrypt(&[new_pad])),
+            (
+                encrypted_with_new_only.decrypt(&[old_pad]),
+                encrypted_with_new_only.decrypt(&[new_pad])
+            ),
             (None, Some(secret))
         );
-        assert_eq!(EncryptedSecret::from_json(&new_only.to_json()), Some(new_only));
+        assert_eq!(
+            EncryptedSecret::from_json(&encrypted_with_new_only.to_json()),
+            Some(encrypted_with_new_only)
+        );
     }
 }

@@ -38,8 +38,10 @@ impl TableApi {
 
 /// Converts a DynamoDB index into a native index definition, with typed fields such as `N:price`.
 fn index_definition_for(index: &Index) -> (Arc<str>, IndexDefinition) {
-    let field = |key: &KeyAttribute| Arc::from(format!("{}:{}", key.type_name, key.name));
-    let (partition, sort) = (field(&index.keys.partition), index.keys.sort.as_ref().map(field));
+    let typed_field_name =
+        |key: &KeyAttribute| Arc::from(format!("{}:{}", key.type_name, key.name));
+    let (partition, sort) =
+        (typed_field_name(&index.keys.partition), index.keys.sort.as_ref().map(typed_field_name));
     let (lookup_field, sort_field) = match (index.is_local, sort) {
         (true, Some(sort)) => (sort, None),
         (_, sort) => (partition, sort),
@@ -75,7 +77,7 @@ impl TableDefinition {
         };
         let (indexes, is_native) = (&self.indexes.0, self.api.is_default());
         let Some(schema) = &self.schema else {
-            let typed_index = indexes.iter().find(|(_, index)| index.is_typed());
+            let typed_index = indexes.iter().find(|(_, index)| index.uses_typed_attributes());
             return match (is_native, indexes.len(), typed_index) {
                 (false, ..) => reject("api", "CreateTable of that API creates such tables".into()),
                 (_, _, Some((name, _))) => reject(

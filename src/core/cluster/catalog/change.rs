@@ -23,8 +23,8 @@ pub enum CatalogChange {
     SetTable {
         name: Arc<str>,
         definition: TableDefinition,
-        /// The table definition that the operator had read. If set, only the settings in which
-        /// `definition` differs from this base are updated.
+        /// The table definition as the operator read it before editing. If set, only the settings
+        /// that the operator edited are updated.
         base: Option<Box<TableDefinition>>,
     },
     /// Drops a table.
@@ -142,18 +142,18 @@ const MAX_RECONCILERS_IN_ERROR: usize = 16;
 fn format_table_list(tables: &[Arc<str>]) -> String {
     let names: Vec<&str> = tables.iter().take(MAX_TABLES_IN_ERROR).map(AsRef::as_ref).collect();
     let noun = if tables.len() == 1 { "table" } else { "tables" };
-    let more = match tables.len().saturating_sub(MAX_TABLES_IN_ERROR) {
+    let omitted_tables = match tables.len().saturating_sub(MAX_TABLES_IN_ERROR) {
         0 => String::new(),
-        more => format!(" and {more} more"),
+        omitted_tables => format!(" and {omitted_tables} more"),
     };
-    format!("the {noun} {}{more}", names.join(", "))
+    format!("the {noun} {}{omitted_tables}", names.join(", "))
 }
 
 fn pronoun_for(tables: &[Arc<str>]) -> &'static str {
     if tables.len() == 1 { "it" } else { "them" }
 }
 
-fn too_many_versions(name: &str) -> CatalogChangeError {
+fn too_many_versions_error(name: &str) -> CatalogChangeError {
     CatalogChangeError::InvalidModule(format!(
         "{name:?} has {MAX_MODULE_VERSIONS} versions, and tables pin them all; unpin one, or \
          upload under another name"
@@ -183,9 +183,8 @@ impl CatalogChange {
         }
     }
 
-    /// Returns whether the change must reach a majority of nodes to succeed. False for creating or
-    /// updating an access key, which instead reports the nodes that have not acknowledged the
-    /// change.
+    /// Returns whether the catalog change must reach a majority of nodes to succeed. Only creating
+    /// or updating an access key succeeds without a majority.
     pub fn needs_majority(&self) -> bool {
         !matches!(self, CatalogChange::SetKey { .. })
     }
@@ -244,10 +243,11 @@ impl Catalog {
                 Ok(vec![module.digest])
             }
             CatalogChange::DeleteReconciler { name } => {
-                let existing = self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
+                let existing_reconciler =
+                    self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
                 let is_built_in =
                     |module: &ModuleInfo| module.lawfulness == LawCheckResult::BuiltIn;
-                if existing.modules.iter().any(is_built_in) {
+                if existing_reconciler.modules.iter().any(is_built_in) {
                     return Err(CatalogChangeError::BuiltIn { name: name.clone() });
                 }
                 let tables: Vec<Arc<str>> = self.tables_using(name).cloned().collect();
@@ -314,18 +314,19 @@ impl Catalog {
         name: &Arc<str>,
         digest: Option<Digest>,
     ) -> Result<&ModuleInfo, CatalogChangeError> {
-        let existing = self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
+        let existing_reconciler =
+            self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
         let no_previous_version = || CatalogChangeError::NoPreviousVersion { name: name.clone() };
         let digest = match digest {
             Some(digest) => digest,
             None => self.previous_digest(name).ok_or_else(no_previous_version)?,
         };
-        let module = existing.module(digest);
+        let module = existing_reconciler.module(digest);
         module.ok_or(CatalogChangeError::NoSuchReconciler)
     }
 
-    /// Rejects `module` as a reconciler's current version if it is incompatible with a table that
-    /// would use it.
+    /// Checks that `module` is compatible with every table that uses the current version of
+    /// reconciler `name`.
     fn check_module_fits_tables(
         &self,
         name: &str,
@@ -363,13 +364,14 @@ impl Catalog {
             }
             CatalogChange::DeleteTable { name } => outcome.was_changed = self.delete_table(name),
             CatalogChange::SetReconciler { name, module } => {
-                outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
+                outcome.previous_digest =
+                    self.reconciler(name).map(|existing_reconciler| existing_reconciler.current);
                 outcome.was_created = outcome.previous_digest.is_none();
                 outcome.current_digest = Some(module.digest);
                 outcome.was_changed = outcome.previous_digest != outcome.current_digest;
                 if outcome.was_changed {
                     if !self.set_reconciler(name, module.clone()) {
-                        return Err(too_many_versions(name));
+                        return Err(too_many_versions_error(name));
                     }
                     self.record_deployment(
                         name,
@@ -380,20 +382,23 @@ impl Catalog {
                 }
             }
             CatalogChange::AddModule { name, module } => {
-                let existing = self.reconciler(name);
-                outcome.previous_digest = existing.map(|existing| existing.current);
-                outcome.was_created = existing.is_none();
+                let existing_reconciler = self.reconciler(name);
+                outcome.previous_digest =
+                    existing_reconciler.map(|existing_reconciler| existing_reconciler.current);
+                outcome.was_created = existing_reconciler.is_none();
                 outcome.current_digest = outcome.previous_digest.or(Some(module.digest));
-                outcome.was_changed =
-                    existing.is_none_or(|existing| existing.module(module.digest).is_none());
+                outcome.was_changed = existing_reconciler.is_none_or(|existing_reconciler| {
+                    existing_reconciler.module(module.digest).is_none()
+                });
                 if outcome.was_changed
                     && !self.add_module(name, module.clone(), outcome.previous_digest)
                 {
-                    return Err(too_many_versions(name));
+                    return Err(too_many_versions_error(name));
                 }
             }
             CatalogChange::RollBack { name, .. } => {
-                outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
+                outcome.previous_digest =
+                    self.reconciler(name).map(|existing_reconciler| existing_reconciler.current);
                 outcome.current_digest = required_modules.first().copied();
                 outcome.was_changed = outcome.previous_digest != outcome.current_digest;
                 if let Some(digest) = outcome.current_digest.filter(|_| outcome.was_changed) {
@@ -407,7 +412,8 @@ impl Catalog {
                 }
             }
             CatalogChange::DeleteReconciler { name } => {
-                outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
+                outcome.previous_digest =
+                    self.reconciler(name).map(|existing_reconciler| existing_reconciler.current);
                 outcome.was_changed = self.delete_reconciler(name);
                 self.merge_histories(&Catalog::default());
             }

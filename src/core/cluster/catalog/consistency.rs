@@ -79,9 +79,9 @@ impl TableDefinition {
         }
         let defaults = TableDefinition::default();
         // Accept `quorum = "strict"`, which is redundant for a strict table.
-        let actual = self.all_as_json();
+        let actual = self.to_json_with_all_settings();
         let expected = TableDefinition { strict: self.strict, ..defaults };
-        let expected = expected.all_as_json();
+        let expected = expected.to_json_with_all_settings();
         if let Some(key) =
             EVENTUAL_ONLY_SETTINGS.iter().find(|key| actual.get(**key) != expected.get(**key))
         {

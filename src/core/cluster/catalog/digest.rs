@@ -44,9 +44,9 @@ impl FromStr for Digest {
             return Err(DigestError);
         }
         let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| DigestError)?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| DigestError)?;
+        for (byte, hex_pair) in bytes.iter_mut().zip(hex.as_bytes().chunks(2)) {
+            let hex_pair = std::str::from_utf8(hex_pair).map_err(|_| DigestError)?;
+            *byte = u8::from_str_radix(hex_pair, 16).map_err(|_| DigestError)?;
         }
         Ok(Digest(bytes))
     }

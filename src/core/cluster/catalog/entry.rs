@@ -32,7 +32,8 @@ pub type Settings = BTreeMap<Arc<str>, Setting>;
 /// The versioned settings of one table or access key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CatalogEntry {
-    /// Starts at 1 and increases each time the name is recreated after a deletion.
+    /// Creation counter: starts at 1 and increases each time a deleted entry is recreated under the
+    /// same name.
     pub generation: u64,
     /// Counts changes since the entry was last created. 0 marks an initial value from a config
     /// file, which loses to any change by an operator.
@@ -87,38 +88,40 @@ impl CatalogEntry {
             }
             return remote_wins;
         }
-        let (Some(local), Some(remote)) = (&self.settings, &other.settings) else {
-            let changed = self.version < other.version;
+        let (Some(local_settings), Some(remote_settings)) = (&self.settings, &other.settings)
+        else {
+            let has_changed = self.version < other.version;
             self.version = self.version.max(other.version);
-            return changed;
+            return has_changed;
         };
-        let mut merged = local.clone();
-        for (name, setting) in remote {
-            if merged.get(name).is_none_or(|existing| existing < setting) {
-                merged.insert(name.clone(), setting.clone());
+        let mut merged_settings = local_settings.clone();
+        for (name, setting) in remote_settings {
+            if merged_settings.get(name).is_none_or(|existing| existing < setting) {
+                merged_settings.insert(name.clone(), setting.clone());
             }
         }
         // Give the merged entry a higher version than any input with different values, because
         // nodes running kinfold 0.1 adopt only the highest-versioned entry.
         let superseding_version = |entry: &CatalogEntry, settings: &Settings| {
-            let differs = !same_values(settings, &merged);
-            entry.version.saturating_add(u64::from(differs))
+            let values_differ = !same_values(settings, &merged_settings);
+            entry.version.saturating_add(u64::from(values_differ))
         };
-        let version = superseding_version(self, local).max(superseding_version(other, remote));
-        let changed = version != self.version || merged != *local;
+        let version = superseding_version(self, local_settings)
+            .max(superseding_version(other, remote_settings));
+        let has_changed = version != self.version || merged_settings != *local_settings;
         self.version = version;
-        self.settings = Some(merged);
-        changed
+        self.settings = Some(merged_settings);
+        has_changed
     }
 }
 
 /// Returns whether both maps have the same non-null values, ignoring versions.
-fn same_values(one: &Settings, other: &Settings) -> bool {
+fn same_values(left: &Settings, right: &Settings) -> bool {
     let values = |settings: &Settings| {
         let values = settings.iter().filter(|(_, setting)| &*setting.value != "null");
         values.map(|(name, setting)| (name.clone(), setting.value.clone())).collect::<Vec<_>>()
     };
-    values(one) == values(other)
+    values(left) == values(right)
 }
 
 #[cfg(test)]
@@ -137,9 +140,9 @@ mod tests {
         updated_entry
     }
 
-    fn merged(one: &CatalogEntry, other: &CatalogEntry) -> CatalogEntry {
-        let mut merged = one.clone();
-        merged.merge(other);
+    fn merged(left: &CatalogEntry, right: &CatalogEntry) -> CatalogEntry {
+        let mut merged = left.clone();
+        merged.merge(right);
         merged
     }
 
@@ -161,7 +164,8 @@ mod tests {
         assert!(merged_entry.version > a.version && merged_entry.version > b.version);
         assert_eq!(merged_entry, merged(&b, &a));
         assert_eq!(merged_entry, merged(&merged_entry, &a));
-        // A merge result that equals one of its inputs keeps that input's version.
+        // Merging an updated entry with the original entry returns the updated entry without
+        // incrementing its version.
         assert_eq!(merged(&a, &initial_entry()), a);
         assert_eq!(merged(&initial_entry(), &a), a);
     }

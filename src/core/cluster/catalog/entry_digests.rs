@@ -44,7 +44,8 @@ impl Catalog {
 
     /// Returns the digests of all entries, sorted.
     pub fn entry_digests(&self) -> Vec<EntryDigest> {
-        // Hash an encoding that all members support; otherwise their digests would never match.
+        // Encode entries in a format version that all members support, so that every member
+        // computes the same digests.
         let version = self.min_format_version.max(DELTA_FORMAT_VERSION);
         let tables = self.tables.iter().map(|(name, entry)| {
             entry.digest(version, || {
@@ -63,7 +64,8 @@ impl Catalog {
         entries
     }
 
-    /// Returns the hash of the entire catalog that releases since 0.2 compare.
+    /// Returns the hash of the entire catalog. Nodes running release 0.2 or later compare this hash
+    /// to detect differences.
     pub fn root_digest(&self) -> u64 {
         let content = (self.min_format_version, self.entry_digests());
         let bytes = postcard::to_stdvec(&content).expect("numbers encode into memory");
@@ -72,17 +74,21 @@ impl Catalog {
 
     /// Compares a peer's entry digests with the local ones. Returns the ids of the entries to send
     /// and of those to fetch. Both sets are empty if the peer sent no digests.
-    pub fn diff(&self, remote: &[EntryDigest]) -> (BTreeSet<u64>, BTreeSet<u64>) {
-        if remote.is_empty() {
+    pub fn diff(&self, remote_digests: &[EntryDigest]) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        if remote_digests.is_empty() {
             return Default::default();
         }
-        let local: BTreeSet<EntryDigest> = self.entry_digests().into_iter().collect();
-        let remote: BTreeSet<EntryDigest> = remote.iter().copied().collect();
-        let ids = |entries: &BTreeSet<EntryDigest>, others: &BTreeSet<EntryDigest>| {
+        let local_digests: BTreeSet<EntryDigest> = self.entry_digests().into_iter().collect();
+        let remote_digests: BTreeSet<EntryDigest> = remote_digests.iter().copied().collect();
+        let ids_only_in_first = |entries: &BTreeSet<EntryDigest>,
+                                 others: &BTreeSet<EntryDigest>| {
             let differing_entries = entries.difference(others);
             differing_entries.map(|(id, _)| *id).collect()
         };
-        (ids(&local, &remote), ids(&remote, &local))
+        (
+            ids_only_in_first(&local_digests, &remote_digests),
+            ids_only_in_first(&remote_digests, &local_digests),
+        )
     }
 
     /// Returns a catalog with only the entries in `ids`, plus the catalog-wide fields.

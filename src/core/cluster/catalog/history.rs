@@ -108,20 +108,20 @@ impl Catalog {
     /// Merges the reconciler histories of `other` into this catalog. Returns whether anything
     /// changed.
     pub(super) fn merge_histories(&mut self, other: &Catalog) -> bool {
-        let mut changed = false;
+        let mut has_changed = false;
         let mut names: Vec<Arc<str>> = other.histories.keys().cloned().collect();
         names.extend(self.histories.keys().cloned());
         for name in names {
             let previous_history = self.histories.get(&name).cloned();
-            if let Some(remote) = other.histories.get(&name) {
-                let local = self.histories.entry(name.clone()).or_default();
-                local.extend(remote.iter().cloned());
-                truncate_history(local);
+            if let Some(remote_history) = other.histories.get(&name) {
+                let local_history = self.histories.entry(name.clone()).or_default();
+                local_history.extend(remote_history.iter().cloned());
+                truncate_history(local_history);
             }
             self.prune_old_generations(&name);
-            changed |= previous_history != self.histories.get(&name).cloned();
+            has_changed |= previous_history != self.histories.get(&name).cloned();
         }
-        changed
+        has_changed
     }
 
     fn prune_old_generations(&mut self, name: &str) {

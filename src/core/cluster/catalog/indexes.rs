@@ -25,8 +25,8 @@ pub const MAX_INDEXES: usize = 20;
 /// Maximum length of an index's JSON pointer, in bytes. Kept small because every Raft group stores
 /// the pointer.
 const MAX_POINTER_BYTES: usize = 256;
-/// Internal settings that record the table version at which the history and each index were
-/// created. They are hidden from users.
+/// Names of hidden table settings that record the catalog entry version at which the change history
+/// was enabled and each index was created.
 const HISTORY_CREATED_SETTING: &str = "history born";
 const INDEXES_CREATED_SETTING: &str = "indexes born";
 
@@ -54,7 +54,7 @@ impl Indexes {
 }
 
 /// Returns whether `field` is a typed DynamoDB attribute, such as `N:price`.
-fn is_typed(field: &str) -> bool {
+fn is_typed_attribute(field: &str) -> bool {
     matches!(field.split_once(':'), Some(("S" | "N" | "B", _)))
 }
 
@@ -77,22 +77,25 @@ pub enum IndexError {
 fn parse_pointer(value: &Value) -> Result<Arc<str>, IndexError> {
     let is_pointer = |text: &&str| {
         let mut escapes = text.split('~').skip(1);
-        let is_escaped = escapes.all(|rest| rest.starts_with(['0', '1']));
-        (text.is_empty() || text.starts_with('/')) && is_escaped && text.len() <= MAX_POINTER_BYTES
+        let has_valid_escapes = escapes.all(|after_tilde| after_tilde.starts_with(['0', '1']));
+        (text.is_empty() || text.starts_with('/'))
+            && has_valid_escapes
+            && text.len() <= MAX_POINTER_BYTES
     };
-    let pointer = value.as_str().filter(|text| is_pointer(text) || is_typed(text));
+    let pointer = value.as_str().filter(|text| is_pointer(text) || is_typed_attribute(text));
     let pointer = pointer.map(Arc::from);
     pointer.ok_or_else(|| IndexError::InvalidPointer { value: value.clone() })
 }
 
 impl IndexDefinition {
     /// Returns whether the index uses typed DynamoDB attributes instead of JSON pointers.
-    pub(super) fn is_typed(&self) -> bool {
-        is_typed(&self.lookup_field) || self.sort_field.as_deref().is_some_and(is_typed)
+    pub(super) fn uses_typed_attributes(&self) -> bool {
+        is_typed_attribute(&self.lookup_field)
+            || self.sort_field.as_deref().is_some_and(is_typed_attribute)
     }
 
     fn parse(value: &Value) -> Result<Self, IndexError> {
-        let (keys, within) = match value.as_object() {
+        let (keys, local_flag) = match value.as_object() {
             None => (value, &Value::Null),
             Some(object) => match object.keys().find(|key| *key != "keys" && *key != "within") {
                 Some(key) => {
@@ -101,13 +104,13 @@ impl IndexDefinition {
                 None => (&value["keys"], &value["within"]),
             },
         };
-        let within = within.as_bool().or(within.is_null().then_some(false));
-        let is_local = within.ok_or(IndexError::InvalidWithin)?;
+        let local_flag = local_flag.as_bool().or(local_flag.is_null().then_some(false));
+        let is_local = local_flag.ok_or(IndexError::InvalidWithin)?;
         let keys = keys.as_array().map_or(std::slice::from_ref(keys), Vec::as_slice);
         match keys {
-            [first, rest @ ..] if rest.len() <= 1 => Ok(IndexDefinition {
-                lookup_field: parse_pointer(first)?,
-                sort_field: rest.first().map(parse_pointer).transpose()?,
+            [lookup_key, sort_keys @ ..] if sort_keys.len() <= 1 => Ok(IndexDefinition {
+                lookup_field: parse_pointer(lookup_key)?,
+                sort_field: sort_keys.first().map(parse_pointer).transpose()?,
                 is_local,
             }),
             _ => Err(IndexError::WrongKeyCount),
@@ -119,7 +122,7 @@ impl IndexDefinition {
             [&self.lookup_field].into_iter().chain(&self.sort_field).collect();
         match (self.is_local, &keys[..]) {
             (true, _) => json!({"keys": keys, "within": true}),
-            (false, [only]) => json!(only),
+            (false, [only_key]) => json!(only_key),
             (false, _) => json!(keys),
         }
     }
@@ -172,28 +175,31 @@ impl From<Indexes> for Value {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CreationVersions {
     /// The current version of the table's catalog entry.
-    pub revision: u64,
-    /// Whether an index or the history was added or dropped after the table was created.
-    pub has_changed: bool,
-    pub history: u64,
-    pub indexes: BTreeMap<Arc<str>, u64>,
+    pub entry_version: u64,
+    /// Whether a secondary index or the change history was added or removed after the table was
+    /// created.
+    pub changed_since_creation: bool,
+    pub history_version: u64,
+    pub index_versions: BTreeMap<Arc<str>, u64>,
 }
 
 impl CreationVersions {
-    /// Reads the creation versions from a table's catalog entry. Returns `None` if the table never
-    /// had a change history or an index.
+    /// Reads the catalog entry versions at which the table's indexes and change history were
+    /// created. Returns `None` if the table never had an index or a change history.
     pub(super) fn from_entry(entry: &CatalogEntry, definition: &TableDefinition) -> Option<Self> {
         let settings = entry.settings.as_ref()?;
         let [history, indexes] =
             [HISTORY_CREATED_SETTING, INDEXES_CREATED_SETTING].map(|name| settings.get(name));
-        let has_changed = history.is_some() || indexes.is_some();
-        let parse =
-            |created: &Setting| serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&created.value);
-        let recorded_versions = indexes.map(|created| parse(created).unwrap_or_default());
+        let changed_since_creation = history.is_some() || indexes.is_some();
+        let parse_versions = |creation_record: &Setting| {
+            serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&creation_record.value)
+        };
+        let recorded_versions =
+            indexes.map(|creation_record| parse_versions(creation_record).unwrap_or_default());
         // If an index has no recorded creation version, use the version of the `indexes` setting.
         // The record can be lost when concurrent changes are merged setting by setting.
         let last_changed_version = settings.get("indexes").map_or(0, |setting| setting.version);
-        let created = |name: &Arc<str>| {
+        let creation_record = |name: &Arc<str>| {
             let recorded_versions = recorded_versions.as_ref();
             (
                 name.clone(),
@@ -203,17 +209,19 @@ impl CreationVersions {
             )
         };
         let versions = CreationVersions {
-            revision: entry.version,
-            has_changed,
-            history: history.map_or(0, |created| created.version),
-            indexes: definition.indexes.0.keys().map(created).collect(),
+            entry_version: entry.version,
+            changed_since_creation,
+            history_version: history.map_or(0, |creation_record| creation_record.version),
+            index_versions: definition.indexes.0.keys().map(creation_record).collect(),
         };
-        let has_history_or_index = definition.history.is_some() || !versions.indexes.is_empty();
-        (has_history_or_index || has_changed).then_some(versions)
+        let has_history_or_index =
+            definition.history.is_some() || !versions.index_versions.is_empty();
+        (has_history_or_index || changed_since_creation).then_some(versions)
     }
 
-    /// Records in `entry` the creation versions of the indexes and change history that differ
-    /// between `before` and `after`. `self` holds the creation versions for `before`.
+    /// Records the current version of `entry` as the creation version of each index that is new or
+    /// redefined in `after`, and of the change history if it was toggled. Unchanged indexes keep
+    /// their versions from `self`.
     pub(super) fn record_changes(
         &self,
         entry: &mut CatalogEntry,
@@ -224,20 +232,23 @@ impl CreationVersions {
         let Some(settings) = &mut entry.settings else {
             return;
         };
-        let mut set = |name: &str, value: Value| {
+        let mut insert_setting = |name: &str, value: Value| {
             let value = value.to_string().into();
             settings.insert(name.into(), Setting { version, value });
         };
         if before.history.is_some() != after.history.is_some() {
-            set(HISTORY_CREATED_SETTING, json!(version));
+            insert_setting(HISTORY_CREATED_SETTING, json!(version));
         }
         if before.indexes != after.indexes {
-            let created = |(name, index): (&Arc<str>, &IndexDefinition)| {
+            let creation_version = |(name, index): (&Arc<str>, &IndexDefinition)| {
                 let is_unchanged = before.indexes.0.get(name) == Some(index);
-                let created = self.indexes.get(name).filter(|_| is_unchanged);
-                (name.to_string(), json!(created.unwrap_or(&version)))
+                let creation_version = self.index_versions.get(name).filter(|_| is_unchanged);
+                (name.to_string(), json!(creation_version.unwrap_or(&version)))
             };
-            set(INDEXES_CREATED_SETTING, after.indexes.0.iter().map(created).collect());
+            insert_setting(
+                INDEXES_CREATED_SETTING,
+                after.indexes.0.iter().map(creation_version).collect(),
+            );
         }
     }
 }
@@ -264,7 +275,7 @@ mod tests {
 
     #[test]
     fn invalid_indexes_return_specific_errors() {
-        let too_many: Value = (0..=MAX_INDEXES).map(|n| (n.to_string(), "/a")).collect();
+        let too_many_indexes: Value = (0..=MAX_INDEXES).map(|n| (n.to_string(), "/a")).collect();
         for (indexes, reason) in [
             (json!({"a": "email"}), "a: \"email\" is not a JSON pointer"),
             (json!({"a": "/e~"}), "not a JSON pointer"),
@@ -274,7 +285,7 @@ mod tests {
             (json!({"a": {"keys": "/a", "within": "yes"}}), "true or false"),
             (json!({"a b": "/a"}), "is not a valid name"),
             (json!(["/a"]), "by their names"),
-            (too_many, "20 at most"),
+            (too_many_indexes, "20 at most"),
         ] {
             let error = parse(indexes).expect_err(reason);
             assert!(error.starts_with("indexes: ") && error.contains(reason), "{error}");
@@ -284,17 +295,17 @@ mod tests {
     #[test]
     fn recreated_index_gets_new_creation_version() {
         let mut catalog = Catalog::default();
-        let mut set = |indexes: Value| {
+        let mut set_indexes = |indexes: Value| {
             catalog.set_table("t", parse(indexes).expect("fine"));
             let versions = catalog.resolve()["t"]
                 .creation_versions
                 .clone()
                 .expect("the table has had indexes");
-            versions.indexes.into_values().collect::<Vec<u64>>()
+            versions.index_versions.into_values().collect::<Vec<u64>>()
         };
-        assert_eq!(set(json!({"a": "/a", "b": "/b"})), [0, 0]);
-        assert_eq!(set(json!({"a": "/a", "c": "/c"})), [0, 2]);
-        assert_eq!(set(json!({"a": "/z", "b": "/b", "c": "/c"})), [3, 3, 2]);
-        assert!(set(json!({})).is_empty());
+        assert_eq!(set_indexes(json!({"a": "/a", "b": "/b"})), [0, 0]);
+        assert_eq!(set_indexes(json!({"a": "/a", "c": "/c"})), [0, 2]);
+        assert_eq!(set_indexes(json!({"a": "/z", "b": "/b", "c": "/c"})), [3, 3, 2]);
+        assert!(set_indexes(json!({})).is_empty());
     }
 }

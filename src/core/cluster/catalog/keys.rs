@@ -78,24 +78,24 @@ impl AccessKeys {
 
     /// Merges in the access keys of another catalog. Returns whether anything changed.
     pub(super) fn merge(&mut self, other: &AccessKeys) -> bool {
-        let mut changed = false;
-        for (id, remote) in &other.0 {
-            let Some(local) = self.0.get(id) else {
-                self.0.insert(*id, remote.clone());
-                changed = true;
+        let mut has_changed = false;
+        for (id, remote_entry) in &other.0 {
+            let Some(local_entry) = self.0.get(id) else {
+                self.0.insert(*id, remote_entry.clone());
+                has_changed = true;
                 continue;
             };
             // Fast path for the common case: equal digests mean equal entries.
-            if local.digest == remote.digest {
+            if local_entry.digest == remote_entry.digest {
                 continue;
             }
-            let mut entry = local.entry.clone();
-            if entry.merge(&remote.entry) {
+            let mut entry = local_entry.entry.clone();
+            if entry.merge(&remote_entry.entry) {
                 self.0.insert(*id, Arc::new(KeyEntry::new(*id, entry)));
-                changed = true;
+                has_changed = true;
             }
         }
-        changed
+        has_changed
     }
 
     fn set(&mut self, id: KeyId, key: &AccessKey) {
@@ -117,9 +117,9 @@ impl Catalog {
 
     /// Returns the access keys that are not revoked, in id order, including expired ones.
     pub fn keys(&self) -> impl Iterator<Item = (KeyId, &AccessKey)> {
-        let stored = self.keys.0.iter();
-        stored
-            .filter_map(|(id, stored)| Some((*id, stored.key.as_ref()?)))
+        let key_entries = self.keys.0.iter();
+        key_entries
+            .filter_map(|(id, key_entries)| Some((*id, key_entries.key.as_ref()?)))
             .filter(|(_, key)| !self.is_effectively_revoked(key))
     }
 
@@ -132,7 +132,7 @@ impl Catalog {
         let mut created_at_us = key.created_at_us;
         for parent in self.ancestors(key.created_by) {
             if parent.is_revoked {
-                return !parent.keeps_children || created_at_us > parent.created_at_us;
+                return !parent.child_keys_stay_valid || created_at_us > parent.created_at_us;
             }
             created_at_us = parent.created_at_us;
         }
@@ -142,12 +142,13 @@ impl Catalog {
     /// Returns an access key's chain of creators, parent first. The chain stops at a revoked access
     /// key, whose creator is no longer recorded.
     fn ancestors(&self, created_by: KeyCreator) -> impl Iterator<Item = &AccessKey> {
-        let key = |created_by: KeyCreator| match created_by {
+        let creator_key = |created_by: KeyCreator| match created_by {
             KeyCreator::Key(id) => self.key(id),
             KeyCreator::ClusterSecret => None,
         };
-        let ancestors =
-            std::iter::successors(key(created_by), move |parent| key(parent.created_by));
+        let ancestors = std::iter::successors(creator_key(created_by), move |parent| {
+            creator_key(parent.created_by)
+        });
         ancestors.take(MAX_DELEGATION_DEPTH)
     }
 
@@ -160,14 +161,14 @@ impl Catalog {
                 children.entry(parent).or_default().push(id);
             }
         }
-        let mut visited = BTreeSet::new();
-        let mut remaining: Vec<KeyId> = ids.into_iter().collect();
-        while let Some(id) = remaining.pop() {
-            if visited.insert(id) {
-                remaining.extend(children.get(&id).into_iter().flatten());
+        let mut visited_ids = BTreeSet::new();
+        let mut pending_ids: Vec<KeyId> = ids.into_iter().collect();
+        while let Some(id) = pending_ids.pop() {
+            if visited_ids.insert(id) {
+                pending_ids.extend(children.get(&id).into_iter().flatten());
             }
         }
-        visited
+        visited_ids
     }
 
     /// Checks the preconditions for creating an access key (`created_by` is set) or updating one
@@ -203,15 +204,15 @@ impl Catalog {
         base: Option<&AccessKey>,
         key: &AccessKey,
     ) -> ChangeOutcome {
-        let current = self.key(id);
+        let current_key = self.key(id);
         // Apply only the caller's edits, to preserve concurrent changes to the access key's other
         // settings.
-        let key = match (current, base) {
-            (Some(current), Some(base)) => current.with_changes(base, key),
+        let key = match (current_key, base) {
+            (Some(current_key), Some(base)) => current_key.with_changes(base, key),
             _ => key.clone(),
         };
-        let was_created = current.is_none();
-        let was_changed = current != Some(&key);
+        let was_created = current_key.is_none();
+        let was_changed = current_key != Some(&key);
         if was_changed {
             self.require_format_version(KEYS_FORMAT_VERSION);
             self.keys.set(id, &key);
@@ -275,7 +276,7 @@ mod tests {
             created_at_us: 1,
             limits: Default::default(),
             is_revoked: false,
-            keeps_children: false,
+            child_keys_stay_valid: false,
             signing_secret: None,
         })
     }
@@ -288,7 +289,7 @@ mod tests {
         catalog.apply(&change, &ChangeOrigin { at_us: 1, node_name })
     }
 
-    fn set(
+    fn set_access_key(
         catalog: &mut Catalog,
         id: KeyId,
         key: Box<AccessKey>,
@@ -306,8 +307,11 @@ mod tests {
 
     fn catalog_with_key() -> Catalog {
         let mut catalog = Catalog::default();
-        let result =
-            set(&mut catalog, SHOP_KEY_ID, key("shop", "read:carts", KeyCreator::ClusterSecret));
+        let result = set_access_key(
+            &mut catalog,
+            SHOP_KEY_ID,
+            key("shop", "read:carts", KeyCreator::ClusterSecret),
+        );
         assert!(result.expect("below the key limit").was_created);
         catalog
     }
@@ -317,56 +321,65 @@ mod tests {
         let (mut revoked_catalog, mut updated_catalog) = (catalog_with_key(), catalog_with_key());
         assert!(revoke(&mut revoked_catalog, [SHOP_KEY_ID]));
         for grant_text in ["read:*", "write:*", "read,write:*"] {
-            set(
+            set_access_key(
                 &mut updated_catalog,
                 SHOP_KEY_ID,
                 key("shop", grant_text, KeyCreator::ClusterSecret),
             )
             .expect("the key is active");
         }
-        let mut merged = revoked_catalog.clone();
-        merged.merge(&updated_catalog);
+        let mut merged_catalog = revoked_catalog.clone();
+        merged_catalog.merge(&updated_catalog);
         updated_catalog.merge(&revoked_catalog);
-        assert_eq!(merged, updated_catalog);
-        let stored_key = merged.key(SHOP_KEY_ID).expect("revoked keys are retained");
+        assert_eq!(merged_catalog, updated_catalog);
+        let stored_key = merged_catalog.key(SHOP_KEY_ID).expect("revoked keys are retained");
         assert!(stored_key.is_revoked && stored_key.matches_secret(&Secret([7; 32])));
-        assert_eq!(merged.keys().count(), 0);
-        assert!(!revoke(&mut merged, [SHOP_KEY_ID]), "already revoked");
-        let recreate = CatalogChange::SetKey {
+        assert_eq!(merged_catalog.keys().count(), 0);
+        assert!(!revoke(&mut merged_catalog, [SHOP_KEY_ID]), "already revoked");
+        let recreate_change = CatalogChange::SetKey {
             id: SHOP_KEY_ID,
             key: key("shop", "read:*", KeyCreator::ClusterSecret),
             base: None,
         };
-        assert_eq!(apply(&mut merged, recreate), Err(CatalogChangeError::KeyExists));
+        assert_eq!(apply(&mut merged_catalog, recreate_change), Err(CatalogChangeError::KeyExists));
         let stale_update = CatalogChange::SetKey {
             id: SHOP_KEY_ID,
             key: key("shop", "read:*", KeyCreator::ClusterSecret),
             base: Some(key("shop", "read:carts", KeyCreator::ClusterSecret)),
         };
-        assert_eq!(apply(&mut merged, stale_update), Err(CatalogChangeError::NoSuchKey));
+        assert_eq!(apply(&mut merged_catalog, stale_update), Err(CatalogChangeError::NoSuchKey));
     }
 
     #[test]
     fn concurrent_changes_to_different_settings_both_survive() {
-        let (mut one, mut other) = (catalog_with_key(), catalog_with_key());
+        let (mut first_catalog, mut second_catalog) = (catalog_with_key(), catalog_with_key());
         let base = key("shop", "read:carts", KeyCreator::ClusterSecret);
-        set(&mut one, SHOP_KEY_ID, key("till", "read:carts", KeyCreator::ClusterSecret))
-            .expect("the key is active");
+        set_access_key(
+            &mut first_catalog,
+            SHOP_KEY_ID,
+            key("till", "read:carts", KeyCreator::ClusterSecret),
+        )
+        .expect("the key is active");
         let mut expiring_key = base.clone();
         expiring_key.expires_at_us = Some(9);
-        set(&mut other, SHOP_KEY_ID, expiring_key.clone()).expect("the key is active");
-        one.merge(&other);
-        let merged = one.key(SHOP_KEY_ID).expect("the key is active");
-        assert_eq!((&*merged.name, merged.expires_at_us), ("till", Some(9)));
+        set_access_key(&mut second_catalog, SHOP_KEY_ID, expiring_key.clone())
+            .expect("the key is active");
+        first_catalog.merge(&second_catalog);
+        let merged_key = first_catalog.key(SHOP_KEY_ID).expect("the key is active");
+        assert_eq!((&*merged_key.name, merged_key.expires_at_us), ("till", Some(9)));
         // The rename and the expiry change also both survive on a single node, when the second
         // change is based on a stale read.
         let mut single_node = catalog_with_key();
-        set(&mut single_node, SHOP_KEY_ID, key("till", "read:carts", KeyCreator::ClusterSecret))
-            .expect("the key is active");
+        set_access_key(
+            &mut single_node,
+            SHOP_KEY_ID,
+            key("till", "read:carts", KeyCreator::ClusterSecret),
+        )
+        .expect("the key is active");
         let stale_update =
             CatalogChange::SetKey { id: SHOP_KEY_ID, key: expiring_key, base: Some(base) };
         apply(&mut single_node, stale_update).expect("the key is active");
-        assert_eq!(single_node.key(SHOP_KEY_ID), Some(merged));
+        assert_eq!(single_node.key(SHOP_KEY_ID), Some(merged_key));
     }
 
     #[test]
@@ -375,13 +388,14 @@ mod tests {
         let ids: Vec<KeyId> = (2..6).map(|number| KeyId([number; 10])).collect();
         let parents = [SHOP_KEY_ID, ids[0], ids[1]].map(KeyCreator::Key);
         for (id, parent) in ids.iter().zip(parents.into_iter().chain([KeyCreator::ClusterSecret])) {
-            set(&mut catalog, *id, key("made", "read:carts", parent)).expect("below the key limit");
+            set_access_key(&mut catalog, *id, key("made", "read:carts", parent))
+                .expect("below the key limit");
         }
         let descendants = catalog.with_descendants([SHOP_KEY_ID]);
         assert_eq!(descendants, BTreeSet::from([SHOP_KEY_ID, ids[0], ids[1], ids[2]]));
         assert!(revoke(&mut catalog, descendants));
-        let remaining: Vec<KeyId> = catalog.keys().map(|(id, _)| id).collect();
-        assert_eq!(remaining, [ids[3]]);
+        let active_key_ids: Vec<KeyId> = catalog.keys().map(|(id, _)| id).collect();
+        assert_eq!(active_key_ids, [ids[3]]);
     }
 
     #[test]
@@ -399,7 +413,7 @@ mod tests {
             for (id, parent) in ids.into_iter().zip([SHOP_KEY_ID, ids[0]]) {
                 let mut key = key("child", "read:carts", KeyCreator::Key(parent));
                 key.created_at_us = created_at_us;
-                set(&mut stale_node, id, key).expect("below the key limit");
+                set_access_key(&mut stale_node, id, key).expect("below the key limit");
             }
             revoking_node.merge(&stale_node);
             assert_eq!(
@@ -418,7 +432,8 @@ mod tests {
         let mut parent = SHOP_KEY_ID;
         for number in 0..MAX_DELEGATION_DEPTH + 3 {
             let id = KeyId([10 + number as u8; 10]);
-            let result = set(&mut catalog, id, key("one", "read:carts", KeyCreator::Key(parent)));
+            let result =
+                set_access_key(&mut catalog, id, key("one", "read:carts", KeyCreator::Key(parent)));
             assert_eq!(result.is_ok(), number + 1 < MAX_DELEGATION_DEPTH, "{number}");
             if result.is_err() {
                 break;
@@ -433,11 +448,11 @@ mod tests {
         assert_eq!(catalog.min_format_version(), KEYS_FORMAT_VERSION);
         assert!(format::encode(&catalog, format::FIRST_VERSION).is_err());
         let delta = catalog.delta_for_keys([SHOP_KEY_ID]);
-        let mut other = Catalog::default();
-        assert!(other.merge(&delta) && !other.merge(&delta));
-        assert_eq!(other, catalog);
-        let (local, remote) = Catalog::default().diff(&catalog.entry_digests());
-        assert!(local.is_empty() && remote.len() == 1);
-        assert_eq!(catalog.subset(&remote), catalog);
+        let mut peer_catalog = Catalog::default();
+        assert!(peer_catalog.merge(&delta) && !peer_catalog.merge(&delta));
+        assert_eq!(peer_catalog, catalog);
+        let (ids_to_send, ids_to_fetch) = Catalog::default().diff(&catalog.entry_digests());
+        assert!(ids_to_send.is_empty() && ids_to_fetch.len() == 1);
+        assert_eq!(catalog.subset(&ids_to_fetch), catalog);
     }
 }

@@ -7,15 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Digest, Register, Table, TableDefinition};
 
-/// The format version that introduced strict-only and editable data type modules.
+/// The format version that introduced the module kinds [`ModuleKind::StrictType`] and
+/// [`ModuleKind::EditableType`].
 pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
 
-/// The kind that a module declares; see `wit/reconciler.wit`.
+/// The role that a WASM module declares: merging values, or applying operations to a data type. See
+/// `wit/reconciler.wit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ModuleKind {
     /// Merges the values that clients write.
     Reconciler,
-    /// Merges states and applies operations. Clients never write values directly.
+    /// A CRDT module: merges replica states and applies client operations. Clients never write
+    /// values directly.
     DataType,
     /// Applies operations in strict tables only, because its states cannot be merged. Introduced in
     /// format version 5; see [`ReconcilerDefinition::for_format_version`].
@@ -31,8 +34,8 @@ impl ModuleKind {
         self != ModuleKind::Reconciler
     }
 
-    /// Returns the feature name to report if nodes are too old for this module kind, or `None` if
-    /// all releases support it.
+    /// Returns the feature name to show in the error when some nodes run a release without this
+    /// module kind. Returns `None` if all releases support the kind.
     pub(crate) fn gated_feature(self) -> Option<&'static str> {
         match self {
             ModuleKind::Reconciler | ModuleKind::DataType => None,
@@ -57,7 +60,8 @@ impl ModuleKind {
 pub enum LawCheckResult {
     /// No counterexample was found in `cases` test cases.
     NoCounterexample { cases: u64 },
-    /// The laws could not be checked, because the module rejected all sample values.
+    /// The merge laws (such as commutativity) could not be checked, because the module rejected all
+    /// sample values.
     Unchecked,
     /// The module violates the merge law named `law`. The upload was accepted anyway, but the
     /// module merges siblings only on read.
@@ -144,16 +148,16 @@ impl ReconcilerDefinition {
         if self.modules.iter().all(is_supported) {
             return Some(Cow::Borrowed(self));
         }
-        let mut filtered = self.clone();
-        filtered.modules.retain(is_supported);
-        filtered.module(self.current)?;
-        Some(Cow::Owned(filtered))
+        let mut filtered_definition = self.clone();
+        filtered_definition.modules.retain(is_supported);
+        filtered_definition.module(self.current)?;
+        Some(Cow::Owned(filtered_definition))
     }
 }
 
 impl Catalog {
-    /// Returns the name of a feature that the table's reconciler uses and older releases lack, if
-    /// any; see [`ModuleKind::gated_feature`].
+    /// Returns the name of a module feature that the table's reconciler needs but older releases do
+    /// not support, or `None` if there is no such feature.
     pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<&'static str> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
         let mut modules = reconciler.value.as_ref()?.modules.iter();
@@ -178,8 +182,8 @@ impl Table {
 }
 
 impl Register<ReconcilerDefinition> {
-    /// Returns the register restricted to what format `version` can represent, or `None` if that
-    /// format cannot represent the current module. A deleted register is always representable.
+    /// Returns this reconciler entry without the modules that format `version` cannot encode.
+    /// Returns `None` if the current module is one of those.
     pub(crate) fn for_format_version(
         &self,
         version: u32,

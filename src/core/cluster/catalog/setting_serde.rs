@@ -146,8 +146,8 @@ pub(super) mod duration {
         deserialize_in_range(deserializer, &allowed_range_ms, advice)
     }
 
-    /// Deserializes a duration in the `allowed` range, or `None` for `"never"`. Errors include
-    /// `advice`.
+    /// Deserializes a duration within `allowed_range_ms`, or `None` for `"never"`. Error messages
+    /// end with `advice`.
     pub fn deserialize_in_range<'de, D: Deserializer<'de>>(
         deserializer: D,
         allowed_range_ms: &RangeInclusive<u64>,

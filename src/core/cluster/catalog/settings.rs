@@ -46,8 +46,8 @@ pub struct TableDefinition {
     pub reconciler_digest: Option<Digest>,
     #[serde(deserialize_with = "setting_serde::bytes")]
     pub max_value_bytes: u64,
-    /// Stored siblings are merged when there would be more than this many. Defaults to 16, or 1 if
-    /// the module asks to merge on every write.
+    /// Sibling count above which a write merges the item's stored siblings. Defaults to 16, or to 1
+    /// if the module requests merging on every write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fold_above: Option<u32>,
     pub max_siblings: u32,
@@ -172,8 +172,8 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "n",
         min_version: FIRST_VERSION,
-        // The maximum is the length of a ring's preference lists. `n` may exceed the current number
-        // of nodes.
+        // Limit the replication factor `n` to 16, the length of the ring's preference lists. `n`
+        // may exceed the current number of nodes.
         kind: SettingType::Number { max: 16 },
         help: "Number of replicas of each item",
     },
@@ -336,11 +336,11 @@ impl TableDefinition {
         self.required_format().map_or(format::FIRST_VERSION, |(_, min_version)| min_version)
     }
 
-    /// Returns the newest non-default setting and the format version that introduced it, or `None`
-    /// if all releases support the definition.
+    /// Among the settings with non-default values, returns the one that needs the highest format
+    /// version, along with that version. Returns `None` if all releases support the definition.
     pub fn required_format(&self) -> Option<(Arc<str>, u32)> {
-        let defaults = table_spec::to_values(&TableDefinition::default());
-        let values = table_spec::to_values(self).into_iter();
+        let defaults = table_spec::to_setting_values(&TableDefinition::default());
+        let values = table_spec::to_setting_values(self).into_iter();
         values
             .filter(|value| !defaults.contains(value))
             .filter_map(|(name, _)| Some((table_spec::setting_format_version(&name)?, name)))

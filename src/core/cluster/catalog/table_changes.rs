@@ -38,14 +38,15 @@ pub fn apply(
         // Clear the pinned module digest, which belongs to the previous reconciler.
         merged_settings.remove(RECONCILER_DIGEST_SETTING);
     }
-    let is_different = |requested| requested != current.consistency;
-    if Consistency::from_settings(&merged_settings).is_some_and(is_different) {
+    let changes_consistency = |requested_consistency| requested_consistency != current.consistency;
+    if Consistency::from_settings(&merged_settings).is_some_and(changes_consistency) {
         return Err(TableSpecError::immutable_consistency(current));
     }
     TableDefinition::from_json(merged_settings)
 }
 
-/// Rejects an unknown setting name. Needed for `null` values, which later validation never sees.
+/// Rejects an unknown setting name. Called for settings that a patch resets with `null`, because
+/// those are removed before the definition is validated.
 fn check_setting_name(key: &str) -> Result<(), TableSpecError> {
     let single_setting = SettingsPatch::from_iter([(key.to_owned(), Value::Null)]);
     match TableDefinition::from_json(single_setting) {
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
     use crate::catalog::{Digest, QuorumSize};
 
-    fn changes(value: Value) -> SettingsPatch {
+    fn patch_from_json(value: Value) -> SettingsPatch {
         match value {
             Value::Object(changes) => changes,
             other => panic!("{other} is not an object"),
@@ -108,26 +109,29 @@ mod tests {
     #[test]
     fn patch_preserves_other_settings() {
         let patched_definition =
-            apply(&pinned_definition(), changes(json!({"w": 1, "fold_above": null})));
+            apply(&pinned_definition(), patch_from_json(json!({"w": 1, "fold_above": null})));
         let expected =
             TableDefinition { w: QuorumSize::Count(1), fold_above: None, ..pinned_definition() };
         assert_eq!(patched_definition, Ok(expected));
         assert_eq!(apply(&pinned_definition(), SettingsPatch::new()), Ok(pinned_definition()));
-        let same = apply(&pinned_definition(), changes(json!({"reconciler": "lww"})));
-        assert_eq!(same, Ok(pinned_definition()), "the digest stays pinned");
+        let unchanged_definition =
+            apply(&pinned_definition(), patch_from_json(json!({"reconciler": "lww"})));
+        assert_eq!(unchanged_definition, Ok(pinned_definition()), "the digest stays pinned");
     }
 
     #[test]
     fn changing_reconciler_clears_pinned_digest() {
-        for other in [json!("or-set"), json!("none"), Value::Null] {
-            let patched_definition =
-                apply(&pinned_definition(), changes(json!({ "reconciler": other })));
+        for new_reconciler in [json!("or-set"), json!("none"), Value::Null] {
+            let patched_definition = apply(
+                &pinned_definition(),
+                patch_from_json(json!({ "reconciler": new_reconciler })),
+            );
             assert_eq!(patched_definition.expect("fine").reconciler_digest, None);
         }
         let reconciler_and_digest =
             json!({"reconciler": "or-set", "reconciler_digest": Digest::of(b"").to_string()});
         let patched_definition =
-            apply(&pinned_definition(), changes(reconciler_and_digest)).expect("fine");
+            apply(&pinned_definition(), patch_from_json(reconciler_and_digest)).expect("fine");
         assert_eq!(patched_definition.reconciler_digest, Some(Digest::of(b"")));
     }
 
@@ -139,30 +143,33 @@ mod tests {
             (json!({"n": 3}), "w: 4 is not in"),
             (json!({"w": "most"}), "w: "),
         ] {
-            let error =
-                apply(&pinned_definition(), changes(invalid_patch.clone())).expect_err("refused");
+            let error = apply(&pinned_definition(), patch_from_json(invalid_patch.clone()))
+                .expect_err("refused");
             assert!(error.to_string().starts_with(expected_prefix), "{invalid_patch}: {error}");
         }
     }
 
     #[test]
     fn consistency_is_immutable() {
-        let strict =
+        let strict_definition =
             TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
-        let current = [pinned_definition(), strict.clone()];
-        for (current, other) in [
+        let current = [pinned_definition(), strict_definition.clone()];
+        for (current, new_consistency) in [
             (&current[0], json!("strict")),
             (&current[1], json!("eventual")),
             (&current[1], Value::Null),
         ] {
-            let error = apply(current, changes(json!({ "consistency": other })));
+            let error = apply(current, patch_from_json(json!({ "consistency": new_consistency })));
             let error = error.expect_err("fixed").to_string();
             assert!(error.starts_with("consistency: it is fixed"), "{error}");
         }
-        let same = json!({"consistency": "strict", "r": "quorum", "max_value_bytes": 9});
-        let same = apply(&strict, changes(same)).expect("fine");
-        assert_eq!((same.is_strict(), same.max_value_bytes), (true, 9));
-        let error = apply(&strict, changes(json!({"r": 2}))).expect_err("no such thing");
+        let same_consistency =
+            json!({"consistency": "strict", "r": "quorum", "max_value_bytes": 9});
+        let same_consistency =
+            apply(&strict_definition, patch_from_json(same_consistency)).expect("fine");
+        assert_eq!((same_consistency.is_strict(), same_consistency.max_value_bytes), (true, 9));
+        let error =
+            apply(&strict_definition, patch_from_json(json!({"r": 2}))).expect_err("no such thing");
         assert!(error.to_string().starts_with("r: has no effect"));
     }
 

@@ -50,9 +50,10 @@ impl TableEntry {
     /// Creates an entry with the given `generation` (creation counter of the name) and `version`
     /// (change counter). A `definition` of `None` marks a dropped table.
     pub(crate) fn new(generation: u64, version: u64, definition: Option<TableDefinition>) -> Self {
-        let values = definition.as_ref().map(table_spec::to_values);
+        let values = definition.as_ref().map(table_spec::to_setting_values);
         let values = values.into_iter().flatten().filter(|(name, value)| {
-            // Keep null values only for the settings that release 0.1 writes; see `to_values`.
+            // Omit unset (`null`) settings that were added after release 0.1, so that the entry
+            // matches what a 0.1 node would write.
             &**value != "null"
                 || table_spec::setting_format_version(name) == Some(format::FIRST_VERSION)
         });
@@ -75,10 +76,14 @@ impl TableEntry {
     }
 
     /// Returns the entry's digest for format `version`, calling `compute` if it is not cached.
-    pub(super) fn digest(&self, version: u32, compute: impl Fn() -> EntryDigest) -> EntryDigest {
-        match self.0.digest.get_or_init(|| (version, compute())) {
+    pub(super) fn digest(
+        &self,
+        version: u32,
+        compute_digest: impl Fn() -> EntryDigest,
+    ) -> EntryDigest {
+        match self.0.digest.get_or_init(|| (version, compute_digest())) {
             (cached_version, digest) if *cached_version == version => *digest,
-            _ => compute(),
+            _ => compute_digest(),
         }
     }
 
@@ -94,9 +99,9 @@ impl TableEntry {
     /// definition if `base` is `None`.
     pub(super) fn set(&mut self, base: Option<&TableDefinition>, definition: &TableDefinition) {
         let table = self.make_mut();
-        let mut values = table_spec::to_values(definition);
+        let mut values = table_spec::to_setting_values(definition);
         if let (Some(current), Some(settings)) = (&table.definition, &mut table.entry.settings) {
-            let before = table_spec::to_values(base.unwrap_or(current));
+            let before = table_spec::to_setting_values(base.unwrap_or(current));
             let is_changed = |value: &NamedValue| !before.contains(value);
             // Write `reconciler` and `reconciler_digest` together if either changes, because a
             // pinned digest is valid only for one reconciler.
@@ -120,8 +125,8 @@ impl TableEntry {
         }
     }
 
-    /// Removes the settings that fail `is_supported`. Used for entries from an older release, which
-    /// cannot have set them.
+    /// Removes the settings for which `is_supported` is false. Used for entries received from an
+    /// older release that does not know those settings.
     pub(crate) fn retain_settings(&mut self, is_supported: impl Fn(&str) -> bool) {
         if let Some(settings) = &mut self.make_mut().entry.settings {
             settings.retain(|name, _| is_supported(name));
@@ -139,11 +144,11 @@ impl TableEntry {
             return false;
         }
         let table = self.make_mut();
-        let changed = table.entry.merge(&other.0.entry);
-        if changed {
+        let has_changed = table.entry.merge(&other.0.entry);
+        if has_changed {
             table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
         }
-        changed
+        has_changed
     }
 }
 

@@ -31,11 +31,11 @@ pub fn setting_format_version(setting: &str) -> Option<u32> {
 ///
 /// A setting added after 0.1 is also `null` if it has its default value. Release 0.1 omits such
 /// settings, and that must not count as a difference.
-pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
-    let mut object = definition.to_json();
+pub(super) fn to_setting_values(definition: &TableDefinition) -> Vec<NamedValue> {
+    let mut settings_json = definition.to_json();
     let defaults = TableDefinition::default().to_json();
     let values = SETTINGS.iter().map(|SettingInfo { name, min_version, .. }| {
-        let value = object.remove(*name);
+        let value = settings_json.remove(*name);
         let explicit_value = value.filter(|value| {
             *min_version == format::FIRST_VERSION || defaults.get(*name) != Some(value)
         });
@@ -57,7 +57,7 @@ pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
     let definition = loop {
         match parse_unvalidated(object.clone()) {
             Ok(definition) => break definition,
-            // Each iteration removes one unparsable setting.
+            // Drop the unparsable setting and retry, so that the setting takes its default value.
             Err(TableSpecError::InvalidSetting { key, .. }) if object.remove(&key).is_some() => {}
             Err(_) => break TableDefinition::default(),
         }
@@ -67,7 +67,7 @@ pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
 
 /// Returns the definition without the settings that release 0.1 does not support.
 pub fn without_newer_settings(definition: &TableDefinition) -> TableDefinition {
-    let mut values = to_values(definition);
+    let mut values = to_setting_values(definition);
     values.retain(|(name, _)| setting_format_version(name) == Some(format::FIRST_VERSION));
     from_settings(&CatalogEntry::new(1, 1, values).settings.unwrap_or_default())
 }
@@ -165,14 +165,14 @@ fn clamp_to_valid(definition: TableDefinition) -> TableDefinition {
         Some(schema) => definition.with_schema(schema),
         None => definition,
     };
-    let mut object = definition.normalized().to_json();
+    let mut settings_json = definition.normalized().to_json();
     // `n` is clamped first, because it is the upper bound of `r` and `w`.
     for setting in SETTINGS {
-        if let Some((given, max)) = numeric_value_and_max(setting, &object) {
-            object.insert(setting.name.to_owned(), given.clamp(1, max).into());
+        if let Some((setting_value, max)) = numeric_value_and_max(setting, &settings_json) {
+            settings_json.insert(setting.name.to_owned(), setting_value.clamp(1, max).into());
         }
     }
-    let mut clamped_definition = parse_unvalidated(object).unwrap_or_default();
+    let mut clamped_definition = parse_unvalidated(settings_json).unwrap_or_default();
     if clamped_definition.reconciler.is_none() {
         clamped_definition.reconciler_digest = None;
     }
@@ -196,7 +196,7 @@ impl TableDefinition {
 
     /// Serializes the definition to the JSON object that [`Self::from_json`] accepts.
     pub fn to_json(&self) -> Map<String, Value> {
-        let mut object = self.all_as_json();
+        let mut object = self.to_json_with_all_settings();
         if self.is_strict() {
             EVENTUAL_ONLY_SETTINGS.iter().for_each(|key| drop(object.remove(*key)));
         }
@@ -204,7 +204,7 @@ impl TableDefinition {
     }
 
     /// Serializes the definition, including settings that do not apply to its consistency model.
-    pub(super) fn all_as_json(&self) -> Map<String, Value> {
+    pub(super) fn to_json_with_all_settings(&self) -> Map<String, Value> {
         match serde_json::to_value(self) {
             Ok(Value::Object(object)) => object,
             other => unreachable!("a struct of plain fields is a JSON object: {other:?}"),
@@ -348,7 +348,7 @@ mod tests {
             fold_above: Some(2),
             ..TableDefinition::default()
         };
-        let entry = CatalogEntry::new(1, 1, to_values(&pinned_definition));
+        let entry = CatalogEntry::new(1, 1, to_setting_values(&pinned_definition));
         let settings = entry.settings.expect("the entry is not deleted");
         assert_eq!(settings.len(), SETTINGS.len());
         assert_eq!(from_settings(&settings), pinned_definition);

@@ -1,4 +1,5 @@
-//! Tests catalog changes, merging, version eviction and compatibility with older releases.
+//! Tests catalog changes, merging, eviction of old module versions, and compatibility with older
+//! releases.
 
 use std::collections::BTreeSet;
 
@@ -10,22 +11,22 @@ fn definition(n: u32) -> TableDefinition {
 
 #[test]
 fn update_wins_over_config_proposal_and_drop_over_update() {
-    let mut from_config = Catalog::default();
-    from_config.propose_table("carts", definition(3));
-    let mut updated_catalog = from_config.clone();
+    let mut config_catalog = Catalog::default();
+    config_catalog.propose_table("carts", definition(3));
+    let mut updated_catalog = config_catalog.clone();
     updated_catalog.set_table("carts", definition(5));
-    let mut catalog_after_drop = from_config.clone();
+    let mut catalog_after_drop = config_catalog.clone();
     assert!(catalog_after_drop.delete_table("carts"));
 
-    let mut merged = updated_catalog.clone();
-    assert!(!merged.merge(&from_config));
-    assert_eq!(merged.table("carts"), Some(&definition(5)));
-    assert!(merged.merge(&catalog_after_drop));
-    assert_eq!(merged.table("carts"), None);
-    let mut reverse_order = catalog_after_drop.clone();
-    reverse_order.merge(&updated_catalog);
-    reverse_order.merge(&from_config);
-    assert_eq!(merged, reverse_order);
+    let mut merged_catalog = updated_catalog.clone();
+    assert!(!merged_catalog.merge(&config_catalog));
+    assert_eq!(merged_catalog.table("carts"), Some(&definition(5)));
+    assert!(merged_catalog.merge(&catalog_after_drop));
+    assert_eq!(merged_catalog.table("carts"), None);
+    let mut merged_in_reverse = catalog_after_drop.clone();
+    merged_in_reverse.merge(&updated_catalog);
+    merged_in_reverse.merge(&config_catalog);
+    assert_eq!(merged_catalog, merged_in_reverse);
 }
 
 #[test]
@@ -40,9 +41,9 @@ fn recreated_table_gets_new_id() {
     assert_ne!(first_id, recreated_id);
     assert!(!catalog.merge(&old_catalog), "an old generation is ignored");
     // Two nodes that create the same table concurrently get the same table id.
-    let mut other_node = Catalog::default();
-    other_node.set_table("carts", definition(5));
-    assert_eq!(other_node.resolve()["carts"].id, first_id);
+    let mut peer_catalog = Catalog::default();
+    peer_catalog.set_table("carts", definition(5));
+    assert_eq!(peer_catalog.resolve()["carts"].id, first_id);
 }
 
 #[test]
@@ -60,14 +61,14 @@ fn concurrent_changes_converge() {
     assert_eq!(a_then_b.legacy_digest(), b_then_a.legacy_digest());
 }
 
-fn module(text: &str) -> ModuleInfo {
+fn module(module_content: &str) -> ModuleInfo {
     ModuleInfo {
-        digest: Digest::of(text.as_bytes()),
-        size_bytes: text.len() as u64,
+        digest: Digest::of(module_content.as_bytes()),
+        size_bytes: module_content.len() as u64,
         kind: ModuleKind::Reconciler,
         eager: false,
         summary: "".into(),
-        version: text.into(),
+        version: module_content.into(),
         lawfulness: LawCheckResult::Unchecked,
         built_in: false,
     }
@@ -78,15 +79,20 @@ fn origin(at_us: u64) -> ChangeOrigin {
     ChangeOrigin { at_us, node_name }
 }
 
-fn upload(catalog: &mut Catalog, name: &str, text: &str, at_us: u64) -> ChangeOutcome {
-    let change = CatalogChange::SetReconciler { name: name.into(), module: module(text) };
+fn upload_module(
+    catalog: &mut Catalog,
+    name: &str,
+    module_content: &str,
+    at_us: u64,
+) -> ChangeOutcome {
+    let change = CatalogChange::SetReconciler { name: name.into(), module: module(module_content) };
     catalog.apply(&change, &origin(at_us)).unwrap()
 }
 
-fn table(reconciler: &str, pin: Option<&str>) -> TableDefinition {
+fn table_with_reconciler(reconciler: &str, pinned_module: Option<&str>) -> TableDefinition {
     TableDefinition {
         reconciler: Some(reconciler.into()),
-        reconciler_digest: pin.map(|text| Digest::of(text.as_bytes())),
+        reconciler_digest: pinned_module.map(|text| Digest::of(text.as_bytes())),
         ..TableDefinition::default()
     }
 }
@@ -99,12 +105,13 @@ fn set_table_change(name: &str, definition: TableDefinition) -> CatalogChange {
 fn rollback_restores_previous_version_and_keeps_pins() {
     let mut catalog = Catalog::default();
     for (at_us, text) in [(1, "one"), (2, "two"), (3, "three")] {
-        assert!(upload(&mut catalog, "mine", text, at_us).was_changed);
+        assert!(upload_module(&mut catalog, "mine", text, at_us).was_changed);
     }
-    assert!(!upload(&mut catalog, "mine", "three", 4).was_changed);
-    let pinned_table_change = set_table_change("pinned", table("mine", Some("three")));
+    assert!(!upload_module(&mut catalog, "mine", "three", 4).was_changed);
+    let pinned_table_change =
+        set_table_change("pinned", table_with_reconciler("mine", Some("three")));
     catalog.apply(&pinned_table_change, &origin(4)).unwrap();
-    let unpinned_table_change = set_table_change("floating", table("mine", None));
+    let unpinned_table_change = set_table_change("floating", table_with_reconciler("mine", None));
     catalog.apply(&unpinned_table_change, &origin(4)).unwrap();
 
     let mut roll_back = |digest, at_us| {
@@ -133,11 +140,11 @@ fn rollback_restores_previous_version_and_keeps_pins() {
 #[test]
 fn oldest_unpinned_module_version_is_evicted() {
     let mut catalog = Catalog::default();
-    upload(&mut catalog, "mine", "pinned", 0);
-    let pin = set_table_change("t", table("mine", Some("pinned")));
-    catalog.apply(&pin, &origin(0)).unwrap();
+    upload_module(&mut catalog, "mine", "pinned", 0);
+    let pinned_table_change = set_table_change("t", table_with_reconciler("mine", Some("pinned")));
+    catalog.apply(&pinned_table_change, &origin(0)).unwrap();
     for number in 0..2 * MAX_MODULE_VERSIONS as u64 {
-        upload(&mut catalog, "mine", &number.to_string(), number + 1);
+        upload_module(&mut catalog, "mine", &number.to_string(), number + 1);
     }
     let reconciler = catalog.reconciler("mine").unwrap();
     assert_eq!(reconciler.modules.len(), MAX_MODULE_VERSIONS);
@@ -150,11 +157,11 @@ fn oldest_unpinned_module_version_is_evicted() {
 #[test]
 fn reconciler_in_use_cannot_be_deleted() {
     let mut catalog = Catalog::default();
-    upload(&mut catalog, "mine", "one", 1);
-    let before = catalog.clone();
-    catalog.apply(&set_table_change("t", table("mine", None)), &origin(2)).unwrap();
-    let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
-    let error = catalog.apply(&delete, &origin(3)).unwrap_err();
+    upload_module(&mut catalog, "mine", "one", 1);
+    let old_catalog = catalog.clone();
+    catalog.apply(&set_table_change("t", table_with_reconciler("mine", None)), &origin(2)).unwrap();
+    let delete_change = CatalogChange::DeleteReconciler { name: "mine".into() };
+    let error = catalog.apply(&delete_change, &origin(3)).unwrap_err();
     assert_eq!(
         error.to_string(),
         "the reconciler \"mine\" is used by the table t; give it another reconciler, or delete \
@@ -162,27 +169,32 @@ fn reconciler_in_use_cannot_be_deleted() {
     );
     let drop_table = CatalogChange::DeleteTable { name: "t".into() };
     catalog.apply(&drop_table, &origin(4)).unwrap();
-    assert!(catalog.apply(&delete, &origin(5)).unwrap().was_changed);
+    assert!(catalog.apply(&delete_change, &origin(5)).unwrap().was_changed);
     assert_eq!(catalog.reconciler("mine"), None);
     assert_eq!(catalog.history("mine").count(), 0);
-    assert_eq!(catalog.apply(&delete, &origin(6)), Err(CatalogChangeError::NoSuchReconciler));
+    assert_eq!(
+        catalog.apply(&delete_change, &origin(6)),
+        Err(CatalogChangeError::NoSuchReconciler)
+    );
 
     // Merging with an older catalog does not resurrect the reconciler, in either order.
-    let mut merged = catalog.clone();
-    assert!(!merged.merge(&before));
-    let mut reverse_order = before.clone();
-    reverse_order.merge(&catalog);
-    assert_eq!(reverse_order.reconciler("mine"), None);
-    assert_eq!(reverse_order.history("mine").count(), 0);
+    let mut merged_catalog = catalog.clone();
+    assert!(!merged_catalog.merge(&old_catalog));
+    let mut merged_in_reverse = old_catalog.clone();
+    merged_in_reverse.merge(&catalog);
+    assert_eq!(merged_in_reverse.reconciler("mine"), None);
+    assert_eq!(merged_in_reverse.history("mine").count(), 0);
 
     // Another node concurrently creates a table that uses the deleted reconciler.
-    let mut other_node = before;
-    other_node.apply(&set_table_change("u", table("mine", None)), &origin(7)).unwrap();
-    merged.merge(&other_node);
-    let orphaned_table = &merged.resolve()["u"];
+    let mut peer_catalog = old_catalog;
+    peer_catalog
+        .apply(&set_table_change("u", table_with_reconciler("mine", None)), &origin(7))
+        .unwrap();
+    merged_catalog.merge(&peer_catalog);
+    let orphaned_table = &merged_catalog.resolve()["u"];
     assert!(orphaned_table.reconciler_deleted && orphaned_table.module.is_none());
-    upload(&mut merged, "mine", "two", 8);
-    let repaired_table = &merged.resolve()["u"];
+    upload_module(&mut merged_catalog, "mine", "two", 8);
+    let repaired_table = &merged_catalog.resolve()["u"];
     assert!(!repaired_table.reconciler_deleted && repaired_table.module.is_some());
 }
 
@@ -192,8 +204,8 @@ fn built_in_reconciler_cannot_be_deleted() {
     let mut built_in = module("lww");
     built_in.lawfulness = LawCheckResult::BuiltIn;
     catalog.propose_reconciler("lww", built_in);
-    upload(&mut catalog, "lww", "other", 1);
-    upload(&mut catalog, "lww", "lww", 2);
+    upload_module(&mut catalog, "lww", "other", 1);
+    upload_module(&mut catalog, "lww", "lww", 2);
     let delete = CatalogChange::DeleteReconciler { name: "lww".into() };
     assert!(matches!(catalog.apply(&delete, &origin(3)), Err(CatalogChangeError::BuiltIn { .. })));
 }
@@ -201,11 +213,11 @@ fn built_in_reconciler_cannot_be_deleted() {
 #[test]
 fn histories_merge_in_any_order() {
     let mut base = Catalog::default();
-    upload(&mut base, "mine", "one", 1);
+    upload_module(&mut base, "mine", "one", 1);
     let (mut a, mut b) = (base.clone(), base);
     for number in 0..70 {
-        upload(&mut a, "mine", &format!("a{number}"), 10 + 2 * number);
-        upload(&mut b, "mine", &format!("b{number}"), 11 + 2 * number);
+        upload_module(&mut a, "mine", &format!("a{number}"), 10 + 2 * number);
+        upload_module(&mut b, "mine", &format!("b{number}"), 11 + 2 * number);
     }
     let mut a_then_b = a.clone();
     assert!(a_then_b.merge(&b));
@@ -219,14 +231,14 @@ fn histories_merge_in_any_order() {
 #[test]
 fn delta_contains_table_and_its_reconciler_only() {
     let mut catalog = Catalog::default();
-    upload(&mut catalog, "mine", "one", 1);
-    upload(&mut catalog, "other", "two", 1);
-    let change = set_table_change("t", table("mine", None));
+    upload_module(&mut catalog, "mine", "one", 1);
+    upload_module(&mut catalog, "other", "two", 1);
+    let change = set_table_change("t", table_with_reconciler("mine", None));
     catalog.apply(&change, &origin(2)).unwrap();
-    let mut other_node = Catalog::default();
-    assert!(other_node.merge(&catalog.delta_for(&change)));
-    assert!(other_node.resolve()["t"].module.is_some());
-    assert_eq!(other_node.reconciler("other"), None);
+    let mut peer_catalog = Catalog::default();
+    assert!(peer_catalog.merge(&catalog.delta_for(&change)));
+    assert!(peer_catalog.resolve()["t"].module.is_some());
+    assert_eq!(peer_catalog.reconciler("other"), None);
 }
 
 #[test]
@@ -235,12 +247,12 @@ fn catalog_sync_sends_only_differing_entries() {
     for number in 0..1000 {
         a.set_table(&format!("t{number}"), definition(3));
     }
-    upload(&mut a, "mine", "one", 1);
+    upload_module(&mut a, "mine", "one", 1);
     let mut b = a.clone();
     assert_eq!(a.root_digest(), b.root_digest());
     a.set_table("t7", definition(5));
     b.set_table("new", definition(4));
-    upload(&mut b, "mine", "two", 2);
+    upload_module(&mut b, "mine", "two", 2);
     assert_ne!(a.root_digest(), b.root_digest());
 
     // Simulate a gossip exchange: b compares a's digests, then both merge the differing entries.
@@ -262,19 +274,20 @@ fn catalog_sync_sends_only_differing_entries() {
 #[test]
 fn concurrent_changes_keep_pinned_digest_with_its_reconciler() {
     let mut a = Catalog::default();
-    a.set_table("t", table("mine", Some("one")));
+    a.set_table("t", table_with_reconciler("mine", Some("one")));
     let mut b = a.clone();
-    // One node changes the table's reconciler while the other pins a version of the old one.
-    a.set_table("t", table("other", None));
-    b.set_table("t", table("mine", Some("two")));
+    // One node switches the table to another reconciler, while the other node pins a module version
+    // of the old reconciler.
+    a.set_table("t", table_with_reconciler("other", None));
+    b.set_table("t", table_with_reconciler("mine", Some("two")));
     let mut updated_definition = b.table("t").cloned().unwrap();
     updated_definition.max_siblings = 7;
     b.set_table("t", updated_definition);
-    let mut merged = a.clone();
-    merged.merge(&b);
+    let mut merged_catalog = a.clone();
+    merged_catalog.merge(&b);
     b.merge(&a);
-    assert_eq!(merged, b);
-    let combined = merged.table("t").unwrap();
+    assert_eq!(merged_catalog, b);
+    let combined = merged_catalog.table("t").unwrap();
     assert_eq!(combined.max_siblings, 7);
     let has_original_reconciler = combined.reconciler.as_deref() == Some("mine");
     assert!(combined.reconciler_digest.is_none() || has_original_reconciler, "{combined:?}");
@@ -286,60 +299,61 @@ fn merged_definition_supersedes_both_inputs_in_0_1_format() {
     base.set_table("t", definition(3));
     let (mut a, mut b) = (base.clone(), base);
     a.set_table("t", definition(4));
-    let strict = TableDefinition { strict: true, ..definition(3) };
-    b.set_table("t", strict);
+    let strict_quorum_definition = TableDefinition { strict: true, ..definition(3) };
+    b.set_table("t", strict_quorum_definition);
     let legacy_version = |catalog: &Catalog| {
         let bytes = format::encode(catalog, format::FIRST_VERSION).expect("nothing in it is new");
         let decoded: Catalog = format::decode(&bytes, format::FIRST_VERSION).expect("0.1 reads it");
         decoded.tables["t"].entry().version
     };
-    let mut combined = a.clone();
-    combined.merge(&b);
-    // Release 0.1 adopts the definition with the highest version.
+    let mut merged_catalog = a.clone();
+    merged_catalog.merge(&b);
+    // Check that the merged table definition has the highest catalog entry version, because release
+    // 0.1 keeps only the highest one.
     assert!(
-        legacy_version(&combined) > legacy_version(&a)
-            && legacy_version(&combined) > legacy_version(&b)
+        legacy_version(&merged_catalog) > legacy_version(&a)
+            && legacy_version(&merged_catalog) > legacy_version(&b)
     );
-    assert!(combined.table("t").is_some_and(|table| table.strict && table.n == 4));
+    assert!(merged_catalog.table("t").is_some_and(|table| table.strict && table.n == 4));
 }
 
 fn strict_type_module(text: &str) -> ModuleInfo {
     ModuleInfo { kind: ModuleKind::StrictType, ..module(text) }
 }
 
-fn strict(reconciler: &str) -> TableDefinition {
-    TableDefinition { consistency: Consistency::Strict, ..table(reconciler, None) }
+fn strict_table(reconciler: &str) -> TableDefinition {
+    TableDefinition { consistency: Consistency::Strict, ..table_with_reconciler(reconciler, None) }
 }
 
 #[test]
 fn module_incompatible_with_table_is_rejected() {
     let mut catalog = Catalog::default();
     catalog.propose_reconciler("counter", strict_type_module("counter"));
-    upload(&mut catalog, "mine", "merge", 1);
-    let mut set = |name: &str, definition: TableDefinition| {
+    upload_module(&mut catalog, "mine", "merge", 1);
+    let mut try_set_table = |name: &str, definition: TableDefinition| {
         let apply_result = catalog.apply(&set_table_change(name, definition), &origin(2));
         apply_result.map(|_| ()).map_err(|error| error.to_string())
     };
-    assert_eq!(set("stock", strict("counter")), Ok(()));
-    assert_eq!(set("carts", table("mine", None)), Ok(()));
-    let error = set("visits", table("counter", None)).unwrap_err();
+    assert_eq!(try_set_table("stock", strict_table("counter")), Ok(()));
+    assert_eq!(try_set_table("carts", table_with_reconciler("mine", None)), Ok(()));
+    let error = try_set_table("visits", table_with_reconciler("counter", None)).unwrap_err();
     assert!(error.contains("strict tables only"), "{error}");
-    assert!(set("names", strict("mine")).is_err());
+    assert!(try_set_table("names", strict_table("mine")).is_err());
 
-    let before = catalog.clone();
+    let original_catalog = catalog.clone();
     for (name, module) in [("mine", strict_type_module("new")), ("counter", module("new"))] {
         let name = Arc::from(name);
         let change = CatalogChange::SetReconciler { name, module };
         let error = catalog.apply(&change, &origin(3));
         assert!(matches!(error, Err(CatalogChangeError::InvalidModule(_))), "{error:?}");
     }
-    assert_eq!(catalog, before);
+    assert_eq!(catalog, original_catalog);
 }
 
 #[test]
 fn built_in_strict_modules_are_omitted_from_older_formats() {
     let mut catalog = Catalog::default();
-    upload(&mut catalog, "mine", "merge", 1);
+    upload_module(&mut catalog, "mine", "merge", 1);
     let mut with_strict_type = catalog.clone();
     with_strict_type.propose_reconciler("counter", strict_type_module("counter"));
     assert_eq!(with_strict_type.entry_digests(), catalog.entry_digests());
@@ -354,7 +368,8 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
         with_strict_type
     );
 
-    // An uploaded strict-only module cannot be omitted, so it raises the minimum format version.
+    // Unlike a built-in module, an uploaded module for strict tables must always be encoded, and so
+    // raises the catalog's minimum format version.
     let name = Arc::from("purse");
     let module = strict_type_module("purse");
     let change = CatalogChange::SetReconciler { name, module };
@@ -366,17 +381,17 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
 #[test]
 fn uploaded_module_shadows_built_in_until_deleted() {
     let mut catalog = Catalog::default();
-    upload(&mut catalog, "counter", "mine", 1);
+    upload_module(&mut catalog, "counter", "mine", 1);
     catalog.propose_reconciler("counter", strict_type_module("counter"));
-    let current =
+    let current_digest_of =
         |catalog: &Catalog| catalog.reconciler("counter").map(|reconciler| reconciler.current);
-    assert_eq!(current(&catalog), Some(Digest::of(b"mine")));
+    assert_eq!(current_digest_of(&catalog), Some(Digest::of(b"mine")));
     catalog.delete_reconciler("counter");
-    let mut other_node = catalog.clone();
+    let mut peer_catalog = catalog.clone();
     catalog.propose_reconciler("counter", strict_type_module("counter"));
-    assert_eq!(current(&catalog), Some(Digest::of(b"counter")));
-    other_node.merge(&catalog);
-    assert_eq!(current(&other_node), current(&catalog));
+    assert_eq!(current_digest_of(&catalog), Some(Digest::of(b"counter")));
+    peer_catalog.merge(&catalog);
+    assert_eq!(current_digest_of(&peer_catalog), current_digest_of(&catalog));
 }
 
 #[test]
@@ -387,21 +402,23 @@ fn change_invalidates_cached_digest_without_affecting_clones() {
     };
     let mut catalog = Catalog::default();
     catalog.set_table("carts", definition(3));
-    let mut other_node = catalog.clone();
-    other_node.set_table("carts", definition(4));
+    let mut peer_catalog = catalog.clone();
+    peer_catalog.set_table("carts", definition(4));
     let changes: [&dyn Fn(&mut Catalog); 3] = [
-        &|catalog| assert!(catalog.merge(&other_node)),
+        &|catalog| assert!(catalog.merge(&peer_catalog)),
         &|catalog| catalog.set_table("carts", definition(5)),
         &|catalog| assert!(catalog.delete_table("carts")),
     ];
-    for (keeps_copy, mut catalog) in [(true, round_trip(&catalog)), (false, round_trip(&catalog))] {
+    for (should_clone_catalog, mut catalog) in
+        [(true, round_trip(&catalog)), (false, round_trip(&catalog))]
+    {
         for change in changes {
-            let before = catalog.entry_digests();
-            let copy = keeps_copy.then(|| catalog.clone());
+            let old_digests = catalog.entry_digests();
+            let copy = should_clone_catalog.then(|| catalog.clone());
             change(&mut catalog);
-            assert_ne!(catalog.entry_digests(), before);
+            assert_ne!(catalog.entry_digests(), old_digests);
             assert_eq!(catalog.entry_digests(), round_trip(&catalog).entry_digests());
-            assert!(copy.is_none_or(|copy| round_trip(&copy).entry_digests() == before));
+            assert!(copy.is_none_or(|copy| round_trip(&copy).entry_digests() == old_digests));
         }
     }
 }

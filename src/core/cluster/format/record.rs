@@ -54,15 +54,16 @@ pub fn write_membership(record: &MembershipRecord) -> Vec<u8> {
 ///
 /// Fails if the record is corrupt or its version is unsupported. The message includes the remedy.
 pub fn read_membership(bytes: &[u8]) -> Result<MembershipRecord, RecordError> {
-    let (&version, rest) = bytes.split_first().ok_or(RecordError::Corrupt)?;
+    let (&version, body) = bytes.split_first().ok_or(RecordError::Corrupt)?;
     match u32::from(version) {
         0 => Err(RecordError::Corrupt),
         _ if version == VERSION_WITHOUT_HISTORIES => {
-            // The histories are the record's last field, so append an empty map (one zero byte).
-            decode_membership(&[rest, &[0]].concat(), super::FIRST_VERSION)
+            // Upgrade the old record by appending an empty map (one zero byte) for the missing last
+            // field, the reconciler histories.
+            decode_membership(&[body, &[0]].concat(), super::FIRST_VERSION)
         }
         supported_version @ super::FIRST_VERSION..=super::NEWEST => {
-            decode_membership(rest, supported_version)
+            decode_membership(body, supported_version)
         }
         old_version if old_version < super::FIRST_VERSION => {
             Err(RecordError::VersionTooOld(version))
@@ -96,12 +97,12 @@ pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
     });
     legacy_bytes.unwrap_or_else(|format_error| {
         let version = u8::try_from(format_error.since).expect("format versions fit in a byte");
-        let by_name: Map<String, Value> = tables
+        let tables_by_name: Map<String, Value> = tables
             .iter()
             .map(|(name, definition)| (name.clone(), definition.to_json().into()))
             .collect();
         let mut bytes = vec![0, version];
-        bytes.extend_from_slice(Value::Object(by_name).to_string().as_bytes());
+        bytes.extend_from_slice(Value::Object(tables_by_name).to_string().as_bytes());
         bytes
     })
 }
@@ -134,10 +135,10 @@ pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, ConfigTablesErro
     if u32::from(*version) > super::NEWEST {
         return Err(ConfigTablesError::NewerFormat { version: *version });
     }
-    let by_name: BTreeMap<String, Map<String, Value>> = serde_json::from_slice(json)?;
+    let tables_by_name: BTreeMap<String, Map<String, Value>> = serde_json::from_slice(json)?;
     let parsed = |(name, spec)| match TableDefinition::from_json(spec) {
         Ok(definition) => Ok((name, definition)),
         Err(error) => Err(ConfigTablesError::InvalidTable { name, error }),
     };
-    by_name.into_iter().map(parsed).collect()
+    tables_by_name.into_iter().map(parsed).collect()
 }

@@ -22,34 +22,34 @@ use super::shares::PlacementPlan;
 /// current layout.
 pub(super) fn order_replicas(
     plan: &PlacementPlan,
-    mut holders: Vec<u16>,
-    current_firsts: Vec<u16>,
+    mut replica_nodes: Vec<u16>,
+    current_first_replicas: Vec<u16>,
 ) -> Vec<u16> {
-    let mut balancer = FirstReplicaBalancer::new(plan, &holders, current_firsts);
+    let mut balancer = FirstReplicaBalancer::new(plan, &replica_nodes, current_first_replicas);
     balancer.balance();
     let first_replica = balancer.first_replica;
-    for (holders, first_replica) in
-        holders.chunks_exact_mut(plan.replicas_per_partition).zip(first_replica)
+    for (replica_nodes, first_replica) in
+        replica_nodes.chunks_exact_mut(plan.replicas_per_partition).zip(first_replica)
     {
-        holders.sort_unstable();
-        holders.rotate_left(
-            holders
+        replica_nodes.sort_unstable();
+        replica_nodes.rotate_left(
+            replica_nodes
                 .iter()
                 .position(|&node| node == first_replica)
                 .expect("the first replica is a holder"),
         );
     }
-    holders
+    replica_nodes
 }
 
 struct FirstReplicaBalancer<'a> {
     replicas_per_partition: usize,
-    holders: &'a [u16],
+    replica_nodes: &'a [u16],
     /// The first replica of each partition.
     first_replica: Vec<u16>,
     /// For each node, the partitions that have this node as their first replica.
-    partitions: Vec<Vec<u32>>,
-    first_counts: Vec<u32>,
+    first_partitions_by_node: Vec<Vec<u32>>,
+    first_replica_counts: Vec<u32>,
     /// Number of replicas on each node.
     replica_counts: Vec<u32>,
 }
@@ -57,55 +57,55 @@ struct FirstReplicaBalancer<'a> {
 impl<'a> FirstReplicaBalancer<'a> {
     fn new(
         plan: &PlacementPlan,
-        holders: &'a [u16],
-        current_firsts: Vec<u16>,
+        replica_nodes: &'a [u16],
+        current_first_replicas: Vec<u16>,
     ) -> FirstReplicaBalancer<'a> {
         let (replicas_per_partition, node_count) = (plan.replicas_per_partition, plan.nodes.len());
         let mut replica_counts = vec![0u32; node_count];
-        holders.iter().for_each(|&node| replica_counts[node as usize] += 1);
+        replica_nodes.iter().for_each(|&node| replica_counts[node as usize] += 1);
 
-        let mut first_replica = current_firsts;
-        let mut first_counts = vec![0u32; node_count];
-        for (first_replica, holders) in
-            first_replica.iter_mut().zip(holders.chunks_exact(replicas_per_partition))
+        let mut first_replica = current_first_replicas;
+        let mut first_replica_counts = vec![0u32; node_count];
+        for (first_replica, replica_nodes) in
+            first_replica.iter_mut().zip(replica_nodes.chunks_exact(replicas_per_partition))
         {
-            if holders.contains(first_replica) {
-                first_counts[*first_replica as usize] += 1;
+            if replica_nodes.contains(first_replica) {
+                first_replica_counts[*first_replica as usize] += 1;
             } else {
                 *first_replica = NO_NODE;
             }
         }
-        for (first_replica, holders) in
-            first_replica.iter_mut().zip(holders.chunks_exact(replicas_per_partition))
+        for (first_replica, replica_nodes) in
+            first_replica.iter_mut().zip(replica_nodes.chunks_exact(replicas_per_partition))
         {
             if *first_replica == NO_NODE {
-                let surplus = |&node: &u16| {
+                let first_replica_surplus = |&node: &u16| {
                     let index = node as usize;
                     (
-                        i64::from(first_counts[index]) * replicas_per_partition as i64
+                        i64::from(first_replica_counts[index]) * replicas_per_partition as i64
                             - i64::from(replica_counts[index]),
                         node,
                     )
                 };
-                *first_replica = holders
+                *first_replica = replica_nodes
                     .iter()
                     .copied()
-                    .min_by_key(surplus)
+                    .min_by_key(first_replica_surplus)
                     .expect("every partition has a replica");
-                first_counts[*first_replica as usize] += 1;
+                first_replica_counts[*first_replica as usize] += 1;
             }
         }
 
-        let mut partitions = vec![Vec::new(); node_count];
+        let mut first_partitions_by_node = vec![Vec::new(); node_count];
         for (partition, &first_replica) in first_replica.iter().enumerate() {
-            partitions[first_replica as usize].push(partition as u32);
+            first_partitions_by_node[first_replica as usize].push(partition as u32);
         }
         FirstReplicaBalancer {
             replicas_per_partition,
-            holders,
+            replica_nodes,
             first_replica,
-            partitions,
-            first_counts,
+            first_partitions_by_node,
+            first_replica_counts,
             replica_counts,
         }
     }
@@ -119,35 +119,36 @@ impl<'a> FirstReplicaBalancer<'a> {
     }
 
     fn balance(&mut self) {
-        let node_count = self.first_counts.len() as u16;
+        let node_count = self.first_replica_counts.len() as u16;
         for node in 0..node_count {
-            while self.first_counts[node as usize] > self.target_range(node).1 {
-                self.augment(vec![node], |balancer, sink| {
-                    balancer.first_counts[sink as usize] < balancer.target_range(sink).1
+            while self.first_replica_counts[node as usize] > self.target_range(node).1 {
+                self.apply_augmenting_path(vec![node], |balancer, sink| {
+                    balancer.first_replica_counts[sink as usize] < balancer.target_range(sink).1
                 });
             }
         }
         for node in 0..node_count {
-            while self.first_counts[node as usize] < self.target_range(node).0 {
-                let has_surplus =
-                    |&other: &u16| self.first_counts[other as usize] > self.target_range(other).0;
+            while self.first_replica_counts[node as usize] < self.target_range(node).0 {
+                let has_surplus = |&other: &u16| {
+                    self.first_replica_counts[other as usize] > self.target_range(other).0
+                };
                 let sources = (0..node_count).filter(has_surplus).collect();
-                self.augment(sources, |_, sink| sink == node);
+                self.apply_augmenting_path(sources, |_, sink| sink == node);
             }
         }
     }
 
-    /// Reassigns first replicas along the shortest augmenting path, so that one of `sources` is
-    /// first in one partition fewer, and a node that satisfies `is_sink` in one more.
-    fn augment(&mut self, sources: Vec<u16>, is_sink: impl Fn(&Self, u16) -> bool) {
+    /// Reorders preference lists along the shortest augmenting path, so that a node in `sources`
+    /// heads one fewer list and a node that satisfies `is_sink` heads one more.
+    fn apply_augmenting_path(&mut self, sources: Vec<u16>, is_sink: impl Fn(&Self, u16) -> bool) {
         // BFS tree: the node and partition through which each node was reached.
-        let mut predecessors: Vec<Option<(u16, u32)>> = vec![None; self.first_counts.len()];
-        let mut visited = vec![false; self.first_counts.len()];
+        let mut predecessors: Vec<Option<(u16, u32)>> = vec![None; self.first_replica_counts.len()];
+        let mut visited = vec![false; self.first_replica_counts.len()];
         sources.iter().for_each(|&start| visited[start as usize] = true);
         let mut queue = VecDeque::from(sources);
         while let Some(from) = queue.pop_front() {
-            for &partition in &self.partitions[from as usize] {
-                for &to in &self.holders[partition as usize * self.replicas_per_partition..]
+            for &partition in &self.first_partitions_by_node[from as usize] {
+                for &to in &self.replica_nodes[partition as usize * self.replicas_per_partition..]
                     [..self.replicas_per_partition]
                 {
                     if std::mem::replace(&mut visited[to as usize], true) {
@@ -166,14 +167,15 @@ impl<'a> FirstReplicaBalancer<'a> {
     }
 
     fn apply_path(&mut self, sink: u16, predecessors: &[Option<(u16, u32)>]) {
-        self.first_counts[sink as usize] += 1;
+        self.first_replica_counts[sink as usize] += 1;
         let mut to = sink;
         while let Some((from, partition)) = predecessors[to as usize] {
             self.first_replica[partition as usize] = to;
-            self.partitions[from as usize].retain(|&other| other != partition);
-            self.partitions[to as usize].push(partition);
+            self.first_partitions_by_node[from as usize]
+                .retain(|&other_partition| other_partition != partition);
+            self.first_partitions_by_node[to as usize].push(partition);
             to = from;
         }
-        self.first_counts[to as usize] -= 1;
+        self.first_replica_counts[to as usize] -= 1;
     }
 }

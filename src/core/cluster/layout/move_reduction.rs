@@ -22,7 +22,8 @@ const MAX_MOVE_CHECKS: u32 = 2_000_000;
 enum ZeroCostStep {
     /// Moves the partition's replica from one node to another.
     MoveReplica { partition: usize, from: u16, to: u16 },
-    /// Rounds one node's share up and another node's share down.
+    /// Raises one node's target replica count by one and lowers another's by one, by rounding their
+    /// fractional fair shares the other way.
     SwapRounding { rounded_up: u16, rounded_down: u16 },
 }
 
@@ -38,15 +39,15 @@ impl ReplicaAssignment<'_> {
             let mut failed_pairs =
                 BitMatrix::new(self.replica_counts.len(), self.replica_counts.len());
             for partition in self.partitions() {
-                let former_holders: Vec<u16> = self.former_holders(partition).collect();
-                for to in former_holders {
-                    let is_new_holder = |&from: &u16| {
+                let former_replicas: Vec<u16> = self.former_replicas(partition).collect();
+                for to in former_replicas {
+                    let is_new_replica = |&from: &u16| {
                         !self.previous_placements.contains(from, partition)
-                            && self.may_move(partition, from, to)
+                            && self.can_move_replica(partition, from, to)
                     };
-                    let new_holders: Vec<u16> =
-                        self.holders(partition).filter(is_new_holder).collect();
-                    for from in new_holders {
+                    let new_replicas: Vec<u16> =
+                        self.replica_nodes(partition).filter(is_new_replica).collect();
+                    for from in new_replicas {
                         if failed_pairs.contains(from, to as usize) {
                             continue;
                         }
@@ -64,8 +65,9 @@ impl ReplicaAssignment<'_> {
         }
     }
 
-    /// Moves a replica back from its new node to a previous holder. Returns false, and changes
-    /// nothing, if rebalancing the load would take additional replica moves.
+    /// Moves a replica back to a node that stored the partition in the previous layout. Returns
+    /// false, and changes nothing, if restoring the load balance would take additional replica
+    /// moves.
     fn try_undo_move(
         &mut self,
         partition: usize,
@@ -73,7 +75,7 @@ impl ReplicaAssignment<'_> {
         to: u16,
         checks_left: &mut u32,
     ) -> bool {
-        self.replace(partition, from, to);
+        self.move_replica(partition, from, to);
         if let Some(steps) = self.find_zero_cost_path(to, from, checks_left) {
             let applied_count = steps.iter().take_while(|step| self.apply_step(**step)).count();
             if applied_count == steps.len() {
@@ -83,16 +85,16 @@ impl ReplicaAssignment<'_> {
             // individually but not together.
             steps[..applied_count].iter().rev().for_each(|step| self.revert_step(*step));
         }
-        self.replace(partition, to, from);
+        self.move_replica(partition, to, from);
         false
     }
 
     fn apply_step(&mut self, step: ZeroCostStep) -> bool {
         match step {
             ZeroCostStep::MoveReplica { partition, from, to } => {
-                let is_allowed = self.may_move(partition, from, to);
+                let is_allowed = self.can_move_replica(partition, from, to);
                 if is_allowed {
-                    self.replace(partition, from, to);
+                    self.move_replica(partition, from, to);
                 }
                 is_allowed
             }
@@ -106,7 +108,9 @@ impl ReplicaAssignment<'_> {
 
     fn revert_step(&mut self, step: ZeroCostStep) {
         match step {
-            ZeroCostStep::MoveReplica { partition, from, to } => self.replace(partition, to, from),
+            ZeroCostStep::MoveReplica { partition, from, to } => {
+                self.move_replica(partition, to, from)
+            }
             ZeroCostStep::SwapRounding { rounded_up, rounded_down } => {
                 self.target_counts[rounded_up as usize] -= 1;
                 self.target_counts[rounded_down as usize] += 1;
@@ -114,8 +118,9 @@ impl ReplicaAssignment<'_> {
         }
     }
 
-    /// Finds the shortest sequence of zero-cost steps that shifts a surplus replica from `start` to
-    /// `end`. Returns `None` if there is none or the check limit is reached.
+    /// Finds the shortest sequence of adjustments that shifts one surplus replica from node `start`
+    /// to node `end` without extra data transfer. Returns `None` if there is no such sequence or
+    /// `checks_left` runs out.
     fn find_zero_cost_path(
         &self,
         start: u16,
@@ -143,17 +148,18 @@ impl ReplicaAssignment<'_> {
                 }
             }
             for partition in self.current_placements.partitions_of(from) {
-                // A replica that has already moved can move anywhere at no extra cost. An unmoved
-                // replica can move only to a former holder of its partition.
-                let is_new_holder = !self.previous_placements.contains(from, partition);
-                let unrestricted_targets = if is_new_holder { 0..node_count } else { 0..0 };
-                let former_holders = self.former_holders(partition).filter(|_| !is_new_holder);
-                for to in unrestricted_targets.chain(former_holders) {
+                // Consider only moves that add no data transfer: a replica that is already being
+                // moved may go to any node, and any other replica only to a node that previously
+                // stored the partition.
+                let is_new_replica = !self.previous_placements.contains(from, partition);
+                let unrestricted_targets = if is_new_replica { 0..node_count } else { 0..0 };
+                let former_replicas = self.former_replicas(partition).filter(|_| !is_new_replica);
+                for to in unrestricted_targets.chain(former_replicas) {
                     if to == start || predecessors[to as usize].is_some() {
                         continue;
                     }
                     *checks_left = checks_left.checked_sub(1)?;
-                    if self.may_move(partition, from, to) {
+                    if self.can_move_replica(partition, from, to) {
                         predecessors[to as usize] =
                             Some(ZeroCostStep::MoveReplica { partition, from, to });
                         queue.push_back(to);

@@ -25,9 +25,9 @@ pub(super) const NO_NODE: u16 = u16::MAX;
 /// Returns each partition's new replicas in preference order, as consecutive indexes into
 /// `plan.nodes`. `previous_holders` is the existing assignment in the same form, with `NO_NODE` for
 /// nodes that left.
-pub(super) fn assign_replicas(plan: &PlacementPlan, previous_holders: &[u16]) -> Vec<u16> {
-    let mut assignment = ReplicaAssignment::new(plan, previous_holders);
-    assignment.retain_valid_holders();
+pub(super) fn assign_replicas(plan: &PlacementPlan, previous_replicas: &[u16]) -> Vec<u16> {
+    let mut assignment = ReplicaAssignment::new(plan, previous_replicas);
+    assignment.retain_valid_replicas();
     assignment.target_counts = plan.targets(&assignment.replica_counts);
     assignment.fill_vacancies();
     assignment.relieve_overloaded_nodes();
@@ -35,7 +35,7 @@ pub(super) fn assign_replicas(plan: &PlacementPlan, previous_holders: &[u16]) ->
     assignment.reduce_moves();
     let first_replicas = assignment
         .partitions()
-        .map(|partition| assignment.previous_holders(partition)[0])
+        .map(|partition| assignment.previous_replicas(partition)[0])
         .collect();
     first_replicas::order_replicas(plan, assignment.slots, first_replicas)
 }
@@ -96,7 +96,7 @@ struct ReplicaMove {
 pub(super) struct ReplicaAssignment<'a> {
     plan: &'a PlacementPlan,
     /// Each partition's replicas before rebalancing, in preference order.
-    previous_holders: &'a [u16],
+    previous_replicas: &'a [u16],
     /// Each partition's replica slots, unordered, with `NO_NODE` for a vacancy.
     slots: Vec<u16>,
     pub(super) current_placements: BitMatrix,
@@ -107,11 +107,11 @@ pub(super) struct ReplicaAssignment<'a> {
 }
 
 impl<'a> ReplicaAssignment<'a> {
-    fn new(plan: &'a PlacementPlan, previous_holders: &'a [u16]) -> ReplicaAssignment<'a> {
+    fn new(plan: &'a PlacementPlan, previous_replicas: &'a [u16]) -> ReplicaAssignment<'a> {
         let (nodes, partitions) = (plan.nodes.len(), plan.partitions as usize);
         let mut assignment = ReplicaAssignment {
             plan,
-            previous_holders,
+            previous_replicas,
             slots: vec![NO_NODE; partitions * plan.replicas_per_partition],
             current_placements: BitMatrix::new(nodes, partitions),
             previous_placements: BitMatrix::new(nodes, partitions),
@@ -120,7 +120,7 @@ impl<'a> ReplicaAssignment<'a> {
         };
         for partition in assignment.partitions() {
             for &node in
-                assignment.previous_holders(partition).iter().filter(|&&node| node != NO_NODE)
+                assignment.previous_replicas(partition).iter().filter(|&&node| node != NO_NODE)
             {
                 assignment.previous_placements.insert(node, partition);
                 assignment.replica_counts[node as usize] += 1;
@@ -131,15 +131,15 @@ impl<'a> ReplicaAssignment<'a> {
 
     /// Returns a partition's replicas before rebalancing, in preference order, with `NO_NODE` for
     /// nodes that left the cluster.
-    fn previous_holders(&self, partition: usize) -> &'a [u16] {
-        let replicas_per_partition = self.previous_holders.len() / self.plan.partitions as usize;
-        &self.previous_holders[partition * replicas_per_partition..][..replicas_per_partition]
+    fn previous_replicas(&self, partition: usize) -> &'a [u16] {
+        let replicas_per_partition = self.previous_replicas.len() / self.plan.partitions as usize;
+        &self.previous_replicas[partition * replicas_per_partition..][..replicas_per_partition]
     }
 
     /// Returns the nodes that held the partition before rebalancing and no longer do.
-    pub(super) fn former_holders(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
-        let previous_holders = self.previous_holders(partition).iter().copied();
-        previous_holders.filter(move |&node| {
+    pub(super) fn former_replicas(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
+        let previous_replicas = self.previous_replicas(partition).iter().copied();
+        previous_replicas.filter(move |&node| {
             node != NO_NODE && !self.current_placements.contains(node, partition)
         })
     }
@@ -153,12 +153,12 @@ impl<'a> ReplicaAssignment<'a> {
             [..self.plan.replicas_per_partition]
     }
 
-    pub(super) fn holders(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
+    pub(super) fn replica_nodes(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
         self.slots(partition).iter().copied().filter(|&node| node != NO_NODE)
     }
 
-    fn vacancies(&self, partition: usize) -> usize {
-        self.plan.replicas_per_partition - self.holders(partition).count()
+    fn vacant_slot_count(&self, partition: usize) -> usize {
+        self.plan.replicas_per_partition - self.replica_nodes(partition).count()
     }
 
     fn zone(&self, node: u16) -> usize {
@@ -166,7 +166,7 @@ impl<'a> ReplicaAssignment<'a> {
     }
 
     fn replicas_in_zone(&self, partition: usize, zone: usize) -> u32 {
-        self.holders(partition).filter(|&node| self.zone(node) == zone).count() as u32
+        self.replica_nodes(partition).filter(|&node| self.zone(node) == zone).count() as u32
     }
 
     /// Returns how many of the partition's empty replica slots must go to zones that are below
@@ -180,7 +180,7 @@ impl<'a> ReplicaAssignment<'a> {
             .sum()
     }
 
-    pub(super) fn replace(&mut self, partition: usize, from: u16, to: u16) {
+    pub(super) fn move_replica(&mut self, partition: usize, from: u16, to: u16) {
         let replicas_per_partition = self.plan.replicas_per_partition;
         let slots = &mut self.slots[partition * replicas_per_partition..][..replicas_per_partition];
         let slot =
@@ -197,20 +197,21 @@ impl<'a> ReplicaAssignment<'a> {
     }
 
     /// Returns whether node `to` can fill one of the partition's vacancies within the zone limits.
-    fn may_fill(&self, partition: usize, to: u16) -> bool {
+    fn can_fill_vacant_slot(&self, partition: usize, to: u16) -> bool {
         if self.current_placements.contains(to, partition) {
             return false;
         }
         let zone = self.zone(to);
-        let bounds = self.plan.zones[zone];
+        let zone_limits = self.plan.zones[zone];
         let zone_replicas = self.replicas_in_zone(partition, zone);
-        zone_replicas < bounds.max_replicas
-            && (zone_replicas < bounds.min_replicas
-                || (self.reserved_vacancies(partition) as usize) < self.vacancies(partition))
+        zone_replicas < zone_limits.max_replicas
+            && (zone_replicas < zone_limits.min_replicas
+                || (self.reserved_vacancies(partition) as usize)
+                    < self.vacant_slot_count(partition))
     }
 
     /// Returns whether the partition's replica on `from` can move to `to`.
-    pub(super) fn may_move(&self, partition: usize, from: u16, to: u16) -> bool {
+    pub(super) fn can_move_replica(&self, partition: usize, from: u16, to: u16) -> bool {
         !self.current_placements.contains(to, partition)
             && self.may_move_between_zones(partition, self.zone(from), self.zone(to))
     }
@@ -225,18 +226,18 @@ impl<'a> ReplicaAssignment<'a> {
                     < self.plan.zones[to_zone].max_replicas)
     }
 
-    /// Keeps every existing replica that the zone limits allow. If one must be evicted, picks the
-    /// node furthest above its share.
-    fn retain_valid_holders(&mut self) {
-        let mut retained_holders = Vec::new();
+    /// Keeps every existing replica that the per-zone replica limits allow. If a replica must go,
+    /// evicts it from the node furthest above its fair share of replicas.
+    fn retain_valid_replicas(&mut self) {
+        let mut retained_replicas = Vec::new();
         for partition in self.partitions() {
-            retained_holders.clear();
-            retained_holders
-                .extend(self.previous_holders(partition).iter().filter(|&&node| node != NO_NODE));
-            while let Some(index) = self.holder_to_evict(&retained_holders) {
-                self.replica_counts[retained_holders.swap_remove(index) as usize] -= 1;
+            retained_replicas.clear();
+            retained_replicas
+                .extend(self.previous_replicas(partition).iter().filter(|&&node| node != NO_NODE));
+            while let Some(index) = self.replica_to_evict(&retained_replicas) {
+                self.replica_counts[retained_replicas.swap_remove(index) as usize] -= 1;
             }
-            for (position, &node) in retained_holders.iter().enumerate() {
+            for (position, &node) in retained_replicas.iter().enumerate() {
                 self.slots[partition * self.plan.replicas_per_partition + position] = node;
                 self.current_placements.insert(node, partition);
             }
@@ -244,34 +245,36 @@ impl<'a> ReplicaAssignment<'a> {
     }
 
     /// Returns the index of a replica that the zone limits force out, or `None` if all can stay.
-    fn holder_to_evict(&self, retained_holders: &[u16]) -> Option<usize> {
+    fn replica_to_evict(&self, retained_replicas: &[u16]) -> Option<usize> {
         let zone_replicas =
-            |zone| retained_holders.iter().filter(|&&node| self.zone(node) == zone).count() as u32;
+            |zone| retained_replicas.iter().filter(|&&node| self.zone(node) == zone).count() as u32;
         let zones = &self.plan.zones;
         let reserved_vacancies: u32 = (0..zones.len())
             .filter(|&zone| zones[zone].min_replicas > 0)
             .map(|zone| zones[zone].min_replicas.saturating_sub(zone_replicas(zone)))
             .sum();
-        let is_over_capacity =
-            retained_holders.len() + reserved_vacancies as usize > self.plan.replicas_per_partition;
-        let excess = |index: &usize| {
-            let node = retained_holders[*index] as usize;
+        let is_over_capacity = retained_replicas.len() + reserved_vacancies as usize
+            > self.plan.replicas_per_partition;
+        let excess_over_share = |index: &usize| {
+            let node = retained_replicas[*index] as usize;
             let scaled_count = i64::from(self.replica_counts[node]) << FRACTION_BITS;
             (scaled_count - self.plan.node_shares[node] as i64, node)
         };
         let exceeds_zone_max = |index: &usize| {
-            zone_replicas(self.zone(retained_holders[*index]))
-                > zones[self.zone(retained_holders[*index])].max_replicas
+            zone_replicas(self.zone(retained_replicas[*index]))
+                > zones[self.zone(retained_replicas[*index])].max_replicas
         };
         let exceeds_zone_min = |index: &usize| {
-            zone_replicas(self.zone(retained_holders[*index]))
-                > zones[self.zone(retained_holders[*index])].min_replicas
+            zone_replicas(self.zone(retained_replicas[*index]))
+                > zones[self.zone(retained_replicas[*index])].min_replicas
         };
-        (0..retained_holders.len()).filter(exceeds_zone_max).max_by_key(excess).or_else(|| {
-            (0..retained_holders.len())
-                .filter(|index| is_over_capacity && exceeds_zone_min(index))
-                .max_by_key(excess)
-        })
+        (0..retained_replicas.len()).filter(exceeds_zone_max).max_by_key(excess_over_share).or_else(
+            || {
+                (0..retained_replicas.len())
+                    .filter(|index| is_over_capacity && exceeds_zone_min(index))
+                    .max_by_key(excess_over_share)
+            },
+        )
     }
 
     /// Returns, for each zone, the target replica count minus the current count.
@@ -311,7 +314,7 @@ impl<'a> ReplicaAssignment<'a> {
     /// Picks the allowed node whose zone is furthest below its target replica count, breaking ties
     /// by the node's own deficit. Returns `None` if no node is allowed. Large deficits go first,
     /// because few partitions may remain to fill them later.
-    fn most_underloaded(
+    fn most_underloaded_node(
         &self,
         partition: usize,
         underloaded_nodes: &[u16],
@@ -325,7 +328,8 @@ impl<'a> ReplicaAssignment<'a> {
                 zone_deficits[self.zone(node)],
                 self.target_counts[index] - self.replica_counts[index],
             );
-            // Compare deficits first, which eliminates most nodes before the more expensive checks.
+            // Skip nodes that are less underloaded than the best candidate before running the more
+            // expensive `is_allowed` check.
             if best_candidate.is_some_and(|(best_deficit, _, _)| deficit < best_deficit)
                 || !is_allowed(node)
             {
@@ -346,9 +350,9 @@ impl<'a> ReplicaAssignment<'a> {
         let (mut underloaded_nodes, mut zone_deficits) =
             (self.underloaded_nodes(), self.zone_deficits());
         for partition in self.partitions() {
-            for _ in 0..self.vacancies(partition) {
-                let is_allowed = |node| self.may_fill(partition, node);
-                let Some(to) = self.most_underloaded(
+            for _ in 0..self.vacant_slot_count(partition) {
+                let is_allowed = |node| self.can_fill_vacant_slot(partition, node);
+                let Some(to) = self.most_underloaded_node(
                     partition,
                     &underloaded_nodes,
                     &zone_deficits,
@@ -356,7 +360,7 @@ impl<'a> ReplicaAssignment<'a> {
                 ) else {
                     break;
                 };
-                self.replace(partition, NO_NODE, to);
+                self.move_replica(partition, NO_NODE, to);
                 zone_deficits[self.zone(to)] -= 1;
                 if !self.is_below_target(to) {
                     underloaded_nodes.retain(|&node| node != to);
@@ -386,8 +390,8 @@ impl<'a> ReplicaAssignment<'a> {
                 if self.replica_counts[index] == self.target_counts[index] {
                     break;
                 }
-                let is_allowed = |node| self.may_move(partition, from, node);
-                let Some(to) = self.most_underloaded(
+                let is_allowed = |node| self.can_move_replica(partition, from, node);
+                let Some(to) = self.most_underloaded_node(
                     partition,
                     &underloaded_nodes,
                     &zone_deficits,
@@ -395,7 +399,7 @@ impl<'a> ReplicaAssignment<'a> {
                 ) else {
                     continue;
                 };
-                self.replace(partition, from, to);
+                self.move_replica(partition, from, to);
                 zone_deficits[self.zone(to)] -= 1;
                 zone_deficits[self.zone(from)] += 1;
                 if !self.is_below_target(to) {
@@ -408,13 +412,13 @@ impl<'a> ReplicaAssignment<'a> {
     /// Resolves the imbalances that no single move could fix, using augmenting paths.
     fn augment_until_balanced(&mut self) {
         for partition in self.partitions() {
-            for _ in 0..self.vacancies(partition) {
-                self.augment(PathStart::Vacancy(partition));
+            for _ in 0..self.vacant_slot_count(partition) {
+                self.apply_augmenting_path(PathStart::Vacancy(partition));
             }
         }
         for node in 0..self.replica_counts.len() as u16 {
             while self.replica_counts[node as usize] > self.target_counts[node as usize] {
-                self.augment(PathStart::OverloadedNode(node));
+                self.apply_augmenting_path(PathStart::OverloadedNode(node));
             }
         }
     }
@@ -422,10 +426,10 @@ impl<'a> ReplicaAssignment<'a> {
     /// Applies the shortest augmenting path from `start` to a node below its target replica count.
     /// The moves on a shortest path cannot conflict: two conflicting moves of one partition could
     /// be combined into one, giving a shorter path.
-    fn augment(&mut self, start: PathStart) {
+    fn apply_augmenting_path(&mut self, start: PathStart) {
         let moves = self.find_augmenting_path(start).expect("an augmenting path always exists");
         for ReplicaMove { partition, from, to } in moves {
-            self.replace(partition, from, to);
+            self.move_replica(partition, from, to);
         }
     }
 
@@ -444,7 +448,7 @@ impl<'a> ReplicaAssignment<'a> {
                 queue.push_back(node);
             }
             PathStart::Vacancy(partition) => {
-                for to in (0..nodes).filter(|&to| self.may_fill(partition, to)) {
+                for to in (0..nodes).filter(|&to| self.can_fill_vacant_slot(partition, to)) {
                     predecessors[to as usize] = Some(ReplicaMove { partition, from: NO_NODE, to });
                     unvisited_by_zone[self.zone(to)].retain(|&other| other != to);
                     queue.push_back(to);

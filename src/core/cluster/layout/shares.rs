@@ -17,13 +17,14 @@ use kinfold_causality::id::NodeId;
 
 use super::{MAX_NODES, PlacementCandidate};
 
-/// Exact shares are fixed-point numbers in units of 2^-24 partitions, so the rounding errors of
-/// 65,535 nodes total less than one partition.
+/// Number of fractional bits in a node's fair share of replicas, a fixed-point number. With 24
+/// bits, the rounding errors of 65,535 nodes total less than one replica.
 pub(super) const FRACTION_BITS: u32 = 24;
 const FIXED_POINT_ONE: u64 = 1 << FRACTION_BITS;
 
-/// Fractional bits of the water-filling level (partitions per unit of node weight). With 64 bits,
-/// even the largest weight (2^32) gets a share exact to 2^-32.
+/// Number of fractional bits in the fixed-point ratio of replicas to node weight (the water-filling
+/// level). With 64 bits, even a node of maximum weight (2^32) gets its fair share to within 2^-32
+/// replicas.
 const WATER_LEVEL_BITS: u32 = 64;
 
 /// Bounds on the number of replicas of one partition in a zone.
@@ -47,8 +48,8 @@ pub(super) struct PlacementPlan {
     /// The zone index of each node.
     pub node_zones: Vec<usize>,
     pub zones: Vec<ZoneLimits>,
-    /// Each node's exact share, in units of 2^-24 partitions. The shares sum to the total number of
-    /// replicas.
+    /// Each node's fair share of replicas, as a fixed-point number with 24 fractional bits. The
+    /// shares sum to the total number of replicas.
     pub node_shares: Vec<u64>,
 }
 
@@ -100,16 +101,16 @@ impl PlacementPlan {
         })
     }
 
-    /// Returns each node's integer target: its share rounded up or down. Prefers to round up nodes
-    /// that already hold that many replicas, which minimizes moves.
+    /// Returns each node's target replica count: the node's fractional fair share, rounded up or
+    /// down. To minimize moves, prefers rounding up for nodes that already store the extra replica.
     pub fn targets(&self, replica_counts: &[u32]) -> Vec<u32> {
         let total = u64::from(self.partitions) * self.replicas_per_partition as u64;
         let is_rounded_share = |(&replica_counts, &share): (&u32, &u64)| {
             (share / FIXED_POINT_ONE..=share.div_ceil(FIXED_POINT_ONE))
                 .contains(&u64::from(replica_counts))
         };
-        // Keep counts that are already balanced, even if another rounding would suit the zones
-        // better: a balanced layout must not change.
+        // Keep the current replica counts if each is within rounding of the node's fair share, so
+        // that a balanced layout never changes.
         if replica_counts.iter().map(|&replica_counts| u64::from(replica_counts)).sum::<u64>()
             == total
             && replica_counts.iter().zip(&self.node_shares).all(is_rounded_share)
@@ -123,27 +124,29 @@ impl PlacementPlan {
             .collect();
         // Prefer to round a zone's share up if that lets one more of the zone's nodes keep a
         // replica that would otherwise move.
-        let zone_prefers_up: Vec<bool> = nodes_by_zone
+        let zone_prefers_round_up: Vec<bool> = nodes_by_zone
             .iter()
             .zip(&zone_shares)
             .map(|(nodes, &share)| {
                 let sum_of_floors: u64 =
                     nodes.iter().map(|&node| self.node_shares[node] / FIXED_POINT_ONE).sum();
-                let prefer_up = nodes
+                let round_up_preference = nodes
                     .iter()
                     .filter(|&&node| self.prefers_round_up(node, replica_counts))
                     .count() as u64;
-                prefer_up > share / FIXED_POINT_ONE - sum_of_floors
+                round_up_preference > share / FIXED_POINT_ONE - sum_of_floors
             })
             .collect();
-        let zone_totals = round_shares(total, &zone_shares, &zone_prefers_up);
+        let zone_totals = round_shares(total, &zone_shares, &zone_prefers_round_up);
 
         let mut targets = vec![0; self.nodes.len()];
         for (nodes, &total) in nodes_by_zone.iter().zip(&zone_totals) {
             let shares: Vec<u64> = nodes.iter().map(|&node| self.node_shares[node]).collect();
-            let prefer_up: Vec<bool> =
+            let round_up_preference: Vec<bool> =
                 nodes.iter().map(|&node| self.prefers_round_up(node, replica_counts)).collect();
-            for (&node, target) in nodes.iter().zip(round_shares(total, &shares, &prefer_up)) {
+            for (&node, target) in
+                nodes.iter().zip(round_shares(total, &shares, &round_up_preference))
+            {
                 targets[node] = target as u32;
             }
         }
@@ -164,12 +167,13 @@ impl PlacementPlan {
     }
 }
 
-/// Computes per-zone replica limits that spread a partition as evenly as the zone sizes allow. The
-/// maximum is the smallest that fits all replicas, and the minimum is at most one less.
+/// Computes the minimum and maximum number of a partition's replicas in each zone, so that replicas
+/// are spread as evenly as the zone sizes allow.
 fn zone_limits(replicas_per_partition: u32, zone_sizes: &[u32]) -> Vec<ZoneLimits> {
-    let capacity = |limit: u32| zone_sizes.iter().map(|&nodes| nodes.min(limit)).sum::<u32>();
+    let total_capacity_at_limit =
+        |limit: u32| zone_sizes.iter().map(|&nodes| nodes.min(limit)).sum::<u32>();
     let max_replicas = (1..=replicas_per_partition)
-        .find(|&limit| capacity(limit) >= replicas_per_partition)
+        .find(|&limit| total_capacity_at_limit(limit) >= replicas_per_partition)
         .expect("there are enough nodes");
     zone_sizes
         .iter()
@@ -196,22 +200,23 @@ fn water_fill(
     let scaled_replicas =
         |replicas: u32| (u128::from(partitions) * u128::from(replicas)) << WATER_LEVEL_BITS;
     let node_capacity = scaled_replicas(1);
-    let total_at_level = |weights: &[u32], level: u128| -> u128 {
-        weights.iter().map(|&weight| (level * u128::from(weight)).min(node_capacity)).sum()
+    let total_at_level = |weights: &[u32], water_level: u128| -> u128 {
+        weights.iter().map(|&weight| (water_level * u128::from(weight)).min(node_capacity)).sum()
     };
-    let zone_total_at_level = |zone: usize, level: u128| {
-        total_at_level(&weights_by_zone[zone], level).clamp(
+    let zone_total_at_level = |zone: usize, water_level: u128| {
+        total_at_level(&weights_by_zone[zone], water_level).clamp(
             scaled_replicas(zones[zone].min_replicas),
             scaled_replicas(zones[zone].max_replicas),
         )
     };
 
     let total = scaled_replicas(replicas_per_partition as u32);
-    let level = binary_search_max(node_capacity, |level| {
-        (0..zones.len()).map(|zone| zone_total_at_level(zone, level)).sum::<u128>() <= total
+    let water_level = binary_search_max(node_capacity, |water_level| {
+        (0..zones.len()).map(|zone| zone_total_at_level(zone, water_level)).sum::<u128>() <= total
     });
-    let mut zone_shares: Vec<u64> =
-        (0..zones.len()).map(|zone| reduce_precision(zone_total_at_level(zone, level))).collect();
+    let mut zone_shares: Vec<u64> = (0..zones.len())
+        .map(|zone| reduce_precision(zone_total_at_level(zone, water_level)))
+        .collect();
     fix_rounding_error(
         &mut zone_shares,
         u64::from(partitions) * replicas_per_partition as u64 * FIXED_POINT_ONE,
@@ -220,11 +225,12 @@ fn water_fill(
     let mut shares: Vec<Vec<u64>> = Vec::with_capacity(zones.len());
     for (weights, &zone_share) in weights_by_zone.iter().zip(&zone_shares) {
         let zone_total = u128::from(zone_share) << (WATER_LEVEL_BITS - FRACTION_BITS);
-        let level =
-            binary_search_max(node_capacity, |level| total_at_level(weights, level) <= zone_total);
+        let water_level = binary_search_max(node_capacity, |water_level| {
+            total_at_level(weights, water_level) <= zone_total
+        });
         let mut node_shares: Vec<u64> = weights
             .iter()
-            .map(|&weight| reduce_precision((level * u128::from(weight)).min(node_capacity)))
+            .map(|&weight| reduce_precision((water_level * u128::from(weight)).min(node_capacity)))
             .collect();
         fix_rounding_error(&mut node_shares, zone_share);
         shares.push(node_shares);
@@ -247,15 +253,15 @@ fn binary_search_max(limit: u128, predicate: impl Fn(u128) -> bool) -> u128 {
     low
 }
 
-/// Converts from units of 2^-64 to 2^-24 partitions, rounding to nearest. Shares that differ from
-/// an integer only by the search error become integers.
+/// Converts a fixed-point replica count from 64 to 24 fractional bits. Rounding to nearest removes
+/// the tiny error left by the binary search.
 fn reduce_precision(amount: u128) -> u64 {
     let shift = WATER_LEVEL_BITS - FRACTION_BITS;
     ((amount + (1 << (shift - 1))) >> shift) as u64
 }
 
-/// Adjusts shares one unit at a time until they sum to `total`. Only fractional shares change, so
-/// none exceeds its limit, which is an integer.
+/// Adjusts fixed-point replica shares by their smallest unit until they sum to `total`.
+/// Whole-number shares are left unchanged, so that no share exceeds its integer limit.
 fn fix_rounding_error(shares: &mut [u64], total: u64) {
     let mut fractional_indexes: Vec<usize> =
         (0..shares.len()).filter(|&index| !shares[index].is_multiple_of(FIXED_POINT_ONE)).collect();
@@ -272,8 +278,8 @@ fn fix_rounding_error(shares: &mut [u64], total: u64) {
     assert_eq!(sum, total, "shares must sum to the total");
 }
 
-/// Rounds shares to integers that sum to `total`. Rounds up the preferred ones first, then those
-/// with the largest remainder.
+/// Rounds fractional replica counts to integers that sum to `total`. Rounds up the counts flagged
+/// in `prefers_round_up` first, then those with the largest remainder.
 fn round_shares(total: u64, shares: &[u64], prefers_round_up: &[bool]) -> Vec<u64> {
     let mut rounded_shares: Vec<u64> = shares.iter().map(|share| share / FIXED_POINT_ONE).collect();
     let mut fractional_indexes: Vec<usize> =

@@ -1,5 +1,5 @@
-//! Tests replica placement against independent implementations of the fair shares and the minimum
-//! number of moves.
+//! Tests replica placement against independent computations of each node's fair share of replicas
+//! and of the minimum number of replica moves.
 
 pub(crate) mod oracle;
 
@@ -31,53 +31,59 @@ fn zone_limits(replicas: u32, members: &[PlacementCandidate]) -> BTreeMap<Arc<st
         *zone_sizes.entry(member.zone.clone()).or_default() += 1;
     }
     let replicas_per_partition = replicas.min(members.len() as u32);
-    let mut level = 0;
-    while zone_sizes.values().map(|&nodes| nodes.min(level)).sum::<u32>() < replicas_per_partition {
-        level += 1;
+    let mut max_per_zone = 0;
+    while zone_sizes.values().map(|&nodes| nodes.min(max_per_zone)).sum::<u32>()
+        < replicas_per_partition
+    {
+        max_per_zone += 1;
     }
-    let limits = |nodes: u32| (nodes.min(level - 1), nodes.min(level));
+    let limits = |nodes: u32| (nodes.min(max_per_zone - 1), nodes.min(max_per_zone));
     zone_sizes.into_iter().map(|(zone, nodes)| (zone, limits(nodes))).collect()
 }
 
-/// Computes the fair shares by floating-point bisection.
+/// Computes each node's ideal, fractional number of replicas by floating-point bisection.
 fn reference_shares(layout: &Layout, members: &[PlacementCandidate]) -> BTreeMap<NodeId, f64> {
     let node_capacity = f64::from(layout.partitions);
     let limits = zone_limits(layout.replicas, members);
-    let total_at_level = |zone: &Arc<str>, level: f64| -> f64 {
+    let zone_replicas_at = |zone: &Arc<str>, replicas_per_weight: f64| -> f64 {
         let zone_members = members.iter().filter(|member| member.zone == *zone);
-        zone_members.map(|member| (level * f64::from(member.weight_milli)).min(node_capacity)).sum()
+        zone_members
+            .map(|member| (replicas_per_weight * f64::from(member.weight_milli)).min(node_capacity))
+            .sum()
     };
-    let bisect = |target: f64, amount: &dyn Fn(f64) -> f64| {
+    let bisect = |target: f64, replicas_at: &dyn Fn(f64) -> f64| {
         let (mut low, mut high) = (0.0, node_capacity);
         for _ in 0..80 {
             let middle = (low + high) / 2.0;
-            if amount(middle) < target { low = middle } else { high = middle }
+            if replicas_at(middle) < target { low = middle } else { high = middle }
         }
         high
     };
-    let clamped_zone_total = |zone: &Arc<str>, level: f64| {
+    let clamped_zone_total = |zone: &Arc<str>, replicas_per_weight: f64| {
         let (min, max) = limits[zone];
-        total_at_level(zone, level)
+        zone_replicas_at(zone, replicas_per_weight)
             .clamp(node_capacity * f64::from(min), node_capacity * f64::from(max))
     };
-    let total = node_capacity * f64::from(layout.replicas.min(members.len() as u32));
-    let level = bisect(total, &|level| {
-        limits.keys().map(|zone| clamped_zone_total(zone, level)).sum::<f64>()
+    let total_replicas = node_capacity * f64::from(layout.replicas.min(members.len() as u32));
+    let replicas_per_weight = bisect(total_replicas, &|replicas_per_weight| {
+        limits.keys().map(|zone| clamped_zone_total(zone, replicas_per_weight)).sum::<f64>()
     });
     let mut shares = BTreeMap::new();
     for zone in limits.keys() {
-        let target = clamped_zone_total(zone, level);
-        let level = bisect(target, &|level| total_at_level(zone, level));
+        let target = clamped_zone_total(zone, replicas_per_weight);
+        let replicas_per_weight =
+            bisect(target, &|replicas_per_weight| zone_replicas_at(zone, replicas_per_weight));
         for member in members.iter().filter(|member| member.zone == *zone) {
-            let share = (level * f64::from(member.weight_milli)).min(node_capacity);
+            let share = (replicas_per_weight * f64::from(member.weight_milli)).min(node_capacity);
             shares.insert(member.node, share);
         }
     }
     shares
 }
 
-/// Rounds down, tolerating the bisection error. The tolerance is below the difference between any
-/// two shares, because test weights are under 100,000 and sum to under a million.
+/// Rounds a fractional replica count down, tolerating floating-point error. The tolerance is too
+/// small to confuse two distinct counts, because test weights are under 100,000 and sum to under a
+/// million.
 fn floor_with_tolerance(share: f64) -> f64 {
     (share + 2e-7).floor()
 }
@@ -88,15 +94,15 @@ fn ceil_with_tolerance(share: f64) -> f64 {
 fn replica_counts(layout: &Layout) -> BTreeMap<NodeId, u32> {
     let mut counts = BTreeMap::new();
     for partition in (0..layout.partitions).map(Partition) {
-        for node in layout.holders(partition) {
+        for node in layout.replica_nodes(partition) {
             *counts.entry(node).or_default() += 1;
         }
     }
     counts
 }
 
-/// Returns a cheap lower bound on the replica moves of any valid next layout. It is exact unless
-/// zones force more moves.
+/// Returns a cheap lower bound on the replica moves of any valid next layout. The bound is exact
+/// unless zone constraints force more moves.
 fn min_moves_lower_bound(old_layout: &Layout, members: &[PlacementCandidate]) -> f64 {
     let shares = reference_shares(old_layout, members);
     let limits = zone_limits(old_layout.replicas, members);
@@ -106,20 +112,21 @@ fn min_moves_lower_bound(old_layout: &Layout, members: &[PlacementCandidate]) ->
     let replicas_held = |node: &NodeId| f64::from(replicas_held.get(node).copied().unwrap_or(0));
     let replicas_per_partition = old_layout.replicas.min(members.len() as u32);
 
-    let mut deficit = 0.0;
-    let mut total_held = 0.0;
+    let mut missing_replicas = 0.0;
+    let mut total_replica_count = 0.0;
     for zone in limits.keys() {
         let nodes = || shares.iter().filter(|(node, _)| zones[node] == zone);
         let sum_of_node_deficits: f64 = nodes()
             .map(|(node, &share)| (floor_with_tolerance(share) - replicas_held(node)).max(0.0))
             .sum();
         let zone_min = f64::from(old_layout.partitions * limits[zone].0);
-        let zone_held: f64 = nodes().map(|(node, _)| replicas_held(node)).sum();
-        deficit += sum_of_node_deficits.max(zone_min - zone_held);
-        total_held += zone_held;
+        let zone_replica_count: f64 = nodes().map(|(node, _)| replicas_held(node)).sum();
+        missing_replicas += sum_of_node_deficits.max(zone_min - zone_replica_count);
+        total_replica_count += zone_replica_count;
     }
-    let vacancies = f64::from(old_layout.partitions * replicas_per_partition) - total_held;
-    let surplus: f64 = shares
+    let unassigned_replicas =
+        f64::from(old_layout.partitions * replicas_per_partition) - total_replica_count;
+    let excess_replicas: f64 = shares
         .iter()
         .map(|(node, &share)| (replicas_held(node) - ceil_with_tolerance(share)).max(0.0))
         .sum();
@@ -127,7 +134,7 @@ fn min_moves_lower_bound(old_layout: &Layout, members: &[PlacementCandidate]) ->
     let mut displaced_replicas = 0;
     for partition in (0..old_layout.partitions).map(Partition) {
         let mut zone_replicas: BTreeMap<&Arc<str>, u32> = BTreeMap::new();
-        for node in old_layout.holders(partition).filter(|node| zones.contains_key(node)) {
+        for node in old_layout.replica_nodes(partition).filter(|node| zones.contains_key(node)) {
             *zone_replicas.entry(zones[&node]).or_default() += 1;
         }
         let zone_replicas = |zone| zone_replicas.get(zone).copied().unwrap_or(0);
@@ -138,7 +145,7 @@ fn min_moves_lower_bound(old_layout: &Layout, members: &[PlacementCandidate]) ->
         displaced_replicas +=
             replicas_per_partition - retained_replicas.min(replicas_per_partition - reserved_slots);
     }
-    deficit.max(vacancies + surplus).max(f64::from(displaced_replicas))
+    missing_replicas.max(unassigned_replicas + excess_replicas).max(f64::from(displaced_replicas))
 }
 
 /// Asserts that a layout has distinct replicas, respects the zone limits and is balanced.
@@ -150,11 +157,15 @@ fn assert_valid_layout(layout: &Layout, members: &[PlacementCandidate]) {
     let zones: BTreeMap<NodeId, &Arc<str>> =
         members.iter().map(|member| (member.node, &member.zone)).collect();
     for partition in (0..layout.partitions).map(Partition) {
-        let holders: BTreeSet<NodeId> = layout.holders(partition).collect();
-        assert_eq!(holders.len(), replicas_per_partition, "distinct holders of {partition:?}");
+        let replica_nodes: BTreeSet<NodeId> = layout.replica_nodes(partition).collect();
+        assert_eq!(
+            replica_nodes.len(),
+            replicas_per_partition,
+            "distinct holders of {partition:?}"
+        );
         let mut zone_replicas: BTreeMap<&Arc<str>, u32> =
             limits.keys().map(|zone| (zone, 0)).collect();
-        for node in &holders {
+        for node in &replica_nodes {
             *zone_replicas.get_mut(zones[node]).expect("a zone of members") += 1;
         }
         for (zone, count) in zone_replicas {
@@ -176,18 +187,20 @@ fn assert_valid_layout(layout: &Layout, members: &[PlacementCandidate]) {
 
 /// Asserts that each node is the first replica for its fair share of partitions.
 fn assert_first_replicas_balanced(layout: &Layout) {
-    let mut times_first: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let mut first_replica_count: BTreeMap<NodeId, u32> = BTreeMap::new();
     for partition in (0..layout.partitions).map(Partition) {
-        *times_first.entry(layout.holders(partition).next().expect("a holder")).or_default() += 1;
+        *first_replica_count
+            .entry(layout.replica_nodes(partition).next().expect("a holder"))
+            .or_default() += 1;
     }
     for (node, replicas_held) in replica_counts(layout) {
-        let times_first = times_first.get(&node).copied().unwrap_or(0);
+        let first_replica_count = first_replica_count.get(&node).copied().unwrap_or(0);
         let replicas_per_partition = layout.replicas_per_partition() as u32;
         assert!(
             (replicas_held / replicas_per_partition
                 ..=replicas_held.div_ceil(replicas_per_partition))
-                .contains(&times_first),
-            "{node} leads {times_first} of {replicas_held}"
+                .contains(&first_replica_count),
+            "{node} leads {first_replica_count} of {replicas_held}"
         );
     }
 }
@@ -298,16 +311,19 @@ fn shares_are_capped_by_node_and_zone() {
     let with_heavy_node =
         [member(0, 90_000, 0), member(1, 1000, 0), member(2, 1000, 0), member(3, 2000, 0)];
     let shares: Vec<f64> = {
-        let by_node: BTreeMap<NodeId, f64> =
+        let shares_by_node: BTreeMap<NodeId, f64> =
             fair_shares(256, 3, &with_heavy_node).into_iter().collect();
-        with_heavy_node.iter().map(|member| by_node[&member.node]).collect()
+        with_heavy_node.iter().map(|member| shares_by_node[&member.node]).collect()
     };
     assert_eq!(shares, [256.0, 128.0, 128.0, 256.0]);
     // With three zones and three replicas, each zone holds one replica of every partition,
     // regardless of weight.
-    let zones = [member(0, 10, 0), member(1, 1000, 1), member(2, 3000, 1), member(3, 9000, 2)];
-    let by_node: BTreeMap<NodeId, f64> = fair_shares(256, 3, &zones).into_iter().collect();
-    let shares: Vec<f64> = zones.iter().map(|member| by_node[&member.node]).collect();
+    let members_in_three_zones =
+        [member(0, 10, 0), member(1, 1000, 1), member(2, 3000, 1), member(3, 9000, 2)];
+    let shares_by_node: BTreeMap<NodeId, f64> =
+        fair_shares(256, 3, &members_in_three_zones).into_iter().collect();
+    let shares: Vec<f64> =
+        members_in_three_zones.iter().map(|member| shares_by_node[&member.node]).collect();
     assert_eq!(shares, [256.0, 64.0, 192.0, 256.0]);
 }
 
@@ -326,8 +342,8 @@ fn a_member_without_weight_holds_nothing() {
     assert!(layout.has_same_assignment(&layout.next(&[])));
 }
 
-/// A balanced layout stays unchanged, even if rounding the nodes' fractional shares differently
-/// would balance the zones better.
+/// A balanced layout stays unchanged, even if another rounding of the nodes' fractional replica
+/// counts would balance the zones better.
 #[test]
 fn balanced_layout_is_unchanged() {
     let first_members = [(500, 0), (500, 0), (1146, 1), (500, 0)];
@@ -369,7 +385,7 @@ fn partitions_of_node_matches_replica_lists() {
         let listed_partitions: Vec<Partition> = layout.partitions_of(*node).collect();
         let expected_partitions: Vec<Partition> = (0..64)
             .map(Partition)
-            .filter(|&partition| layout.holders(partition).any(|holder| holder == *node))
+            .filter(|&partition| layout.replica_nodes(partition).any(|holder| holder == *node))
             .collect();
         assert_eq!(listed_partitions, expected_partitions);
         assert_eq!(listed_partitions.len() as u32, replica_counts(&layout)[node]);

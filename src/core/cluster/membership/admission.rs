@@ -3,7 +3,7 @@
 //!
 //! A data directory can be copied, moved, restored, or started under any name. A starting node
 //! therefore compares it with reports from its peers *before* it writes to the directory. The
-//! runtime collects the reports, [`AdmissionCheck::evaluate`] decides, and the runtime executes the
+//! runtime collects the reports, [`AdmissionCheck::decide_admission`] decides, and the runtime executes the
 //! decision.
 //!
 //! Guarantees:
@@ -32,8 +32,8 @@ use super::{
 use crate::format;
 use crate::layout::{Layout, PlacementCandidate};
 
-/// Maximum number of addresses queried before startup: all seeds that a config can list, and as
-/// many members. A few responses are enough, and each query costs a connection.
+/// Maximum number of seed and member addresses that a starting node queries to verify its identity.
+/// A few responses are enough, and each query costs a connection.
 pub const MAX_QUERIED_ADDRESSES: usize = 128;
 
 /// Identifies one run of a node's process.
@@ -48,8 +48,8 @@ pub struct ProcessInstance {
 }
 
 impl ProcessInstance {
-    /// Returns whether this process must withdraw in favour of `other`, which has the same node
-    /// name. Both sides reach the same decision.
+    /// Returns whether this process must give up its node name to `other`, a process running under
+    /// the same name. Both processes compute the same winner.
     pub fn yields_to(&self, other: &ProcessInstance) -> bool {
         let precedence = |process: &ProcessInstance| (process.moved, process.began_us, process.id);
         precedence(self) > precedence(other)
@@ -81,8 +81,8 @@ pub struct PeerReport {
     /// own startup checks.
     pub serves: bool,
     pub cluster: Option<ClusterId>,
-    /// The seeds whose cluster the responder would join, abandoning its own single-node cluster.
-    /// Empty if the responder would not.
+    /// If the responder is alone in its cluster and willing to join another, the seed addresses
+    /// through which it would join. Empty otherwise.
     #[serde(default)]
     pub would_join: Vec<Address>,
     /// The minimum format version of the responder's cluster.
@@ -120,14 +120,15 @@ pub struct StoredIdentity {
     pub incarnation: u64,
     /// The recorded addresses of the other members.
     pub peer_addresses: Vec<Address>,
-    /// An upper bound on the heartbeats that the node has announced, if one was recorded.
+    /// The persisted upper bound on the heartbeat counter that the node has gossiped, if any.
     pub lease: Option<HeartbeatLease>,
 }
 
 impl StoredIdentity {
-    /// Extracts the identity from a membership record and its heartbeat lease.
+    /// Extracts the node's identity from its membership record. `lease` is the persisted upper
+    /// bound on the node's heartbeat counter.
     pub fn from_record(record: &MembershipRecord, lease: Option<HeartbeatLease>) -> Self {
-        let me = record.members.iter().find(|member| member.node == record.node);
+        let local_member = record.members.iter().find(|member| member.node == record.node);
         let peers = record
             .members
             .iter()
@@ -135,9 +136,9 @@ impl StoredIdentity {
         StoredIdentity {
             node: record.node,
             cluster: record.cluster,
-            status: me.map_or(MemberStatus::Joining, |me| me.status),
-            address: me.map(|me| me.address.clone()),
-            join_incarnation: me.map_or(1, |me| me.join_incarnation),
+            status: local_member.map_or(MemberStatus::Joining, |local_member| local_member.status),
+            address: local_member.map(|local_member| local_member.address.clone()),
+            join_incarnation: local_member.map_or(1, |local_member| local_member.join_incarnation),
             incarnation: record.incarnation,
             peer_addresses: peers.map(|member| member.address.clone()).collect(),
             // Ignore a heartbeat lease from an earlier incarnation: the node may since have run
@@ -146,8 +147,8 @@ impl StoredIdentity {
         }
     }
 
-    /// Returns whether a peer has seen a heartbeat beyond the stored lease, which shows that the
-    /// directory is an old copy.
+    /// Returns whether a peer has seen a higher heartbeat counter from this node than the upper
+    /// bound stored on disk, which shows that the data directory is an old copy.
     fn is_older_than(&self, member: &MemberReport) -> bool {
         let exceeds_lease = |incarnation: u64, heartbeat: u64| {
             let lease = self.lease.filter(|_| incarnation == self.incarnation);
@@ -160,7 +161,8 @@ impl StoredIdentity {
     }
 }
 
-/// The inputs of the admission check, for a starting node or for a running node that rechecks.
+/// The inputs for checking that a node may use the identity in its data directory, at startup or
+/// while running.
 #[derive(Clone, Debug)]
 pub struct AdmissionCheck<'a> {
     pub identity: &'a NodeIdentity,
@@ -182,7 +184,7 @@ pub struct AdmissionCheck<'a> {
 /// The result of the admission check, for the runtime to execute.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdmissionDecision {
-    /// Query these addresses too, then evaluate again.
+    /// Query these additional peer addresses, then repeat the admission check.
     QueryMore(Vec<Address>),
     /// Start the node. If `is_stale`, the data directory is an old copy, and the node must resync
     /// before its replicas count toward quorums.
@@ -214,8 +216,8 @@ impl AdmissionCheck<'_> {
         addresses.take(MAX_QUERIED_ADDRESSES).collect()
     }
 
-    /// Decides on admission from the query outcomes so far.
-    pub fn evaluate(&self, outcomes: &QueryOutcomes) -> AdmissionDecision {
+    /// Decides whether this node may start, based on the peer responses collected so far.
+    pub fn decide_admission(&self, outcomes: &QueryOutcomes) -> AdmissionDecision {
         if let Some(rejection) = self.check_directory() {
             return rejection;
         }
@@ -242,16 +244,21 @@ impl AdmissionCheck<'_> {
             .then_some(AdmissionDecision::Reject(MembershipFault::Removed))
     }
 
-    fn is_me(&self, report: &PeerReport) -> bool {
+    fn is_own_report(&self, report: &PeerReport) -> bool {
         report.life.is_some_and(|process| process.id == self.process.id)
     }
 
-    /// Returns the other addresses at which this node reached itself.
-    pub fn aliases<'r>(&self, outcomes: &'r QueryOutcomes) -> impl Iterator<Item = &'r Address> {
-        let (id, me) = (self.process.id, self.identity.address.clone());
+    /// Returns the queried addresses, other than the advertised one, that turned out to belong to
+    /// this process.
+    pub fn own_address_aliases<'r>(
+        &self,
+        outcomes: &'r QueryOutcomes,
+    ) -> impl Iterator<Item = &'r Address> {
+        let (process_id, local_address) = (self.process.id, self.identity.address.clone());
         reports(outcomes)
             .filter(move |(address, report)| {
-                **address != me && report.life.is_some_and(|process| process.id == id)
+                **address != local_address
+                    && report.life.is_some_and(|process| process.id == process_id)
             })
             .map(|(address, _)| address)
     }
@@ -276,16 +283,16 @@ impl AdmissionCheck<'_> {
             NodeId::from_name(&report.name) == self.identity.node && !is_other_cluster(report)
         };
         for (address, report) in reports(outcomes) {
-            if !has_same_name(report) || self.is_me(report) || !report.serves {
+            if !has_same_name(report) || self.is_own_report(report) || !report.serves {
                 continue;
             }
-            let must_withdraw = match report.life {
+            let must_give_up_name = match report.life {
                 Some(process) => !self.is_serving || self.process.yields_to(&process),
-                // The same-named peer runs kinfold 0.1 and never withdraws, so withdraw if this
-                // node is still starting or its data directory was moved.
+                // A peer running kinfold 0.1 never gives up a duplicate node name, so give the name
+                // up here if this node is still starting or its data directory was moved.
                 None => !self.is_serving || self.process.moved,
             };
-            if must_withdraw {
+            if must_give_up_name {
                 return Some(AdmissionDecision::Reject(name_in_use_fault(address)));
             }
         }
@@ -298,8 +305,8 @@ impl AdmissionCheck<'_> {
                 None if outcomes.len() < MAX_QUERIED_ADDRESSES => {
                     addresses_to_query.insert(member.address.clone());
                 }
-                // Wait instead of starting: the same-named process did not respond, but a member
-                // still sees it as up, so it may only be slow.
+                // Delay startup: another process with this node's name did not respond, but a
+                // member still sees that process as up.
                 Some(QueryOutcome::NoResponse) if member.is_up && !self.is_serving => {
                     return Some(AdmissionDecision::Wait(name_in_use_fault(&member.address)));
                 }
@@ -319,8 +326,8 @@ impl AdmissionCheck<'_> {
         (local_cluster.is_none() || report.cluster == local_cluster).then_some(member)
     }
 
-    /// Checks that this node is in the cluster that its peers expect and supports its format.
-    /// Returns `None` if the check passes.
+    /// Checks that this node's cluster id matches its peers' and that this release supports the
+    /// cluster's format version. Returns `None` if both checks pass.
     fn check_cluster_id(&self, outcomes: &QueryOutcomes) -> Option<AdmissionDecision> {
         let stored_identity = self.stored_identity?;
         let local_cluster = stored_identity.cluster?;
@@ -333,9 +340,10 @@ impl AdmissionCheck<'_> {
         if self.is_forked {
             return None;
         }
-        let is_cluster_peer =
-            |report: &PeerReport| report.cluster == Some(local_cluster) && !self.is_me(report);
-        let is_alone = stored_identity.peer_addresses.is_empty();
+        let is_cluster_peer = |report: &PeerReport| {
+            report.cluster == Some(local_cluster) && !self.is_own_report(report)
+        };
+        let is_only_member = stored_identity.peer_addresses.is_empty();
         let has_live_peer = reports(outcomes).any(|(_, report)| is_cluster_peer(report));
         for (address, report) in reports(outcomes) {
             let Some(peer_cluster) =
@@ -343,10 +351,10 @@ impl AdmissionCheck<'_> {
             else {
                 continue;
             };
-            let (me, address) = (&self.identity.address, address.clone());
-            if is_alone && !has_live_peer && self.identity.seeds.contains(&address) {
+            let (local_address, address) = (&self.identity.address, address.clone());
+            if is_only_member && !has_live_peer && self.identity.seeds.contains(&address) {
                 // If both nodes would join each other, the cluster with the smaller id survives.
-                let peer_would_join = report.would_join.contains(me);
+                let peer_would_join = report.would_join.contains(local_address);
                 if self.is_standalone {
                     // Ignore the cluster conflict if this node is already serving (the peer's
                     // config may be the wrong one) or the peer will join this cluster.
@@ -369,7 +377,7 @@ impl AdmissionCheck<'_> {
                 return Some(AdmissionDecision::Join { address, peer_cluster });
             }
             let peer_lists_this_node =
-                report.known.as_ref().is_some_and(|member| member.address == *me);
+                report.known.as_ref().is_some_and(|member| member.address == *local_address);
             if peer_lists_this_node && !has_live_peer {
                 return Some(AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch {
                     address,
@@ -384,32 +392,34 @@ impl AdmissionCheck<'_> {
     /// Checks whether peers have seen later activity from this node than its data directory
     /// records.
     fn check_staleness(&self, outcomes: &QueryOutcomes) -> AdmissionDecision {
-        let up_to_date = AdmissionDecision::Start { is_stale: false };
+        let normal_start = AdmissionDecision::Start { is_stale: false };
         let Some(stored_identity) =
             self.stored_identity.filter(|stored_identity| stored_identity.cluster.is_some())
         else {
-            return up_to_date;
+            return normal_start;
         };
         let relevant_reports =
             || reports(outcomes).filter(|(_, report)| self.member_report(report).is_some());
-        let reported = || relevant_reports().filter_map(|(_, report)| self.member_report(report));
-        let is_removed = |reported: &MemberReport| {
-            reported.status == MemberStatus::Removed
-                && reported.born >= stored_identity.join_incarnation
+        let reported_membership =
+            || relevant_reports().filter_map(|(_, report)| self.member_report(report));
+        let is_removed = |reported_membership: &MemberReport| {
+            reported_membership.status == MemberStatus::Removed
+                && reported_membership.born >= stored_identity.join_incarnation
         };
-        if !self.is_serving && reported().any(is_removed) {
+        if !self.is_serving && reported_membership().any(is_removed) {
             return AdmissionDecision::Reject(MembershipFault::Removed);
         }
-        let has_later_incarnation = |reported: &MemberReport| {
-            (reported.born, reported.incarnation)
+        let has_later_incarnation = |reported_membership: &MemberReport| {
+            (reported_membership.born, reported_membership.incarnation)
                 > (stored_identity.join_incarnation, stored_identity.incarnation)
                 && !self.is_serving
         };
-        if !reported().any(|reported| {
-            has_later_incarnation(reported) || stored_identity.is_older_than(reported)
+        if !reported_membership().any(|reported_membership| {
+            has_later_incarnation(reported_membership)
+                || stored_identity.is_older_than(reported_membership)
         }) || is_planted(PlantedBug::DiskRollbackUndetected)
         {
-            return up_to_date;
+            return normal_start;
         }
         let staleness_us =
             stored_identity.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
@@ -419,8 +429,8 @@ impl AdmissionCheck<'_> {
         if relevant_reports().all(|(_, report)| report.could_refill) {
             AdmissionDecision::DiscardAndRebuild { staleness_us }
         } else {
-            let hours = staleness_us / 3_600_000_000;
-            AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours })
+            let staleness_hours = staleness_us / 3_600_000_000;
+            AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours: staleness_hours })
         }
     }
 }
@@ -434,31 +444,36 @@ fn reports(outcomes: &QueryOutcomes) -> impl Iterator<Item = (&Address, &PeerRep
 
 /// Derives the id of a cluster forked from `original`. All copies forked under the same `name` get
 /// the same id.
-pub fn forked_cluster_id(original: ClusterId, name: &str) -> ClusterId {
-    ClusterId(NodeId::from_name(&format!("copy\0{original}\0{name}")).0)
+pub fn forked_cluster_id(original_cluster: ClusterId, name: &str) -> ClusterId {
+    ClusterId(NodeId::from_name(&format!("copy\0{original_cluster}\0{name}")).0)
 }
 
 impl MembershipRecord {
     /// Converts this record into that of a new single-node cluster. Keeps the catalog, and drops
     /// the other members and the layouts. Returns false if the record has no cluster.
     pub fn fork_cluster(&mut self, name: &str) -> bool {
-        let (Some(original), Some(last_layout)) = (self.cluster, self.layouts.last()) else {
+        let (Some(original_cluster), Some(last_layout)) = (self.cluster, self.layouts.last())
+        else {
             return false;
         };
         let node = self.node;
         self.members.retain(|member| member.node == node);
-        let Some(me) = self.members.first_mut() else {
+        let Some(local_member) = self.members.first_mut() else {
             return false;
         };
-        let bootstrap_node =
-            PlacementCandidate { node, weight_milli: me.weight_milli, zone: me.zone.clone() };
+        let bootstrap_node = PlacementCandidate {
+            node,
+            weight_milli: local_member.weight_milli,
+            zone: local_member.zone.clone(),
+        };
         let layout =
             Layout::bootstrap(last_layout.partitions(), last_layout.replicas(), bootstrap_node);
-        me.status = MemberStatus::Up;
-        (me.layout_seen, me.layout_synced, me.layout_read) = (1, 1, 1);
-        me.synced_fingerprint = layout_fingerprint(layout.digest());
+        local_member.status = MemberStatus::Up;
+        (local_member.layout_seen, local_member.layout_synced, local_member.layout_read) =
+            (1, 1, 1);
+        local_member.synced_fingerprint = layout_fingerprint(layout.digest());
         self.layouts = vec![layout];
-        self.cluster = Some(forked_cluster_id(original, name));
+        self.cluster = Some(forked_cluster_id(original_cluster, name));
         true
     }
 }

@@ -31,7 +31,8 @@ use crate::layout::Layout;
 
 /// Number of recent requests tracked per seed. Responses to older requests are ignored.
 const TRACKED_REQUESTS_PER_SEED: usize = 4;
-/// After this many requests without a response, the not-ready reason lists a seed as unresponsive.
+/// Number of unanswered requests after which the node's readiness status reports a seed as
+/// unresponsive.
 const MISSED_RESPONSE_THRESHOLD: u32 = 3;
 
 /// The state of cluster discovery and bootstrap on this node.
@@ -44,7 +45,7 @@ pub(super) struct BootstrapState {
     started_ms: Option<u64>,
     next_poll_ms: u64,
     /// Until this time, this node defers bootstrapping to a node with a smaller id.
-    yield_until_ms: u64,
+    defer_bootstrap_until_ms: u64,
     /// The gossip round and seed index of each recent request.
     recent_requests: VecDeque<(u64, usize)>,
     /// The revision of the membership record that must be durable before the new cluster is
@@ -101,7 +102,7 @@ impl BootstrapState {
             first_seed,
             started_ms: None,
             next_poll_ms: 0,
-            yield_until_ms: 0,
+            defer_bootstrap_until_ms: 0,
             recent_requests: VecDeque::new(),
             pending_revision: None,
             waiting_nodes: BTreeMap::new(),
@@ -187,7 +188,7 @@ impl BootstrapState {
 
     /// Postpones bootstrapping, because a node with a smaller id is also about to bootstrap.
     pub(super) fn defer_to_peer(&mut self, now_ms: u64, seed_timeout_ms: u64) {
-        self.yield_until_ms = now_ms + seed_timeout_ms;
+        self.defer_bootstrap_until_ms = now_ms + seed_timeout_ms;
     }
 
     fn record_seed_status(&mut self, round: u64, status: SeedStatus) -> bool {
@@ -213,7 +214,7 @@ impl BootstrapState {
             SeedStatus::Unreachable => waited_ms >= self.seed_timeout_ms,
             SeedStatus::Unknown => waited_ms >= 2 * self.seed_timeout_ms,
         });
-        self.is_first_seed && all_seeds_resolved && now_ms >= self.yield_until_ms
+        self.is_first_seed && all_seeds_resolved && now_ms >= self.defer_bootstrap_until_ms
     }
 
     /// Returns the not-ready reason of a node that is still discovering its cluster.
@@ -237,9 +238,9 @@ impl BootstrapState {
 }
 
 impl Membership {
-    /// On the first seed, returns the other seeds that have neither joined nor reported having no
-    /// cluster, and so may belong to an earlier cluster. The result is empty once there are as many
-    /// members as seeds, because seed addresses may be aliases.
+    /// Returns the seeds that have not responded and are not members, and so may belong to an
+    /// existing cluster. Always empty if this node is not the first seed, or if the cluster has at
+    /// least as many members as seeds.
     pub fn unresponsive_seeds(&self) -> Vec<&Address> {
         let bootstrap = &self.bootstrap;
         if !bootstrap.is_first_seed || self.members.len() > bootstrap.seed_addresses().count() {
@@ -295,7 +296,7 @@ impl Membership {
     /// Bootstraps a new cluster. It is announced only once it is durable.
     fn bootstrap_cluster(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
-        let bootstrap_node = self.candidate_of(self.me());
+        let bootstrap_node = self.candidate_of(self.local_member());
         let NodeIdentity { partitions, replicas, .. } = self.identity;
         self.bootstrap.has_bootstrapped = true;
         self.bootstrap.has_waiting_seeds =
@@ -314,7 +315,7 @@ impl Membership {
             self.bootstrap.persist_retry_at_ms = now_ms + self.timing.seed_timeout_ms;
         } else if now_ms >= self.bootstrap.persist_retry_at_ms {
             self.bootstrap.persist_retry_at_ms = now_ms + self.timing.seed_timeout_ms;
-            self.requested_revision = 0;
+            self.persist_requested_revision = 0;
         }
     }
 

@@ -59,22 +59,23 @@ impl Membership {
     /// Returns how far the peer's wall clock is ahead of the local one, in microseconds, or `None`
     /// before its first gossip response.
     pub fn clock_offset_us(&self, node: NodeId, now: Now) -> Option<i64> {
-        let peer_offset_us = self.clocks.get(&node)?.offset_us()?;
+        let peer_offset_us = self.peer_clocks.get(&node)?.offset_us()?;
         Some(peer_offset_us.wrapping_sub(wall_clock_offset_us(now)))
     }
 
-    /// Returns how far the median wall clock of the members sampled since startup is ahead of the
-    /// local monotonic clock, in microseconds. Returns `None` if there are peers but no samples
-    /// yet. Uses the lower median, so that nothing expires early.
+    /// Returns the offset of the members' median wall clock from the local monotonic clock, in
+    /// microseconds. Returns `None` if there are peers but none has been sampled yet. Uses the
+    /// lower median, so that items do not expire early.
     pub fn median_clock_offset_us(&self, now: Now) -> Option<i64> {
-        let (mut offsets_us, mut is_alone) = (vec![wall_clock_offset_us(now)], true);
+        let (mut offsets_us, mut is_only_member) = (vec![wall_clock_offset_us(now)], true);
         for member in self.peers() {
-            let clock = self.clocks.get(&member.node);
+            let clock = self.peer_clocks.get(&member.node);
             offsets_us.extend(clock.and_then(ClockFilter::offset_us));
-            is_alone = false;
+            is_only_member = false;
         }
         let median_index = (offsets_us.len() - 1) / 2;
-        (is_alone || offsets_us.len() > 1).then(|| *offsets_us.select_nth_unstable(median_index).1)
+        (is_only_member || offsets_us.len() > 1)
+            .then(|| *offsets_us.select_nth_unstable(median_index).1)
     }
 }
 

@@ -24,7 +24,7 @@ impl Membership {
         if self.cluster().is_none() || !self.can_participate() {
             return Err(LeaveError::NoCluster);
         }
-        if self.me().status >= MemberStatus::Leaving {
+        if self.local_member().status >= MemberStatus::Leaving {
             return Ok(());
         }
         let can_take_over =
@@ -32,9 +32,9 @@ impl Membership {
         if !self.peers().any(can_take_over) {
             return Err(LeaveError::LastMember);
         }
-        let me = self.me_mut();
-        me.status = MemberStatus::Leaving;
-        me.heartbeat += 1;
+        let local_member = self.local_member_mut();
+        local_member.status = MemberStatus::Leaving;
+        local_member.heartbeat += 1;
         self.on_members_changed();
         Ok(())
     }
@@ -61,7 +61,7 @@ impl Membership {
         }
         member.status = MemberStatus::Removed;
         self.detector.remove_peer(node);
-        self.clocks.remove(&node);
+        self.peer_clocks.remove(&node);
         self.on_members_changed();
         Ok(())
     }
@@ -73,10 +73,13 @@ impl Membership {
     ///   for reads.
     /// - No data is left to hand off (`is_drained`).
     pub fn try_finish_leaving(&mut self, is_drained: bool) -> Vec<MembershipEffect> {
-        if self.me().status == MemberStatus::Leaving && is_drained && self.is_handoff_complete() {
-            let me = self.me_mut();
-            me.status = MemberStatus::Removed;
-            me.heartbeat += 1;
+        if self.local_member().status == MemberStatus::Leaving
+            && is_drained
+            && self.is_handoff_complete()
+        {
+            let local_member = self.local_member_mut();
+            local_member.status = MemberStatus::Removed;
+            local_member.heartbeat += 1;
             self.leave_announcement_round = Some(self.gossip.peek_next_round());
             self.on_members_changed();
         }
@@ -84,10 +87,10 @@ impl Membership {
     }
 
     fn is_handoff_complete(&self) -> bool {
-        let Some(newest) = self.history.newest() else {
+        let Some(newest_layout) = self.layout_history.newest() else {
             return false;
         };
-        let is_in_layout = newest.layout.nodes().contains(&self.identity.node);
+        let is_in_layout = newest_layout.layout.nodes().contains(&self.identity.node);
         // Check only live peers: this node reads from the newest layout only after all members,
         // including those now down, have synced that layout.
         let mut live_peers = self
@@ -95,8 +98,9 @@ impl Membership {
             .filter(|member| self.is_required_member(member) && self.is_up(member.node));
         !is_in_layout
             && self.can_participate()
-            && self.me().layout_read == newest.id.0
-            && live_peers
-                .all(|member| member.has_synced(newest.id) && member.layout_read == newest.id.0)
+            && self.local_member().layout_read == newest_layout.id.0
+            && live_peers.all(|member| {
+                member.has_synced(newest_layout.id) && member.layout_read == newest_layout.id.0
+            })
     }
 }

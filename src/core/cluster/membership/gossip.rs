@@ -32,11 +32,11 @@ use crate::catalog::{Catalog, EntryDigest};
 use crate::format;
 use crate::layout::Layout;
 
-/// Number of peers to which a change is pushed immediately. With three, it reaches a thousand nodes
-/// in about seven hops.
+/// Number of peers to which a metadata change is pushed immediately. With a fanout of three, a
+/// change reaches a thousand nodes in about seven hops.
 const FANOUT: usize = 3;
-/// Average number of rounds between contacts with a seed that is not a live member. Such a seed may
-/// be on the other side of a network partition.
+/// On average, one in this many gossip rounds also contacts a seed that is not a live member, so
+/// that the sides of a network partition find each other again.
 const ROUNDS_PER_SEED_CONTACT: u64 = 8;
 /// A restarted or paused node resumes serving after this many unanswered gossip rounds, so that it
 /// accepts writes even if all peers are down.
@@ -109,8 +109,8 @@ pub struct GossipDelta {
     pub catalog: Option<Catalog>,
     /// The state that the sender requests in return.
     pub requested: RequestedState,
-    /// The sender's catalog entry digests, if the catalogs differ. The receiver sends its differing
-    /// entries and requests the sender's.
+    /// Per-entry digests of the sender's catalog, sent if the two catalogs differ. The receiver
+    /// uses the digests to decide which entries to send and request.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -155,8 +155,8 @@ impl RequestedState {
 pub(super) struct GossipSchedule {
     first_round: u64,
     next_round: u64,
-    due_ms: u64,
-    urgent_due_ms: u64,
+    next_round_at_ms: u64,
+    next_urgent_round_at_ms: u64,
     has_urgent_change: bool,
     contact_all_seeds: bool,
     is_caught_up: bool,
@@ -176,8 +176,8 @@ impl GossipSchedule {
         GossipSchedule {
             first_round,
             next_round: first_round,
-            due_ms: 0,
-            urgent_due_ms: 0,
+            next_round_at_ms: 0,
+            next_urgent_round_at_ms: 0,
             has_urgent_change: true,
             contact_all_seeds: true,
             is_caught_up: false,
@@ -188,7 +188,7 @@ impl GossipSchedule {
     }
 
     /// Schedules an early gossip round to spread a change.
-    pub(super) fn expedite(&mut self) {
+    pub(super) fn schedule_urgent_round(&mut self) {
         self.has_urgent_change = true;
     }
 
@@ -229,9 +229,9 @@ impl Membership {
         now_us: u64,
         rng: &mut dyn FnMut() -> u64,
     ) {
-        let is_regular_round_due = now_ms >= self.gossip.due_ms;
+        let is_regular_round_due = now_ms >= self.gossip.next_round_at_ms;
         let is_urgent_round_due =
-            self.gossip.has_urgent_change && now_ms >= self.gossip.urgent_due_ms;
+            self.gossip.has_urgent_change && now_ms >= self.gossip.next_urgent_round_at_ms;
         if !is_regular_round_due && !is_urgent_round_due {
             return;
         }
@@ -242,11 +242,11 @@ impl Membership {
             // Add up to 1/8 interval of jitter, so that nodes that started together do not stay
             // synchronized.
             let jitter_ms = rng() % (self.timing.gossip_interval_ms / 8).max(1);
-            self.gossip.due_ms = now_ms + self.timing.gossip_interval_ms + jitter_ms;
-            self.me_mut().heartbeat += 1;
-            if self.history.awaits_persist() {
+            self.gossip.next_round_at_ms = now_ms + self.timing.gossip_interval_ms + jitter_ms;
+            self.local_member_mut().heartbeat += 1;
+            if self.layout_history.awaits_persist() {
                 // Request persistence again, in case the store write failed.
-                self.requested_revision = 0;
+                self.persist_requested_revision = 0;
             }
             if !is_caught_up {
                 self.gossip.catch_up_rounds += 1;
@@ -256,7 +256,7 @@ impl Membership {
             }
         }
         self.gossip.has_urgent_change = false;
-        self.gossip.urgent_due_ms = now_ms + self.timing.urgent_interval_ms;
+        self.gossip.next_urgent_round_at_ms = now_ms + self.timing.urgent_interval_ms;
         for (to, address) in &peers {
             let message = GossipMessage::Digest(Box::new(self.build_digest(now_us)));
             self.effects.push(MembershipEffect::Send {
@@ -283,15 +283,15 @@ impl Membership {
         }
         let count = count.min(peers.len());
         for index in 0..count {
-            let remaining = (peers.len() - index) as u64;
-            peers.swap(index, index + (rng() % remaining) as usize);
+            let unpicked_count = (peers.len() - index) as u64;
+            peers.swap(index, index + (rng() % unpicked_count) as usize);
         }
         peers.truncate(count);
         peers
     }
 
-    /// Sends a digest to all seeds that are not live members, or to a random one, and to any nodes
-    /// waiting to join.
+    /// Sends a gossip digest to the nodes waiting to join, and to the seeds that are not live
+    /// members: all such seeds if `contact_all` is set, otherwise one at random.
     fn contact_seeds(&mut self, contact_all: bool, now_us: u64, rng: &mut dyn FnMut() -> u64) {
         let is_live_member = |address: &Address| {
             self.peers()
@@ -331,12 +331,12 @@ impl Membership {
         {
             self.gossip.is_caught_up = false;
             self.gossip.catch_up_rounds = 0;
-            self.gossip.expedite();
+            self.gossip.schedule_urgent_round();
         }
     }
 
     fn newest_layout_id(&self) -> (u64, u128) {
-        self.history.newest().map_or((0, 0), |entry| entry.id)
+        self.layout_history.newest().map_or((0, 0), |entry| entry.id)
     }
 
     /// Builds a digest of this node's state with a new round number.
@@ -350,8 +350,8 @@ impl Membership {
             may_bootstrap: self.bootstrap.may_bootstrap(),
             members: self.members.values().map(Member::heartbeat_state).collect(),
             layout: self.newest_layout_id(),
-            legacy_catalog_digest: self.catalog_digest.legacy,
-            catalog_digest: Some(self.catalog_digest.current),
+            legacy_catalog_digest: self.catalog_digest.legacy_digest,
+            catalog_digest: Some(self.catalog_digest.root_digest),
         }
     }
 
@@ -431,7 +431,7 @@ impl Membership {
             self.merge_member(member, now_ms);
         }
         // Missing member entries are not requested here; the next round delivers them.
-        let _missing = self.merge_heartbeats(&delta.heartbeats, now_ms);
+        let _missing_members = self.merge_heartbeats(&delta.heartbeats, now_ms);
         for layout in delta.layouts.into_iter().take(MAX_LAYOUTS) {
             self.merge_layout(layout, &delta.address);
         }
@@ -460,7 +460,7 @@ impl Membership {
             if entry_ids_to_fetch.is_empty() {
                 self.gossip.mark_caught_up();
             }
-            let clock = self.clocks.entry(from).or_default();
+            let clock = self.peer_clocks.entry(from).or_default();
             let local_offset_us =
                 expiry::wall_clock_offset_us(Now { wall_us: now_us, monotonic_ms: now_ms });
             clock.add_sample(in_reply_to.wall_us, delta.wall_us, now_us, local_offset_us);
@@ -478,7 +478,9 @@ impl Membership {
         if delta.requested.layouts {
             reply.layouts = self.layouts();
         }
-        if delta.requested.full_catalog && peer_catalog_digest != Some(self.catalog_digest.legacy) {
+        if delta.requested.full_catalog
+            && peer_catalog_digest != Some(self.catalog_digest.legacy_digest)
+        {
             reply.catalog = Some(self.catalog.clone());
         }
         let entry_ids: BTreeSet<u64> = &delta.requested.catalog_entries | &entry_ids_to_send;
@@ -521,8 +523,8 @@ impl Membership {
         }
     }
 
-    /// Handles a digest from this node's own id: either its own seed poll, or another node with the
-    /// same name.
+    /// Handles a gossip digest that carries this node's own id: either this node polled itself as a
+    /// seed, or another node has the same name.
     fn on_digest_with_own_id(&mut self, digest: GossipDigest) {
         if self.gossip.is_own_round(digest.round) {
             self.bootstrap.on_own_request(digest.round);
@@ -559,8 +561,8 @@ impl Membership {
         });
     }
 
-    /// Adds the state that the digest's sender is missing, and requests the state that this node is
-    /// missing. A joining node gets everything and contributes only its catalog.
+    /// Fills `delta` with the state that the peer lacks and with requests for the state that this
+    /// node lacks. A joining peer receives all members and layouts.
     fn fill_delta(&self, delta: &mut GossipDelta, digest: &GossipDigest, is_joining: bool) {
         let peer_heartbeats: BTreeMap<NodeId, &HeartbeatState> = if is_joining {
             BTreeMap::new()
@@ -583,10 +585,10 @@ impl Membership {
             delta.layouts = self.layouts();
         }
         match digest.catalog_digest {
-            Some(peer_digest) if peer_digest != self.catalog_digest.current => {
+            Some(peer_digest) if peer_digest != self.catalog_digest.root_digest => {
                 delta.entry_digests = Some(self.catalog.entry_digests());
             }
-            None if digest.legacy_catalog_digest != self.catalog_digest.legacy => {
+            None if digest.legacy_catalog_digest != self.catalog_digest.legacy_digest => {
                 delta.requested.full_catalog = true;
                 delta.catalog = Some(self.catalog.clone());
             }

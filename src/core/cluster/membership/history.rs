@@ -29,9 +29,9 @@ use super::member::layout_fingerprint;
 use super::{Member, MemberStatus, Membership, MembershipEffect};
 use crate::layout::Layout;
 
-/// Maximum number of retained layouts. At the limit no new layout is proposed, so joins and
-/// departures wait until the down members that block the current change return or are removed. If
-/// gossip exceeds the limit, the oldest layout other than the read layout is dropped.
+/// Maximum number of partition layouts retained while data moves between nodes. At the limit, no
+/// new layout is proposed, so joins and departures wait for the current transfers. If gossip
+/// delivers more layouts, the oldest one not used for reads is dropped.
 pub const MAX_LAYOUTS: usize = 8;
 
 /// A layout with its (version, digest) id, cached because the digest is expensive to compute.
@@ -54,8 +54,9 @@ pub(super) struct LayoutHistory {
     entries: Vec<LayoutEntry>,
     /// The layout version that this node reads from, or 0 if there is none yet.
     read_version: u64,
-    /// The membership record revision that must be durable before this node gossips its new read
-    /// layout version. Peers rely on that version, so a crash must not undo it.
+    /// The membership record revision that must be on disk before this node gossips that it reads
+    /// from a new partition layout. Peers act on that announcement, so a crash must not undo the
+    /// switch.
     announce_after_revision: Option<u64>,
     /// Whether members or layouts changed since `advance_layouts` last ran.
     needs_reevaluation: bool,
@@ -141,40 +142,41 @@ impl LayoutHistory {
 impl Membership {
     /// Returns the layout that reads use, or `None` until this node is in a cluster.
     pub fn read_layout(&self) -> Option<&Layout> {
-        let current = self.history.get(self.history.read_version);
+        let read_entry = self.layout_history.get(self.layout_history.read_version);
         // Fall back to the oldest retained layout, the safest choice until a read layout is
         // selected.
-        let entry = current.or_else(|| self.history.entries.first());
+        let entry = read_entry.or_else(|| self.layout_history.entries.first());
         entry.map(|entry| &entry.layout)
     }
 
     /// Returns the layouts that a write must reach: all retained layouts, newest first.
     pub fn write_layouts(&self) -> impl Iterator<Item = &Layout> {
-        self.history.iter().rev().map(|entry| &entry.layout)
+        self.layout_history.iter().rev().map(|entry| &entry.layout)
     }
 
     /// Returns whether this node holds all data that the read layout assigns to it. A wiped or
     /// restored node does not, and must not serve reads, because it would report missing items as
     /// absent.
     pub fn is_synced_for_reads(&self) -> bool {
-        self.me().layout_synced >= self.history.read_version
+        self.local_member().layout_synced >= self.layout_history.read_version
     }
 
-    /// Returns the newest layout's version if this node should now fetch its data for that layout.
-    /// Returns `None` if already synced, or if a live member that the change waits for has not seen
-    /// the layout yet. The transfer must cover all of [`Membership::write_layouts`]; call
-    /// `on_synced` afterwards.
+    /// Returns the version of the newest partition layout if this node should now fetch the data
+    /// that the layout assigns to it. Returns `None` if the node already has that data, or if a
+    /// live data-holding member has not received the layout yet.
+    ///
+    /// The transfer must cover all of [`Membership::write_layouts`]. Call `on_synced` afterwards.
     pub fn version_to_sync(&self) -> Option<u64> {
-        let newest = self.history.newest()?;
-        let me = self.me();
-        if me.has_synced(newest.id)
-            || me.status == MemberStatus::Removed
+        let newest_layout = self.layout_history.newest()?;
+        let local_member = self.local_member();
+        if local_member.has_synced(newest_layout.id)
+            || local_member.status == MemberStatus::Removed
             || self.fatal_fault.is_some()
             || !self.bootstrap.is_durable()
         {
             return None;
         }
-        let version = newest.id.0;
+        let version = newest_layout.id.0;
         let has_not_seen_layout = |member: &Member| {
             self.is_required_member(member)
                 && self.is_up(member.node)
@@ -186,23 +188,24 @@ impl Membership {
     /// Records that this node holds all data assigned to it by the given layout and the older
     /// retained ones. Ignored if the layout has since lost to another proposal of the same version.
     pub fn on_synced(&mut self, version: u64, digest: u128) -> Vec<MembershipEffect> {
-        let is_in_layout = match self.history.get(version) {
+        let is_in_layout = match self.layout_history.get(version) {
             Some(entry) if entry.id == (version, digest) => {
                 let nodes = entry.layout.nodes();
                 nodes.binary_search(&self.identity.node).is_ok()
             }
             _ => return self.take_effects(),
         };
-        let me = self.me_mut();
-        let already_synced = me.layout_synced > version || me.has_synced((version, digest));
-        if already_synced || me.status == MemberStatus::Removed {
+        let local_member = self.local_member_mut();
+        let already_synced =
+            local_member.layout_synced > version || local_member.has_synced((version, digest));
+        if already_synced || local_member.status == MemberStatus::Removed {
             return self.take_effects();
         }
-        me.layout_synced = version;
-        me.synced_fingerprint = layout_fingerprint(digest);
-        me.heartbeat += 1;
-        if is_in_layout && me.status == MemberStatus::Joining {
-            me.status = MemberStatus::Up;
+        local_member.layout_synced = version;
+        local_member.synced_fingerprint = layout_fingerprint(digest);
+        local_member.heartbeat += 1;
+        if is_in_layout && local_member.status == MemberStatus::Joining {
+            local_member.status = MemberStatus::Up;
             self.on_members_changed();
         }
         self.on_layout_progress();
@@ -214,62 +217,63 @@ impl Membership {
     pub(super) fn add_layout(&mut self, layout: Layout) {
         let entry = LayoutEntry::new(layout);
         let version = entry.id.0;
-        let is_obsolete = self.history.get(self.history.read_version).is_some()
-            && version < self.history.entries[0].id.0;
-        if is_obsolete || !self.history.insert(entry) {
+        let is_obsolete = self.layout_history.get(self.layout_history.read_version).is_some()
+            && version < self.layout_history.entries[0].id.0;
+        if is_obsolete || !self.layout_history.insert(entry) {
             // Ignore a layout that is already known, or older than every retained layout.
             return;
         }
-        self.history.enforce_limit();
-        let newest_version = self.history.newest().map_or(0, |entry| entry.id.0);
-        let (read_version, me) = (self.history.read_version, self.me());
+        self.layout_history.enforce_limit();
+        let newest_version = self.layout_history.newest().map_or(0, |entry| entry.id.0);
+        let (read_version, local_member) = (self.layout_history.read_version, self.local_member());
         // If the new layout replaces a competing proposal that this node had synced, stop reporting
         // that layout version as synced.
-        let synced = self.history.get(me.layout_synced);
-        let must_retract =
-            me.layout_synced == version && synced.is_some_and(|entry| !me.has_synced(entry.id));
-        let fallback = self.history.get(read_version).filter(|_| read_version < version);
-        let (synced, fingerprint) = match (must_retract, fallback) {
-            (false, _) => (me.layout_synced, me.synced_fingerprint),
+        let synced_layout = self.layout_history.get(local_member.layout_synced);
+        let must_retract_synced_version = local_member.layout_synced == version
+            && synced_layout.is_some_and(|entry| !local_member.has_synced(entry.id));
+        let fallback_layout =
+            self.layout_history.get(read_version).filter(|_| read_version < version);
+        let (synced_layout, fingerprint) = match (must_retract_synced_version, fallback_layout) {
+            (false, _) => (local_member.layout_synced, local_member.synced_fingerprint),
             (true, Some(entry)) => (entry.id.0, layout_fingerprint(entry.id.1)),
             (true, None) => (0, 0),
         };
-        let me = self.me_mut();
-        me.layout_seen = newest_version;
-        me.layout_synced = synced;
-        me.synced_fingerprint = fingerprint;
-        me.heartbeat += 1;
+        let local_member = self.local_member_mut();
+        local_member.layout_seen = newest_version;
+        local_member.layout_synced = synced_layout;
+        local_member.synced_fingerprint = fingerprint;
+        local_member.heartbeat += 1;
         self.effects.push(MembershipEffect::LayoutChanged);
         self.on_layout_progress();
     }
 
-    /// Marks the newest layout as synced without a transfer: it assigns this node no data, or this
-    /// node just bootstrapped the cluster.
+    /// Marks this node as having all data for the newest layout, without a transfer. Used when the
+    /// layout assigns this node no data, or when this node just bootstrapped the cluster.
     pub(super) fn mark_newest_synced(&mut self) {
-        let newest = self.history.newest();
-        let id = newest.map_or((0, 0), |entry| entry.id);
-        let me = self.me_mut();
-        me.layout_synced = id.0;
-        me.synced_fingerprint = layout_fingerprint(id.1);
-        me.status = MemberStatus::Up;
-        me.heartbeat += 1;
+        let newest_layout = self.layout_history.newest();
+        let layout_id = newest_layout.map_or((0, 0), |entry| entry.id);
+        let local_member = self.local_member_mut();
+        local_member.layout_synced = layout_id.0;
+        local_member.synced_fingerprint = layout_fingerprint(layout_id.1);
+        local_member.status = MemberStatus::Up;
+        local_member.heartbeat += 1;
         self.on_members_changed();
         self.on_layout_progress();
     }
 
-    /// Schedules this node's changed layout progress to be persisted and gossiped promptly, since
-    /// other members wait for it.
+    /// Schedules persisting and gossiping the layout versions that this node has seen, synced and
+    /// reads from. Other members wait for these versions to advance.
     fn on_layout_progress(&mut self) {
-        self.history.mark_dirty();
+        self.layout_history.mark_dirty();
         self.revision += 1;
-        self.gossip.expedite();
+        self.gossip.schedule_urgent_round();
     }
 
     /// Returns whether a layout change must wait for `member`.
     pub(super) fn is_required_member(&self, member: &Member) -> bool {
         match member.status {
             MemberStatus::Up | MemberStatus::Leaving => true,
-            MemberStatus::Joining => self.history.contains_node(member.node),
+            MemberStatus::Joining => self.layout_history.contains_node(member.node),
             MemberStatus::Removed => false,
         }
     }
@@ -277,25 +281,25 @@ impl Membership {
     /// Returns whether every node in the retained layouts is in the member list. Missing entries
     /// arrive later by gossip.
     fn knows_all_layout_nodes(&self) -> bool {
-        let mut layout_nodes = self.history.iter().flat_map(|entry| entry.layout.nodes());
+        let mut layout_nodes = self.layout_history.iter().flat_map(|entry| entry.layout.nodes());
         layout_nodes.all(|node| self.members.contains_key(node))
     }
 
     /// Advances the read layout if that is safe, and drops the layouts that no member reads from
     /// any more.
     pub(super) fn advance_layouts(&mut self) {
-        if !std::mem::take(&mut self.history.needs_reevaluation) {
+        if !std::mem::take(&mut self.layout_history.needs_reevaluation) {
             return;
         }
-        let Some(newest_id) = self.history.newest().map(|entry| entry.id) else {
+        let Some(newest_id) = self.layout_history.newest().map(|entry| entry.id) else {
             return;
         };
-        let oldest_version = self.history.entries[0].id.0;
+        let oldest_version = self.layout_history.entries[0].id.0;
         let required_members =
             || self.members.values().filter(|member| self.is_required_member(member));
         let all_synced = self.knows_all_layout_nodes()
             && required_members().all(|member| member.has_synced(newest_id));
-        let read_entry = self.history.get(self.history.read_version);
+        let read_entry = self.layout_history.get(self.layout_history.read_version);
         let mut read_version = read_entry.map_or(0, |entry| entry.id.0);
         if all_synced {
             read_version = read_version.max(newest_id.0);
@@ -305,45 +309,48 @@ impl Membership {
         let is_serving =
             |member: &&Member| matches!(member.status, MemberStatus::Up | MemberStatus::Leaving);
         for member in self.members.values().filter(is_serving) {
-            if self.history.get(member.layout_read).is_some() {
+            if self.layout_history.get(member.layout_read).is_some() {
                 read_version = read_version.max(member.layout_read);
             }
         }
-        if self.history.get(read_version).is_none() {
+        if self.layout_history.get(read_version).is_none() {
             // Fall back to the oldest retained layout: this node is new and has not learned the
             // peers' read layout yet, or its disk was restored from an old copy.
             read_version = oldest_version;
         }
-        let read_version_changed = read_version != self.history.read_version;
-        self.history.read_version = read_version;
+        let read_version_changed = read_version != self.layout_history.read_version;
+        self.layout_history.read_version = read_version;
         let knows_all_nodes = self.knows_all_layout_nodes();
         let required_members =
             self.members.values().filter(|member| self.is_required_member(member));
         let min_read_version = required_members.map(|member| member.layout_read).min();
         let min_retained_version =
             min_read_version.filter(|_| knows_all_nodes).unwrap_or(0).min(read_version);
-        let previous_len = self.history.entries.len();
-        self.history.entries.retain(|entry| entry.id.0 >= min_retained_version);
-        if read_version_changed || self.history.entries.len() < previous_len {
+        let previous_len = self.layout_history.entries.len();
+        self.layout_history.entries.retain(|entry| entry.id.0 >= min_retained_version);
+        if read_version_changed || self.layout_history.entries.len() < previous_len {
             self.effects.push(MembershipEffect::LayoutChanged);
             self.on_layout_progress();
             if read_version_changed {
-                self.history.announce_after_revision = Some(self.revision);
+                self.layout_history.announce_after_revision = Some(self.revision);
             }
         }
     }
 
     /// Gossips the layout version that this node now reads from, once that choice is durable.
     pub(super) fn announce_read_layout(&mut self, durable_revision: u64) {
-        if self.history.announce_after_revision.is_some_and(|revision| durable_revision >= revision)
+        if self
+            .layout_history
+            .announce_after_revision
+            .is_some_and(|revision| durable_revision >= revision)
         {
-            self.history.announce_after_revision = None;
-            let read_version = self.history.read_version;
-            let me = self.me_mut();
-            me.layout_read = read_version;
-            me.heartbeat += 1;
-            self.history.mark_dirty();
-            self.gossip.expedite();
+            self.layout_history.announce_after_revision = None;
+            let read_version = self.layout_history.read_version;
+            let local_member = self.local_member_mut();
+            local_member.layout_read = read_version;
+            local_member.heartbeat += 1;
+            self.layout_history.mark_dirty();
+            self.gossip.schedule_urgent_round();
         }
     }
 }

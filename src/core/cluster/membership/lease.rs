@@ -11,16 +11,15 @@ use serde::{Deserialize, Serialize};
 
 /// Name of the store's metadata record for the heartbeat lease. Older releases ignore it.
 pub const LEASE_RECORD: &str = "lease";
-/// Minimum number of heartbeats that a lease reserves in advance: four seconds at the default
-/// interval. A longer lease would need fewer disk writes, but could not detect a restore from a
+/// Minimum number of heartbeat counter values that a node reserves on disk in advance (four seconds
+/// at the default interval). Reserving more would save disk writes, but would hide a restore from a
 /// recent copy of the data directory.
 const MIN_LEASE_HEARTBEATS: u64 = 4;
-/// Minimum time that a heartbeat lease covers, which matters with short gossip intervals. Renewal
-/// starts halfway through, leaving a slow disk time to write. Overrunning the lease just before a
-/// crash only costs an unnecessary resync.
+/// Minimum time span of the heartbeat counter values reserved on disk. The reservation is renewed
+/// halfway through, so this leaves a slow disk time to write even with a short gossip interval.
 const MIN_LEASE_DURATION_MS: u64 = 2_000;
-/// Number of heartbeats reserved by the lease written at shutdown: more than a shutdown can use. A
-/// data directory copied after shutdown is detected by its outdated incarnation instead.
+/// Number of heartbeat counter values reserved on disk at shutdown, large enough that the
+/// reservation needs no renewal before the process exits.
 const SHUTDOWN_LEASE_HEARTBEATS: u64 = 10_000;
 
 /// A persisted upper bound on the heartbeats that a node may announce.
@@ -35,24 +34,25 @@ pub struct HeartbeatLease {
 }
 
 impl HeartbeatLease {
-    /// Returns a lease that extends beyond the node's `current` heartbeat, or `None` if at least
-    /// half of `last`, the latest lease sent to the store, remains.
+    /// Returns a renewed reservation of heartbeat counter values, or `None` if at least half of the
+    /// previous reservation is still unused.
     pub fn renew_if_due(
-        last: Option<HeartbeatLease>,
+        previous_lease: Option<HeartbeatLease>,
         interval_ms: u64,
-        current: HeartbeatLease,
+        current_lease: HeartbeatLease,
     ) -> Option<HeartbeatLease> {
         let heartbeats_ahead = MIN_LEASE_HEARTBEATS.max(MIN_LEASE_DURATION_MS / interval_ms.max(1));
-        let is_sufficient = |last: HeartbeatLease| {
-            last.incarnation == current.incarnation
-                && last.heartbeat >= current.heartbeat + heartbeats_ahead / 2
+        let is_sufficient = |previous_lease: HeartbeatLease| {
+            previous_lease.incarnation == current_lease.incarnation
+                && previous_lease.heartbeat >= current_lease.heartbeat + heartbeats_ahead / 2
         };
-        (!last.is_some_and(is_sufficient)).then_some(current.extended_by(heartbeats_ahead))
+        (!previous_lease.is_some_and(is_sufficient))
+            .then_some(current_lease.extended_by(heartbeats_ahead))
     }
 
     /// Returns the final lease to write at a clean shutdown.
-    pub fn for_shutdown(current: HeartbeatLease) -> HeartbeatLease {
-        current.extended_by(SHUTDOWN_LEASE_HEARTBEATS)
+    pub fn for_shutdown(current_lease: HeartbeatLease) -> HeartbeatLease {
+        current_lease.extended_by(SHUTDOWN_LEASE_HEARTBEATS)
     }
 
     fn extended_by(self, heartbeats_ahead: u64) -> HeartbeatLease {

@@ -67,8 +67,8 @@ pub struct Member {
     pub layout_seen: u64,
     /// The newest layout version whose data the member holds, or 0 for none.
     pub layout_synced: u64,
-    /// Identifies the synced layout among concurrent proposals of the same version; see
-    /// [`layout_fingerprint`].
+    /// Fingerprint of the layout whose data the member holds. Distinguishes concurrently proposed
+    /// layouts that have the same version; see [`layout_fingerprint`].
     pub synced_fingerprint: u32,
     /// The version of the layout that the member reads from.
     pub layout_read: u64,
@@ -97,23 +97,23 @@ impl Member {
         identity: &NodeIdentity,
         incarnation: u64,
         layout_seen: u64,
-        previous: Option<&Member>,
+        persisted_entry: Option<&Member>,
     ) -> Self {
         Member {
             node: identity.node,
             name: identity.name.clone(),
-            join_incarnation: previous.map_or(1, |entry| entry.join_incarnation),
+            join_incarnation: persisted_entry.map_or(1, |entry| entry.join_incarnation),
             incarnation,
-            status: previous.map_or(MemberStatus::Joining, |entry| entry.status),
+            status: persisted_entry.map_or(MemberStatus::Joining, |entry| entry.status),
             address: identity.address.clone(),
             weight_milli: identity.weight_milli,
             zone: identity.zone.clone(),
             wire_version: identity.wire_version,
             heartbeat: 0,
             layout_seen,
-            layout_synced: previous.map_or(0, |entry| entry.layout_synced),
-            synced_fingerprint: previous.map_or(0, |entry| entry.synced_fingerprint),
-            layout_read: previous.map_or(0, |entry| entry.layout_read),
+            layout_synced: persisted_entry.map_or(0, |entry| entry.layout_synced),
+            synced_fingerprint: persisted_entry.map_or(0, |entry| entry.synced_fingerprint),
+            layout_read: persisted_entry.map_or(0, |entry| entry.layout_read),
             security_status: SecurityStatus::default(),
         }
     }
@@ -131,9 +131,9 @@ impl Member {
 
     /// Returns the fields that affect the progress of a layout change.
     pub(super) fn layout_progress(&self) -> (u64, u64, MemberStatus, [u64; 3], u32) {
-        let layouts = [self.layout_seen, self.layout_synced, self.layout_read];
+        let layout_versions = [self.layout_seen, self.layout_synced, self.layout_read];
         let status = self.status;
-        (self.join_incarnation, self.incarnation, status, layouts, self.synced_fingerprint)
+        (self.join_incarnation, self.incarnation, status, layout_versions, self.synced_fingerprint)
     }
 
     pub(super) fn heartbeat_state(&self) -> HeartbeatState {
@@ -151,7 +151,7 @@ impl Member {
         }
     }
 
-    /// Applies a newer heartbeat state from the same incarnation.
+    /// Updates this member entry from a more recent heartbeat of the same incarnation.
     pub(super) fn apply_heartbeat(&mut self, state: &HeartbeatState) {
         self.status = state.status;
         self.heartbeat = state.heartbeat;

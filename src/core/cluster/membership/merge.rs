@@ -30,7 +30,8 @@ impl Membership {
             }
             // Rejoin with a higher incarnation: the cluster knows this node but the node has no
             // state, so its disk was wiped.
-            let Some(incarnation) = old_entry.incarnation.max(self.me().incarnation).checked_add(1)
+            let Some(incarnation) =
+                old_entry.incarnation.max(self.local_member().incarnation).checked_add(1)
             else {
                 self.report_fault(MembershipFault::InvalidIncarnation {
                     address: delta.address.clone(),
@@ -54,16 +55,21 @@ impl Membership {
     /// Rejoins as a node with an empty data directory, superseding all earlier entries for its
     /// name.
     fn rejoin_as_new(&mut self, incarnation: u64) {
-        let me = self.me_mut();
-        me.incarnation = incarnation;
-        me.join_incarnation = incarnation;
+        let local_member = self.local_member_mut();
+        local_member.incarnation = incarnation;
+        local_member.join_incarnation = incarnation;
         self.effects.push(MembershipEffect::RenewIncarnation);
     }
 
-    pub(super) fn merge_layout(&mut self, layout: Layout, from: &Address) {
+    pub(super) fn merge_layout(&mut self, layout: Layout, sender_address: &Address) {
         let ring_config = |layout: &Layout| (layout.partitions(), layout.replicas());
-        if self.layout().is_some_and(|existing| ring_config(existing) != ring_config(&layout)) {
-            self.report_fault(MembershipFault::IncompatibleLayout { address: from.clone() });
+        if self
+            .layout()
+            .is_some_and(|current_layout| ring_config(current_layout) != ring_config(&layout))
+        {
+            self.report_fault(MembershipFault::IncompatibleLayout {
+                address: sender_address.clone(),
+            });
         } else {
             self.add_layout(layout);
         }
@@ -86,10 +92,10 @@ impl Membership {
             Some(local_entry) if local_entry.precedence() >= remote_entry.precedence() => return,
             Some(local_entry) => {
                 if local_entry.layout_progress() != remote_entry.layout_progress() {
-                    // A layout change waits for every member's progress, so forward the update
-                    // immediately.
-                    self.history.mark_dirty();
-                    self.gossip.expedite();
+                    // Gossip this member's progress immediately, because a layout change cannot
+                    // finish until every member's progress is known.
+                    self.layout_history.mark_dirty();
+                    self.gossip.schedule_urgent_round();
                 }
                 let same_incarnation = local_entry.heartbeat_state().incarnation_id()
                     == remote_entry.heartbeat_state().incarnation_id();
@@ -145,7 +151,7 @@ impl Membership {
     fn update_liveness(&mut self, node: NodeId, status: MemberStatus, now_ms: u64) {
         if status == MemberStatus::Removed {
             self.detector.remove_peer(node);
-            self.clocks.remove(&node);
+            self.peer_clocks.remove(&node);
         } else {
             self.detector.on_heartbeat(node, now_ms);
         }
@@ -156,8 +162,8 @@ impl Membership {
     /// restore the node takes a higher incarnation, like a suspected member in SWIM (Das, Gupta,
     /// Motivala, DSN 2002).
     fn on_own_entry(&mut self, remote_entry: &Member) {
-        let me = self.me();
-        if remote_entry.name != me.name {
+        let local_member = self.local_member();
+        if remote_entry.name != local_member.name {
             self.report_fault(MembershipFault::NodeIdCollision {
                 existing: self.identity.name.clone(),
                 rejected: remote_entry.name.clone(),
@@ -166,7 +172,9 @@ impl Membership {
         }
         // Ignore the entry if it is no newer than the local entry, or if this node has already been
         // removed.
-        if remote_entry.precedence() <= me.precedence() || me.status == MemberStatus::Removed {
+        if remote_entry.precedence() <= local_member.precedence()
+            || local_member.status == MemberStatus::Removed
+        {
             return;
         }
         if remote_entry.status == MemberStatus::Removed {
@@ -184,15 +192,16 @@ impl Membership {
                 self.report_fault(MembershipFault::DuplicateName { address });
             }
         }
-        let me = self.me_mut();
-        me.incarnation = incarnation;
-        // Keep the higher join incarnation: the gossiped entry may stem from a data directory
-        // created after the local one.
-        me.join_incarnation = me.join_incarnation.max(remote_entry.join_incarnation);
+        let local_member = self.local_member_mut();
+        local_member.incarnation = incarnation;
+        // Keep the higher `join_incarnation`: the node may have rejoined with an empty data
+        // directory before this older directory was restored.
+        local_member.join_incarnation =
+            local_member.join_incarnation.max(remote_entry.join_incarnation);
         // Mark this node as unsynced to force a rebuild: the local data predates the gossiped
         // entry.
-        me.layout_synced = 0;
-        me.synced_fingerprint = 0;
+        local_member.layout_synced = 0;
+        local_member.synced_fingerprint = 0;
         self.effects.push(MembershipEffect::RenewIncarnation);
         self.on_members_changed();
     }
@@ -201,21 +210,24 @@ impl Membership {
     /// resurrect items whose tombstones were purged since. A node that started empty has no such
     /// rows, and rejoins as new.
     fn on_own_removal(&mut self, remote_entry: &Member) {
-        let me = self.me();
+        let local_member = self.local_member();
         let is_current_incarnation = remote_entry.heartbeat_state().incarnation_id()
-            == me.heartbeat_state().incarnation_id();
-        if self.started_empty && me.status == MemberStatus::Joining && !is_current_incarnation {
-            let max_incarnation = remote_entry.incarnation.max(me.incarnation);
+            == local_member.heartbeat_state().incarnation_id();
+        if self.started_with_empty_data_dir
+            && local_member.status == MemberStatus::Joining
+            && !is_current_incarnation
+        {
+            let max_incarnation = remote_entry.incarnation.max(local_member.incarnation);
             if let Some(incarnation) = max_incarnation.checked_add(1) {
                 self.rejoin_as_new(incarnation);
                 self.on_members_changed();
                 return;
             }
         }
-        let me = self.me_mut();
-        me.join_incarnation = remote_entry.join_incarnation;
-        me.incarnation = me.incarnation.max(remote_entry.incarnation);
-        me.status = MemberStatus::Removed;
+        let local_member = self.local_member_mut();
+        local_member.join_incarnation = remote_entry.join_incarnation;
+        local_member.incarnation = local_member.incarnation.max(remote_entry.incarnation);
+        local_member.status = MemberStatus::Removed;
         self.on_members_changed();
         self.set_fatal_fault(MembershipFault::Removed);
     }

@@ -26,25 +26,27 @@ impl Membership {
         self.timing.gossip_interval_ms
     }
 
-    /// Returns the seeds whose cluster this node would join. Empty unless it is the only member of
-    /// a cluster without strict tables.
+    /// Returns the seeds whose cluster this node is willing to join. Empty unless this node is the
+    /// only member of its cluster and has no strict tables.
     pub fn joinable_seeds(&self) -> Vec<Address> {
-        let is_alone = self.cluster.is_some() && self.peers().next().is_none();
-        let would_join = is_alone && !self.catalog.has_strict_tables();
-        let seeds = self.bootstrap.seed_addresses().filter(|_| would_join);
+        let is_only_member = self.cluster.is_some() && self.peers().next().is_none();
+        let can_join_other_cluster = is_only_member && !self.catalog.has_strict_tables();
+        let seeds = self.bootstrap.seed_addresses().filter(|_| can_join_other_cluster);
         seeds.cloned().collect()
     }
 
     /// Returns whether `node` is up and reports having all data that the read layout assigns to it.
     pub fn is_up_and_synced(&self, node: NodeId) -> bool {
-        let is_synced = |member: &Member| member.layout_synced >= self.history.read_version();
+        let is_synced =
+            |member: &Member| member.layout_synced >= self.layout_history.read_version();
         self.is_up(node) && self.members.get(&node).is_some_and(is_synced)
     }
 
     /// Returns whether this node just raised its incarnation because its data directory was rolled
     /// back, and not because of a wipe or a duplicate name.
     pub fn was_data_dir_rolled_back(&self) -> bool {
-        self.identity_conflicts == 0 && self.me().join_incarnation < self.me().incarnation
+        self.identity_conflicts == 0
+            && self.local_member().join_incarnation < self.local_member().incarnation
     }
 
     /// Excludes this node from the cluster with a fatal fault. Call before the node starts
@@ -56,11 +58,11 @@ impl Membership {
     /// Saves a member's last heartbeat from before its restart. The startup admission check uses
     /// that heartbeat to detect a stale copy of the member's data directory.
     pub(super) fn record_previous_incarnation(&mut self, node: NodeId, new_incarnation: u64) {
-        if let Some(previous) = self.members.get(&node)
-            && previous.incarnation < new_incarnation
+        if let Some(previous_entry) = self.members.get(&node)
+            && previous_entry.incarnation < new_incarnation
         {
-            let last_seen = (previous.incarnation, previous.heartbeat);
-            self.previous_incarnations.insert(node, last_seen);
+            let last_seen_heartbeat = (previous_entry.incarnation, previous_entry.heartbeat);
+            self.previous_incarnations.insert(node, last_seen_heartbeat);
         }
     }
 }

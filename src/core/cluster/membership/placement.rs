@@ -13,7 +13,8 @@ use crate::layout::PlacementCandidate;
 
 /// Number of gossip rounds for which the member list must be stable before a layout is proposed.
 const DEBOUNCE_ROUNDS: u64 = 2;
-/// Divides the proposal delay while the layout has fewer nodes than replicas.
+/// Factor by which the delay before proposing a new layout is shortened while the cluster is
+/// forming (fewer nodes than replicas).
 const INITIAL_DEBOUNCE_DIVISOR: u64 = 8;
 
 /// Tracks how long the member list has been stable, to debounce layout proposals.
@@ -37,39 +38,39 @@ impl Membership {
     /// Proposes a new layout if the member list is stable, the assignment would change and this
     /// node is the proposer.
     pub(super) fn propose_layout_if_due(&mut self, now_ms: u64) {
-        if std::mem::take(&mut self.placement.members_changed) {
-            self.placement.stable_since_ms = Some(now_ms);
+        if std::mem::take(&mut self.proposal_debouncer.members_changed) {
+            self.proposal_debouncer.stable_since_ms = Some(now_ms);
         }
-        let stable_since_ms = *self.placement.stable_since_ms.get_or_insert(now_ms);
-        let Some(newest_entry) = self.history.newest() else {
+        let stable_since_ms = *self.proposal_debouncer.stable_since_ms.get_or_insert(now_ms);
+        let Some(newest_entry) = self.layout_history.newest() else {
             return;
         };
-        let is_forming =
+        let is_cluster_forming =
             newest_entry.layout.nodes().len() < newest_entry.layout.replicas() as usize;
-        let debounce_divisor = if is_forming { INITIAL_DEBOUNCE_DIVISOR } else { 1 };
+        let debounce_divisor = if is_cluster_forming { INITIAL_DEBOUNCE_DIVISOR } else { 1 };
         let debounce_ms = DEBOUNCE_ROUNDS * self.timing.gossip_interval_ms / debounce_divisor;
         // Wait until the member list is stable and gossip has caught up, to avoid proposing a
         // layout from stale state.
         if now_ms < stable_since_ms + debounce_ms || !self.gossip.is_caught_up() {
             return;
         }
-        let may_propose = self.is_proposer() && !self.history.is_full();
-        let is_joining = self.me().status == MemberStatus::Joining;
+        let may_propose = self.is_proposer() && !self.layout_history.is_full();
+        let is_joining = self.local_member().status == MemberStatus::Joining;
         if !may_propose && !is_joining {
             return;
         }
-        let candidates = self.candidates();
-        let inputs = (candidates, newest_entry.id, may_propose);
-        if self.placement.last_inputs.as_ref() == Some(&inputs) {
+        let candidates = self.placement_candidates();
+        let proposal_inputs = (candidates, newest_entry.id, may_propose);
+        if self.proposal_debouncer.last_inputs.as_ref() == Some(&proposal_inputs) {
             return;
         }
-        let next_layout = newest_entry.layout.next(&inputs.0);
+        let next_layout = newest_entry.layout.next(&proposal_inputs.0);
         let is_unchanged = next_layout.has_same_assignment(&newest_entry.layout);
         let is_in_layout = newest_entry.layout.nodes().contains(&self.identity.node);
-        self.placement.last_inputs = Some(inputs);
+        self.proposal_debouncer.last_inputs = Some(proposal_inputs);
         if is_unchanged {
-            // A joining node with weight 0, or a share below one partition, will get no data, so it
-            // is already synced.
+            // Mark a joining node as synced if the layout assigns it no partitions, which happens
+            // when the node's weight is zero or very small.
             if is_joining && !is_in_layout {
                 self.mark_newest_synced();
             }
@@ -87,8 +88,8 @@ impl Membership {
             let is_in_layout = layout_nodes.binary_search(&member.node).is_ok();
             (!is_in_layout, member.status != MemberStatus::Up, member.node)
         };
-        let own_priority = priority(self.me());
-        self.me().status != MemberStatus::Removed
+        let own_priority = priority(self.local_member());
+        self.local_member().status != MemberStatus::Removed
             && !self
                 .peers()
                 .any(|member| priority(member) < own_priority && self.is_up(member.node))
@@ -97,7 +98,7 @@ impl Membership {
     /// Returns the members eligible to hold data. A member that has joined stays eligible while it
     /// is down, because a crash is not a departure. A joining member must be up or already in the
     /// layout.
-    fn candidates(&self) -> Vec<PlacementCandidate> {
+    fn placement_candidates(&self) -> Vec<PlacementCandidate> {
         let layout_nodes = self.layout().map_or(&[][..], |layout| layout.nodes());
         let is_eligible = |member: &&Member| match member.status {
             MemberStatus::Up => true,

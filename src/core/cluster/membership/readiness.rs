@@ -20,7 +20,7 @@ impl Membership {
         if !self.bootstrap.is_durable() {
             return Err(NotReadyReason::Bootstrapping);
         }
-        match self.me().status {
+        match self.local_member().status {
             MemberStatus::Removed if self.leave_announcement_round.is_some() => {
                 return Err(NotReadyReason::AnnouncingDeparture);
             }
@@ -46,8 +46,8 @@ impl Membership {
     /// this check still serves the requests that it receives.
     pub fn check_traffic_readiness(&self, now_ms: u64) -> Result<(), NotReadyReason> {
         self.is_ready(now_ms)?;
-        // A node with no peer contact may be the first to start after a full shutdown. Report
-        // ready, because some orchestrators start the next node only then.
+        // Report ready if no peer has been heard from since startup. After a full cluster shutdown,
+        // some orchestrators start the second node only once the first is ready.
         if !self.detector.has_any_contact() {
             return Ok(());
         }
@@ -57,12 +57,12 @@ impl Membership {
         // Report not ready during a rebuild, but only if all peers are up or this node started
         // empty. Otherwise starting the nodes one at a time could block forever.
         let all_peers_up = self.peers().all(|peer| self.is_up(peer.node));
-        if !self.is_synced_for_reads() && (self.started_empty || all_peers_up) {
+        if !self.is_synced_for_reads() && (self.started_with_empty_data_dir || all_peers_up) {
             return Err(NotReadyReason::Rebuilding);
         }
         // On a node's first start, report not ready until all live peers read from a multi-node
         // layout. Until then, all reads in a new cluster go to the bootstrap node.
-        let is_first_start = self.started_empty && !self.has_been_ready;
+        let is_first_start = self.started_with_empty_data_dir && !self.has_been_ready;
         if is_first_start && !self.peers_share_read_layout() {
             Err(NotReadyReason::AwaitingLayout)
         } else {
@@ -73,7 +73,7 @@ impl Membership {
     /// Returns whether the read layout has several nodes, and every live serving peer reads from it
     /// or from a newer one.
     fn peers_share_read_layout(&self) -> bool {
-        let read_version = self.history.read_version();
+        let read_version = self.layout_history.read_version();
         let mut serving_peers = self.peers().filter(|peer| {
             let is_serving = matches!(peer.status, MemberStatus::Up | MemberStatus::Leaving);
             is_serving && self.is_up(peer.node)

@@ -19,7 +19,7 @@ fn twenty_concurrent_joins_cause_few_layout_changes() {
     let names: Vec<String> = (0..20).map(|number| format!("node-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut network = TestCluster::new(3, NetworkFaults::default());
-    network.add_all(&names, &names[..2]);
+    network.add_nodes(&names, &names[..2]);
     names.iter().for_each(|name| network.start(name));
     let converged_ms = network.run_until_converged(&names, 5_000).expect("the nodes converge");
     println!("twenty nodes: {converged_ms} ms");
@@ -31,25 +31,25 @@ fn twenty_concurrent_joins_cause_few_layout_changes() {
 
 #[test]
 fn ten_staggered_joins_cause_one_layout_change() {
-    let newcomers: Vec<String> = (0..10).map(|number| format!("new-{number}")).collect();
+    let joining_nodes: Vec<String> = (0..10).map(|number| format!("new-{number}")).collect();
     let mut network = TestCluster::new(23, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
-    let version =
+    let layout_version_of =
         |network: &TestCluster| network.node("a").layout().expect("in a cluster").version();
-    let initial_version = version(&network);
-    for name in &newcomers {
-        network.add(name, &THREE_NODES);
+    let initial_version = layout_version_of(&network);
+    for name in &joining_nodes {
+        network.add_node(name, &THREE_NODES);
         network.start(name);
         let now_ms = network.now_ms();
         network.run_until(now_ms + 300);
     }
-    let mut all_nodes: Vec<&str> = newcomers.iter().map(String::as_str).collect();
+    let mut all_nodes: Vec<&str> = joining_nodes.iter().map(String::as_str).collect();
     all_nodes.extend(THREE_NODES);
     let now_ms = network.now_ms();
     network.run_until_converged(&all_nodes, now_ms + 3_000).expect("the nodes converge");
-    assert_eq!(version(&network), initial_version + 1);
+    assert_eq!(layout_version_of(&network), initial_version + 1);
 }
 
 #[test]
@@ -74,13 +74,13 @@ fn same_version_layouts_resolve_to_greater_digest() {
 #[test]
 fn a_restart_needs_no_seed() {
     let mut network = TestCluster::new(4, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let cluster = network.node("a").cluster();
     let (version, incarnation) = {
         let c = network.node("c");
-        (c.layout().expect("in a cluster").version(), c.me().incarnation)
+        (c.layout().expect("in a cluster").version(), c.local_member().incarnation)
     };
     THREE_NODES.iter().for_each(|name| network.stop(name));
     // Node c restarts on another port, with a seed list that has only a dead address.
@@ -96,7 +96,7 @@ fn a_restart_needs_no_seed() {
     let c = network.node("c");
     assert_eq!(c.cluster(), cluster);
     assert_eq!(c.layout().expect("in a cluster").version(), version, "a crash is not a leave");
-    assert_eq!(c.me().incarnation, incarnation + 1);
+    assert_eq!(c.local_member().incarnation, incarnation + 1);
     assert_eq!(network.node("b").address(NodeId::from_name("c")).map(|a| &**a), Some("c:2"));
     assert_eq!(network.incarnation_renewals("c"), 0);
     assert_eq!(c.is_ready(network.now_ms()), Ok(()));
@@ -105,7 +105,7 @@ fn a_restart_needs_no_seed() {
 #[test]
 fn last_surviving_node_becomes_ready() {
     let mut network = TestCluster::new(5, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     THREE_NODES.iter().for_each(|name| network.stop(name));
@@ -120,8 +120,8 @@ fn last_surviving_node_becomes_ready() {
 #[test]
 fn two_clusters_never_mix() {
     let mut network = TestCluster::new(9, NetworkFaults::default());
-    network.add_all(&["a", "b"], &["a", "b"]);
-    network.add_all(&["x", "y"], &["x", "y"]);
+    network.add_nodes(&["a", "b"], &["a", "b"]);
+    network.add_nodes(&["x", "y"], &["x", "y"]);
     for name in ["a", "b", "x", "y"] {
         network.start(name);
     }
@@ -137,7 +137,7 @@ fn two_clusters_never_mix() {
     assert_ne!(network.node("a").cluster(), network.node("x").cluster());
     assert_eq!(network.node("a").members().count(), 2);
     assert_eq!(network.node("y").members().count(), 2);
-    let faults = network.faults();
+    let faults = network.reported_faults();
     let mismatch_count = |name| {
         let is_mismatch = |(node, fault): &&(String, MembershipFault)| {
             node == name && matches!(fault, MembershipFault::ClusterIdMismatch { .. })
@@ -150,8 +150,8 @@ fn two_clusters_never_mix() {
 #[test]
 fn unsolicited_gossip_does_not_make_node_join() {
     let mut network = TestCluster::new(10, NetworkFaults::default());
-    network.add("stranger", &["stranger", "b"]); // misconfigured: b has other seeds
-    network.add("b", &["a", "b"]);
+    network.add_node("stranger", &["stranger", "b"]); // misconfigured: b has other seeds
+    network.add_node("b", &["a", "b"]);
     network.start("b");
     network.start("stranger");
     network.run_until(30_000);
@@ -200,11 +200,11 @@ fn response_to_previous_process_does_not_trigger_join() {
 #[test]
 fn node_id_collision_is_rejected() {
     let mut network = TestCluster::new(11, NetworkFaults::default());
-    network.add_all(&["a", "b"], &["a"]);
+    network.add_nodes(&["a", "b"], &["a"]);
     network.start("a");
     network.start("b");
     network.run_until_converged(&["a", "b"], 3_000).expect("the nodes converge");
-    network.add("double", &["a"]);
+    network.add_node("double", &["a"]);
     network.set_node_id("double", NodeId::from_name("b"));
     network.start("double");
     let now_ms = network.now_ms();
@@ -222,16 +222,16 @@ fn node_id_collision_is_rejected() {
 #[test]
 fn duplicate_node_name_is_reported() {
     let mut network = TestCluster::new(12, NetworkFaults::default());
-    network.add_all(&["a", "b"], &["a"]);
+    network.add_nodes(&["a", "b"], &["a"]);
     network.start("a");
     network.start("b");
     network.run_until_converged(&["a", "b"], 3_000).expect("the nodes converge");
-    network.add("b2", &["a"]);
+    network.add_node("b2", &["a"]);
     network.rename("b2", "b");
     network.start("b2");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 20_000);
-    let faults = network.faults();
+    let faults = network.reported_faults();
     assert!(
         faults.iter().any(|(_, fault)| matches!(fault, MembershipFault::DuplicateName { .. })),
         "{faults:?}"
@@ -241,7 +241,7 @@ fn duplicate_node_name_is_reported() {
 #[test]
 fn a_restored_node_takes_a_higher_incarnation() {
     let mut network = TestCluster::new(13, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let backup = network.disk("b");
@@ -251,22 +251,22 @@ fn a_restored_node_takes_a_higher_incarnation() {
         let now_ms = network.now_ms();
         network.run_until_converged(&THREE_NODES, now_ms + 3_000).expect("the nodes converge");
     }
-    let incarnation_before_restore = network.node("b").me().incarnation;
+    let incarnation_before_restore = network.node("b").local_member().incarnation;
     assert_eq!(network.incarnation_renewals("b"), 0);
     network.stop("b");
-    network.restore("b", backup);
+    network.restore_disk("b", backup);
     network.start("b");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 3_000);
     assert!(network.has_converged(&THREE_NODES));
-    assert!(network.node("b").me().incarnation > incarnation_before_restore);
+    assert!(network.node("b").local_member().incarnation > incarnation_before_restore);
     assert_eq!(network.incarnation_renewals("b"), 1);
 }
 
 #[test]
 fn catalog_changes_converge_quickly() {
     let mut network = TestCluster::new(14, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     // A config file can propose tables before the cluster exists.
     network
@@ -290,7 +290,7 @@ fn catalog_changes_converge_quickly() {
 fn concurrent_layout_proposals_converge() {
     let mut network = TestCluster::new(15, NetworkFaults::default());
     let names = ["a", "b", "c", "d", "e", "f"];
-    network.add_all(&names, &["a", "d"]);
+    network.add_nodes(&names, &["a", "d"]);
     for name in ["a", "b", "c", "d"] {
         network.start(name);
     }
@@ -321,23 +321,23 @@ fn concurrent_layout_proposals_converge() {
 #[test]
 fn zero_weight_node_joins_without_data() {
     let mut network = TestCluster::new(20, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     network.set_weight("c", 0);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 6_000).expect("the nodes converge");
     let c = network.node("c");
-    assert_eq!(c.me().status, MemberStatus::Up);
+    assert_eq!(c.local_member().status, MemberStatus::Up);
     assert!(!c.layout().expect("in a cluster").nodes().contains(&NodeId::from_name("c")));
 }
 
 #[test]
 fn membership_record_of_another_node_is_rejected() {
     let mut network = TestCluster::new(21, NetworkFaults::default());
-    network.add_all(&["a", "b"], &["a"]);
+    network.add_nodes(&["a", "b"], &["a"]);
     network.start("a");
     network.run_until(1_000);
     let disk = network.disk("a");
-    network.restore("b", disk);
+    network.restore_disk("b", disk);
     network.start("b");
     let not_ready_reason = network.node("b").is_ready(1_000);
     assert_eq!(not_ready_reason, Err(NotReadyReason::Fault(MembershipFault::ForeignDataDir)));

@@ -85,7 +85,7 @@ enum NextStep {
 pub struct AntiEntropySession {
     /// The peer and the tree being synced.
     pub target: SyncTarget,
-    width: u32,
+    tree_width: u32,
     stage: SessionStage,
     /// Buckets that differ and have not been compared yet.
     buckets: VecDeque<u32>,
@@ -105,17 +105,19 @@ pub struct AntiEntropySession {
 }
 
 impl AntiEntropySession {
-    /// Creates a session with a peer whose tree differs and has `peer_items` items.
-    pub fn new(target: SyncTarget, trees: &MerkleTrees, peer_items: u64, now_ms: u64) -> Self {
-        let local_items =
+    /// Creates a session with a peer whose Merkle tree differs from the local tree and has
+    /// `peer_item_count` items.
+    pub fn new(target: SyncTarget, trees: &MerkleTrees, peer_item_count: u64, now_ms: u64) -> Self {
+        let local_item_count =
             trees.root(target.partition, target.replication_factor).map_or(0, |(_, items)| items);
-        let needs_full_pull =
-            peer_items > FULL_PULL_MIN_ITEMS && local_items < peer_items / FULL_PULL_RATIO;
-        let next = if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Descend };
+        let needs_full_pull = peer_item_count > FULL_PULL_MIN_ITEMS
+            && local_item_count < peer_item_count / FULL_PULL_RATIO;
+        let first_step =
+            if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Descend };
         AntiEntropySession {
             target,
-            width: trees.width(),
-            stage: SessionStage::Ready(next),
+            tree_width: trees.width(),
+            stage: SessionStage::Ready(first_step),
             buckets: VecDeque::new(),
             buckets_per_batch: MAX_BUCKETS_PER_MESSAGE,
             skipped_differences: false,
@@ -140,7 +142,7 @@ impl AntiEntropySession {
             return None;
         }
         match std::mem::replace(&mut self.stage, SessionStage::Finished) {
-            SessionStage::Ready(next) => Some(self.run_step(next, trees, now_ms)),
+            SessionStage::Ready(next_step) => Some(self.run_step(next_step, trees, now_ms)),
             SessionStage::Finished => None,
             _ => Some(self.fail()),
         }
@@ -157,17 +159,17 @@ impl AntiEntropySession {
         SessionAction::End { complete: false }
     }
 
-    fn run_step(&mut self, next: NextStep, trees: &MerkleTrees, now_ms: u64) -> SessionAction {
+    fn run_step(&mut self, next_step: NextStep, trees: &MerkleTrees, now_ms: u64) -> SessionAction {
         // Rate limit: pause in proportion to the bytes transferred.
         let pause_ms = self.bytes_since_pause * 1000 / SESSION_BYTES_PER_SECOND;
         if pause_ms > 0 {
             self.bytes_since_pause = 0;
             self.deadline_ms = now_ms + pause_ms;
-            self.stage = SessionStage::Ready(next);
+            self.stage = SessionStage::Ready(next_step);
             return SessionAction::Throttle;
         }
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        match next {
+        match next_step {
             NextStep::Pull { after } => {
                 self.stage = SessionStage::PullingRows;
                 SessionAction::SendRequest(AntiEntropyRequest::PullRows {
@@ -176,7 +178,7 @@ impl AntiEntropySession {
                     after,
                 })
             }
-            NextStep::Descend => self.descend(0, vec![0], trees),
+            NextStep::Descend => self.compare_tree_level(0, vec![0], trees),
             NextStep::Compare => self.compare_next_buckets(),
             NextStep::Push { keys_to_push } => {
                 let request = StoreRequest::ReadMany {
@@ -190,7 +192,12 @@ impl AntiEntropySession {
         }
     }
 
-    fn descend(&mut self, level: u32, mut nodes: Vec<u32>, trees: &MerkleTrees) -> SessionAction {
+    fn compare_tree_level(
+        &mut self,
+        level: u32,
+        mut nodes: Vec<u32>,
+        trees: &MerkleTrees,
+    ) -> SessionAction {
         if nodes.len() > MAX_BRANCHES_PER_MESSAGE {
             nodes.truncate(MAX_BRANCHES_PER_MESSAGE);
             self.skipped_differences = true;
@@ -228,7 +235,7 @@ impl AntiEntropySession {
         let request = StoreRequest::ReadBucketLeaves {
             partition: self.target.partition,
             buckets: buckets.clone(),
-            width: self.width,
+            width: self.tree_width,
             limit: MAX_LEAVES_PER_MESSAGE,
         };
         self.stage = SessionStage::ReadingLeaves { buckets };
@@ -240,14 +247,14 @@ impl AntiEntropySession {
     pub fn on_leaves(
         &mut self,
         leaves: Vec<MerkleLeaf>,
-        done: bool,
+        is_last_batch: bool,
         now_ms: u64,
     ) -> Option<SessionAction> {
         let SessionStage::ReadingLeaves { buckets } = &mut self.stage else {
             return None;
         };
         let buckets = std::mem::take(buckets);
-        if !done {
+        if !is_last_batch {
             if buckets.len() > 1 {
                 // Too many leaves for one message: retry with half as many buckets.
                 self.buckets_per_batch = (buckets.len() / 2).max(1);
@@ -256,7 +263,8 @@ impl AntiEntropySession {
                 }
                 return Some(self.compare_next_buckets());
             }
-            // A single bucket exceeds the limit. Skip the excess, and mark the session incomplete.
+            // A single Merkle bucket has more leaves than fit in one message. Skip the remaining
+            // leaves and mark the session incomplete.
             self.skipped_differences = true;
         }
         let leaves: Vec<(ItemKey, StateHash)> =
@@ -266,7 +274,7 @@ impl AntiEntropySession {
         Some(SessionAction::SendRequest(AntiEntropyRequest::CompareLeaves {
             partition: self.target.partition,
             class: self.target.replication_factor,
-            width: self.width,
+            width: self.tree_width,
             buckets,
             leaves,
         }))
@@ -290,7 +298,7 @@ impl AntiEntropySession {
                     if differing_indexes.is_empty() {
                         self.compare_next_buckets()
                     } else {
-                        self.descend(level + 1, differing_indexes, trees)
+                        self.compare_tree_level(level + 1, differing_indexes, trees)
                     }
                 } else {
                     self.buckets.extend(differing_indexes);
@@ -332,17 +340,17 @@ impl AntiEntropySession {
         &mut self,
         rows: Vec<(ItemKey, SiblingSet)>,
         keys_to_push: Vec<ItemKey>,
-        next: NextStep,
+        next_step: NextStep,
         trees: &MerkleTrees,
         now_ms: u64,
     ) -> SessionAction {
         self.record_transfer(&rows);
         self.rows_received += rows.len() as u64;
         if rows.is_empty() {
-            return self.after_storing(keys_to_push, next, trees, now_ms);
+            return self.after_storing(keys_to_push, next_step, trees, now_ms);
         }
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        self.stage = SessionStage::StoringRows { keys_to_push, next };
+        self.stage = SessionStage::StoringRows { keys_to_push, next: next_step };
         SessionAction::Apply(rows)
     }
 
@@ -368,12 +376,12 @@ impl AntiEntropySession {
     fn after_storing(
         &mut self,
         keys_to_push: Vec<ItemKey>,
-        next: NextStep,
+        next_step: NextStep,
         trees: &MerkleTrees,
         now_ms: u64,
     ) -> SessionAction {
         if keys_to_push.is_empty() || is_planted(PlantedBug::AntiEntropyPullOnly) {
-            self.run_step(next, trees, now_ms)
+            self.run_step(next_step, trees, now_ms)
         } else {
             self.run_step(NextStep::Push { keys_to_push }, trees, now_ms)
         }
@@ -385,12 +393,12 @@ impl AntiEntropySession {
         trees: &MerkleTrees,
         now_ms: u64,
     ) -> SessionAction {
-        let next = if keys_to_push.is_empty() {
+        let next_step = if keys_to_push.is_empty() {
             NextStep::Compare
         } else {
             NextStep::Push { keys_to_push }
         };
-        self.run_step(next, trees, now_ms)
+        self.run_step(next_step, trees, now_ms)
     }
 
     /// Pushes a batch of rows that the store has read for the peer. Returns `None` if no rows were
@@ -398,7 +406,7 @@ impl AntiEntropySession {
     pub fn on_rows(
         &mut self,
         rows: Vec<(ItemKey, SiblingSet)>,
-        done: bool,
+        is_last_batch: bool,
         trees: &MerkleTrees,
         now_ms: u64,
     ) -> Option<SessionAction> {
@@ -407,9 +415,9 @@ impl AntiEntropySession {
         };
         let mut keys_to_push = std::mem::take(keys_to_push);
         match rows.last() {
-            // Drop the pending keys up to the last row read: the store returns rows in request
-            // order.
-            Some((last_key, _)) if !done => {
+            // Remove the item keys that this batch covered from `keys_to_push`. The store returns
+            // rows in request order, so these are all keys up to the last returned row.
+            Some((last_key, _)) if !is_last_batch => {
                 let last_index = keys_to_push.iter().position(|key| key == last_key);
                 keys_to_push.drain(..last_index.map_or(keys_to_push.len(), |index| index + 1));
             }

@@ -25,7 +25,7 @@ fn frame_bytes(message: &Message) -> usize {
     8 + postcard::to_stdvec(message).expect("encoding to memory cannot fail").len()
 }
 
-/// One side of a session: in-memory rows and their Merkle trees.
+/// One side of an anti-entropy session: in-memory rows and their Merkle trees.
 struct TestReplica {
     rows: BTreeMap<ItemKey, SiblingSet>,
     trees: MerkleTrees,
@@ -34,8 +34,8 @@ struct TestReplica {
 impl TestReplica {
     fn new() -> Self {
         let mut trees = MerkleTrees::default();
-        trees.set_partitions(1);
-        trees.next_request(0, 0).expect("the first partition");
+        trees.set_partition_count(1);
+        trees.next_scan_request(0, 0).expect("the first partition");
         trees.on_leaves(&[], true, |_| REPLICATION_FACTOR);
         TestReplica { rows: BTreeMap::new(), trees }
     }
@@ -56,11 +56,11 @@ impl TestReplica {
     }
 
     fn leaves(&self, buckets: &[u32], limit: usize) -> (Vec<MerkleLeaf>, bool) {
-        let width = self.trees.width();
+        let tree_width = self.trees.width();
         let mut leaves: Vec<MerkleLeaf> = self
             .rows
             .iter()
-            .filter(|(key, _)| buckets.contains(&merkle::bucket_of(key, width)))
+            .filter(|(key, _)| buckets.contains(&merkle::bucket_of(key, tree_width)))
             .map(|(key, set)| MerkleLeaf {
                 key: key.clone(),
                 hash: Some(set.hash()),
@@ -68,14 +68,14 @@ impl TestReplica {
                 expiry: ItemExpiry::default(),
             })
             .collect();
-        let done = leaves.len() <= limit;
+        let is_complete = leaves.len() <= limit;
         leaves.truncate(limit);
-        (leaves, done)
+        (leaves, is_complete)
     }
 
     /// Reads up to `max_rows` rows in the order of `keys`, like a store with a batch limit. Also
     /// returns whether all rows fit.
-    fn read<'a>(
+    fn read_rows<'a>(
         &self,
         keys: impl Iterator<Item = &'a ItemKey>,
         max_rows: usize,
@@ -83,9 +83,9 @@ impl TestReplica {
         let mut rows: Vec<_> = keys
             .filter_map(|key| self.rows.get(key).map(|set| (key.clone(), set.clone())))
             .collect();
-        let done = rows.len() <= max_rows;
+        let is_complete = rows.len() <= max_rows;
         rows.truncate(max_rows);
-        (rows, done)
+        (rows, is_complete)
     }
 
     fn handle_request(
@@ -94,33 +94,38 @@ impl TestReplica {
         max_rows: usize,
     ) -> AntiEntropyResponse {
         match request {
-            AntiEntropyRequest::CompareBranches { partition, class, level, nodes } => {
+            AntiEntropyRequest::CompareBranches {
+                partition,
+                class: replication_factor,
+                level,
+                nodes,
+            } => {
                 let differing_branches =
-                    differing_children(&self.trees, partition, class, level, &nodes);
+                    differing_children(&self.trees, partition, replication_factor, level, &nodes);
                 AntiEntropyResponse::DifferingBranches(
                     differing_branches.expect("the trees are built"),
                 )
             }
             AntiEntropyRequest::CompareLeaves { buckets, leaves, .. } => {
-                let (local_leaves, done) = self.leaves(&buckets, MAX_LEAVES_PER_MESSAGE);
+                let (local_leaves, is_complete) = self.leaves(&buckets, MAX_LEAVES_PER_MESSAGE);
                 let local_leaves: Vec<_> = local_leaves
                     .into_iter()
                     .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
                     .collect();
                 let (wanted_indexes, keys_to_send) = diff_leaves(&local_leaves, &leaves);
-                let (rows, read_all) = self.read(keys_to_send.iter(), max_rows);
+                let (rows, has_read_all_rows) = self.read_rows(keys_to_send.iter(), max_rows);
                 AntiEntropyResponse::LeafDiff {
                     needed_indexes: wanted_indexes,
                     rows,
-                    has_more: !done || !read_all,
+                    has_more: !is_complete || !has_read_all_rows,
                 }
             }
             AntiEntropyRequest::PullRows { after, .. } => {
                 let keys: Vec<ItemKey> = self.rows.keys().cloned().collect();
                 let after =
                     keys.iter().filter(|key| after.as_ref().is_none_or(|after| *key > after));
-                let (rows, done) = self.read(after, max_rows);
-                let next = rows.last().map(|(key, _)| key.clone()).filter(|_| !done);
+                let (rows, is_complete) = self.read_rows(after, max_rows);
+                let next = rows.last().map(|(key, _)| key.clone()).filter(|_| !is_complete);
                 AntiEntropyResponse::PulledRows { rows, next }
             }
             AntiEntropyRequest::PushRows { rows, .. } => {
@@ -137,12 +142,13 @@ impl TestReplica {
 /// The result and cost of an anti-entropy session.
 struct SessionOutcome {
     is_complete: bool,
-    bytes: usize,
+    bytes_sent: usize,
     round_trips: u32,
     throttled_ms: u64,
 }
 
-/// Runs one session to completion, with stores that return `max_rows` rows per read.
+/// Runs one anti-entropy session to completion, with stores that return at most `max_rows` rows per
+/// read.
 fn run_session(
     initiator: &mut TestReplica,
     responder: &mut TestReplica,
@@ -160,7 +166,7 @@ fn run_session(
     );
     let mut action = session.on_tick(&initiator.trees, now_ms);
     let mut outcome =
-        SessionOutcome { is_complete: false, bytes: 0, round_trips: 0, throttled_ms: 0 };
+        SessionOutcome { is_complete: false, bytes_sent: 0, round_trips: 0, throttled_ms: 0 };
     loop {
         action = match action.expect("a session always has something to do") {
             SessionAction::SendRequest(request) => {
@@ -174,7 +180,7 @@ fn run_session(
                     id,
                     response: rpc::PeerResponse::AntiEntropy(Ok(response.clone())),
                 };
-                outcome.bytes += frame_bytes(&message) + frame_bytes(&reply);
+                outcome.bytes_sent += frame_bytes(&message) + frame_bytes(&reply);
                 outcome.round_trips += 1;
                 assert!(outcome.round_trips < 10_000, "the session does not end");
                 session.on_response(response, &initiator.trees, now_ms)
@@ -184,7 +190,7 @@ fn run_session(
                 session.on_leaves(leaves, done, now_ms)
             }
             SessionAction::Store(StoreRequest::ReadMany { keys, .. }) => {
-                let (rows, done) = initiator.read(keys.iter(), max_rows);
+                let (rows, done) = initiator.read_rows(keys.iter(), max_rows);
                 session.on_rows(rows, done, &initiator.trees, now_ms)
             }
             SessionAction::Store(other) => panic!("unexpected store request {other:?}"),
@@ -232,10 +238,10 @@ fn sibling_set(node: u64, counter: u64, bytes: usize) -> SiblingSet {
 
 #[test]
 fn single_difference_costs_few_kilobytes_at_any_item_count() {
-    let mut costs = Vec::new();
-    for items in [1_000, 20_000] {
+    let mut bytes_per_session = Vec::new();
+    for item_count in [1_000, 20_000] {
         let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
-        for number in 0..items {
+        for number in 0..item_count {
             let set = sibling_set(1, u64::from(number) + 1, 10);
             a.merge_row(&key(number), &set);
             b.merge_row(&key(number), &set);
@@ -248,12 +254,14 @@ fn single_difference_costs_few_kilobytes_at_any_item_count() {
             a.trees.root(PARTITION, REPLICATION_FACTOR),
             b.trees.root(PARTITION, REPLICATION_FACTOR)
         );
-        costs.push(outcome.bytes);
+        bytes_per_session.push(outcome.bytes_sent);
     }
-    println!("one difference of 900 bytes costs {costs:?} bytes among 1,000 and 20,000 items");
-    // The cost grows slightly with the item count, because the session lists all keys of one
-    // bucket.
-    assert!(costs.iter().all(|bytes| *bytes < 8_000), "{costs:?}");
+    println!(
+        "one difference of 900 bytes costs {bytes_per_session:?} bytes among 1,000 and 20,000 items"
+    );
+    // Allow up to 8 kB: traffic grows slightly with the item count, because the session lists all
+    // item keys of one Merkle bucket.
+    assert!(bytes_per_session.iter().all(|bytes| *bytes < 8_000), "{bytes_per_session:?}");
 }
 
 #[test]
@@ -270,8 +278,8 @@ fn empty_replica_pulls_all_rows_with_throttling() {
         "{} rounds: expected 30 pulls and a final comparison",
         outcome.round_trips
     );
-    let seconds = 3_000 * 9_000 / SESSION_BYTES_PER_SECOND;
-    assert!(outcome.throttled_ms >= seconds * 1_000, "the transfer is throttled");
+    let min_transfer_seconds = 3_000 * 9_000 / SESSION_BYTES_PER_SECOND;
+    assert!(outcome.throttled_ms >= min_transfer_seconds * 1_000, "the transfer is throttled");
 }
 
 #[test]
@@ -297,7 +305,7 @@ fn response_timeout_ends_session() {
 }
 
 proptest! {
-    /// Repeated sessions make any two replicas converge to the merge of their states.
+    /// Repeated anti-entropy sessions make any two replicas converge to the merge of their states.
     #[test]
     fn sessions_converge_to_merged_state(
         rows in prop::collection::vec((0u32..60, 0u8..2, 1u64..3, 1u64..4), 0..120),

@@ -43,8 +43,8 @@ const OPERATION_IDS_MIN_VERSION: u32 = 5;
 pub(super) enum ReplicationChange {
     /// No table's replication factor changed.
     Unchanged,
-    /// Tables were added. Rows of these tables that arrived earlier are in the Merkle trees for
-    /// `UNKNOWN_REPLICATION_FACTOR`.
+    /// Tables were added. Any of their rows that arrived before the table definition were put in
+    /// placeholder Merkle trees (`UNKNOWN_REPLICATION_FACTOR`).
     TablesAdded,
     /// A table was dropped, or its replication factor changed.
     TablesAltered,
@@ -154,8 +154,8 @@ impl ClusterView {
         self.deduplicating_modules.extend(modules);
     }
 
-    /// Returns whether the table's module deduplicates operations, even if several nodes apply
-    /// them. False unless all members support operation ids.
+    /// Returns whether the table's WASM module deduplicates a retried operation, even when the
+    /// attempts reach different nodes. Always false until all members support operation ids.
     pub fn deduplicates_operations(&self, table: &Table) -> bool {
         let module = table.module.as_ref();
         module.is_some_and(|module| self.deduplicating_modules.contains(&module.digest))
@@ -191,16 +191,16 @@ impl ClusterView {
         self.membership.is_unresponsive(node, now_ms)
     }
 
-    /// Returns whether the partition's rows belong only on other nodes: with the given replication
-    /// factor, no active layout makes this node a primary.
+    /// Returns whether the partition's rows belong on other nodes, because this node is not among
+    /// the partition's `replication_factor` primaries in any active layout.
     pub fn is_misplaced(
         &self,
         partition: Partition,
         replication_factor: ReplicationFactor,
     ) -> bool {
-        let me = self.membership.me().node;
+        let local_node = self.membership.local_member().node;
         let is_primary =
-            |ring: &Arc<Ring>| primaries(ring, partition, replication_factor).contains(&me);
+            |ring: &Arc<Ring>| primaries(ring, partition, replication_factor).contains(&local_node);
         replication_factor != UNKNOWN_REPLICATION_FACTOR && !self.write_rings.iter().any(is_primary)
     }
 
@@ -214,11 +214,11 @@ impl ClusterView {
         {
             return true;
         }
-        let me = self.membership.me().node;
+        let local_node = self.membership.local_member().node;
         let is_primary = |ring: &Arc<Ring>| {
             let mut replication_factors = self.replication_factors.iter();
             replication_factors.any(|&replication_factor| {
-                primaries(ring, partition, replication_factor).contains(&me)
+                primaries(ring, partition, replication_factor).contains(&local_node)
             })
         };
         let is_rebuilt = |incomplete_partitions: &BTreeSet<Partition>| {

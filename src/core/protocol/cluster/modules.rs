@@ -78,7 +78,7 @@ impl ModuleTracker {
         let cluster = io.cluster;
         let offered_modules: BTreeMap<Digest, NodeId> =
             offered_modules.map(|(from, digest)| (digest, from)).collect();
-        let catalog_digests = cluster.membership.catalog().digests();
+        let catalog_digests = cluster.membership.catalog().module_digests();
         let missing_digests: BTreeSet<Digest> = catalog_digests
             .into_iter()
             .chain(offered_modules.keys().copied())
@@ -104,25 +104,26 @@ impl ModuleTracker {
             }
             self.requested_at_ms.insert(digest, now_ms);
             let peer = match offered_modules.get(&digest) {
-                Some(proposer) if peers.contains(proposer) => *proposer,
+                Some(offering_peer) if peers.contains(offering_peer) => *offering_peer,
                 _ => peers[((io.rng)() % peers.len() as u64) as usize],
             };
             io.send(peer, Message::FetchModule { digest });
         }
     }
 
-    /// Evicts modules that have been idle too long. `needed` lists the modules of pending catalog
-    /// changes.
+    /// Unloads WASM modules that have been unused for [`MODULE_IDLE_TIMEOUT_MS`]. `needed_digests`
+    /// lists the modules that pending catalog changes still need.
     pub fn evict_idle(&mut self, io: &mut Io<'_>, needed_digests: impl Iterator<Item = Digest>) {
         let now_ms = io.now.monotonic_ms;
-        let mut in_use: BTreeSet<Digest> = needed_digests.collect();
-        in_use.extend(io.cluster.membership.catalog().digests());
-        let idle_digests: Vec<Digest> = self.loaded_digests.difference(&in_use).copied().collect();
-        let since_ms = &mut self.idle_since_ms;
-        since_ms.retain(|digest, _| idle_digests.contains(digest));
+        let mut digests_in_use: BTreeSet<Digest> = needed_digests.collect();
+        digests_in_use.extend(io.cluster.membership.catalog().module_digests());
+        let idle_digests: Vec<Digest> =
+            self.loaded_digests.difference(&digests_in_use).copied().collect();
+        let idle_since_ms = &mut self.idle_since_ms;
+        idle_since_ms.retain(|digest, _| idle_digests.contains(digest));
         for digest in idle_digests {
-            if now_ms >= *since_ms.entry(digest).or_insert(now_ms) + MODULE_IDLE_TIMEOUT_MS {
-                since_ms.remove(&digest);
+            if now_ms >= *idle_since_ms.entry(digest).or_insert(now_ms) + MODULE_IDLE_TIMEOUT_MS {
+                idle_since_ms.remove(&digest);
                 self.loaded_digests.remove(&digest);
                 io.effects.push(Effect::EvictModule { digest });
             }

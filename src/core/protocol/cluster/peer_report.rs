@@ -14,7 +14,7 @@ impl ClusterView {
         let membership = &self.membership;
         let member_record = membership.member_report(node);
         PeerReport {
-            name: membership.me().name.clone(),
+            name: membership.local_member().name.clone(),
             life: None,
             serves: membership.can_participate(),
             cluster: membership.cluster(),
@@ -31,8 +31,9 @@ impl ClusterView {
         let Some(ring) = self.read_ring() else {
             return false;
         };
-        let is_healthy_source =
-            |other: &NodeId| *other != node && self.membership.is_up_and_synced(*other);
+        let is_healthy_source = |other_node: &NodeId| {
+            *other_node != node && self.membership.is_up_and_synced(*other_node)
+        };
         (0..ring.layout().partitions()).map(Partition).all(|partition| {
             self.replication_factors.iter().all(|&replication_factor| {
                 let primaries = primaries(ring, partition, replication_factor);

@@ -38,13 +38,14 @@ use crate::message::{Message, MessageId};
 /// Maximum number of concurrent catalog changes per node. They are rare, and each holds a
 /// definition in memory.
 pub const MAX_PENDING_CHANGES: usize = 64;
-/// Maximum number of `OfferModules` messages from peers that wait for this node to fetch the WASM
-/// modules. Further offers are dropped, and the peer retries.
+/// Maximum number of `OfferModules` messages that can be queued while this node fetches the offered
+/// WASM modules. Further offers are dropped, and the sender retries.
 pub const MAX_PENDING_OFFERS: usize = 64;
-/// Maximum number of catalog acknowledgements that wait for the disk. Further ones are dropped, and
-/// the peer retries.
+/// Maximum number of catalog updates from peers that can wait to be persisted and acknowledged.
+/// Further updates get no acknowledgement, so the sender retries.
 pub const MAX_PENDING_ACKS: usize = 256;
-/// Delay before resending a phase's message to members that have not acknowledged it.
+/// Delay before resending a module offer or catalog update to the members that have not
+/// acknowledged it.
 pub const RETRY_INTERVAL_MS: u64 = 500;
 /// Time after which a peer's `OfferModules` message is discarded unless resent, on the assumption
 /// that the peer has timed out or failed.
@@ -79,7 +80,7 @@ enum PublishPhase {
         catalog_delta: Box<Catalog>,
         /// The catalog revision that must be durable locally.
         revision: u64,
-        applied: ChangeOutcome,
+        change_outcome: ChangeOutcome,
         /// The monotonic time until which to wait for the remaining live members once a majority
         /// has acknowledged.
         straggler_deadline_ms: u64,
@@ -89,12 +90,13 @@ enum PublishPhase {
 /// A catalog change that this node is coordinating.
 struct PendingCatalogChange {
     change: CatalogChange,
-    /// Whether the change creates a strict table, whose name is already reserved. Half of the nodes
-    /// then suffice, so that one side of an even network partition can create it. The other side
-    /// cannot create an eventual table of that name, since that needs a majority.
+    /// Whether the change creates a strict table, whose name has already been reserved. Such a
+    /// change needs acknowledgements from only half of the nodes. This is safe in an even network
+    /// split, because creating a conflicting eventual table needs a majority.
     has_reserved_name: bool,
     phase: PublishPhase,
-    /// The message id that acknowledgements of the change's current publish phase must carry.
+    /// The id of the latest module offer or catalog update sent for this change. Peers echo the id
+    /// in their acknowledgements.
     id: MessageId,
     acked_by: BTreeSet<NodeId>,
     deadline_ms: u64,
@@ -107,13 +109,13 @@ struct ModuleOffer {
     expires_at_ms: u64,
 }
 
-/// The node state that the catalog publisher may modify. Catalog changes append their gossip
-/// effects to `gossip`.
+/// The node state that the catalog publisher may modify. Catalog changes append their effects to
+/// `membership_effects`.
 pub(crate) struct PublisherContext<'a> {
     pub node_state: &'a mut NodeState,
     pub cluster: &'a mut ClusterView,
     pub modules: &'a ModuleTracker,
-    pub gossip: &'a mut Vec<MembershipEffect>,
+    pub membership_effects: &'a mut Vec<MembershipEffect>,
 }
 
 impl PublisherContext<'_> {
@@ -145,18 +147,19 @@ impl PublisherContext<'_> {
     }
 }
 
-/// Returns the name and liveness of each member that has not acknowledged the current phase.
+/// Returns the name and liveness of each member that has not acknowledged this catalog change's
+/// latest message.
 fn unconfirmed_members<'a>(
     ctx: &'a PublisherContext<'_>,
     pending_change: &'a PendingCatalogChange,
 ) -> impl Iterator<Item = (&'a Arc<str>, bool)> {
     let membership = &ctx.cluster.membership;
-    let unconfirmed = membership.members().filter(|member| {
+    let unacked_members = membership.members().filter(|member| {
         member.status != MemberStatus::Removed
             && member.node != ctx.node_state.me
             && !pending_change.acked_by.contains(&member.node)
     });
-    unconfirmed.map(|member| (&member.name, membership.is_up(member.node)))
+    unacked_members.map(|member| (&member.name, membership.is_up(member.node)))
 }
 
 /// Coordinates this node's catalog changes and acknowledges those of its peers.
@@ -185,13 +188,14 @@ impl CatalogPublisher {
 
     /// Returns the modules that local and remote pending changes need.
     pub fn needed_modules(&self) -> impl Iterator<Item = Digest> {
-        let local = self.pending_changes.values();
-        let local = local.filter_map(|pending_change| match &pending_change.phase {
-            PublishPhase::DistributeModules { digests } => Some(digests),
-            PublishPhase::ReplicateCatalog { .. } => None,
-        });
-        let offered = self.offered_modules().map(|(_, digest)| digest);
-        local.flatten().copied().chain(offered)
+        let local_digests = self.pending_changes.values();
+        let local_digests =
+            local_digests.filter_map(|pending_change| match &pending_change.phase {
+                PublishPhase::DistributeModules { digests } => Some(digests),
+                PublishPhase::ReplicateCatalog { .. } => None,
+            });
+        let offered_digests = self.offered_modules().map(|(_, digest)| digest);
+        local_digests.flatten().copied().chain(offered_digests)
     }
 
     /// Validates an operator's catalog change and starts its first phase.
@@ -229,10 +233,11 @@ impl CatalogPublisher {
         };
         self.pending_changes.insert(request, pending_change);
         self.broadcast_phase(ctx, request);
-        self.advance(ctx, request);
+        self.advance_change(ctx, request);
     }
 
-    /// Sends the current phase's message to every member that has not acknowledged it.
+    /// Sends a catalog change's module offer or catalog update, depending on its phase, to every
+    /// member that has not acknowledged that message.
     fn broadcast_phase(&self, ctx: &mut PublisherContext<'_>, request: RequestId) {
         let Some(pending_change) = self.pending_changes.get(&request) else {
             return;
@@ -246,10 +251,10 @@ impl CatalogPublisher {
                 Message::CatalogUpdate { id, catalog: catalog_delta.clone() }
             }
         };
-        let me = ctx.node_state.me;
+        let local_node = ctx.node_state.me;
         let members = ctx.cluster.membership.members();
         let recipients: Vec<NodeId> = members
-            .filter(|member| member.status != MemberStatus::Removed && member.node != me)
+            .filter(|member| member.status != MemberStatus::Removed && member.node != local_node)
             .map(|member| member.node)
             .filter(|node| !pending_change.acked_by.contains(node))
             .collect();
@@ -258,8 +263,9 @@ impl CatalogPublisher {
         }
     }
 
-    /// Returns the numbers of received and required acknowledgements from nodes in the newest
-    /// layout. This node counts once it has completed the phase locally.
+    /// Returns how many nodes have acknowledged the current phase of a catalog change, and how many
+    /// must. Counts only nodes in the newest layout, including this node once it has completed the
+    /// phase.
     fn quorum_progress(
         &self,
         ctx: &PublisherContext<'_>,
@@ -284,35 +290,36 @@ impl CatalogPublisher {
         (nodes.iter().filter(has_acked).count() as u32, required_acks as u32)
     }
 
-    /// Starts the next phase or responds to the operator, if a quorum has acknowledged.
-    fn advance(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
+    /// Once a quorum has acknowledged the current phase of a catalog change, starts the next phase
+    /// or reports success to the operator.
+    fn advance_change(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
         let Some(pending_change) = self.pending_changes.get(&request) else {
             return;
         };
-        let (acks, required_acks) = self.quorum_progress(ctx, pending_change);
-        if acks < required_acks {
+        let (ack_count, required_acks) = self.quorum_progress(ctx, pending_change);
+        if ack_count < required_acks {
             return;
         }
         match &pending_change.phase {
             PublishPhase::DistributeModules { .. } => self.apply_change(ctx, request),
-            PublishPhase::ReplicateCatalog { applied, straggler_deadline_ms, .. } => {
+            PublishPhase::ReplicateCatalog { change_outcome, straggler_deadline_ms, .. } => {
                 let waits_for_stragglers = ctx.now_ms() < *straggler_deadline_ms;
                 if waits_for_stragglers
                     && unconfirmed_members(ctx, pending_change).any(|(_, is_up)| is_up)
                 {
                     return;
                 }
-                let mut applied = applied.clone();
+                let mut change_outcome = change_outcome.clone();
                 let names = unconfirmed_members(ctx, pending_change).map(|(name, _)| name.clone());
-                applied.unconfirmed_nodes = names.collect();
+                change_outcome.unconfirmed_nodes = names.collect();
                 self.pending_changes.remove(&request);
-                ctx.respond(request, Ok(applied));
+                ctx.respond(request, Ok(change_outcome));
             }
         }
     }
 
-    /// Applies the change to the local catalog and starts phase 2. Called once a majority has the
-    /// modules.
+    /// Applies the change to the local catalog and starts replicating it. Called once a majority of
+    /// nodes has the required WASM modules.
     fn apply_change(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
         let Some(mut pending_change) = self.pending_changes.remove(&request) else {
             return;
@@ -325,31 +332,33 @@ impl CatalogPublisher {
         let membership = &mut ctx.cluster.membership;
         let origin = ChangeOrigin {
             at_us: ctx.node_state.now.wall_us,
-            node_name: membership.me().name.clone(),
+            node_name: membership.local_member().name.clone(),
         };
-        let needed = membership.check_members_support(change);
-        match needed.and_then(|()| membership.catalog().validate_change(change)) {
+        let required_digests = membership.check_members_support(change);
+        match required_digests.and_then(|()| membership.catalog().validate_change(change)) {
             Err(error) => return ctx.respond(request, Err(error.into())),
-            // A concurrent catalog change altered the required modules, so repeat phase 1.
-            Ok(needed) if needed != *offered_digests => {
-                pending_change.phase = PublishPhase::DistributeModules { digests: needed };
+            // A concurrent catalog change altered which WASM modules are required, so distribute
+            // the modules again.
+            Ok(required_digests) if required_digests != *offered_digests => {
+                pending_change.phase =
+                    PublishPhase::DistributeModules { digests: required_digests };
             }
             Ok(_) => {
-                let (result, gossip) =
+                let (result, membership_effects) =
                     membership.change_catalog(|catalog| catalog.apply(change, &origin));
-                let applied = match result {
-                    Ok(applied) => applied,
+                let change_outcome = match result {
+                    Ok(change_outcome) => change_outcome,
                     Err(error) => return ctx.respond(request, Err(error.into())),
                 };
                 pending_change.phase = PublishPhase::ReplicateCatalog {
                     catalog_delta: Box::new(membership.catalog().delta_for(change)),
                     revision: membership.revision(),
-                    applied,
+                    change_outcome,
                     straggler_deadline_ms: (ctx.node_state.now.monotonic_ms
                         + change.propagation_timeout_ms())
                     .min(pending_change.deadline_ms),
                 };
-                ctx.gossip.extend(gossip);
+                ctx.membership_effects.extend(membership_effects);
                 ctx.ensure_persisted(self.durable_revision);
             }
         }
@@ -357,7 +366,7 @@ impl CatalogPublisher {
         pending_change.acked_by.clear();
         self.pending_changes.insert(request, pending_change);
         self.broadcast_phase(ctx, request);
-        self.advance(ctx, request);
+        self.advance_change(ctx, request);
     }
 
     /// Acknowledges the catalog updates that are durable now that `revision` is on disk.
@@ -365,31 +374,31 @@ impl CatalogPublisher {
         self.durable_revision = self.durable_revision.max(revision);
         let durable_revision = self.durable_revision;
         self.pending_acks.retain(|(from, id), revision| {
-            let is_done = *revision <= durable_revision;
-            if is_done {
+            let is_durable = *revision <= durable_revision;
+            if is_durable {
                 ctx.send(*from, Message::CatalogAck { id: *id });
             }
-            !is_done
+            !is_durable
         });
-        self.advance_all(ctx);
+        self.advance_all_changes(ctx);
     }
 
     /// Acknowledges each pending `OfferModules` message whose WASM modules have all been fetched.
     pub fn on_modules_loaded(&mut self, ctx: &mut PublisherContext<'_>) {
         self.offers.retain(|(from, id), offer| {
-            let is_done = ctx.modules.are_all_loaded(&offer.digests);
-            if is_done {
+            let are_modules_loaded = ctx.modules.are_all_loaded(&offer.digests);
+            if are_modules_loaded {
                 ctx.send(*from, Message::CatalogAck { id: *id });
             }
-            !is_done
+            !are_modules_loaded
         });
-        self.advance_all(ctx);
+        self.advance_all_changes(ctx);
     }
 
-    fn advance_all(&mut self, ctx: &mut PublisherContext<'_>) {
+    fn advance_all_changes(&mut self, ctx: &mut PublisherContext<'_>) {
         let requests: Vec<RequestId> = self.pending_changes.keys().copied().collect();
         for request in requests {
-            self.advance(ctx, request);
+            self.advance_change(ctx, request);
         }
     }
 
@@ -423,16 +432,16 @@ impl CatalogPublisher {
         update: &Catalog,
     ) {
         let membership = &mut ctx.cluster.membership;
-        let (_, gossip) = membership.change_catalog(|catalog| catalog.merge(update));
+        let (_, membership_effects) = membership.change_catalog(|catalog| catalog.merge(update));
         let revision = membership.revision();
-        ctx.gossip.extend(gossip);
+        ctx.membership_effects.extend(membership_effects);
         if self.durable_revision >= revision || is_planted(PlantedBug::CatalogAckBeforePersist) {
             return ctx.send(from, Message::CatalogAck { id });
         }
         if self.pending_acks.len() < MAX_PENDING_ACKS || self.pending_acks.contains_key(&(from, id))
         {
-            // If the peer resent its update, keep waiting for the original catalog revision: later
-            // revisions come from unrelated changes.
+            // If the peer resent its catalog update, keep the revision recorded the first time, so
+            // that unrelated later changes do not delay the acknowledgement.
             self.pending_acks.entry((from, id)).or_insert(revision);
         }
         ctx.ensure_persisted(self.durable_revision);
@@ -445,7 +454,7 @@ impl CatalogPublisher {
             pending_changes.find(|(_, candidate)| candidate.id == id)
         {
             pending_change.acked_by.insert(from);
-            self.advance(ctx, request);
+            self.advance_change(ctx, request);
         }
     }
 
@@ -457,7 +466,7 @@ impl CatalogPublisher {
         let requests: Vec<RequestId> = self.pending_changes.keys().copied().collect();
         for request in requests {
             // Recheck the quorum, since the layout may have changed.
-            self.advance(ctx, request);
+            self.advance_change(ctx, request);
             let Some(pending_change) = self.pending_changes.get_mut(&request) else {
                 continue;
             };
@@ -467,9 +476,12 @@ impl CatalogPublisher {
                 let Some(pending_change) = self.pending_changes.remove(&request) else {
                     continue;
                 };
-                let (got, needed) = self.quorum_progress(ctx, &pending_change);
-                let error =
-                    PublishError::QuorumUnmet { needed, got, may_be_applied: is_replicating };
+                let (ack_count, required_acks) = self.quorum_progress(ctx, &pending_change);
+                let error = PublishError::QuorumUnmet {
+                    needed: required_acks,
+                    got: ack_count,
+                    may_be_applied: is_replicating,
+                };
                 ctx.respond(request, Err(error));
             } else if now_ms >= pending_change.retry_at_ms {
                 pending_change.retry_at_ms = now_ms + RETRY_INTERVAL_MS;

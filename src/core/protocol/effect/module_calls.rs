@@ -40,13 +40,13 @@ pub struct ModuleRequest {
     pub max_output_bytes: u64,
     /// Other versions of the module, in order of preference, to try on siblings that this version
     /// rejects.
-    pub other_versions: Arc<[Digest]>,
-    /// Whether the called module runs in place of the table's current module. A substitute CRDT
-    /// module accepts only states that it could have produced itself.
-    pub is_substitute: bool,
+    pub fallback_digests: Arc<[Digest]>,
+    /// Whether this call uses a fallback version of the table's module instead of the current
+    /// version. A fallback CRDT module accepts only states that it could have produced itself.
+    pub is_fallback_module: bool,
 }
 
-/// A CRDT operation and its newly minted dot.
+/// A CRDT operation and the dot (write id) assigned to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
     pub body: Bytes,

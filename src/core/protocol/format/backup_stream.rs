@@ -51,7 +51,8 @@ pub struct PartitionHashes {
     pub partition: u32,
     /// Total number of buckets.
     pub width: u32,
-    /// Bucket indexes with the low 8 bytes of their hashes, which are uniformly distributed.
+    /// The index of each non-empty Merkle bucket, paired with the bucket's hash truncated to its
+    /// low 8 bytes.
     hashes: Vec<(u32, [u8; 8])>,
     /// Buckets whose hashes differ between primaries.
     divergent_buckets: BTreeSet<u32>,
@@ -177,18 +178,21 @@ pub fn read(stream: &mut &[u8]) -> Result<Option<BackupRecord>, BackupStreamErro
     if stream.is_empty() {
         return Ok(None);
     }
-    let (length, rest) = stream.split_first_chunk().ok_or(BackupStreamError::Truncated)?;
+    let (length, remaining_bytes) =
+        stream.split_first_chunk().ok_or(BackupStreamError::Truncated)?;
     let length = u32::from_le_bytes(*length) as usize;
-    let (record, rest) = rest.split_at_checked(length).ok_or(BackupStreamError::Truncated)?;
-    let (head, body) = record.split_first_chunk::<3>().ok_or(BackupStreamError::Truncated)?;
-    let key_len = usize::from(u16::from_le_bytes([head[1], head[2]]));
+    let (record, remaining_bytes) =
+        remaining_bytes.split_at_checked(length).ok_or(BackupStreamError::Truncated)?;
+    let (record_header, body) =
+        record.split_first_chunk::<3>().ok_or(BackupStreamError::Truncated)?;
+    let key_len = usize::from(u16::from_le_bytes([record_header[1], record_header[2]]));
     let (key, body) = body.split_at_checked(key_len).ok_or(BackupStreamError::Truncated)?;
     let key = || {
         let key = ItemKey::decode(key).filter(|key| key.table() == TableId(0));
         key.ok_or(BackupStreamError::InvalidKey)
     };
-    *stream = rest;
-    Ok(Some(match head[0] {
+    *stream = remaining_bytes;
+    Ok(Some(match record_header[0] {
         KIND_ITEM_HASH => {
             let state_hash = body.try_into().map_err(|_| BackupStreamError::Truncated)?;
             BackupRecord::ItemHash(key()?, StateHash(state_hash))
@@ -281,18 +285,24 @@ mod tests {
 
     #[test]
     fn changed_since_reports_modified_and_divergent_buckets() {
-        let build = |hashes: &[u128], divergent_buckets: &[u32]| {
+        let partition_hashes = |hashes: &[u128], divergent_buckets: &[u32]| {
             let hashes = BucketHashes {
                 hashes: hashes.iter().copied().map(MerkleHash).collect(),
                 divergent_buckets: divergent_buckets.iter().copied().collect(),
             };
             PartitionHashes::new(TableId(1), 0, hashes)
         };
-        let earlier = build(&[0, 1, 2, 3, 4], &[4]);
-        assert_eq!(build(&[0, 1, 2, 3, 4], &[]).changed_since(&earlier), BTreeSet::from([4]));
-        let current = build(&[5, 1, 0, 7, 4], &[1]);
-        assert_eq!(current.changed_since(&earlier), BTreeSet::from([0, 1, 2, 3, 4]));
-        assert_eq!(build(&[0, 1], &[]).changed_since(&earlier), BTreeSet::from([0, 1]));
+        let earlier_hashes = partition_hashes(&[0, 1, 2, 3, 4], &[4]);
+        assert_eq!(
+            partition_hashes(&[0, 1, 2, 3, 4], &[]).changed_since(&earlier_hashes),
+            BTreeSet::from([4])
+        );
+        let current_hashes = partition_hashes(&[5, 1, 0, 7, 4], &[1]);
+        assert_eq!(current_hashes.changed_since(&earlier_hashes), BTreeSet::from([0, 1, 2, 3, 4]));
+        assert_eq!(
+            partition_hashes(&[0, 1], &[]).changed_since(&earlier_hashes),
+            BTreeSet::from([0, 1])
+        );
     }
 
     #[test]

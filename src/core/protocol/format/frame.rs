@@ -14,7 +14,7 @@
 //! The payload is a [`Message`] in postcard 1 (a varint tag, then the fields), in the format
 //! version negotiated in the handshake.
 //!
-//! If the top bit of `length` is set, the 8 bytes are a *timestamp marker* instead. The second word
+//! If the top bit of `length` is set, the 8 bytes are a *timestamp header* instead. The second word
 //! is the sender's clock in milliseconds when it wrote the following frames, and the rest of the
 //! first word is a check value. Markers are sent only to peers that announced support in the
 //! handshake.
@@ -31,17 +31,19 @@ use super::well_formed::is_well_formed;
 use super::{RequiresNewerFormat, legacy_messages};
 use crate::message::{Message, MessageId, ReadResponse};
 
-/// Maximum payload size. Fits 64 values at the default 1 MiB limit, which covers any likely sibling
-/// set in a table with a reconciler. It does not fit 100 full siblings, but both sides buffer
-/// entire frames, and a huge frame causes head-of-line blocking.
+/// Maximum payload size of a frame. Large enough for an item with 64 siblings at the default 1 MiB
+/// value limit. Kept no larger because both peers buffer whole frames, and a huge frame causes
+/// head-of-line blocking.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// Size of the frame header: length and checksum.
 pub const HEADER_BYTES: usize = 8;
 
-/// Set in the length word to indicate a timestamp marker instead of a frame.
+/// Bit of a frame header's length field that marks the header as carrying the sender's timestamp,
+/// with no payload.
 const TIMESTAMP_FLAG: u32 = 1 << 31;
-/// Mixed into a timestamp marker's check value to distinguish it from corrupt data.
+/// Constant XORed into the checksum of a timestamp header, so that corrupt bytes are unlikely to
+/// pass as a timestamp.
 const TIMESTAMP_MAGIC: u32 = u32::from_be_bytes(*b"kinf");
 
 /// Buffer space reserved before each read. Allows many small frames per system call, and bounds the
@@ -148,7 +150,7 @@ fn frame_bytes(message: &Message) -> usize {
 /// Returns an upper bound on the frame size, for send queue accounting. Avoids serializing hot-path
 /// messages.
 pub fn max_frame_bytes(message: &Message) -> usize {
-    let estimate = match message {
+    let estimated_bytes = match message {
         Message::Read { key, .. } => MAX_SMALL_FRAME_BYTES + key.as_bytes().len(),
         Message::Write { key, set, .. } => {
             MAX_SMALL_FRAME_BYTES + key.as_bytes().len() + set.max_encoded_bytes()
@@ -160,13 +162,14 @@ pub fn max_frame_bytes(message: &Message) -> usize {
         | Message::WriteResponse { response: Ok(()), .. }
         | Message::Probe { .. }
         | Message::ProbeResponse { .. } => MAX_SMALL_FRAME_BYTES,
-        other => return frame_bytes(other),
+        other_message => return frame_bytes(other_message),
     };
-    // Measure exactly near the limit, so that no message is rejected because of an overestimate.
-    if estimate > MAX_FRAME_BYTES {
+    // If the estimate exceeds the frame size limit, compute the exact size, so that an overestimate
+    // never causes a rejection.
+    if estimated_bytes > MAX_FRAME_BYTES {
         return frame_bytes(message);
     }
-    estimate
+    estimated_bytes
 }
 
 /// Upper bound on a frame without keys or values: five 10-byte varints and a hash.
@@ -174,8 +177,8 @@ const MAX_SMALL_FRAME_BYTES: usize = HEADER_BYTES + 5 * 10 + 16;
 
 /// Appends the message's frame in the given format version. Leaves the buffer unchanged on error.
 pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<(), FrameError> {
-    let start = buffer.len();
-    let payload_start = start + HEADER_BYTES;
+    let frame_start = buffer.len();
+    let payload_start = frame_start + HEADER_BYTES;
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
     let writer = BoundedWriter { max_len: payload_start + MAX_FRAME_BYTES, buffer };
     let encode_result =
@@ -190,28 +193,28 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
             );
             Some(FrameError::TooLarge)
         }
-        Err(too_new) => Some(too_new.into()),
+        Err(format_error) => Some(format_error.into()),
     };
     if let Some(error) = failure {
-        buffer.truncate(start);
+        buffer.truncate(frame_start);
         return Err(error);
     }
     let payload = &buffer[payload_start..];
     let length = u32::try_from(payload.len()).expect("a frame's length is bounded");
     let checksum = crc32c::crc32c(payload);
-    buffer[start..start + 4].copy_from_slice(&length.to_be_bytes());
-    buffer[start + 4..payload_start].copy_from_slice(&checksum.to_be_bytes());
+    buffer[frame_start..frame_start + 4].copy_from_slice(&length.to_be_bytes());
+    buffer[frame_start + 4..payload_start].copy_from_slice(&checksum.to_be_bytes());
     Ok(())
 }
 
-/// Appends a timestamp marker with the send time of the following frames.
+/// Appends an 8-byte timestamp header that tells the receiver when the following frames were sent.
 pub fn encode_timestamp(sent_ms: u32, buffer: &mut BytesMut) {
-    let marker = u64::from(timestamp_check_word(sent_ms)) << 32 | u64::from(sent_ms);
-    buffer.extend_from_slice(&marker.to_be_bytes());
+    let timestamp_header = u64::from(timestamp_check_word(sent_ms)) << 32 | u64::from(sent_ms);
+    buffer.extend_from_slice(&timestamp_header.to_be_bytes());
 }
 
-/// Returns the first 32-bit word of a timestamp marker: the marker flag and a check value that
-/// detects any single-bit error.
+/// Returns the first 32-bit word of a timestamp header: [`TIMESTAMP_FLAG`] plus a checksum of
+/// `sent_ms` that detects any single-bit error.
 fn timestamp_check_word(sent_ms: u32) -> u32 {
     TIMESTAMP_FLAG | sent_ms ^ sent_ms >> 31 ^ TIMESTAMP_MAGIC
 }
@@ -220,7 +223,7 @@ fn timestamp_check_word(sent_ms: u32) -> u32 {
 pub struct Decoder {
     buffer: BytesMut,
     version: u32,
-    /// The sender's time from the latest timestamp marker. Cleared by `take_sent_ms`.
+    /// The most recent send timestamp that the peer wrote to the stream. Cleared by `take_sent_ms`.
     sent_ms: Option<u32>,
 }
 
@@ -230,8 +233,8 @@ impl Decoder {
         Decoder { buffer: BytesMut::new(), version, sent_ms: None }
     }
 
-    /// Takes the sender's time from the latest timestamp marker. Returns `None` if there was none
-    /// since the last call.
+    /// Takes the most recent send timestamp that the peer wrote to the stream. Returns `None` if no
+    /// timestamp has arrived since the last call.
     pub fn take_sent_ms(&mut self) -> Option<u32> {
         self.sent_ms.take()
     }
@@ -255,22 +258,27 @@ impl Decoder {
     /// [ends the stream](FrameError::ends_stream), the decoder is unusable. Other errors skip one
     /// frame.
     pub fn next_message(&mut self) -> Result<Option<Message>, FrameError> {
-        while let Some((declared, checksum)) = self.header() {
-            if declared & TIMESTAMP_FLAG != 0 && declared == timestamp_check_word(checksum) {
+        while let Some((declared_length, checksum)) = self.peek_header() {
+            if declared_length & TIMESTAMP_FLAG != 0
+                && declared_length == timestamp_check_word(checksum)
+            {
                 self.sent_ms = Some(checksum);
                 self.buffer.advance(HEADER_BYTES);
                 continue;
             }
-            let length = declared as usize;
+            let length = declared_length as usize;
             if !(1..=MAX_FRAME_BYTES).contains(&length) {
-                return Err(FrameError::BadLength { declared });
+                return Err(FrameError::BadLength { declared: declared_length });
             }
             let Some(payload) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + length) else {
                 return Ok(None);
             };
-            let found = crc32c::crc32c(payload);
-            if found != checksum {
-                return Err(FrameError::BadChecksum { declared: checksum, found });
+            let computed_checksum = crc32c::crc32c(payload);
+            if computed_checksum != checksum {
+                return Err(FrameError::BadChecksum {
+                    declared: checksum,
+                    found: computed_checksum,
+                });
             }
             let message = decode_payload(payload, self.version);
             self.buffer.advance(HEADER_BYTES + length);
@@ -279,9 +287,9 @@ impl Decoder {
         Ok(None)
     }
 
-    /// Returns the two words of the next frame header or timestamp marker, or `None` if more bytes
-    /// are needed.
-    fn header(&self) -> Option<(u32, u32)> {
+    /// Peeks at the next 8-byte header as two 32-bit words. Returns `None` if fewer than 8 bytes
+    /// are buffered.
+    fn peek_header(&self) -> Option<(u32, u32)> {
         let header = u64::from_be_bytes(*self.buffer.first_chunk::<HEADER_BYTES>()?);
         Some(((header >> 32) as u32, header as u32))
     }
@@ -297,7 +305,7 @@ pub fn decode_one(frame: &[u8], version: u32) -> Result<Option<Message>, FrameEr
 fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
     let decoded = super::with_version(version, || legacy_messages::decode_message(payload));
     let decoded = decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding));
-    let (message, rest) = decoded.map_err(|error| {
+    let (message, trailing_bytes) = decoded.map_err(|error| {
         // Try to extract the tag and id of the undecodable message: messages added by later
         // releases start with both.
         let tag_and_id = postcard::take_from_bytes::<(u32, MessageId)>(payload).ok();
@@ -307,7 +315,7 @@ fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
             error,
         }
     })?;
-    if !rest.is_empty() {
+    if !trailing_bytes.is_empty() {
         return Err(FrameError::Malformed("end"));
     }
     if !is_well_formed(&message) {

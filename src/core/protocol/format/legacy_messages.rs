@@ -53,8 +53,8 @@ pub(super) fn encode_message<F: Flavor>(
         Some((id, PeerRequest::Changes(changes::ChangeLogRequest::Poll(table)))) => {
             return encode_tagged(TAG_CHANGES, id, &legacy_poll_request(*table), flavor);
         }
-        // Translate nothing else: request types added in 0.3 or later declare their minimum format
-        // version through serde attributes.
+        // Leave other request types unchanged: they were added in release 0.3 or later and have no
+        // legacy encoding.
         _ => {}
     }
     match message {

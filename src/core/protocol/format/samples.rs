@@ -69,7 +69,7 @@ fn sibling_set(value: &[u8]) -> SiblingSet {
 }
 
 /// Returns a replica write message with this value.
-pub fn write(value: &[u8]) -> Message {
+pub fn write_message(value: &[u8]) -> Message {
     Message::Write {
         id: MessageId(u64::MAX),
         partition: Partition(255),
@@ -80,7 +80,7 @@ pub fn write(value: &[u8]) -> Message {
 }
 
 /// Returns a module transfer message of the given size.
-pub fn module(size_bytes: usize) -> Message {
+pub fn module_transfer_message(size_bytes: usize) -> Message {
     Message::FetchModuleResponse {
         digest: Digest::of(b"module"),
         bytes: Some(Bytes::from(vec![0x61; size_bytes])),
@@ -176,14 +176,14 @@ fn layout() -> Layout {
     Layout::bootstrap(4, 3, first_node)
 }
 
-fn module_info(text: &str, kind: ModuleKind, lawfulness: LawCheckResult) -> ModuleInfo {
+fn module_info(version_text: &str, kind: ModuleKind, lawfulness: LawCheckResult) -> ModuleInfo {
     ModuleInfo {
-        digest: Digest::of(text.as_bytes()),
-        size_bytes: text.len() as u64,
+        digest: Digest::of(version_text.as_bytes()),
+        size_bytes: version_text.len() as u64,
         kind,
         eager: kind == ModuleKind::DataType,
         summary: Arc::from("Says what it does"),
-        version: Arc::from(text),
+        version: Arc::from(version_text),
         built_in: lawfulness == LawCheckResult::BuiltIn,
         lawfulness,
     }
@@ -198,11 +198,11 @@ pub fn catalog() -> Catalog {
         let node_name = Arc::from("a");
         catalog.apply(&change, &ChangeOrigin { at_us, node_name }).expect("the change is valid");
     };
-    let unlawful =
+    let law_violation =
         LawCheckResult::Unlawful { law: Arc::from("commutative"), counterexample: Arc::from("{}") };
     for (name, text, kind, lawfulness) in [
         ("mine", "1.0", ModuleKind::Reconciler, LawCheckResult::Unchecked),
-        ("mine", "1.1", ModuleKind::Reconciler, unlawful),
+        ("mine", "1.1", ModuleKind::Reconciler, law_violation),
         ("counts", "2.0", ModuleKind::DataType, LawCheckResult::NoCounterexample { cases: 1000 }),
         ("gone", "3.0", ModuleKind::Reconciler, LawCheckResult::Unchecked),
     ] {
@@ -213,7 +213,7 @@ pub fn catalog() -> Catalog {
     }
     change(CatalogChange::RollBack { name: Arc::from("mine"), digest: None });
     change(CatalogChange::DeleteReconciler { name: Arc::from("gone") });
-    let every_setting = TableDefinition {
+    let table_with_all_settings = TableDefinition {
         n: 5,
         r: QuorumSize::Count(2),
         w: QuorumSize::All,
@@ -228,7 +228,7 @@ pub fn catalog() -> Catalog {
         ..TableDefinition::default()
     };
     for (name, definition) in [
-        ("every", every_setting),
+        ("every", table_with_all_settings),
         ("plain", TableDefinition::default()),
         ("gone", TableDefinition::default()),
     ] {
@@ -236,8 +236,8 @@ pub fn catalog() -> Catalog {
     }
     change(CatalogChange::DeleteTable { name: Arc::from("gone") });
     catalog.propose_table("proposed", TableDefinition::default());
-    let built_in = module_info("lww", ModuleKind::Reconciler, LawCheckResult::BuiltIn);
-    catalog.propose_reconciler("lww", built_in);
+    let built_in_module = module_info("lww", ModuleKind::Reconciler, LawCheckResult::BuiltIn);
+    catalog.propose_reconciler("lww", built_in_module);
     catalog
 }
 
@@ -255,7 +255,7 @@ pub fn access_keys() -> Catalog {
             created_at_us: 1_000_000,
             limits: RateLimits { reads_per_second: Some(100), ..RateLimits::default() },
             is_revoked: false,
-            keeps_children: false,
+            child_keys_stay_valid: false,
             signing_secret: None,
         };
         let change =
@@ -321,14 +321,14 @@ fn explanations() -> Vec<Response> {
         is_primary: false,
         observation: observation.clone(),
     };
-    let explain = |outcome| Explanation {
+    let build_explanation = |outcome| Explanation {
         response: Response::Absent { context: None },
         set: SiblingSet::new(),
         replicas: observation.iter().map(replica_report).collect(),
         module: None,
         merge: Some(MergeReport { outcome, cost: ModuleCost { fuel: 300, time_us: 0 } }),
     };
-    let explain_response = |outcome| Response::Explained(Box::new(explain(outcome)));
+    let explain_response = |outcome| Response::Explained(Box::new(build_explanation(outcome)));
     outcomes.into_iter().map(explain_response).collect()
 }
 
@@ -352,7 +352,7 @@ pub fn all_message_kinds() -> Vec<Message> {
             id,
             response: Err(Rejection::Storage(StoreError::Corrupt("row 3".into()))),
         },
-        write(b"\0\xff"),
+        write_message(b"\0\xff"),
         Message::WriteResponse { id, response: Ok(()) },
         Message::WriteResponse { id, response: Err(Rejection::Overloaded) },
         forward_message(1, ItemOperation::Get { raw: true }),
@@ -437,7 +437,7 @@ pub fn all_message_kinds() -> Vec<Message> {
             entry_digests: Some(vec![(7, 8)]),
         })),
         Message::FetchModule { digest: Digest::of(b"module") },
-        module(3),
+        module_transfer_message(3),
         Message::FetchModuleResponse { digest: Digest::of(b"module"), bytes: None },
     ];
     messages.extend([

@@ -26,7 +26,7 @@ pub(super) fn deadline_exceeded() -> Rejection {
 }
 
 /// Returns the rejection for a write that was waiting when the process was paused.
-fn process_paused() -> Rejection {
+fn process_paused_rejection() -> Rejection {
     let reason = "the node was paused and discarded its queued requests; retry";
     Rejection::NotReady(reason.into())
 }
@@ -49,15 +49,16 @@ impl PendingRequest {
 impl ItemCoordinator {
     /// Returns whether the client is still waiting. If not, fails and removes the request.
     pub(super) fn check_deadline(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return false;
         };
-        if !pending.has_responded && io.now.monotonic_ms < pending.deadline_ms {
+        if !pending_request.has_responded && io.now.monotonic_ms < pending_request.deadline_ms {
             return true;
         }
-        if !pending.has_responded {
+        if !pending_request.has_responded {
             io.counters.quorum_unmet += 1;
-            let rejection = Rejection::quorum_unmet(pending.item.w, 0, pending.may_be_applied);
+            let rejection =
+                Rejection::quorum_unmet(pending_request.item.w, 0, pending_request.may_be_applied);
             self.respond_once(io, id, Response::Rejected(rejection));
         }
         self.remove_request(io, id);
@@ -69,26 +70,28 @@ impl ItemCoordinator {
         if is_planted(PlantedBug::ProcessPauseIgnored) {
             return;
         }
-        let is_unstarted_write = |pending: &PendingRequest| {
-            !pending.has_responded && !pending.item.operation.is_read() && !pending.may_be_stored()
+        let is_unstarted_write = |pending_request: &PendingRequest| {
+            !pending_request.has_responded
+                && !pending_request.item.operation.is_read()
+                && !pending_request.may_be_stored()
         };
         let unstarted_write_ids: Vec<PendingRequestId> = self
             .requests
             .iter()
-            .filter(|(_, pending)| is_unstarted_write(pending))
+            .filter(|(_, pending_request)| is_unstarted_write(pending_request))
             .map(|(id, _)| *id)
             .collect();
         for id in unstarted_write_ids {
-            self.respond_once(io, id, Response::Rejected(process_paused()));
+            self.respond_once(io, id, Response::Rejected(process_paused_rejection()));
             self.remove_request(io, id);
         }
-        let (writes, reads) = std::mem::take(&mut self.deferred_requests)
+        let (deferred_writes, deferred_reads) = std::mem::take(&mut self.deferred_requests)
             .into_iter()
             .partition::<VecDeque<_>, _>(DeferredRequest::is_write);
-        self.deferred_requests = reads;
-        for deferred in writes {
-            self.payload_bytes -= deferred.bytes();
-            self.reject_unadmitted(io, deferred.origin(), process_paused());
+        self.deferred_requests = deferred_reads;
+        for deferred_request in deferred_writes {
+            self.payload_bytes -= deferred_request.payload_bytes();
+            self.reject_unadmitted(io, deferred_request.origin(), process_paused_rejection());
         }
     }
 }

@@ -28,7 +28,7 @@ impl DeferredRequest {
     }
 
     /// Returns the payload size that counts towards the in-flight limit.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn payload_bytes(&self) -> usize {
         self.item.operation.size_bytes()
     }
 
@@ -43,9 +43,9 @@ impl DeferredRequest {
 
 impl ItemCoordinator {
     /// Starts a client request, or defers it while the node catches up with the cluster.
-    pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: ItemRequest) {
+    pub fn on_client_request(&mut self, io: &mut Io<'_>, request: RequestId, item: ItemRequest) {
         let now_ms = io.now.monotonic_ms;
-        let should_defer = !io.draining
+        let should_defer = !io.is_draining
             && io.cluster.membership.is_catching_up(now_ms)
             && self.has_capacity_for(item.operation.size_bytes());
         if !should_defer {
@@ -61,11 +61,11 @@ impl ItemCoordinator {
             return;
         }
         let now_ms = io.now.monotonic_ms;
-        let can_resume = io.draining || !io.cluster.membership.is_catching_up(now_ms);
+        let can_resume = io.is_draining || !io.cluster.membership.is_catching_up(now_ms);
         let (ready_requests, waiting_requests): (VecDeque<DeferredRequest>, _) =
-            std::mem::take(&mut self.deferred_requests)
-                .into_iter()
-                .partition(|deferred| can_resume || now_ms >= deferred.deadline_ms());
+            std::mem::take(&mut self.deferred_requests).into_iter().partition(|deferred_request| {
+                can_resume || now_ms >= deferred_request.deadline_ms()
+            });
         self.deferred_requests = waiting_requests;
         for DeferredRequest { request, mut item, received_ms } in ready_requests {
             self.payload_bytes -= item.operation.size_bytes();

@@ -49,7 +49,7 @@ impl PendingRequest {
     /// Records that a replica was queried.
     pub(super) fn trace_request(&mut self, node: NodeId) {
         if let Some(trace) = &mut self.trace
-            && trace.replicas.iter().all(|(entry, _)| *entry != node)
+            && trace.replicas.iter().all(|(traced_node, _)| *traced_node != node)
         {
             trace.replicas.push((node, ReplicaObservation::NoResponse));
         }
@@ -100,14 +100,14 @@ impl ItemCoordinator {
         node: NodeId,
         response: &ReadResponse,
     ) {
-        if let Some(pending) = self.requests.get_mut(&id) {
-            pending.trace_response(node, response);
+        if let Some(pending_request) = self.requests.get_mut(&id) {
+            pending_request.trace_response(node, response);
         }
     }
 
     pub(super) fn trace_failure(&mut self, id: PendingRequestId, node: NodeId) {
-        if let Some(pending) = self.requests.get_mut(&id) {
-            pending.trace_replica(node, || ReplicaObservation::Failed);
+        if let Some(pending_request) = self.requests.get_mut(&id) {
+            pending_request.trace_replica(node, || ReplicaObservation::Failed);
         }
     }
 
@@ -119,22 +119,22 @@ impl ItemCoordinator {
         response: Response,
     ) -> Response {
         let ring = io.cluster.read_ring();
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return response;
         };
-        let Some(trace) = pending.trace.take() else {
+        let Some(trace) = pending_request.trace.take() else {
             return response;
         };
-        let n = pending.table.definition.n as usize;
-        let partition = pending.item.partition;
+        let n = pending_request.table.definition.n as usize;
+        let partition = pending_request.item.partition;
         let is_primary = |node: NodeId| {
             let ring = ring.as_ref();
             ring.is_some_and(|ring| ring.primaries(partition, n).contains(&node))
         };
         let to_report =
             |(node, observation)| ReplicaReport { node, is_primary: is_primary(node), observation };
-        let name = pending.table.definition.reconciler.clone();
-        let digest = pending.table.module.as_ref().map(|module| module.digest);
+        let name = pending_request.table.definition.reconciler.clone();
+        let digest = pending_request.table.module.as_ref().map(|module| module.digest);
         Response::Explained(Box::new(Explanation {
             response,
             set: trace.set,

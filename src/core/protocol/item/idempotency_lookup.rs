@@ -19,8 +19,8 @@ use crate::replica::Row;
 /// Interval between checks that all peers are reachable.
 const CHECK_INTERVAL_MS: u64 = 1_000;
 
-/// Tracks when this node last may have missed writes: at startup, in a pause or in a network
-/// partition.
+/// Tracks the last time at which this node could have missed writes because of a restart, a process
+/// pause or a network partition.
 #[derive(Default)]
 pub(super) struct OutageTracker {
     /// When the last outage was observed, on the monotonic clock; `None` before the first check
@@ -64,31 +64,34 @@ impl PendingRequest {
 }
 
 impl ItemCoordinator {
-    /// Starts a quorum read for the write's idempotency key, if this node may have missed it.
-    /// Returns false if the lookup is unnecessary or was already done.
+    /// Starts a quorum read to check whether other replicas have already seen the write's
+    /// idempotency key. Returns false if the lookup is unnecessary or was already done.
     pub(super) fn start_idempotency_lookup(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
         base_row: &Row,
     ) -> bool {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return false;
         };
         let needs_lookup = |idempotency| evicted_keys::needs_lookup(&base_row.set, idempotency);
-        if pending.checked_idempotency_key || !pending.item.idempotency.is_some_and(needs_lookup) {
+        if pending_request.checked_idempotency_key
+            || !pending_request.item.idempotency.is_some_and(needs_lookup)
+        {
             return false;
         }
-        let n = pending.table.definition.n as usize;
+        let n = pending_request.table.definition.n as usize;
         let ring = io.cluster.read_ring();
-        let preference = ring.map(|ring| ring.preference(pending.item.partition));
-        let is_primary = preference
-            .is_some_and(|preference| preference.iter().take(n).any(|node| *node == io.me));
-        if is_primary && !self.outages.had_recent_outage(io.now.monotonic_ms) {
+        let preference_list = ring.map(|ring| ring.preference_list(pending_request.item.partition));
+        let is_primary = preference_list.is_some_and(|preference_list| {
+            preference_list.iter().take(n).any(|node| *node == io.me)
+        });
+        if is_primary && !self.outage_tracker.had_recent_outage(io.now.monotonic_ms) {
             return false;
         }
-        pending.checked_idempotency_key = true;
-        pending.stage = RequestStage::CheckingIdempotencyKey;
+        pending_request.checked_idempotency_key = true;
+        pending_request.stage = RequestStage::CheckingIdempotencyKey;
         self.start_quorum_read(io, id);
         true
     }
@@ -102,15 +105,15 @@ impl ItemCoordinator {
         id: PendingRequestId,
     ) -> bool {
         let now_ms = io.now.monotonic_ms;
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return false;
         };
-        if !matches!(pending.stage, RequestStage::CheckingIdempotencyKey)
-            || now_ms >= pending.deadline_ms
+        if !matches!(pending_request.stage, RequestStage::CheckingIdempotencyKey)
+            || now_ms >= pending_request.deadline_ms
         {
             return false;
         }
-        pending.quorum_read = None;
+        pending_request.quorum_read = None;
         self.store_unmerged(io, id);
         true
     }
@@ -122,15 +125,21 @@ impl ItemCoordinator {
         id: PendingRequestId,
         set: SiblingSet,
     ) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.stage = RequestStage::AwaitingReplicas;
-        let key_status =
-            pending.item.idempotency.map(|idempotency| idempotency.status_in(set.context()));
-        if key_status.is_some_and(|key_status| key_status != IdempotencyStatus::New) {
-            // Merge the quorum's state first, so that the store detects the duplicate.
-            let (partition, key) = (pending.item.partition, pending.item.key.clone());
+        pending_request.stage = RequestStage::AwaitingReplicas;
+        let idempotency_status = pending_request
+            .item
+            .idempotency
+            .map(|idempotency| idempotency.status_in(set.context()));
+        if idempotency_status
+            .is_some_and(|idempotency_status| idempotency_status != IdempotencyStatus::New)
+        {
+            // Merge the quorum read result into the local row first, so that the store sees the
+            // idempotency key and does not apply the write again.
+            let (partition, key) =
+                (pending_request.item.partition, pending_request.item.key.clone());
             let max_actors = io.cluster.max_actors(&key);
             let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
             io.store(Job::LocalReadRepair, request);

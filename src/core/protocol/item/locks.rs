@@ -12,16 +12,16 @@ impl ItemCoordinator {
     /// Acquires the item's lock. Returns false if the request was queued, or rejected because the
     /// queue is full.
     pub(super) fn lock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return false;
         };
-        if pending.holds_item_lock {
+        if pending_request.holds_item_lock {
             return true;
         }
-        match self.item_locks.get_mut(&pending.item.key) {
+        match self.item_locks.get_mut(&pending_request.item.key) {
             None => {
-                self.item_locks.insert(pending.item.key.clone(), Default::default());
-                pending.holds_item_lock = true;
+                self.item_locks.insert(pending_request.item.key.clone(), Default::default());
+                pending_request.holds_item_lock = true;
                 true
             }
             Some(waiters) if waiters.len() >= MAX_LOCK_WAITERS => {
@@ -30,7 +30,7 @@ impl ItemCoordinator {
             }
             Some(waiters) => {
                 waiters.push_back(id);
-                pending.stage = RequestStage::AwaitingItemLock;
+                pending_request.stage = RequestStage::AwaitingItemLock;
                 false
             }
         }
@@ -39,24 +39,26 @@ impl ItemCoordinator {
     /// Passes the item's lock to the next waiting request. If request `id` is only waiting for the
     /// lock, removes that request from the queue instead.
     pub(super) fn unlock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if !std::mem::take(&mut pending.holds_item_lock) {
-            if matches!(pending.stage, RequestStage::AwaitingItemLock)
-                && let Some(waiters) = self.item_locks.get_mut(&pending.item.key)
+        if !std::mem::take(&mut pending_request.holds_item_lock) {
+            if matches!(pending_request.stage, RequestStage::AwaitingItemLock)
+                && let Some(waiters) = self.item_locks.get_mut(&pending_request.item.key)
             {
-                waiters.retain(|other| *other != id);
+                waiters.retain(|waiter_id| *waiter_id != id);
             }
             return;
         }
-        let key = pending.item.key.clone();
+        let key = pending_request.item.key.clone();
         let next_waiter = self.item_locks.get_mut(&key).and_then(|waiters| waiters.pop_front());
         match next_waiter.and_then(|next_waiter| {
-            self.requests.get_mut(&next_waiter).map(|pending| (next_waiter, pending))
+            self.requests
+                .get_mut(&next_waiter)
+                .map(|pending_request| (next_waiter, pending_request))
         }) {
-            Some((next_waiter, pending)) => {
-                pending.holds_item_lock = true;
+            Some((next_waiter, pending_request)) => {
+                pending_request.holds_item_lock = true;
                 io.queue_event(InternalEvent::Resume(next_waiter));
             }
             None => {
@@ -70,12 +72,12 @@ impl ItemCoordinator {
     }
 
     /// Continues a queued request that has acquired its item lock.
-    pub fn resume(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+    pub fn on_lock_acquired(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.stage = RequestStage::AwaitingReplicas;
-        match pending.item.operation {
+        pending_request.stage = RequestStage::AwaitingReplicas;
+        match pending_request.item.operation {
             ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
                 self.start_operation(io, id)
             }

@@ -27,8 +27,8 @@ use crate::replica::{Mutation, Row, plan_merge, plan_write};
 /// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
 /// coordinators. After that, the write or the operation's result is stored as a sibling.
 const MAX_MERGE_ATTEMPTS: u32 = 8;
-/// Maximum attempts before an operation is rejected. Each conflict means that another write
-/// succeeded, and the request usually times out first.
+/// Maximum number of compare-and-swap attempts before a CRDT operation is rejected. Rarely reached,
+/// because the request usually times out first.
 const MAX_OPERATION_ATTEMPTS: u32 = 256;
 
 impl ItemCoordinator {
@@ -41,14 +41,14 @@ impl ItemCoordinator {
         set: SiblingSet,
         hash: StateHash,
     ) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
         let now_us = io.cluster_time_us();
-        match render_item(&pending.table, &pending.item.key, set, hash, now_us) {
+        match render_item(&pending_request.table, &pending_request.item.key, set, hash, now_us) {
             RenderStep::Respond(response) => self.respond_once(io, id, response),
             RenderStep::Merge(set, request) => {
-                pending.start_job(RequestStage::MergingForRead { set });
+                pending_request.start_job(RequestStage::MergingForRead { set });
                 io.counters.read_merges += 1;
                 io.run_module(Job::CoordinatorModuleCall(id), *request);
             }
@@ -65,11 +65,11 @@ impl ItemCoordinator {
             return;
         }
         let mint_params = io.mint_params();
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
         let (Some(client_write), Some(module)) =
-            (pending.client_write(io), pending.table.module.clone())
+            (pending_request.client_write(io), pending_request.table.module.clone())
         else {
             return self.store_unmerged(io, id);
         };
@@ -82,8 +82,8 @@ impl ItemCoordinator {
         }
         let (planned_row, applied_write) =
             plan_write(base_row.clone(), &client_write, &mint_params);
-        let request = pending.module_request(&module, &planned_row.set);
-        pending.start_job(RequestStage::MergingForWrite {
+        let request = pending_request.module_request(&module, &planned_row.set);
+        pending_request.start_job(RequestStage::MergingForWrite {
             base_row,
             planned_row,
             applied_write,
@@ -93,11 +93,11 @@ impl ItemCoordinator {
         io.run_module(Job::CoordinatorModuleCall(id), request);
     }
 
-    /// Stores the write as another sibling. Write availability takes priority over the sibling
-    /// threshold.
+    /// Stores the write as an additional sibling without merging. Accepting the write takes
+    /// priority over keeping the sibling count below the merge threshold.
     pub(super) fn store_unmerged(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if let Some(pending) = self.requests.get_mut(&id) {
-            pending.skips_merge = true;
+        if let Some(pending_request) = self.requests.get_mut(&id) {
+            pending_request.skips_merge = true;
             self.start_write(io, id);
         }
     }
@@ -119,11 +119,11 @@ impl ItemCoordinator {
         ) {
             io.counters.failed_merges += 1;
         }
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.has_pending_job = false;
-        match std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas) {
+        pending_request.has_pending_job = false;
+        match std::mem::replace(&mut pending_request.stage, RequestStage::AwaitingReplicas) {
             RequestStage::ValidatingValue => match reply {
                 ModuleResponse::Rejected(reason) => {
                     self.reject(io, id, Rejection::ValueRejected(reason));
@@ -131,8 +131,9 @@ impl ItemCoordinator {
                 _ => self.start_write(io, id),
             },
             RequestStage::MergingForRead { set } => {
-                pending.trace_merge(&reply, cost);
-                let response = merged_response(&pending.table, set, reply, io.cluster_time_us());
+                pending_request.trace_merge(&reply, cost);
+                let response =
+                    merged_response(&pending_request.table, set, reply, io.cluster_time_us());
                 self.respond_once(io, id, response);
                 self.remove_if_finished(io, id);
             }
@@ -144,8 +145,8 @@ impl ItemCoordinator {
                             Some(value) => merged_content_type(&siblings, value),
                             None => Arc::from(""),
                         };
-                        let max_actors = pending.table.definition.max_actors as usize;
-                        let expires = merged_expiry(&pending.table, &planned_row.set);
+                        let max_actors = pending_request.table.definition.max_actors as usize;
+                        let expires = merged_expiry(&pending_request.table, &planned_row.set);
                         let value = (value, content_type);
                         let (row, _) =
                             plan_merge(planned_row, value, expires, &mint_params, max_actors);
@@ -177,40 +178,40 @@ impl ItemCoordinator {
         }
     }
 
-    /// Replaces the stored row with `row`, provided that it still equals `base`.
+    /// Replaces the stored row with `row`, provided that the stored row still equals `base_row`.
     pub(super) fn compare_and_swap(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        base: Row,
+        base_row: Row,
         row: Row,
         stage: RequestStage,
     ) {
         if !self.check_deadline(io, id) {
             return;
         }
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
         // After `MAX_MERGE_ATTEMPTS` attempts, join the operation's result with the current row
         // instead of using compare-and-swap, so that writes from peers cannot starve the operation.
         // Concurrent writes remain as siblings.
         let is_operation = matches!(stage, RequestStage::StoringOperation { .. });
-        let mutation = if is_operation && pending.attempts + 1 >= MAX_MERGE_ATTEMPTS {
+        let mutation = if is_operation && pending_request.cas_attempts + 1 >= MAX_MERGE_ATTEMPTS {
             Mutation::Join {
-                last_minted: base.last_minted,
+                last_minted: base_row.last_minted,
                 planned: row,
-                max_actors: pending.table.definition.max_actors as usize,
+                max_actors: pending_request.table.definition.max_actors as usize,
             }
         } else {
-            Mutation::Replace { expected: base.set.hash(), row }
+            Mutation::Replace { expected: base_row.set.hash(), row }
         };
-        pending.start_job(stage);
+        pending_request.start_job(stage);
         let request = StoreRequest::Update {
-            partition: pending.item.partition,
-            key: pending.item.key.clone(),
+            partition: pending_request.item.partition,
+            key: pending_request.item.key.clone(),
             mutation,
-            hints: pending.local_hints.clone(),
+            hints: pending_request.hint_targets.clone(),
         };
         io.store(Job::CoordinatorWrite(id), request);
     }
@@ -223,11 +224,11 @@ impl ItemCoordinator {
         row: Row,
         stage: &RequestStage,
     ) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.attempts += 1;
-        let attempts = pending.attempts;
+        pending_request.cas_attempts += 1;
+        let attempts = pending_request.cas_attempts;
         match stage {
             RequestStage::StoringMerge { .. } if attempts >= MAX_MERGE_ATTEMPTS => {
                 self.store_unmerged(io, id)
@@ -238,7 +239,7 @@ impl ItemCoordinator {
             }
             _ => {
                 // Restart the operation from its quorum read.
-                pending.quorum_read = None;
+                pending_request.quorum_read = None;
                 self.start_operation(io, id);
             }
         }

@@ -47,12 +47,12 @@ use crate::replica::{AppliedWrite, MintParams, Row};
 /// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
 /// plus its value, so this bounds memory, not throughput.
 pub const MAX_IN_FLIGHT_REQUESTS: usize = 8_192;
-/// Maximum total payload of in-flight requests; more are rejected, except that an idle node accepts
-/// any size. A write is retained until every replica has responded or been replaced by a fallback,
-/// so one slow replica can exhaust this limit.
+/// Maximum total payload size of in-flight requests. Requests beyond the limit are rejected, unless
+/// the node is idle. One slow replica can exhaust the limit, because a write stays in memory until
+/// every replica has responded or been replaced by a fallback.
 pub const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
-/// Delay before a read is hedged to another replica. Dynamo's p99.9 latency was ten times its mean,
-/// and kinfold's is a few milliseconds.
+/// Delay before a read is hedged to another replica. Well above normal read latency, which is a few
+/// milliseconds.
 const READ_HEDGE_MS: u64 = 50;
 /// Delay before a write is hedged to a fallback. Longer than for reads, because replicas wait for
 /// the disk.
@@ -100,7 +100,7 @@ enum RequestStage {
     CheckingIdempotencyKey,
     /// The module is validating the value.
     ValidatingValue,
-    /// The local store is minting a dot and applying the write.
+    /// The local store is assigning the write a dot (write id) and storing it.
     WritingLocally,
     /// The module is merging the write with the existing siblings.
     MergingForWrite {
@@ -121,8 +121,8 @@ enum RequestStage {
         /// The item's expiry after the operation.
         expires: Option<Expiry>,
     },
-    /// The store is merging `set` into the local row: a restored item, or the quorum's state for a
-    /// retried operation.
+    /// The store is merging `set` into the local row. `set` is an item restored from a backup, or
+    /// the quorum read result for a retried operation.
     SyncingLocalRow { set: SiblingSet },
     /// The store is replacing the row with the operation's result by compare-and-swap.
     StoringOperation { row: Row, response: Response },
@@ -134,7 +134,7 @@ struct PendingRequest {
     item: ItemRequest,
     table: Arc<Table>,
     deadline_ms: u64,
-    timer_ms: u64,
+    next_timer_at_ms: u64,
     stage: RequestStage,
     has_responded: bool,
     /// The response for the client if the write succeeds.
@@ -146,13 +146,13 @@ struct PendingRequest {
     /// allocator's 1 KiB fast path.
     quorum_write: Option<Box<QuorumWrite>>,
     /// The primaries for which a hint is stored in the same transaction as the local write.
-    local_hints: Vec<NodeId>,
+    hint_targets: Vec<NodeId>,
     /// Ids of outstanding peer requests, oldest first; about one per replica.
     pending_rpcs: Vec<MessageId>,
     /// The nodes to which this node forwarded the request.
     forwarded_to: Vec<NodeId>,
     /// When the request was last forwarded.
-    forwarded_ms: u64,
+    forwarded_at_ms: u64,
     /// Whether a node that the request was forwarded to may have applied it without responding.
     may_be_applied: bool,
     /// Whether the table's module deduplicates the operation; see
@@ -160,7 +160,7 @@ struct PendingRequest {
     ///
     /// [`ClusterView::deduplicates_operations`]: crate::cluster::ClusterView::deduplicates_operations
     module_deduplicates: bool,
-    attempts: u32,
+    cas_attempts: u32,
     started_ms: u64,
     holds_item_lock: bool,
     /// Whether to store the write as a sibling, because merging failed or is unnecessary.
@@ -179,7 +179,8 @@ struct PendingRequest {
     has_pending_job: bool,
     /// Payload size, counted against `MAX_IN_FLIGHT_BYTES`.
     payload_bytes: usize,
-    /// The trace of an explain request.
+    /// The replica responses and merge result recorded for a diagnostic (explain) read; `None` for
+    /// other requests.
     trace: Option<Box<explain::ReadTrace>>,
 }
 
@@ -194,8 +195,8 @@ pub(super) struct ItemCoordinator {
     timers: RequestTimers,
     /// Items locked by a merge or an operation, each with its queue of waiting requests.
     item_locks: BTreeMap<ItemKey, VecDeque<PendingRequestId>>,
-    forwards: ForwardingState,
-    outages: OutageTracker,
+    forwarding_state: ForwardingState,
+    outage_tracker: OutageTracker,
 }
 
 impl ItemCoordinator {
@@ -207,25 +208,27 @@ impl ItemCoordinator {
     /// Returns the number of requests that have not been responded to.
     pub fn pending_count(&self) -> usize {
         let requests = self.requests.values();
-        self.deferred_requests.len() + requests.filter(|pending| !pending.has_responded).count()
+        self.deferred_requests.len()
+            + requests.filter(|pending_request| !pending_request.has_responded).count()
     }
 
     /// Returns whether an in-flight request on this partition started at or before `cutoff_ms`.
     pub fn has_request_started_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
         let mut requests = self.requests.values();
-        requests
-            .any(|pending| pending.item.partition == partition && pending.started_ms <= cutoff_ms)
+        requests.any(|pending_request| {
+            pending_request.item.partition == partition && pending_request.started_ms <= cutoff_ms
+        })
     }
 
     /// Returns whether another request of this size can be admitted. An idle node admits any size.
     fn has_capacity_for(&self, bytes: usize) -> bool {
-        let fits = self.payload_bytes + bytes <= MAX_IN_FLIGHT_BYTES;
-        self.len() < MAX_IN_FLIGHT_REQUESTS && (fits || self.len() == 0)
+        let is_within_byte_limit = self.payload_bytes + bytes <= MAX_IN_FLIGHT_BYTES;
+        self.len() < MAX_IN_FLIGHT_REQUESTS && (is_within_byte_limit || self.len() == 0)
     }
 
     /// Resumes deferred requests, and fires due hedge and deadline timers.
     pub fn tick(&mut self, io: &mut Io<'_>) {
-        self.outages.tick(io);
+        self.outage_tracker.tick(io);
         self.resume_deferred(io);
         while let Some(request_id) = self.timers.take_due(io.now.monotonic_ms) {
             self.on_timer(io, request_id);
@@ -233,7 +236,7 @@ impl ItemCoordinator {
     }
 
     /// Performs admission control. Returns the request's table, or the rejection.
-    fn admit(
+    fn admit_request(
         &self,
         io: &Io<'_>,
         origin: RequestOrigin,
@@ -243,7 +246,7 @@ impl ItemCoordinator {
             return Err(deadlines::deadline_exceeded());
         }
         let table = io.cluster.table(item.table).ok_or(Rejection::NoSuchTable)?;
-        if io.draining && !origin.is_client() {
+        if io.is_draining && !origin.is_client() {
             return Err(Rejection::NotReady("the node is shutting down".to_owned()));
         }
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
@@ -259,7 +262,7 @@ impl ItemCoordinator {
     }
 
     fn on_request(&mut self, io: &mut Io<'_>, origin: RequestOrigin, mut item: ItemRequest) {
-        let table = match self.admit(io, origin, &item) {
+        let table = match self.admit_request(io, origin, &item) {
             Ok(table) => table,
             Err(rejection) => return self.reject_unadmitted(io, origin, rejection),
         };
@@ -273,33 +276,33 @@ impl ItemCoordinator {
         let id = PendingRequestId(io.next_id());
         let now_ms = io.now.monotonic_ms;
         let deadline_ms = now_ms + item.timeout_ms;
-        let (queue, hedge_ms) = match item.operation {
+        let (hedge_queue, hedge_delay_ms) = match item.operation {
             ItemOperation::Get { .. } | ItemOperation::Explain => {
                 (HedgeQueue::ReadHedge, READ_HEDGE_MS)
             }
             _ => (HedgeQueue::WriteHedge, WRITE_HEDGE_MS),
         };
-        let timer_ms = now_ms + hedge_ms;
+        let timer_ms = now_ms + hedge_delay_ms;
         let trace = matches!(item.operation, ItemOperation::Explain).then(Box::default);
-        let pending = Box::new(PendingRequest {
+        let pending_request = Box::new(PendingRequest {
             origin,
             item,
             table,
             deadline_ms,
-            timer_ms: timer_ms.min(deadline_ms),
+            next_timer_at_ms: timer_ms.min(deadline_ms),
             stage: RequestStage::AwaitingReplicas,
             has_responded: false,
             success_response: None,
             delta: None,
             quorum_read: None,
             quorum_write: None,
-            local_hints: Vec::new(),
+            hint_targets: Vec::new(),
             pending_rpcs: Vec::new(),
             forwarded_to: Vec::new(),
-            forwarded_ms: 0,
+            forwarded_at_ms: 0,
             may_be_applied: false,
             module_deduplicates: false,
-            attempts: 0,
+            cas_attempts: 0,
             started_ms: now_ms,
             holds_item_lock: false,
             skips_merge: false,
@@ -314,28 +317,28 @@ impl ItemCoordinator {
         });
         if timer_ms <= deadline_ms {
             let requests = &self.requests;
-            let is_finished = |pending| requests.get(&pending).is_none();
-            self.timers.set_hedge(queue, (timer_ms, id), is_finished);
+            let is_finished = |pending_request| requests.get(&pending_request).is_none();
+            self.timers.set_hedge(hedge_queue, (timer_ms, id), is_finished);
         } else {
             self.timers.set((deadline_ms, id));
         }
-        self.requests.insert(id, pending);
+        self.requests.insert(id, pending_request);
         self.start_request(io, id);
     }
 
-    /// Starts or restarts a request. A delete without a context comes here again after its quorum
-    /// read.
+    /// Starts or restarts processing of a request. Called twice for a delete without a causal
+    /// context: first to read the item's context, then to write the tombstone.
     fn start_request(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return;
         };
-        if !pending.item.operation.is_read() && !self.check_deadline(io, id) {
+        if !pending_request.item.operation.is_read() && !self.check_deadline(io, id) {
             return;
         }
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return;
         };
-        match &pending.item.operation {
+        match &pending_request.item.operation {
             ItemOperation::Get { .. }
             | ItemOperation::Delete { client_context: None }
             | ItemOperation::Explain => self.start_quorum_read(io, id),
@@ -359,37 +362,38 @@ impl ItemCoordinator {
 
     fn on_timer(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let now_ms = io.now.monotonic_ms;
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if now_ms < pending.deadline_ms {
-            pending.timer_ms = pending.deadline_ms;
+        if now_ms < pending_request.deadline_ms {
+            pending_request.next_timer_at_ms = pending_request.deadline_ms;
             self.hedge_forward(io, id);
-            let Some(pending) = self.requests.get(&id) else {
+            let Some(pending_request) = self.requests.get(&id) else {
                 return;
             };
-            self.timers.set((pending.timer_ms, id));
+            self.timers.set((pending_request.next_timer_at_ms, id));
             io.counters.hedged += 1;
             if self.abandon_idempotency_lookup(io, id) {
                 return;
             }
             self.step_quorum_read(io, id, QuorumRead::on_hedge);
             // Hedge a write only after the local store has committed it.
-            if self.requests.get(&id).is_some_and(|pending| pending.delta.is_some()) {
+            if self.requests.get(&id).is_some_and(|pending_request| pending_request.delta.is_some())
+            {
                 self.step_quorum_write(io, id, QuorumWrite::on_hedge);
             }
             return;
         }
         // The deadline has passed: treat peers that have not responded as failed.
-        let unresponsive_nodes: Vec<NodeId> = pending
+        let unresponsive_nodes: Vec<NodeId> = pending_request
             .pending_rpcs
             .iter()
             .filter_map(|message_id| io.pending_rpc_target(*message_id))
             .collect();
-        let has_responded = pending.has_responded;
-        let is_stored_locally = pending.delta.is_some();
-        let is_write = !pending.item.operation.is_read();
-        let quorum_size = if is_write { pending.item.w } else { pending.item.r };
+        let has_responded = pending_request.has_responded;
+        let is_stored_locally = pending_request.delta.is_some();
+        let is_write = !pending_request.item.operation.is_read();
+        let quorum_size = if is_write { pending_request.item.w } else { pending_request.item.r };
         for node in unresponsive_nodes {
             io.queue_event(InternalEvent::PeerTimedOut(node));
         }
@@ -397,16 +401,16 @@ impl ItemCoordinator {
         if is_stored_locally {
             self.step_quorum_write(io, id, QuorumWrite::on_timeout);
         }
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if !pending.has_responded && !has_responded {
+        if !pending_request.has_responded && !has_responded {
             let may_be_stored = is_write
-                && (pending.has_pending_job
+                && (pending_request.has_pending_job
                     || is_stored_locally
-                    || matches!(pending.stage, RequestStage::Forwarded));
-            let is_merging = matches!(pending.stage, RequestStage::MergingForRead { .. });
-            let rejection = if is_merging && pending.origin.is_client() {
+                    || matches!(pending_request.stage, RequestStage::Forwarded));
+            let is_merging = matches!(pending_request.stage, RequestStage::MergingForRead { .. });
+            let rejection = if is_merging && pending_request.origin.is_client() {
                 Rejection::MergeTimedOut
             } else {
                 io.counters.quorum_unmet += 1;
@@ -414,15 +418,15 @@ impl ItemCoordinator {
             };
             self.reject(io, id, rejection);
         }
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if pending.has_pending_job {
-            // Keep the request while a local job is pending, since a committed write must still be
-            // replicated.
-            pending.deadline_ms = now_ms + REPLICATION_GRACE_MS;
-            pending.timer_ms = pending.deadline_ms;
-            self.timers.set((pending.timer_ms, id));
+        if pending_request.has_pending_job {
+            // Extend the request's deadline while a store or module call is pending, because a
+            // write that commits locally must still be replicated.
+            pending_request.deadline_ms = now_ms + REPLICATION_GRACE_MS;
+            pending_request.next_timer_at_ms = pending_request.deadline_ms;
+            self.timers.set((pending_request.next_timer_at_ms, id));
         } else {
             self.remove_request(io, id);
         }
@@ -430,16 +434,16 @@ impl ItemCoordinator {
 
     /// Sends the response, unless one was already sent.
     fn respond_once(&mut self, io: &mut Io<'_>, id: PendingRequestId, response: Response) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if !pending.has_responded {
-            pending.has_responded = true;
-            let origin = pending.origin;
-            let response = match pending.trace {
+        if !pending_request.has_responded {
+            pending_request.has_responded = true;
+            let origin = pending_request.origin;
+            let response = match pending_request.trace {
                 Some(_) => self.attach_explanation(io, id, response),
-                None if pending.forwarded_to.is_empty() => response,
-                None => pending.mark_if_indeterminate(response),
+                None if pending_request.forwarded_to.is_empty() => response,
+                None => pending_request.mark_if_indeterminate(response),
             };
             self.respond(io, origin, response);
         }
@@ -468,25 +472,25 @@ impl ItemCoordinator {
 
     /// Removes a request if it has been responded to and has no work in flight.
     fn remove_if_finished(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return;
         };
-        let done = pending.has_responded
-            && !pending.has_pending_job
-            && pending.quorum_read.as_ref().is_none_or(QuorumRead::is_finished)
-            && (pending.delta.is_none()
-                || pending.quorum_write.as_deref().is_none_or(QuorumWrite::is_finished));
-        if done {
+        let is_finished = pending_request.has_responded
+            && !pending_request.has_pending_job
+            && pending_request.quorum_read.as_ref().is_none_or(QuorumRead::is_finished)
+            && (pending_request.delta.is_none()
+                || pending_request.quorum_write.as_deref().is_none_or(QuorumWrite::is_finished));
+        if is_finished {
             self.remove_request(io, id);
         }
     }
 
     fn remove_request(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         self.unlock_item(io, id);
-        if let Some(pending) = self.requests.remove(&id) {
-            self.payload_bytes -= pending.payload_bytes;
-            self.timers.cancel((pending.timer_ms, id));
-            for message_id in pending.pending_rpcs {
+        if let Some(pending_request) = self.requests.remove(&id) {
+            self.payload_bytes -= pending_request.payload_bytes;
+            self.timers.cancel((pending_request.next_timer_at_ms, id));
+            for message_id in pending_request.pending_rpcs {
                 io.take_pending_rpc(message_id);
             }
         }
@@ -502,18 +506,18 @@ impl ItemCoordinator {
         message: impl FnOnce(MessageId) -> Message,
     ) {
         let message = io.send_rpc(node, caller, message);
-        if let Some(pending) = self.requests.get_mut(&id) {
-            pending.pending_rpcs.push(message);
+        if let Some(pending_request) = self.requests.get_mut(&id) {
+            pending_request.pending_rpcs.push(message);
         }
     }
 
-    fn clear_pending_rpc(&mut self, pending: PendingRequestId, id: MessageId) {
-        if let Some(pending) = self.requests.get_mut(&pending) {
-            pending.pending_rpcs.retain(|rpc_id| *rpc_id != id);
+    fn clear_pending_rpc(&mut self, pending_request: PendingRequestId, id: MessageId) {
+        if let Some(pending_request) = self.requests.get_mut(&pending_request) {
+            pending_request.pending_rpcs.retain(|rpc_id| *rpc_id != id);
         }
     }
 
     fn stage(&self, id: PendingRequestId) -> Option<&RequestStage> {
-        self.requests.get(&id).map(|pending| &pending.stage)
+        self.requests.get(&id).map(|pending_request| &pending_request.stage)
     }
 }

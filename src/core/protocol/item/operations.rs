@@ -29,9 +29,9 @@ impl ItemCoordinator {
             return;
         }
         match self.requests.get(&id) {
-            Some(pending)
-                if pending.item.r > 1
-                    || !io.cluster.has_complete_replica(pending.item.partition) =>
+            Some(pending_request)
+                if pending_request.item.r > 1
+                    || !io.cluster.has_complete_replica(pending_request.item.partition) =>
             {
                 self.start_quorum_read(io, id);
             }
@@ -47,12 +47,12 @@ impl ItemCoordinator {
         id: PendingRequestId,
         quorum_state: SiblingSet,
     ) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.start_job(RequestStage::LoadingRow { quorum_state });
-        let (partition, key) = (pending.item.partition, pending.item.key.clone());
-        let request = StoreRequest::read(partition, key, pending.item.idempotency, false);
+        pending_request.start_job(RequestStage::LoadingRow { quorum_state });
+        let (partition, key) = (pending_request.item.partition, pending_request.item.key.clone());
+        let request = StoreRequest::read(partition, key, pending_request.item.idempotency, false);
         io.store(Job::CoordinatorRead(id), request);
     }
 
@@ -66,71 +66,72 @@ impl ItemCoordinator {
             return;
         }
         let mint_params = io.mint_params();
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.module_deduplicates =
-            pending.edit().is_none() && io.cluster.deduplicates_operations(&pending.table);
-        pending.has_pending_job = false;
+        pending_request.module_deduplicates = pending_request.document_edit().is_none()
+            && io.cluster.deduplicates_operations(&pending_request.table);
+        pending_request.has_pending_job = false;
         let RequestStage::LoadingRow { quorum_state } =
-            std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas)
+            std::mem::replace(&mut pending_request.stage, RequestStage::AwaitingReplicas)
         else {
             return;
         };
-        let Some(module) = pending.table.module.clone() else {
-            let definition = &pending.table.definition;
+        let Some(module) = pending_request.table.module.clone() else {
+            let definition = &pending_request.table.definition;
             let name = definition.reconciler.as_deref().unwrap_or("none");
             let rejection = Rejection::NotReady(format!("reconciler {name} is not loaded yet"));
             return self.reject(io, id, rejection);
         };
         let (ItemOperation::ApplyOperation { operation: body }
-        | ItemOperation::Edit(DocumentEdit { body, .. })) = &pending.item.operation
+        | ItemOperation::Edit(DocumentEdit { body, .. })) = &pending_request.item.operation
         else {
             return;
         };
         let mut joined_row = base_row.clone();
         joined_row.set.sync(&quorum_state);
-        let key_status = pending
+        let idempotency_status = pending_request
             .item
             .idempotency
             .map(|idempotency| idempotency.status_in(joined_row.set.context()));
-        if key_status == Some(IdempotencyStatus::KeyReused) {
+        if idempotency_status == Some(IdempotencyStatus::KeyReused) {
             return self.reject(io, id, Rejection::KeyReused);
         }
-        if key_status == Some(IdempotencyStatus::AlreadyApplied) {
+        if idempotency_status == Some(IdempotencyStatus::AlreadyApplied) {
             return self.handle_duplicate_operation(io, id, joined_row.set);
         }
-        let max_actors = pending.table.definition.max_actors as usize;
-        let edit_base =
-            pending.edit().map(|edit| edit.resolve_base(joined_row.set.context(), max_actors));
+        let max_actors = pending_request.table.definition.max_actors as usize;
+        let edit_base = pending_request
+            .document_edit()
+            .map(|edit| edit.resolve_base(joined_row.set.context(), max_actors));
         let edit_base = match edit_base.transpose() {
             Ok(edit_base) => edit_base,
             Err(rejection) => return self.reject(io, id, rejection),
         };
-        let expires = pending.operation_expiry(io, &joined_row.set);
+        let expires = pending_request.operation_expiry(io, &joined_row.set);
         if joined_row.set.is_expired(io.cluster_time_us()) {
             // The item has expired, so apply the operation to an empty state.
             joined_row.set = joined_row.set.without_versions();
         }
         let (planned_row, dot, written_at_us) = mint_operation_dot(joined_row, &mint_params);
         let passes_operation_id =
-            pending.module_deduplicates && !is_planted(PlantedBug::OperationIdsOmitted);
+            pending_request.module_deduplicates && !is_planted(PlantedBug::OperationIdsOmitted);
         let request = ModuleRequest {
             operation: Some(Operation {
                 body: body.clone(),
                 edit_base,
                 dot,
                 written_at_us,
-                operation_id: pending
+                operation_id: pending_request
                     .item
                     .idempotency
                     .filter(|_| passes_operation_id)
                     .map(IdempotencyRecord::operation_id),
             }),
             render: true,
-            ..pending.module_request(&module, &planned_row.set)
+            ..pending_request.module_request(&module, &planned_row.set)
         };
-        pending.start_job(RequestStage::ApplyingOperation {
+        pending_request.start_job(RequestStage::ApplyingOperation {
             base_row,
             planned_row,
             dot_and_timestamp: (dot, written_at_us),
@@ -150,18 +151,22 @@ impl ItemCoordinator {
         if !self.plan_operation_replication(io, id) {
             return;
         }
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        match pending.edit().filter(|edit| edit.minimal_response).zip(pending.item.idempotency) {
+        match pending_request
+            .document_edit()
+            .filter(|edit| edit.minimal_response)
+            .zip(pending_request.item.idempotency)
+        {
             Some((edit, idempotency)) => {
                 let context = edit.context_after_retry(idempotency, set.context());
-                pending.success_response = Some(Response::Written { context });
+                pending_request.success_response = Some(Response::Written { context });
             }
-            None => pending.is_duplicate = true,
+            None => pending_request.is_duplicate = true,
         }
-        pending.quorum_read = None;
-        sync_local_row(io, id, pending, set);
+        pending_request.quorum_read = None;
+        sync_local_row(io, id, pending_request, set);
     }
 
     pub(super) fn plan_operation_replication(
@@ -194,20 +199,22 @@ impl ItemCoordinator {
                 return self.reject(io, id, to_rejection(reply));
             }
         };
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return;
         };
-        let max_actors = pending.table.definition.max_actors as usize;
+        let max_actors = pending_request.table.definition.max_actors as usize;
         let state = (state, Arc::from(STATE_CONTENT_TYPE));
-        let row = match pending.item.idempotency {
-            Some(idempotency) if pending.module_deduplicates => plan_deduplicated_operation(
-                planned_row,
-                dot_and_timestamp,
-                state,
-                expires,
-                idempotency,
-                max_actors,
-            ),
+        let row = match pending_request.item.idempotency {
+            Some(idempotency) if pending_request.module_deduplicates => {
+                plan_deduplicated_operation(
+                    planned_row,
+                    dot_and_timestamp,
+                    state,
+                    expires,
+                    idempotency,
+                    max_actors,
+                )
+            }
             idempotency => plan_operation(
                 planned_row,
                 dot_and_timestamp,
@@ -217,9 +224,9 @@ impl ItemCoordinator {
                 max_actors,
             ),
         };
-        let response = match pending.edit().filter(|edit| edit.minimal_response) {
+        let response = match pending_request.document_edit().filter(|edit| edit.minimal_response) {
             Some(edit) => Response::Written { context: edit.context_after(dot_and_timestamp) },
-            None => pending.view_response(&row.set, view),
+            None => pending_request.view_response(&row.set, view),
         };
         if self.plan_operation_replication(io, id) {
             let stage = RequestStage::StoringOperation { row: row.clone(), response };
@@ -229,15 +236,16 @@ impl ItemCoordinator {
 }
 
 impl PendingRequest {
-    fn edit(&self) -> Option<&DocumentEdit> {
+    fn document_edit(&self) -> Option<&DocumentEdit> {
         match &self.item.operation {
             ItemOperation::Edit(edit) => Some(edit),
             _ => None,
         }
     }
 
-    /// Returns the item's expiry after an operation: from the request, else from the table's TTL,
-    /// else unchanged. Returns `None` if no expiry metadata is needed.
+    /// Returns the item's expiry after a CRDT operation. Uses the request's TTL if set, then the
+    /// table's default TTL, and otherwise keeps the current expiry. Returns `None` if no expiry
+    /// metadata is needed.
     fn operation_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<Expiry> {
         let now_us = io.cluster_time_us();
         let creates_item = set.is_absent() || set.is_expired(now_us);

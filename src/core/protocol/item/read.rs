@@ -17,21 +17,22 @@ use crate::replica::Row;
 
 impl ItemCoordinator {
     pub(super) fn start_quorum_read(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let (Some(ring), Some(pending)) = (io.cluster.read_ring(), self.requests.get(&id)) else {
+        let (Some(ring), Some(pending_request)) = (io.cluster.read_ring(), self.requests.get(&id))
+        else {
             return;
         };
-        let preference = ring.preference(pending.item.partition);
-        let n = (pending.table.definition.n as usize).min(preference.len());
+        let preference_list = ring.preference_list(pending_request.item.partition);
+        let n = (pending_request.table.definition.n as usize).min(preference_list.len());
         let (quorum_read, actions) = QuorumRead::new(
-            preference,
+            preference_list,
             n,
-            pending.item.r as usize,
-            pending.item.strict_quorum,
+            pending_request.item.r as usize,
+            pending_request.item.strict_quorum,
             io.me,
             |node| io.cluster.is_up(node),
         );
-        if let Some(pending) = self.requests.get_mut(&id) {
-            pending.quorum_read = Some(quorum_read);
+        if let Some(pending_request) = self.requests.get_mut(&id) {
+            pending_request.quorum_read = Some(quorum_read);
         }
         self.execute_read_actions(io, id, actions);
     }
@@ -44,16 +45,17 @@ impl ItemCoordinator {
     ) {
         let mut is_rebuilding = false;
         for action in actions {
-            let Some(pending) = self.requests.get_mut(&id) else {
+            let Some(pending_request) = self.requests.get_mut(&id) else {
                 return;
             };
-            let partition = pending.item.partition;
-            let key = pending.item.key.clone();
-            let (quorum_size, may_be_stored) = (pending.item.r, pending.success_response.is_some());
-            let allows_digest_reads = pending.allows_digest_reads();
-            let idempotency = pending.idempotency_to_look_up();
+            let partition = pending_request.item.partition;
+            let key = pending_request.item.key.clone();
+            let (quorum_size, may_be_stored) =
+                (pending_request.item.r, pending_request.success_response.is_some());
+            let allows_digest_reads = pending_request.allows_digest_reads();
+            let idempotency = pending_request.idempotency_to_look_up();
             if let GetAction::ReadReplica { node, .. } = &action {
-                pending.trace_request(*node);
+                pending_request.trace_request(*node);
             }
             match action {
                 // Treat the local read as failed while the replica is being rebuilt, so that a row
@@ -87,9 +89,9 @@ impl ItemCoordinator {
             }
         }
         if is_rebuilding {
-            let me = io.me;
-            self.trace_failure(id, me);
-            self.step_quorum_read(io, id, |quorum_read| quorum_read.on_failure(me));
+            let local_node = io.me;
+            self.trace_failure(id, local_node);
+            self.step_quorum_read(io, id, |quorum_read| quorum_read.on_failure(local_node));
         }
         self.remove_if_finished(io, id);
     }
@@ -101,13 +103,13 @@ impl ItemCoordinator {
         id: PendingRequestId,
         set: SiblingSet,
     ) {
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return;
         };
         if is_planted(PlantedBug::ReadRepairSkipped) {
             return;
         }
-        let (partition, key) = (pending.item.partition, pending.item.key.clone());
+        let (partition, key) = (pending_request.item.partition, pending_request.item.key.clone());
         if node == io.me {
             let max_actors = io.cluster.max_actors(&key);
             let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
@@ -137,30 +139,30 @@ impl ItemCoordinator {
                 self.on_operation_row(io, id, row.unwrap_or_default());
             }
             Ok(row) => {
-                let me = io.me;
+                let local_node = io.me;
                 let (set, hash) = match row {
                     Some((row, state_hash)) => (row.set, state_hash),
                     None => (SiblingSet::new(), StateHash::EMPTY),
                 };
                 let response = ReadResponse::State(set);
-                self.trace_response(id, me, &response);
+                self.trace_response(id, local_node, &response);
                 self.step_quorum_read(io, id, |quorum_read| {
-                    quorum_read.on_response_with_hash(me, response, hash)
+                    quorum_read.on_response_with_hash(local_node, response, hash)
                 });
             }
             Err(error) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
                 self.fail_write(io, id, error);
             }
             Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
-                let (me, empty_response) = (io.me, ReadResponse::State(SiblingSet::new()));
+                let (local_node, empty_response) = (io.me, ReadResponse::State(SiblingSet::new()));
                 self.step_quorum_read(io, id, |quorum_read| {
-                    quorum_read.on_response(me, empty_response)
+                    quorum_read.on_response(local_node, empty_response)
                 });
             }
             Err(_) => {
-                let me = io.me;
-                self.trace_failure(id, me);
-                self.step_quorum_read(io, id, |quorum_read| quorum_read.on_failure(me));
+                let local_node = io.me;
+                self.trace_failure(id, local_node);
+                self.step_quorum_read(io, id, |quorum_read| quorum_read.on_failure(local_node));
             }
         }
     }
@@ -172,8 +174,10 @@ impl ItemCoordinator {
         id: PendingRequestId,
         reply: &StoreResult<T>,
     ) {
-        if let (Err(StoreError::Corrupt(_)), Some(pending)) = (reply, self.requests.get(&id)) {
-            io.queue_event(InternalEvent::ScrubPartition(pending.item.partition));
+        if let (Err(StoreError::Corrupt(_)), Some(pending_request)) =
+            (reply, self.requests.get(&id))
+        {
+            io.queue_event(InternalEvent::ScrubPartition(pending_request.item.partition));
         }
     }
 
@@ -220,8 +224,10 @@ impl ItemCoordinator {
         id: PendingRequestId,
         step: impl FnOnce(&mut QuorumRead) -> Vec<GetAction>,
     ) {
-        if let Some(quorum_read) =
-            self.requests.get_mut(&id).and_then(|pending| pending.quorum_read.as_mut())
+        if let Some(quorum_read) = self
+            .requests
+            .get_mut(&id)
+            .and_then(|pending_request| pending_request.quorum_read.as_mut())
         {
             let actions = step(quorum_read);
             self.execute_read_actions(io, id, actions);
@@ -236,38 +242,39 @@ impl ItemCoordinator {
         set: SiblingSet,
         hash: StateHash,
     ) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if matches!(pending.stage, RequestStage::CheckingIdempotencyKey) {
+        if matches!(pending_request.stage, RequestStage::CheckingIdempotencyKey) {
             return self.on_idempotency_lookup(io, id, set);
         }
-        match &pending.item.operation {
+        match &pending_request.item.operation {
             ItemOperation::Get { raw: true } => {
-                let response =
-                    if set.is_empty() || pending.table.has_expired(&set, io.cluster_time_us()) {
-                        let context = (!set.is_empty()).then(|| set.context().clone());
-                        Response::Absent { context }
-                    } else {
-                        Response::Siblings { set, reason: None, raw: true }
-                    };
+                let response = if set.is_empty()
+                    || pending_request.table.has_expired(&set, io.cluster_time_us())
+                {
+                    let context = (!set.is_empty()).then(|| set.context().clone());
+                    Response::Absent { context }
+                } else {
+                    Response::Siblings { set, reason: None, raw: true }
+                };
                 io.counters.quorum_met += 1;
                 self.respond_once(io, id, response);
             }
             ItemOperation::Get { raw: false }
             | ItemOperation::Put { .. }
             | ItemOperation::Explain => {
-                pending.trace_joined_state(&set);
+                pending_request.trace_joined_state(&set);
                 io.counters.quorum_met += 1;
                 self.respond_with_item(io, id, set, hash);
             }
             ItemOperation::Delete { .. } => {
-                let idempotency = pending.item.idempotency;
+                let idempotency = pending_request.item.idempotency;
                 let is_duplicate = idempotency.is_some_and(|idempotency| {
                     idempotency.status_in(set.context()) == IdempotencyStatus::AlreadyApplied
                 });
-                let is_absent =
-                    set.is_absent() || pending.table.has_expired(&set, io.cluster_time_us());
+                let is_absent = set.is_absent()
+                    || pending_request.table.has_expired(&set, io.cluster_time_us());
                 if is_absent && !is_duplicate {
                     let context = (!set.is_empty()).then(|| set.context().clone());
                     self.respond_once(io, id, Response::Absent { context });
@@ -276,7 +283,7 @@ impl ItemCoordinator {
                     // writes made since the first attempt.
                     let client_context =
                         if is_duplicate { Context::new() } else { set.context().clone() };
-                    pending.item.operation =
+                    pending_request.item.operation =
                         ItemOperation::Delete { client_context: Some(client_context) };
                     self.start_request(io, id);
                 }
@@ -284,7 +291,7 @@ impl ItemCoordinator {
             // Restores do not perform a quorum read.
             ItemOperation::Restore { .. } => {}
             ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_)
-                if pending.is_duplicate =>
+                if pending_request.is_duplicate =>
             {
                 self.respond_with_item(io, id, set, hash)
             }

@@ -30,8 +30,8 @@ pub fn module_siblings(set: &SiblingSet) -> Vec<ModuleSibling> {
     siblings
 }
 
-/// Chooses the media type of a merged value, since modules return only bytes. Uses the newest
-/// sibling with the same bytes, or else the newest that is not a tombstone.
+/// Chooses the media type of a merged value, since modules return only bytes. Takes the type of the
+/// newest sibling whose bytes equal the merged value, or else of the newest non-tombstone sibling.
 pub fn merged_content_type(siblings: &[ModuleSibling], value: &Bytes) -> Arc<str> {
     let newest_content_type = |predicate: &dyn Fn(&Version) -> bool| {
         siblings
@@ -92,8 +92,9 @@ pub(crate) fn render_item(
         return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
     };
     let request = module_request(table, key, module, &set);
-    // Raise the module's output limit to fit the stored values, in case the table's size limit was
-    // lowered. Raise it no further, so that clients can write a merged value back.
+    // Raise the module's output limit just enough to fit the stored values, which may predate a
+    // reduction of the table's size limit. A higher limit could produce merged values too large for
+    // clients to write back.
     let stored_bytes = if is_data_type {
         2 * value_sizes(&set).sum::<u64>()
     } else {
@@ -143,20 +144,20 @@ pub(super) fn module_request(
         validate_only: false,
         render: false,
         max_output_bytes: table.definition.max_value_bytes,
-        other_versions: table.fallback_modules.clone(),
-        is_substitute: false,
+        fallback_digests: table.fallback_modules.clone(),
+        is_fallback_module: false,
     }
 }
 
 /// Returns whether all siblings are values with the same bytes and content type.
 fn are_siblings_identical(set: &SiblingSet) -> bool {
     let mut versions = set.siblings().map(|(_, version)| version);
-    let first = versions.next();
-    first.is_some_and(|first| {
-        let is_same = |other: &Version| {
-            other.value == first.value && other.content_type == first.content_type
+    let first_sibling = versions.next();
+    first_sibling.is_some_and(|first_sibling| {
+        let matches_first_sibling = |other: &Version| {
+            other.value == first_sibling.value && other.content_type == first_sibling.content_type
         };
-        !first.is_tombstone() && versions.all(is_same)
+        !first_sibling.is_tombstone() && versions.all(matches_first_sibling)
     })
 }
 

@@ -46,7 +46,7 @@ impl RequestTimers {
             queue.pop_front();
         }
         debug_assert!(
-            queue.back().is_none_or(|last| *last < timer),
+            queue.back().is_none_or(|last_timer| *last_timer < timer),
             "timers must be added in order"
         );
         queue.push_back(timer);
@@ -68,8 +68,8 @@ impl RequestTimers {
     /// if no timer is due.
     pub fn take_due(&mut self, now_ms: u64) -> Option<PendingRequestId> {
         let [read_timers, write_timers] = &self.hedge_queues;
-        let heads = [read_timers.front(), write_timers.front(), self.deadlines.first()];
-        let earliest_timer = *heads.into_iter().flatten().min()?;
+        let next_timers = [read_timers.front(), write_timers.front(), self.deadlines.first()];
+        let earliest_timer = *next_timers.into_iter().flatten().min()?;
         if earliest_timer.0 > now_ms {
             return None;
         }

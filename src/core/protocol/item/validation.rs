@@ -11,25 +11,25 @@ impl ItemCoordinator {
     /// is needed. If the module fails, the value is stored anyway, so that a faulty module cannot
     /// block writes.
     pub(super) fn start_validation(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return false;
         };
-        if !pending.table.definition.check_values || pending.is_validated {
+        if !pending_request.table.definition.check_values || pending_request.is_validated {
             return false;
         }
-        let module = pending.table.module.as_ref();
+        let module = pending_request.table.module.as_ref();
         let (Some(module), ItemOperation::Put { .. }, Some(client_write)) =
-            (module, &pending.item.operation, pending.client_write(io))
+            (module, &pending_request.item.operation, pending_request.client_write(io))
         else {
             return false;
         };
         let (planned_row, _) = plan_write(Row::default(), &client_write, &io.mint_params());
         let request = ModuleRequest {
             validate_only: true,
-            ..pending.module_request(module, &planned_row.set)
+            ..pending_request.module_request(module, &planned_row.set)
         };
-        pending.is_validated = true;
-        pending.start_job(RequestStage::ValidatingValue);
+        pending_request.is_validated = true;
+        pending_request.start_job(RequestStage::ValidatingValue);
         io.run_module(Job::CoordinatorModuleCall(id), request);
         true
     }

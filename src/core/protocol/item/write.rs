@@ -25,63 +25,65 @@ impl ItemCoordinator {
     /// Selects the write's targets: the primaries in every active layout, so that any read quorum
     /// overlaps. Returns false if no layout is known.
     pub(super) fn plan_replication(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(pending) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get(&id) else {
             return false;
         };
         if io.cluster.write_rings().is_empty() {
             return false;
         }
-        let (partition, w) = (pending.item.partition, pending.item.w as usize);
-        let n = pending.table.definition.n as usize;
-        // Skip removed nodes. The next node in the preference list takes the replica, without a
-        // hint.
-        let members = |ring: &'_ Arc<Ring>| {
-            let preference = ring.preference(partition).iter().copied();
-            let members = preference.filter(|node| !io.cluster.membership.is_removed(*node));
-            members.collect::<Vec<NodeId>>()
+        let (partition, write_quorum) =
+            (pending_request.item.partition, pending_request.item.w as usize);
+        let replication_factor = pending_request.table.definition.n as usize;
+        // Skip removed nodes. The next node in the preference list becomes a regular replica and
+        // stores no hint.
+        let preferred_members = |ring: &'_ Arc<Ring>| {
+            let preference = ring.preference_list(partition).iter().copied();
+            let preferred_members =
+                preference.filter(|node| !io.cluster.membership.is_removed(*node));
+            preferred_members.collect::<Vec<NodeId>>()
         };
         let mut replica_sets: Vec<Vec<NodeId>> =
-            io.cluster.write_rings().iter().map(members).collect();
+            io.cluster.write_rings().iter().map(preferred_members).collect();
         let mut fallbacks = Vec::new();
         for replica_set in &mut replica_sets {
-            fallbacks.extend(replica_set.split_off(n.min(replica_set.len())));
+            fallbacks.extend(replica_set.split_off(replication_factor.min(replica_set.len())));
         }
         let (quorum_write, local_hints) = QuorumWrite::new(
             &replica_sets,
             fallbacks,
-            w,
-            pending.item.strict_quorum,
+            write_quorum,
+            pending_request.item.strict_quorum,
             io.me,
             |node| io.cluster.is_up(node),
         );
-        if let Some(pending) = self.requests.get_mut(&id) {
-            pending.quorum_write = Some(Box::new(quorum_write));
-            pending.local_hints = local_hints;
+        if let Some(pending_request) = self.requests.get_mut(&id) {
+            pending_request.quorum_write = Some(Box::new(quorum_write));
+            pending_request.hint_targets = local_hints;
         }
         true
     }
 
-    /// Submits the write to the local store, which either applies it or reports that a merge is
-    /// needed first.
+    /// Submits the write to the local store. The store either applies the write or reports that the
+    /// item's siblings must be merged first.
     pub(super) fn start_write(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         if !self.check_deadline(io, id) || !self.plan_replication(io, id) {
             return;
         }
         let mint_params = io.mint_params();
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        let Some(client_write) = pending.client_write(io) else { return };
-        let mut limits = pending.table.limits();
-        if pending.skips_merge {
+        let Some(client_write) = pending_request.client_write(io) else { return };
+        let mut limits = pending_request.table.limits();
+        if pending_request.skips_merge {
             limits.merge_threshold = None;
         }
-        pending.start_job(RequestStage::WritingLocally);
+        pending_request.start_job(RequestStage::WritingLocally);
         let request = StoreRequest::Update {
-            partition: pending.item.partition,
-            key: pending.item.key.clone(),
+            partition: pending_request.item.partition,
+            key: pending_request.item.key.clone(),
             mutation: Mutation::Write { write: client_write, mint_params, limits },
-            hints: pending.local_hints.clone(),
+            hints: pending_request.hint_targets.clone(),
         };
         io.store(Job::CoordinatorWrite(id), request);
     }
@@ -92,36 +94,42 @@ impl ItemCoordinator {
         if !self.plan_replication(io, id) {
             return;
         }
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        let ItemOperation::Restore { set } = &pending.item.operation else {
+        let ItemOperation::Restore { set: restored_siblings } = &pending_request.item.operation
+        else {
             return;
         };
-        let set = set.clone();
-        pending.success_response = Some(Response::Written { context: set.context().clone() });
-        sync_local_row(io, id, pending, set);
+        let restored_siblings = restored_siblings.clone();
+        pending_request.success_response =
+            Some(Response::Written { context: restored_siblings.context().clone() });
+        sync_local_row(io, id, pending_request, restored_siblings);
     }
 
-    /// Continues a request with the outcome of its local row update.
+    /// Continues a pending client request after the local store has finished updating the item's
+    /// row.
     pub fn on_local_write(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
         reply: StoreResult<MutationOutcome>,
     ) {
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.has_pending_job = false;
+        pending_request.has_pending_job = false;
         let outcome = match reply {
             Ok(outcome) => outcome,
             Err(error) => return self.fail_write(io, id, error),
         };
-        match (outcome, std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas)) {
+        match (
+            outcome,
+            std::mem::replace(&mut pending_request.stage, RequestStage::AwaitingReplicas),
+        ) {
             (MutationOutcome::Written(applied_write), RequestStage::WritingLocally) => {
-                let context = pending.response_context(&applied_write);
-                pending.success_response = Some(Response::Written { context });
+                let context = pending_request.response_context(&applied_write);
+                pending_request.success_response = Some(Response::Written { context });
                 self.replicate(io, id, applied_write.delta);
             }
             (MutationOutcome::NeedsMerge(row), RequestStage::WritingLocally) => {
@@ -138,12 +146,12 @@ impl ItemCoordinator {
                 self.reject(io, id, rejection);
             }
             (MutationOutcome::Replaced, RequestStage::StoringMerge { applied_write, row }) => {
-                let context = pending.response_context(&applied_write);
-                pending.success_response = Some(Response::Written { context });
+                let context = pending_request.response_context(&applied_write);
+                pending_request.success_response = Some(Response::Written { context });
                 self.replicate(io, id, row.set);
             }
             (MutationOutcome::Replaced, RequestStage::StoringOperation { row, response }) => {
-                pending.success_response = Some(response);
+                pending_request.success_response = Some(response);
                 self.replicate(io, id, row.set);
             }
             (MutationOutcome::Conflict(row), stage) => {
@@ -157,13 +165,16 @@ impl ItemCoordinator {
     /// Sends a locally durable write to the other replicas.
     fn replicate(&mut self, io: &mut Io<'_>, id: PendingRequestId, delta: SiblingSet) {
         self.unlock_item(io, id);
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.delta = Some(delta);
-        let local_hints = std::mem::take(&mut pending.local_hints);
-        let actions =
-            pending.quorum_write.as_deref_mut().map(QuorumWrite::on_stored).unwrap_or_default();
+        pending_request.delta = Some(delta);
+        let local_hints = std::mem::take(&mut pending_request.hint_targets);
+        let actions = pending_request
+            .quorum_write
+            .as_deref_mut()
+            .map(QuorumWrite::on_stored)
+            .unwrap_or_default();
         if !local_hints.is_empty() {
             io.queue_event(InternalEvent::HintsStored(local_hints));
         }
@@ -177,21 +188,21 @@ impl ItemCoordinator {
         actions: Vec<PutAction>,
     ) {
         for action in actions {
-            let Some(pending) = self.requests.get_mut(&id) else {
+            let Some(pending_request) = self.requests.get_mut(&id) else {
                 return;
             };
-            let partition = pending.item.partition;
-            let key = pending.item.key.clone();
+            let partition = pending_request.item.partition;
+            let key = pending_request.item.key.clone();
             match action {
                 PutAction::Store { node, hint_for } => {
-                    let Some(set) = pending.delta.clone() else {
+                    let Some(set) = pending_request.delta.clone() else {
                         continue;
                     };
                     let build_message = |id| Message::Write { id, partition, key, set, hint_for };
                     self.send_rpc(io, node, PendingRpc::Write(id), id, build_message);
                 }
                 PutAction::StoreLocalHint { primary } => {
-                    let Some(set) = pending.delta.clone() else {
+                    let Some(set) = pending_request.delta.clone() else {
                         continue;
                     };
                     // Store the write again with the hint. If this node is a fallback, it may have
@@ -204,22 +215,23 @@ impl ItemCoordinator {
                 }
                 PutAction::RespondSuccess => {
                     io.counters.quorum_met += 1;
-                    if pending.has_responded {
+                    if pending_request.has_responded {
                         continue;
                     }
                     let returns_item = matches!(
-                        pending.item.operation,
+                        pending_request.item.operation,
                         ItemOperation::Put { return_item: true, .. }
                     );
-                    if returns_item || pending.is_duplicate {
+                    if returns_item || pending_request.is_duplicate {
                         self.start_quorum_read(io, id);
-                    } else if let Some(result) = pending.success_response.clone() {
-                        self.respond_once(io, id, result);
+                    } else if let Some(success_response) = pending_request.success_response.clone()
+                    {
+                        self.respond_once(io, id, success_response);
                     }
                 }
                 PutAction::QuorumUnmet { acks } => {
                     io.counters.quorum_unmet += 1;
-                    let rejection = Rejection::quorum_unmet(pending.item.w, acks, true);
+                    let rejection = Rejection::quorum_unmet(pending_request.item.w, acks, true);
                     self.respond_once(io, id, Response::Rejected(rejection));
                 }
             }
@@ -232,16 +244,16 @@ impl ItemCoordinator {
         &mut self,
         io: &mut Io<'_>,
         request_id: PendingRequestId,
-        id: MessageId,
+        message_id: MessageId,
         from: NodeId,
         response: Result<(), Rejection>,
     ) {
         match response {
             Ok(()) => {
-                self.clear_pending_rpc(request_id, id);
+                self.clear_pending_rpc(request_id, message_id);
                 self.step_quorum_write(io, request_id, |quorum_write| quorum_write.on_ack(from));
             }
-            Err(_) => self.on_write_lost(io, request_id, id, from),
+            Err(_) => self.on_write_lost(io, request_id, message_id, from),
         }
     }
 
@@ -250,10 +262,10 @@ impl ItemCoordinator {
         &mut self,
         io: &mut Io<'_>,
         request_id: PendingRequestId,
-        id: MessageId,
+        message_id: MessageId,
         node: NodeId,
     ) {
-        self.clear_pending_rpc(request_id, id);
+        self.clear_pending_rpc(request_id, message_id);
         self.step_quorum_write(io, request_id, |quorum_write| quorum_write.on_failure(node));
     }
 
@@ -261,37 +273,39 @@ impl ItemCoordinator {
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        step: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
+        transition: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
     ) {
-        if let Some(quorum_write) =
-            self.requests.get_mut(&id).and_then(|pending| pending.quorum_write.as_mut())
+        if let Some(quorum_write) = self
+            .requests
+            .get_mut(&id)
+            .and_then(|pending_request| pending_request.quorum_write.as_mut())
         {
-            let actions = step(quorum_write);
+            let actions = transition(quorum_write);
             self.execute_write_actions(io, id, actions);
         }
     }
 
-    /// Handles a local store failure, in which nothing was written: forwards the request if
-    /// possible, and otherwise rejects it.
+    /// Handles a local store failure in which nothing was written. Forwards the request to another
+    /// replica if possible, and otherwise rejects the request.
     pub(super) fn fail_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, error: StoreError) {
         self.unlock_item(io, id);
-        let Some(pending) = self.requests.get_mut(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        pending.quorum_write = None;
-        pending.quorum_read = None;
-        pending.local_hints.clear();
-        pending.stage = RequestStage::AwaitingReplicas;
-        pending.has_pending_job = false;
+        pending_request.quorum_write = None;
+        pending_request.quorum_read = None;
+        pending_request.hint_targets.clear();
+        pending_request.stage = RequestStage::AwaitingReplicas;
+        pending_request.has_pending_job = false;
         let rejection = match error {
             StoreError::Overloaded => Rejection::Overloaded,
             // Another primary may have an intact row and free space, so forward the request.
             StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Full
-                if pending.local_store_error.is_none()
-                    && !pending.has_responded
-                    && pending.origin.is_client() =>
+                if pending_request.local_store_error.is_none()
+                    && !pending_request.has_responded
+                    && pending_request.origin.is_client() =>
             {
-                pending.local_store_error = Some(error);
+                pending_request.local_store_error = Some(error);
                 return self.start_request(io, id);
             }
             error => Rejection::Storage(error),
@@ -379,16 +393,16 @@ impl PendingRequest {
 pub(super) fn sync_local_row(
     io: &mut Io<'_>,
     id: PendingRequestId,
-    pending: &mut PendingRequest,
-    set: SiblingSet,
+    pending_request: &mut PendingRequest,
+    sibling_set: SiblingSet,
 ) {
     let request = StoreRequest::sync(
-        pending.item.partition,
-        pending.item.key.clone(),
-        set.clone(),
-        pending.table.definition.max_actors as usize,
-        pending.local_hints.clone(),
+        pending_request.item.partition,
+        pending_request.item.key.clone(),
+        sibling_set.clone(),
+        pending_request.table.definition.max_actors as usize,
+        pending_request.hint_targets.clone(),
     );
-    pending.start_job(RequestStage::SyncingLocalRow { set });
+    pending_request.start_job(RequestStage::SyncingLocalRow { set: sibling_set });
     io.store(Job::CoordinatorWrite(id), request);
 }

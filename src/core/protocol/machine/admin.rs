@@ -69,8 +69,8 @@ impl Machine {
         self.cluster.ring()
     }
 
-    /// Returns the ring that reads use, if any. During rebalancing, this is an older ring whose
-    /// nodes have all their data.
+    /// Returns the hash ring that reads use, if any. During rebalancing, reads use the ring of an
+    /// earlier layout, whose replicas are complete.
     pub fn read_ring(&self) -> Option<&Arc<Ring>> {
         self.cluster.read_ring()
     }
@@ -96,16 +96,17 @@ impl Machine {
     pub fn traffic_readiness(&self) -> Result<(), ReadinessError> {
         self.readiness()?;
         let membership = self.membership();
-        let accepts_traffic = membership.check_traffic_readiness(self.node_state.now.monotonic_ms);
-        accepts_traffic.map_err(ReadinessError::Membership)
+        let membership_readiness =
+            membership.check_traffic_readiness(self.node_state.now.monotonic_ms);
+        membership_readiness.map_err(ReadinessError::Membership)
     }
 
     /// Reports this node's information about the node called `name`; see [`PeerReport`].
     pub fn peer_report(&self, name: &str) -> PeerReport {
         let mut report = self.cluster.peer_report(name);
         if self.has_strict_groups() {
-            // Report no seeds to join: a node with Raft groups would lose acknowledged writes by
-            // joining another cluster.
+            // Report that this node would join no other cluster: a node with Raft groups would lose
+            // acknowledged writes by joining one.
             report.would_join.clear();
         }
         report
@@ -118,11 +119,11 @@ impl Machine {
 
     /// Estimates the number of hints stored for `node`.
     pub fn hint_count(&self, node: NodeId) -> u64 {
-        self.hints.count_for(node)
+        self.hints.hint_count_for(node)
     }
 
-    /// Returns the number of local items for which this node is not a primary, including hinted
-    /// ones.
+    /// Returns the number of local items for which this node is not a primary, including items
+    /// stored for hinted handoff.
     pub fn misplaced_item_count(&self) -> u64 {
         misplaced::count_misplaced_items(&self.cluster, self.trees())
     }
@@ -156,7 +157,7 @@ impl Machine {
         Counters {
             expiry_backlog: expiry_backlog as u64,
             expiry_lag_s: lag_us / 1_000_000,
-            hints_held: self.hints.total(),
+            hints_held: self.hints.total_hint_count(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,
             anti_entropy_age_s: if self.has_replica_peers() {
                 comparison_age_ms / 1_000
@@ -164,7 +165,7 @@ impl Machine {
                 0
             },
             requests_in_flight: self.coordinator.len() as u64,
-            strict_rows_differing: self.strict.rows_differing(),
+            strict_rows_differing: self.strict.mismatched_row_count(),
             groups_without_leader: self.strict.leaderless_group_count(),
             ..self.node_state.counters
         }
@@ -172,7 +173,8 @@ impl Machine {
 
     /// Returns whether this node is a primary of any partition that also has another primary.
     fn has_replica_peers(&self) -> bool {
-        let (Some(ring), me) = (self.cluster.ring(), self.cluster.membership.me().node) else {
+        let (Some(ring), me) = (self.cluster.ring(), self.cluster.membership.local_member().node)
+        else {
             return false;
         };
         let replication_factors = self.cluster.replication_factors();
@@ -228,8 +230,9 @@ impl Machine {
         std::mem::take(&mut self.node_state.effects)
     }
 
-    /// Returns whether the persisted Raft state turned out to be rolled back.
-    pub fn is_strict_outdated(&self) -> bool {
+    /// Returns whether this node has detected that its persisted Raft state was rolled back, for
+    /// example by restoring an old copy of the disk.
+    pub fn is_raft_state_rolled_back(&self) -> bool {
         self.strict.is_outdated()
     }
 
@@ -243,7 +246,7 @@ impl Machine {
         self.cluster.ring().is_some_and(|ring| {
             let replicas = ring.layout().replicas() as usize;
             let primaries = ring.primaries(partition, replicas);
-            primaries.contains(&self.cluster.membership.me().node)
+            primaries.contains(&self.cluster.membership.local_member().node)
         })
     }
 
@@ -256,17 +259,21 @@ impl Machine {
         (query, std::mem::take(&mut self.node_state.effects))
     }
 
-    /// Returns the under-replicated partitions that a status query found, or `None` while it is
-    /// running.
+    /// Returns the under-replicated partitions that a status query found, or `None` while the query
+    /// is still running.
     pub fn strict_status_result(&self, query_id: u64) -> Option<&[UnderReplicated]> {
         self.strict.status_result(query_id)
     }
 
-    /// Starts a forced reconfiguration of the Raft groups that lost their quorum with `lost_nodes`.
-    /// `None` cancels it.
-    pub fn recover_strict(&mut self, now: Now, lost_nodes: Option<Vec<NodeId>>) -> Vec<Effect> {
+    /// Starts a forced reconfiguration of the Raft groups that have no quorum without `lost_nodes`.
+    /// Passing `None` cancels the reconfiguration.
+    pub fn force_raft_recovery(
+        &mut self,
+        now: Now,
+        lost_nodes: Option<Vec<NodeId>>,
+    ) -> Vec<Effect> {
         self.node_state.now = now;
-        self.strict.recover(io!(self), lost_nodes);
+        self.strict.force_reconfiguration(io!(self), lost_nodes);
         self.dispatch_internal_events();
         std::mem::take(&mut self.node_state.effects)
     }
@@ -296,12 +303,12 @@ impl Machine {
     }
 
     /// Starts draining: rejects all further forwarded requests.
-    pub fn drain(&mut self) {
-        self.node_state.draining = true;
+    pub fn start_draining(&mut self) {
+        self.node_state.is_draining = true;
     }
 
-    /// Applies an operator's catalog change and gossips it. The runtime must persist it before
-    /// responding.
+    /// Applies and gossips an operator's catalog change. The runtime must persist the change before
+    /// responding to the operator.
     pub fn change_catalog<T>(
         &mut self,
         now: Now,
@@ -311,12 +318,16 @@ impl Machine {
     }
 
     /// Starts decommissioning this node. The runtime must persist the change before responding.
-    pub fn leave(&mut self, now: Now) -> (Result<(), LeaveError>, Vec<Effect>) {
+    pub fn leave_cluster(&mut self, now: Now) -> (Result<(), LeaveError>, Vec<Effect>) {
         self.update_membership(now, Membership::leave)
     }
 
     /// Removes a dead member. The runtime must persist the change before responding.
-    pub fn remove(&mut self, now: Now, node: NodeId) -> (Result<(), RemoveError>, Vec<Effect>) {
+    pub fn remove_member(
+        &mut self,
+        now: Now,
+        node: NodeId,
+    ) -> (Result<(), RemoveError>, Vec<Effect>) {
         self.update_membership(now, |membership| membership.remove(node))
     }
 

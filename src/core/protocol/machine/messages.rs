@@ -47,7 +47,7 @@ impl Machine {
                 _ => {}
             },
             Message::Forward { id, item } => {
-                self.coordinator.on_forwarded(io!(self), from, id, *item)
+                self.coordinator.on_forwarded_request(io!(self), from, id, *item)
             }
             Message::ForwardResponse { id, response } => {
                 if let Some(PendingRpc::Forward(request_id)) = self.take_pending_rpc(from, id) {
@@ -106,7 +106,7 @@ impl Machine {
             Message::UnsupportedMessage { id, reason, .. } => {
                 if self.node_state.pending_rpc_target(id) == Some(from) {
                     self.node_state.effects.push(Effect::ReportFault { text: reason });
-                    self.on_lost(id, true);
+                    self.on_request_lost(id, true);
                 }
             }
             Message::Strict { message, .. } => self.strict.on_message(io!(self), from, *message),
@@ -146,8 +146,8 @@ impl Machine {
 
     /// Notifies the waiting component that a request will get no response.
     ///
-    /// `undelivered` means that the request was never sent, so it had no effect.
-    pub(super) fn on_lost(&mut self, id: MessageId, undelivered: bool) {
+    /// If `was_never_sent` is true, the request is known to have had no effect.
+    pub(super) fn on_request_lost(&mut self, id: MessageId, was_never_sent: bool) {
         let Some((node, pending_rpc)) = self.node_state.take_pending_rpc(id) else {
             return;
         };
@@ -159,7 +159,7 @@ impl Machine {
                 self.coordinator.on_write_lost(io!(self), request_id, id, node)
             }
             PendingRpc::Forward(request_id) => {
-                self.coordinator.on_forward_lost(io!(self), request_id, id, undelivered);
+                self.coordinator.on_forward_lost(io!(self), request_id, id, was_never_sent);
             }
             PendingRpc::Hint(delivered_hint) => self.hints.on_lost(node, &delivered_hint),
             PendingRpc::ReadRepair => {}
@@ -178,11 +178,11 @@ impl Machine {
     pub(super) fn on_undelivered(&mut self, to: NodeId, message: &Message, overloaded: bool) {
         if !overloaded {
             let now_ms = self.node_state.now.monotonic_ms;
-            let round = match message {
+            let gossip_round = match message {
                 Message::GossipSummary(summary) => Some(summary.round),
                 _ => None,
             };
-            self.cluster.membership.on_undelivered(to, round, now_ms);
+            self.cluster.membership.on_undelivered(to, gossip_round, now_ms);
             self.handle_liveness_changes();
             self.strict.on_peer_down(io!(self), to);
         }
@@ -191,7 +191,7 @@ impl Machine {
             self.strict.on_undelivered(io!(self), to, message);
         }
         if let Some(id) = message.pending_request_id() {
-            self.on_lost(id, true);
+            self.on_request_lost(id, true);
         }
     }
 
@@ -201,7 +201,7 @@ impl Machine {
         self.handle_liveness_changes();
         self.strict.on_peer_down(io!(self), peer);
         for id in self.node_state.pending_rpcs_to(peer) {
-            self.on_lost(id, false);
+            self.on_request_lost(id, false);
         }
     }
 }

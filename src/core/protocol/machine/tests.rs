@@ -36,7 +36,7 @@ struct TestNode {
     /// Whether the node has sent any strict table request to the store.
     used_strict_store: bool,
     /// The row that every store read returns.
-    row: Option<Row>,
+    stored_row: Option<Row>,
     /// Module calls that have not been completed yet.
     module_requests: VecDeque<(JobId, ModuleRequest)>,
 }
@@ -68,7 +68,7 @@ impl TestNode {
             responses: Vec::new(),
             strict_responses: Vec::new(),
             used_strict_store: false,
-            row: None,
+            stored_row: None,
             module_requests: VecDeque::new(),
         };
         node.execute_effects(effects);
@@ -101,7 +101,7 @@ impl TestNode {
                 Effect::Store { job, request } => match request {
                     StoreRequest::Update { .. } => self.pending_writes.push_back((job, request)),
                     StoreRequest::Read { .. } | StoreRequest::ReadForDedup { .. } => {
-                        let reply = Ok(StoreReply::Row(self.row.clone().map(|row| {
+                        let reply = Ok(StoreReply::Row(self.stored_row.clone().map(|row| {
                             let hash = row.set.hash();
                             (row, hash)
                         })));
@@ -112,7 +112,7 @@ impl TestNode {
                         self.step(Input::StoreResult { job, reply });
                     }
                     StoreRequest::ReadStateHash { .. } => {
-                        let state = self.row.as_ref().map(|row| row.set.hash());
+                        let state = self.stored_row.as_ref().map(|row| row.set.hash());
                         let reply = Ok(StoreReply::StateHash(state));
                         self.step(Input::StoreResult { job, reply });
                     }
@@ -152,15 +152,15 @@ impl TestNode {
         }
     }
 
-    fn put(&mut self, request: u64, bytes: usize) {
+    fn put(&mut self, request_id: u64, value_bytes: usize) {
         let table = self.machine.tables()["t"].id;
-        let item = ItemRequest {
+        let item_request = ItemRequest {
             table,
             partition: Partition(0),
-            key: ItemKey::new(table, format!("k{request}").as_bytes(), None),
+            key: ItemKey::new(table, format!("k{request_id}").as_bytes(), None),
             operation: ItemOperation::Put {
                 client_context: Context::default(),
-                value: Bytes::from(vec![0; bytes]),
+                value: Bytes::from(vec![0; value_bytes]),
                 content_type: Arc::from("a/b"),
                 return_item: false,
             },
@@ -171,8 +171,8 @@ impl TestNode {
             idempotency: None,
             expires_at_us: None,
         };
-        let request = RequestId(request);
-        self.step(Input::Client { request, item });
+        let request_id = RequestId(request_id);
+        self.step(Input::Client { request: request_id, item: item_request });
     }
 
     /// Fails the oldest pending write with a disk-full error.
@@ -242,14 +242,14 @@ fn raft_groups_start_with_first_strict_table() {
     assert_eq!(node.machine.pending_request_count(), 0);
 }
 
-fn module_info(text: &str) -> ModuleInfo {
+fn module_info(module_content: &str) -> ModuleInfo {
     ModuleInfo {
-        digest: Digest::of(text.as_bytes()),
+        digest: Digest::of(module_content.as_bytes()),
         size_bytes: 1,
         kind: ModuleKind::Reconciler,
         eager: false,
         summary: "".into(),
-        version: text.into(),
+        version: module_content.into(),
         lawfulness: LawCheckResult::Unchecked,
         built_in: false,
     }
@@ -257,7 +257,7 @@ fn module_info(text: &str) -> ModuleInfo {
 
 /// Returns a row with two concurrent siblings.
 fn row_with_siblings() -> Row {
-    let sibling = |counter| {
+    let make_sibling = |counter| {
         let actor = Actor { node: NodeId::from_name("a"), epoch: Epoch(counter) };
         let version = Version {
             value: Some(Bytes::from(counter.to_string())),
@@ -268,8 +268,8 @@ fn row_with_siblings() -> Row {
         };
         SiblingSet::delta(&Context::new(), Dot { actor, counter: 1 }, version)
     };
-    let mut set = sibling(1);
-    set.sync(&sibling(2));
+    let mut set = make_sibling(1);
+    set.sync(&make_sibling(2));
     let last_minted = None;
     Row { last_minted, set }
 }
@@ -277,8 +277,8 @@ fn row_with_siblings() -> Row {
 #[test]
 fn request_merges_with_module_version_current_at_its_start() {
     let mut node = TestNode::new();
-    let set_module = |node: &mut TestNode, text: &str| {
-        let module = module_info(text);
+    let set_module = |node: &mut TestNode, module_content: &str| {
+        let module = module_info(module_content);
         let (_, effects) = node.machine.change_catalog(node.now, |catalog| {
             catalog.set_reconciler("mine", module);
             let definition = TableDefinition {
@@ -290,10 +290,10 @@ fn request_merges_with_module_version_current_at_its_start() {
         node.execute_effects(effects);
     };
     set_module(&mut node, "first");
-    node.row = Some(row_with_siblings());
+    node.stored_row = Some(row_with_siblings());
     let table = node.machine.tables()["t"].id;
-    let get = |node: &mut TestNode, request: u64| {
-        let item = ItemRequest {
+    let send_get = |node: &mut TestNode, request: u64| {
+        let item_request = ItemRequest {
             table,
             partition: Partition(0),
             key: ItemKey::new(table, b"k", None),
@@ -306,14 +306,14 @@ fn request_merges_with_module_version_current_at_its_start() {
             expires_at_us: None,
         };
         let request = RequestId(request);
-        node.step(Input::Client { request, item });
+        node.step(Input::Client { request, item: item_request });
     };
-    get(&mut node, 1);
+    send_get(&mut node, 1);
     set_module(&mut node, "second");
-    get(&mut node, 2);
-    for text in ["first", "second"] {
+    send_get(&mut node, 2);
+    for module_content in ["first", "second"] {
         let (job, request) = node.module_requests.pop_front().expect("a merge request");
-        assert_eq!(request.digest, Digest::of(text.as_bytes()));
+        assert_eq!(request.digest, Digest::of(module_content.as_bytes()));
         let reply = ModuleResponse::Done { value: Some(Bytes::from_static(b"folded")), view: None };
         let cost = ModuleCost::default();
         node.step(Input::ModuleResult { job, reply, cost });
@@ -321,7 +321,7 @@ fn request_merges_with_module_version_current_at_its_start() {
             panic!("no value");
         };
         let merged_by = response.merged_by.expect("a module");
-        assert_eq!(merged_by.1, Digest::of(text.as_bytes()));
+        assert_eq!(merged_by.1, Digest::of(module_content.as_bytes()));
     }
 }
 
@@ -399,13 +399,13 @@ fn frames_that_would_overflow_are_rejected() {
         frame::encode(&message, NEWEST, &mut bytes).expect("the message is small");
         frame::decode_one(&bytes, NEWEST).is_ok()
     };
-    let (id, read) = (MessageId(1), build_get_request(&TestNode::new(), Partition(0)));
-    for (number, is_valid) in [(1_000, true), (u64::MAX, false)] {
-        let item = Box::new(ItemRequest { timeout_ms: number, ..read.clone() });
+    let (id, read_request) = (MessageId(1), build_get_request(&TestNode::new(), Partition(0)));
+    for (time_value, is_valid) in [(1_000, true), (u64::MAX, false)] {
+        let item = Box::new(ItemRequest { timeout_ms: time_value, ..read_request.clone() });
         assert_eq!(is_decodable(Message::Forward { id, item }), is_valid);
-        // Encode a strict table message by hand, with `number` as the sender's clock (the third
+        // Encode a strict table message by hand, with `time_value` as the sender's clock (the third
         // field) and all other fields empty.
-        let bytes = postcard::to_stdvec(&(0, 0, number, [0_u8; 10])).expect("numbers encode");
+        let bytes = postcard::to_stdvec(&(0, 0, time_value, [0_u8; 10])).expect("numbers encode");
         let message = postcard::from_bytes(&bytes).expect("the message decodes");
         assert_eq!(is_decodable(Message::Strict { id, message }), is_valid);
     }

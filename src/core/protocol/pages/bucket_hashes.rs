@@ -26,11 +26,11 @@ use crate::trees::MerkleTrees;
 const MAX_CONCURRENT_QUERIES: usize = 256;
 
 struct PendingHashQuery {
-    request: RequestId,
+    request_id: RequestId,
     hashes: Vec<MerkleHash>,
     divergent_buckets: BTreeSet<u32>,
     pending_responses: usize,
-    r: u32,
+    read_quorum: u32,
     deadline_ms: u64,
 }
 
@@ -38,8 +38,8 @@ struct PendingHashQuery {
 #[derive(Default)]
 pub(crate) struct BucketHashQueries(BTreeMap<u64, PendingHashQuery>);
 
-fn respond(io: &mut Io<'_>, request: RequestId, hashes: Result<BucketHashes, Rejection>) {
-    io.effects.push(Effect::BucketHashes { request, hashes });
+fn respond(io: &mut Io<'_>, request_id: RequestId, hashes: Result<BucketHashes, Rejection>) {
+    io.effects.push(Effect::BucketHashes { request: request_id, hashes });
 }
 
 impl BucketHashQueries {
@@ -48,21 +48,23 @@ impl BucketHashQueries {
         &mut self,
         io: &mut Io<'_>,
         trees: &MerkleTrees,
-        request: RequestId,
+        request_id: RequestId,
         params: &BucketHashRequest,
     ) {
         let replication_factor = io.cluster.replication_factor_of(params.table);
-        let preference = io.cluster.read_ring().map_or(&[][..], |ring| {
+        let preference_list = io.cluster.read_ring().map_or(&[][..], |ring| {
             let partition_exists = params.partition.0 < ring.layout().partitions();
-            if partition_exists { ring.preference(params.partition) } else { &[] }
+            if partition_exists { ring.preference_list(params.partition) } else { &[] }
         });
-        let primaries = &preference[..preference.len().min(usize::from(replication_factor))];
+        let primaries =
+            &preference_list[..preference_list.len().min(usize::from(replication_factor))];
         let can_serve =
             primaries.contains(&io.me) && io.cluster.has_complete_replica(params.partition);
-        let hashes = trees.buckets(params.partition, replication_factor).filter(|_| can_serve);
+        let hashes =
+            trees.bucket_hashes(params.partition, replication_factor).filter(|_| can_serve);
         let Some(hashes) = hashes.filter(|_| self.0.len() < MAX_CONCURRENT_QUERIES) else {
             let reason = "no checksums are available for this partition; read its items".to_owned();
-            return respond(io, request, Err(Rejection::NotReady(reason)));
+            return respond(io, request_id, Err(Rejection::NotReady(reason)));
         };
         let peers: Vec<NodeId> = primaries
             .iter()
@@ -72,7 +74,7 @@ impl BucketHashQueries {
             .collect();
         if peers.len() + 1 < params.r as usize {
             let rejection = Rejection::quorum_unmet(params.r, peers.len() as u32 + 1, false);
-            return respond(io, request, Err(rejection));
+            return respond(io, request_id, Err(rejection));
         }
         let tree_nodes: Vec<(u32, Vec<MerkleHash>)> = hashes
             .chunks(FANOUT as usize)
@@ -94,18 +96,18 @@ impl BucketHashQueries {
             }
         }
         let query = PendingHashQuery {
-            request,
+            request_id,
             hashes,
             divergent_buckets: BTreeSet::new(),
             pending_responses,
-            r: params.r,
+            read_quorum: params.r,
             deadline_ms: io.now.monotonic_ms + params.timeout_ms,
         };
         self.0.insert(query_id, query);
         self.finish_if_complete(io, query_id);
     }
 
-    /// Records the buckets that a primary reported as different.
+    /// Records the Merkle buckets whose hashes differ between the responding primary and this node.
     pub fn on_response(&mut self, io: &mut Io<'_>, query_id: u64, response: AntiEntropyResult) {
         let Some(query) = self.0.get_mut(&query_id) else {
             return;
@@ -123,8 +125,9 @@ impl BucketHashQueries {
     /// Fails the query because a primary did not respond.
     pub fn on_lost(&mut self, io: &mut Io<'_>, query_id: u64) {
         if let Some(query) = self.0.remove(&query_id) {
-            let rejection = Rejection::quorum_unmet(query.r, query.r - 1, false);
-            respond(io, query.request, Err(rejection));
+            let rejection =
+                Rejection::quorum_unmet(query.read_quorum, query.read_quorum - 1, false);
+            respond(io, query.request_id, Err(rejection));
         }
     }
 
@@ -143,10 +146,10 @@ impl BucketHashQueries {
         if self.0.get(&query_id).is_none_or(|query| query.pending_responses > 0) {
             return;
         }
-        if let Some(PendingHashQuery { request, hashes, divergent_buckets, .. }) =
+        if let Some(PendingHashQuery { request_id, hashes, divergent_buckets, .. }) =
             self.0.remove(&query_id)
         {
-            respond(io, request, Ok(BucketHashes { hashes, divergent_buckets }));
+            respond(io, request_id, Ok(BucketHashes { hashes, divergent_buckets }));
         }
     }
 }
@@ -183,15 +186,15 @@ mod tests {
     #[test]
     fn buckets_that_differ_on_a_peer_are_marked_divergent() {
         let (mut test_node, mut queries) = (TestNode::new(), BucketHashQueries::default());
-        let query = |pending_responses| PendingHashQuery {
-            request: RequestId(1),
+        let new_query = |pending_responses| PendingHashQuery {
+            request_id: RequestId(1),
             hashes: vec![MerkleHash(7); 16],
             divergent_buckets: BTreeSet::new(),
             pending_responses,
-            r: 2,
+            read_quorum: 2,
             deadline_ms: u64::MAX,
         };
-        queries.0.insert(5, query(2));
+        queries.0.insert(5, new_query(2));
         queries.on_response(
             &mut test_node.io(),
             5,
@@ -204,7 +207,7 @@ mod tests {
         );
         let hashes = take_response(&mut test_node).expect("the query succeeds");
         assert_eq!((hashes.hashes.len(), hashes.divergent_buckets), (16, BTreeSet::from([3])));
-        queries.0.insert(6, query(1));
+        queries.0.insert(6, new_query(1));
         queries.on_lost(&mut test_node.io(), 6);
         assert!(take_response(&mut test_node).is_err());
     }
@@ -212,10 +215,10 @@ mod tests {
     #[test]
     fn item_change_affects_exactly_one_bucket() {
         let mut trees = MerkleTrees::default();
-        trees.set_partitions(1);
+        trees.set_partition_count(1);
         trees.mark_built(Partition(0));
         let key = ItemKey::new(TableId(1), b"a", None);
-        let old_hashes = trees.buckets(Partition(0), 3).expect("known");
+        let old_hashes = trees.bucket_hashes(Partition(0), 3).expect("known");
         let change = LeafChange {
             partition: Partition(0),
             key,
@@ -225,7 +228,7 @@ mod tests {
             log_entry: None,
         };
         trees.on_change(&change, 3);
-        let new_hashes = trees.buckets(Partition(0), 3).expect("known");
+        let new_hashes = trees.bucket_hashes(Partition(0), 3).expect("known");
         let differing_buckets = old_hashes.iter().zip(&new_hashes).filter(|(old, new)| old != new);
         assert_eq!(differing_buckets.count(), 1);
     }

@@ -49,7 +49,7 @@ const RETRY_TIMEOUT_MS: u64 = 3_000;
 const RETRY_INTERVAL_MS: u64 = 100;
 /// Interval at which peers are polled for changes on behalf of waiting consumers.
 const POLL_INTERVAL_MS: u64 = 100;
-/// Time after which an unanswered poll is retried.
+/// Time after which a poll for new changes is treated as failed if the peer has not responded.
 const POLL_TIMEOUT_MS: u64 = 2_000;
 
 /// The partitions that a change feed consumer reads from one node.
@@ -57,7 +57,7 @@ const POLL_TIMEOUT_MS: u64 = 2_000;
 struct FeedSource {
     node: NodeId,
     partitions: PartitionSet,
-    start: ChangeLogStart,
+    log_start: ChangeLogStart,
     /// When the consumer was last caught up on these partitions.
     catch_up_point: CatchUpPoint,
     /// Whether the consumer has reached the end of this node's change log.
@@ -75,7 +75,7 @@ enum ConsumerStage {
 }
 
 struct FeedConsumer {
-    request: RequestId,
+    request_id: RequestId,
     params: ChangeFeedRequest,
     table: Arc<Table>,
     subscribed_at_us: u64,
@@ -85,9 +85,10 @@ struct FeedConsumer {
     failed_nodes: BTreeSet<NodeId>,
     nodes_past_retention: BTreeSet<NodeId>,
     rows: Vec<ChangedRow>,
-    bytes: usize,
+    page_bytes: usize,
     stage: ConsumerStage,
-    /// The time and layout version at which the current fetch started.
+    /// The cluster time and the partition layout version at which the current change log fetch
+    /// started.
     fetch_start_point: CatchUpPoint,
     started_ms: u64,
     /// When the current backoff, long poll or merge times out.
@@ -99,7 +100,7 @@ struct FeedConsumer {
 struct PollState {
     last_position: Option<(u64, Vec<u64>)>,
     in_flight: bool,
-    due_ms: u64,
+    next_poll_ms: u64,
 }
 
 /// Tracks the change feed requests that this node is serving.
@@ -112,7 +113,12 @@ pub(crate) struct ChangeFeedCoordinator {
 
 impl ChangeFeedCoordinator {
     /// Starts building a change feed page, or rejects the request.
-    pub fn on_request(&mut self, io: &mut Io<'_>, request: RequestId, params: ChangeFeedRequest) {
+    pub fn on_request(
+        &mut self,
+        io: &mut Io<'_>,
+        request_id: RequestId,
+        params: ChangeFeedRequest,
+    ) {
         let now_ms = io.now.monotonic_ms;
         let table = match io.cluster.table(params.table) {
             None => Err(Rejection::NoSuchTable),
@@ -124,10 +130,10 @@ impl ChangeFeedCoordinator {
         };
         let table = match table {
             Ok(table) => table,
-            Err(rejection) => return respond(io, request, Err(rejection)),
+            Err(rejection) => return respond(io, request_id, Err(rejection)),
         };
-        let now = current_catch_up_point(io);
-        let initial_sources = |start| {
+        let current_point = current_catch_up_point(io);
+        let initial_sources = |log_start| {
             let ring = io.cluster.read_ring();
             let partitions = ring.map_or(0, |ring| ring.layout().partitions());
             VecDeque::from([FeedSource {
@@ -135,21 +141,21 @@ impl ChangeFeedCoordinator {
                 // primaries.
                 node: NodeId::UNSPECIFIED,
                 partitions: (0..partitions).map(Partition).collect(),
-                start,
-                catch_up_point: now,
+                log_start,
+                catch_up_point: current_point,
                 is_fully_read: false,
             }])
         };
         let (subscribed_at_us, sources) = match &params.start {
-            ChangeFeedStart::Now => (now.at_us, initial_sources(ChangeLogStart::Now)),
-            ChangeFeedStart::Start => (now.at_us, initial_sources(ChangeLogStart::Start)),
+            ChangeFeedStart::Now => (current_point.at_us, initial_sources(ChangeLogStart::Now)),
+            ChangeFeedStart::Start => (current_point.at_us, initial_sources(ChangeLogStart::Start)),
             ChangeFeedStart::After(cursor) => {
                 let cursor_sources = cursor.sources.iter().cloned();
                 let sources = cursor_sources
                     .map(|cursor_sources| FeedSource {
                         node: cursor_sources.node,
                         partitions: cursor_sources.partitions,
-                        start: ChangeLogStart::After(cursor_sources.position),
+                        log_start: ChangeLogStart::After(cursor_sources.position),
                         catch_up_point: cursor_sources.caught_up,
                         is_fully_read: false,
                     })
@@ -159,16 +165,16 @@ impl ChangeFeedCoordinator {
         };
         let consumer_id = io.next_id();
         let consumer = FeedConsumer {
-            request,
+            request_id,
             table,
             subscribed_at_us,
             sources,
             failed_nodes: BTreeSet::new(),
             nodes_past_retention: BTreeSet::new(),
             rows: Vec::new(),
-            bytes: 0,
+            page_bytes: 0,
             stage: ConsumerStage::LongPolling,
-            fetch_start_point: now,
+            fetch_start_point: current_point,
             started_ms: now_ms,
             due_ms: u64::MAX,
             params,
@@ -177,21 +183,22 @@ impl ChangeFeedCoordinator {
         self.fetch_next(io, consumer_id);
     }
 
-    /// Fetches from the next source, starts a long poll, or completes the page.
+    /// Advances a change feed request: reads the next node's change log, starts a long poll, or
+    /// completes the page.
     fn fetch_next(&mut self, io: &mut Io<'_>, consumer_id: u64) {
         let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
             return;
         };
         let now_ms = io.now.monotonic_ms;
-        // Do not treat the item limit as reached until every source has reported a log position,
-        // which the cursor of a consumer that starts from now needs.
+        // Ignore the item limit until every source node has reported its change log position. A new
+        // consumer's cursor needs all of these positions.
         let has_positions =
-            consumer.sources.iter().all(|source| source.start != ChangeLogStart::Now);
-        let is_full = consumer.rows.len() >= consumer.params.limit as usize && has_positions
-            || consumer.bytes >= MAX_PAGE_BYTES
+            consumer.sources.iter().all(|source| source.log_start != ChangeLogStart::Now);
+        let is_page_full = consumer.rows.len() >= consumer.params.limit as usize && has_positions
+            || consumer.page_bytes >= MAX_PAGE_BYTES
             || !consumer.rows.is_empty() && now_ms >= consumer.started_ms + MAX_PAGE_MS;
-        let all_done = consumer.sources.iter().all(|source| source.is_fully_read);
-        if all_done
+        let all_sources_read = consumer.sources.iter().all(|source| source.is_fully_read);
+        if all_sources_read
             && consumer.rows.is_empty()
             && consumer.params.wait_ms > 0
             && consumer.params.limit > 0
@@ -203,7 +210,7 @@ impl ChangeFeedCoordinator {
                 return;
             }
         }
-        if is_full || all_done {
+        if is_page_full || all_sources_read {
             return self.render_page(io, consumer_id);
         }
         while consumer.sources.front().is_some_and(|source| source.is_fully_read) {
@@ -215,9 +222,9 @@ impl ChangeFeedCoordinator {
                 // Return the changes fetched so far. The next page retries the failed source.
                 return self.render_page(io, consumer_id);
             }
-            let can_retry = now_ms < consumer.started_ms + RETRY_TIMEOUT_MS && !io.draining;
+            let can_retry = now_ms < consumer.started_ms + RETRY_TIMEOUT_MS && !io.is_draining;
             if rejection == Rejection::CursorExpired || !can_retry {
-                return self.finish(io, consumer_id, Err(rejection));
+                return self.finish_request(io, consumer_id, Err(rejection));
             }
             consumer.failed_nodes.clear();
             consumer.stage = ConsumerStage::Backoff;
@@ -232,13 +239,13 @@ impl ChangeFeedCoordinator {
         let Some(is_within_retention) =
             source.catch_up_point.is_within_retention(consumer.fetch_start_point, retention_ms)
         else {
-            return self.finish(io, consumer_id, Err(Rejection::CursorExpired));
+            return self.finish_request(io, consumer_id, Err(Rejection::CursorExpired));
         };
         let limit = consumer.params.limit.clamp(1, MAX_PAGE_ITEMS) as usize;
         let params = ChangeLogRead {
             table: consumer.params.table,
             partitions: source.partitions.clone(),
-            start: source.start.clone(),
+            start: source.log_start.clone(),
             subscribed_at_us: consumer.subscribed_at_us,
             is_within_retention,
             limit: limit.saturating_sub(consumer.rows.len()).max(1) as u32,
@@ -264,11 +271,13 @@ impl ChangeFeedCoordinator {
         from: NodeId,
         response: Result<ChangeBatch, Rejection>,
     ) {
-        let bytes = response.as_ref().map_or(0, |batch| {
+        let response_bytes = response.as_ref().map_or(0, |batch| {
             let rows = batch.rows.iter();
             rows.map(|row| row.set.max_encoded_bytes()).sum()
         });
-        let Some((consumer_ids, subscribed_at_us)) = self.fetcher.complete(fetch_id, bytes) else {
+        let Some((consumer_ids, subscribed_at_us)) =
+            self.fetcher.complete_fetch(fetch_id, response_bytes)
+        else {
             return;
         };
         for (index, consumer_id) in consumer_ids.into_iter().enumerate() {
@@ -288,9 +297,10 @@ impl ChangeFeedCoordinator {
         self.resume_queued(io);
     }
 
-    /// Fails over all consumers of a fetch that will get no response.
+    /// Handles a change log fetch that will get no response, by retrying each waiting consumer on
+    /// another primary.
     pub fn on_lost(&mut self, io: &mut Io<'_>, fetch_id: u64, node: NodeId) {
-        let consumer_ids = self.fetcher.complete(fetch_id, 0);
+        let consumer_ids = self.fetcher.complete_fetch(fetch_id, 0);
         for consumer_id in consumer_ids.into_iter().flat_map(|(consumer_ids, _)| consumer_ids) {
             if let Some(consumer) = self.consumers.get_mut(&consumer_id) {
                 consumer.failed_nodes.insert(node);
@@ -307,14 +317,15 @@ impl ChangeFeedCoordinator {
         };
         let mut renderer = PageRenderer::default();
         for ChangedRow { key, state, set } in std::mem::take(&mut consumer.rows) {
-            renderer.add(io, &consumer.table, (key, state, set), false);
+            renderer.add_item(io, &consumer.table, (key, state, set), false);
         }
         consumer.stage = ConsumerStage::Rendering(renderer);
         consumer.due_ms = io.now.monotonic_ms + MERGE_TIMEOUT_MS;
         self.merge_next(io, consumer_id);
     }
 
-    /// Submits the next merges, or responds to the consumer once all are done.
+    /// Submits the page's next sibling merges, or responds to the consumer once all merges are
+    /// done.
     fn merge_next(&mut self, io: &mut Io<'_>, consumer_id: u64) {
         let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
             return;
@@ -328,7 +339,7 @@ impl ChangeFeedCoordinator {
                 has_more: consumer.sources.iter().any(|source| !source.is_fully_read),
                 cursor: consumer.cursor(),
             };
-            self.finish(io, consumer_id, Ok(changes));
+            self.finish_request(io, consumer_id, Ok(changes));
         }
     }
 
@@ -348,14 +359,14 @@ impl ChangeFeedCoordinator {
         }
     }
 
-    fn finish(
+    fn finish_request(
         &mut self,
         io: &mut Io<'_>,
         consumer_id: u64,
         changes: Result<ChangeFeedPage, Rejection>,
     ) {
         if let Some(consumer) = self.consumers.remove(&consumer_id) {
-            respond(io, consumer.request, changes);
+            respond(io, consumer.request_id, changes);
         }
     }
 
@@ -365,7 +376,7 @@ impl ChangeFeedCoordinator {
             self.polls.clear();
             return;
         }
-        if io.draining {
+        if io.is_draining {
             // End long polls early, so that consumers reconnect to another node.
             let waiting_consumers = self.consumers.values_mut();
             let waiting_consumers = waiting_consumers
@@ -401,26 +412,26 @@ impl ChangeFeedCoordinator {
         let waiting_consumers = self.consumers.values();
         let waiting_consumers = waiting_consumers
             .filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
-        let targets: BTreeSet<(TableId, NodeId)> = waiting_consumers
+        let poll_targets: BTreeSet<(TableId, NodeId)> = waiting_consumers
             .flat_map(|consumer| {
                 let nodes = consumer.sources.iter().map(|source| source.node);
                 nodes.map(|node| (consumer.params.table, node))
             })
             .collect();
-        self.polls.retain(|key, _| targets.contains(key));
-        for (table, node) in targets {
+        self.polls.retain(|key, _| poll_targets.contains(key));
+        for (table, node) in poll_targets {
             let poll = self.polls.entry((table, node)).or_default();
-            if now_ms < poll.due_ms {
+            if now_ms < poll.next_poll_ms {
                 continue;
             }
             if poll.in_flight || !(node == io.me || io.cluster.is_up(node)) {
                 // The node is unresponsive. Wake its consumers so that they fail over.
                 poll.in_flight = false;
-                self.wake(io, table, node);
+                self.wake_consumers(io, table, node);
                 continue;
             }
             poll.in_flight = true;
-            poll.due_ms = now_ms + POLL_TIMEOUT_MS;
+            poll.next_poll_ms = now_ms + POLL_TIMEOUT_MS;
             io.send_request(node, ChangeLogCaller::Poll(table), ChangeLogRequest::Poll(table));
         }
     }
@@ -437,21 +448,22 @@ impl ChangeFeedCoordinator {
             return;
         };
         poll.in_flight = false;
-        // The local change log is cheap enough to poll on every tick.
+        // Poll the local node on every tick, because reading the local change log is cheap. Poll
+        // peers once per interval.
         let pause_ms = if node == io.me { 0 } else { POLL_INTERVAL_MS };
-        poll.due_ms = io.now.monotonic_ms + pause_ms;
+        poll.next_poll_ms = io.now.monotonic_ms + pause_ms;
         let position =
             response.ok().map(|response| (response.position.log_id, response.position.sequences));
         // Wake the consumers on the first poll response too, since a change may have been logged
         // after their last fetch.
         if position.is_none() || poll.last_position != position {
             poll.last_position = position;
-            self.wake(io, table, node);
+            self.wake_consumers(io, table, node);
         }
     }
 
     /// Restarts the fetch for all consumers that long-poll `node` for changes to `table`.
-    fn wake(&mut self, io: &mut Io<'_>, table: TableId, node: NodeId) {
+    fn wake_consumers(&mut self, io: &mut Io<'_>, table: TableId, node: NodeId) {
         let is_waiting = |consumer: &FeedConsumer| {
             let mut sources = consumer.sources.iter();
             let reads_from_node =
@@ -475,30 +487,32 @@ impl ChangeFeedCoordinator {
 }
 
 impl FeedConsumer {
-    /// Adds a fetched batch of changes to the page. A fetch started by another consumer may predate
-    /// this request, so such a batch does not mark the source as fully read.
+    /// Adds a fetched batch of changes to the page. Only the consumer's own fetch shows that the
+    /// consumer is caught up, because a shared fetch may have started before this request.
     fn add_batch(&mut self, batch: ChangeBatch, is_own_fetch: bool) {
         for row in batch.rows {
-            self.bytes += row.set.max_encoded_bytes();
+            self.page_bytes += row.set.max_encoded_bytes();
             self.rows.push(row);
         }
         if let Some(source) = self.sources.front_mut() {
             // Always mark the source as fully read for `ChangeLogStart::Now`, which asks for no
             // earlier changes.
             source.is_fully_read =
-                batch.done && is_own_fetch || source.start == ChangeLogStart::Now;
+                batch.done && is_own_fetch || source.log_start == ChangeLogStart::Now;
             if source.is_fully_read {
                 source.catch_up_point = self.fetch_start_point;
             }
-            source.start = ChangeLogStart::After(batch.position);
+            source.log_start = ChangeLogStart::After(batch.position);
         }
     }
 
     /// Records that a primary rejected the fetch.
     fn on_rejected(&mut self, node: NodeId, reason: &Rejection) {
-        let has_position = |source: &FeedSource| matches!(source.start, ChangeLogStart::After(_));
-        // Count `CursorExpired` as expiry only if the consumer sent a log position. Otherwise the
-        // rejection means that the primary has not enabled its change log yet.
+        let has_position =
+            |source: &FeedSource| matches!(source.log_start, ChangeLogStart::After(_));
+        // Treat `CursorExpired` as "changes no longer retained" only if the consumer sent a log
+        // position. Without a position, the error means that the primary has not enabled its change
+        // log yet.
         if *reason == Rejection::CursorExpired && self.sources.front().is_some_and(has_position) {
             self.nodes_past_retention.insert(node);
         }
@@ -509,7 +523,7 @@ impl FeedConsumer {
     fn cursor(&self) -> ChangeFeedCursor {
         let mut cursor_sources: Vec<CursorSource> = Vec::new();
         for source in &self.sources {
-            let position = match &source.start {
+            let position = match &source.log_start {
                 ChangeLogStart::After(position) => position,
                 // Use the default position, which matches no change log, so that the primary starts
                 // from its oldest retained change.
@@ -522,7 +536,8 @@ impl FeedConsumer {
                 }
             });
             match same_log_source {
-                // Combine sources on the same log, keeping the earlier position.
+                // Combine cursor entries that refer to the same change log, keeping the earlier
+                // position.
                 Some(other) => {
                     other.caught_up = other.caught_up.min(source.catch_up_point);
                     let partitions = other.partitions.iter().chain(source.partitions.iter());
@@ -567,12 +582,16 @@ impl FeedConsumer {
         let mut partitions_by_node: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in source.partitions.iter() {
             let primaries = primaries(ring, partition, replication_factor);
-            let keeps_source = primaries.contains(&source.node) && is_available(source.node);
+            let is_current_node_usable =
+                primaries.contains(&source.node) && is_available(source.node);
             // Prefer this node, then the next primary by id. Each consumer then uses few nodes, and
             // the load spreads across all primaries.
             let next_primary = primaries.iter().copied().filter(|node| is_available(*node));
             let next_primary = next_primary.min_by_key(|node| node.0.wrapping_sub(io.me.0));
-            match next_primary.filter(|_| !keeps_source).or(keeps_source.then_some(source.node)) {
+            match next_primary
+                .filter(|_| !is_current_node_usable)
+                .or(is_current_node_usable.then_some(source.node))
+            {
                 Some(node) => partitions_by_node.entry(node).or_default().push(partition),
                 None if primaries.iter().all(|node| self.nodes_past_retention.contains(node)) => {
                     return Err(Rejection::CursorExpired);
@@ -584,7 +603,7 @@ impl FeedConsumer {
                 }
             }
         }
-        let log_start = match &source.start {
+        let log_start = match &source.log_start {
             ChangeLogStart::After(_) if is_planted(PlantedBug::FeedRestartsOnFailover) => {
                 ChangeLogStart::Start
             }
@@ -596,7 +615,7 @@ impl FeedConsumer {
             self.sources.push_front(FeedSource {
                 node,
                 partitions: partitions.into_iter().collect(),
-                start: log_start.clone(),
+                log_start: log_start.clone(),
                 catch_up_point,
                 is_fully_read: false,
             });
@@ -614,6 +633,6 @@ fn current_catch_up_point(io: &Io<'_>) -> CatchUpPoint {
     }
 }
 
-fn respond(io: &mut Io<'_>, request: RequestId, changes: Result<ChangeFeedPage, Rejection>) {
-    io.effects.push(Effect::Changes { request, changes });
+fn respond(io: &mut Io<'_>, request_id: RequestId, changes: Result<ChangeFeedPage, Rejection>) {
+    io.effects.push(Effect::Changes { request: request_id, changes });
 }

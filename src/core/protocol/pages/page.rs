@@ -26,8 +26,8 @@ use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection, Response};
 use crate::scan::{KeyRange, ScanRequest, ScanResponse};
 
-/// Maximum concurrent scan pages per node; more are rejected. Each reads about 256 KiB per primary
-/// at a time.
+/// Maximum number of scan pages that a node builds concurrently; further requests are rejected.
+/// Each page reads about 256 KiB from each primary at a time.
 pub const MAX_CONCURRENT_PAGES: usize = 512;
 /// Soft limit on the bytes buffered by all unfinished pages. At the limit, pages are returned early
 /// and new requests are rejected.
@@ -38,13 +38,13 @@ const MAX_PAGE_BYTES: u64 = 4 << 20;
 const MAX_PAGE_ROWS: usize = 20_000;
 /// Time after which a partial page is returned, so that the client sees progress.
 const MAX_PAGE_MS: u64 = 1_000;
-/// Delay before a range read is hedged to another primary. It normally takes a few milliseconds,
-/// but 100 times as long as a point read if the data is not cached.
+/// Delay before a range read is hedged to another primary. A range read normally takes a few
+/// milliseconds, but can take 100 times as long as a point read if the data is not cached.
 const HEDGE_DELAY_MS: u64 = 250;
 
 /// The state of a scan page that is being built.
 struct PendingPage {
-    request: RequestId,
+    request_id: RequestId,
     params: ScanPageRequest,
     table: Arc<Table>,
     /// The current scan position.
@@ -56,7 +56,7 @@ struct PendingPage {
     items: Vec<JoinedRow>,
     /// Number of rows scanned for this page, including tombstones and expired items.
     rows_scanned: usize,
-    bytes: u64,
+    buffered_bytes: u64,
     source_node: Option<NodeId>,
     started_ms: u64,
     hedge_at_ms: u64,
@@ -80,28 +80,28 @@ impl ScanCoordinator {
     }
 
     /// Starts building a scan page, or rejects the request.
-    pub fn on_request(&mut self, io: &mut Io<'_>, request: RequestId, params: ScanPageRequest) {
-        let is_full =
+    pub fn on_request(&mut self, io: &mut Io<'_>, request_id: RequestId, params: ScanPageRequest) {
+        let is_overloaded =
             self.pages.len() >= MAX_CONCURRENT_PAGES || self.buffered_bytes >= MAX_BUFFERED_BYTES;
         let table =
             match (io.cluster.table(params.table), io.cluster.readiness(io.now.monotonic_ms)) {
                 (None, _) => Err(Rejection::NoSuchTable),
                 (_, Err(reason)) => Err(Rejection::NotReady(reason.to_string())),
-                _ if is_full => Err(Rejection::Overloaded),
+                _ if is_overloaded => Err(Rejection::Overloaded),
                 (Some(table), Ok(())) => Ok(table.clone()),
             };
         let table = match table {
             Ok(table) => table,
             Err(rejection) => {
                 let page = Err(rejection);
-                return io.effects.push(Effect::ScanPage { request, page });
+                return io.effects.push(Effect::ScanPage { request: request_id, page });
             }
         };
         let page_id = io.next_id();
         let started_ms = io.now.monotonic_ms;
         let position = params.position.clone();
         let pending_page = PendingPage {
-            request,
+            request_id,
             table,
             range: remaining_range(&params, &position),
             position,
@@ -109,7 +109,7 @@ impl ScanCoordinator {
             pending_rpcs: Vec::new(),
             items: Vec::new(),
             rows_scanned: 0,
-            bytes: 0,
+            buffered_bytes: 0,
             source_node: None,
             started_ms,
             hedge_at_ms: u64::MAX,
@@ -130,28 +130,36 @@ impl ScanCoordinator {
         };
         let Some(ring) = io.cluster.read_ring() else {
             let rejection = Rejection::NotReady("no layout is known yet".to_owned());
-            return self.finish(io, page_id, Err(rejection));
+            return self.finish_page(io, page_id, Err(rejection));
         };
         if pending_page.position.partition > pending_page.params.last_partition
             || pending_page.position.partition.0 >= ring.layout().partitions()
         {
             return self.render_page(io, page_id, None);
         }
-        let preference = ring.preference(pending_page.position.partition);
-        let n = (pending_page.table.definition.n as usize).min(preference.len());
-        let (r, strict_quorum) =
+        let preference_list = ring.preference_list(pending_page.position.partition);
+        let replication_factor =
+            (pending_page.table.definition.n as usize).min(preference_list.len());
+        let (read_quorum, strict_quorum) =
             (pending_page.params.r as usize, pending_page.params.strict_quorum);
         let is_up = |node| io.cluster.is_up(node);
-        let range_read = QuorumRangeRead::new(preference, n, r, strict_quorum, io.me, is_up);
+        let range_read = QuorumRangeRead::new(
+            preference_list,
+            replication_factor,
+            read_quorum,
+            strict_quorum,
+            io.me,
+            is_up,
+        );
         pending_page.range_read =
             Some(if pending_page.params.hash_only { range_read.hashes_only() } else { range_read });
         pending_page.hedge_at_ms = io.now.monotonic_ms + HEDGE_DELAY_MS;
-        self.advance(io, page_id);
+        self.advance_range_read(io, page_id);
     }
 
     /// Sends the replica requests that the range read needs, and consumes its rows once the quorum
     /// is met.
-    fn advance(&mut self, io: &mut Io<'_>, page_id: u64) {
+    fn advance_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
         let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
@@ -170,7 +178,7 @@ impl ScanCoordinator {
                 // Request one extra item to detect whether there is a next page.
                 limit: (pending_page.params.limit + 1)
                     .saturating_sub(pending_page.items.len() as u32),
-                background: pending_page.params.background,
+                background: pending_page.params.low_priority,
                 hashes_only: hash_only,
             };
             let message_id = io.send_request(node, page_id, params);
@@ -178,16 +186,18 @@ impl ScanCoordinator {
         }
         match range_read.quorum_status() {
             QuorumStatus::Waiting => {}
-            QuorumStatus::Unmet(responses) => {
+            QuorumStatus::Unmet(response_count) => {
                 io.counters.quorum_unmet += 1;
-                let rejection = Rejection::quorum_unmet(pending_page.params.r, responses, false);
-                self.finish(io, page_id, Err(rejection));
+                let rejection =
+                    Rejection::quorum_unmet(pending_page.params.r, response_count, false);
+                self.finish_page(io, page_id, Err(rejection));
             }
             QuorumStatus::Met => self.finish_range_read(io, page_id),
         }
     }
 
-    /// Adds the joined rows to the page, and starts another range read unless the page is full.
+    /// Adds the rows of a completed quorum range read to the page, and starts another range read
+    /// unless the page is full.
     fn finish_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
         let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
@@ -202,7 +212,7 @@ impl ScanCoordinator {
         let range_result = range_read.join(pending_page.params.reverse);
         pending_page.rows_scanned += range_result.rows.len();
         let limit = pending_page.params.limit as usize;
-        let (previous_count, scanned_any) =
+        let (previous_item_count, has_scanned_rows) =
             (pending_page.items.len(), !range_result.rows.is_empty());
         let now_us = io.cluster_time_us();
         for row in range_result.rows {
@@ -218,15 +228,15 @@ impl ScanCoordinator {
                     return self.render_page(io, page_id, Some(next_position));
                 }
                 let set = row.set.as_ref();
-                let bytes = set.map_or(0, |set| estimate_row_bytes(&key, set));
-                pending_page.bytes += bytes;
-                self.buffered_bytes += bytes;
+                let row_bytes = set.map_or(0, |set| estimate_row_bytes(&key, set));
+                pending_page.buffered_bytes += row_bytes;
+                self.buffered_bytes += row_bytes;
                 pending_page.items.push(row);
             }
             pending_page.position.after = Some(key);
         }
-        if scanned_any
-            && pending_page.items.len() == previous_count
+        if has_scanned_rows
+            && pending_page.items.len() == previous_item_count
             && is_planted(PlantedBug::StopsAtTombstones)
         {
             return self.render_page(io, page_id, None);
@@ -241,7 +251,7 @@ impl ScanCoordinator {
         pending_page.range = remaining_range(&pending_page.params, &pending_page.position);
         let is_scan_complete = pending_page.position.partition > pending_page.params.last_partition;
         let is_page_full = pending_page.rows_scanned >= MAX_PAGE_ROWS
-            || pending_page.bytes >= MAX_PAGE_BYTES
+            || pending_page.buffered_bytes >= MAX_PAGE_BYTES
             || self.buffered_bytes >= MAX_BUFFERED_BYTES
             || io.now.monotonic_ms >= pending_page.started_ms + MAX_PAGE_MS;
         if is_page_full && !is_scan_complete {
@@ -261,27 +271,27 @@ impl ScanCoordinator {
             let set = row.set.unwrap_or_default();
             let state_hash = row.state_hash.unwrap_or_else(|| set.hash());
             let item = (row.key, state_hash, set);
-            pending_page.renderer.add(io, &pending_page.table, item, pending_page.params.raw);
+            pending_page.renderer.add_item(io, &pending_page.table, item, pending_page.params.raw);
         }
         self.merge_next(io, page_id);
     }
 
-    /// Submits the next merges, or returns the page once all are done.
+    /// Submits the page's next sibling merges, or returns the page once all merges are done.
     fn merge_next(&mut self, io: &mut Io<'_>, page_id: u64) {
         let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let job = |index| Job::ScanMerge(page_id, index);
-        if pending_page.renderer.submit_merges(io, job) {
+        let job_for_item = |index| Job::ScanMerge(page_id, index);
+        if pending_page.renderer.submit_merges(io, job_for_item) {
             let items = pending_page.renderer.take_items().into_iter();
             let is_visible = |item: &PageItem| !matches!(item.response, Response::Absent { .. });
             let page = ScanPage {
                 items: items.filter(is_visible).collect(),
-                next: pending_page.next_position.take(),
+                next_position: pending_page.next_position.take(),
                 rows_scanned: pending_page.rows_scanned as u64,
                 source_node: pending_page.source_node,
             };
-            self.finish(io, page_id, Ok(page));
+            self.finish_page(io, page_id, Ok(page));
         }
     }
 
@@ -319,7 +329,7 @@ impl ScanCoordinator {
                 Err(_) => range_read.on_failure(from),
             }
         }
-        self.advance(io, page_id);
+        self.advance_range_read(io, page_id);
     }
 
     /// Handles a range read request that will get no response.
@@ -330,7 +340,7 @@ impl ScanCoordinator {
         {
             range_read.on_failure(node);
         }
-        self.advance(io, page_id);
+        self.advance_range_read(io, page_id);
     }
 
     /// Hedges slow range reads, and ends pages whose deadline has passed.
@@ -351,7 +361,7 @@ impl ScanCoordinator {
                     io.counters.hedged += 1;
                     range_read.on_hedge();
                 }
-                self.advance(io, page_id);
+                self.advance_range_read(io, page_id);
                 continue;
             }
             let Some(_) = &pending_page.range_read else {
@@ -366,17 +376,17 @@ impl ScanCoordinator {
             }
             io.counters.quorum_unmet += 1;
             let rejection = Rejection::quorum_unmet(pending_page.params.r, 0, false);
-            self.finish(io, page_id, Err(rejection));
+            self.finish_page(io, page_id, Err(rejection));
         }
     }
 
-    fn finish(&mut self, io: &mut Io<'_>, page_id: u64, page: Result<ScanPage, Rejection>) {
+    fn finish_page(&mut self, io: &mut Io<'_>, page_id: u64, page: Result<ScanPage, Rejection>) {
         if let Some(pending_page) = self.pages.remove(&page_id) {
-            self.buffered_bytes -= pending_page.bytes;
+            self.buffered_bytes -= pending_page.buffered_bytes;
             for message_id in pending_page.pending_rpcs {
                 io.take_pending_rpc(message_id);
             }
-            let request = pending_page.request;
+            let request = pending_page.request_id;
             io.effects.push(Effect::ScanPage { request, page });
         }
     }
@@ -385,7 +395,9 @@ impl ScanCoordinator {
 /// Returns the key range that remains to be scanned after `position`.
 fn remaining_range(params: &ScanPageRequest, position: &ScanPosition) -> KeyRange {
     match &position.after {
-        Some(after) => params.range.clone().advance_past(after, params.reverse),
+        Some(last_scanned_key) => {
+            params.range.clone().advance_past(last_scanned_key, params.reverse)
+        }
         None => params.range.clone(),
     }
 }

@@ -61,8 +61,9 @@ pub(super) enum QuorumStatus {
 #[derive(Debug)]
 pub(super) struct QuorumRangeRead {
     replicas: Vec<ScanReplica>,
-    r: usize,
-    /// Number of primaries to query beyond R, because of slow responses.
+    read_quorum: usize,
+    /// Number of extra primaries to query beyond the read quorum R, as a hedge against slow
+    /// replicas.
     hedge_count: usize,
     /// Whether the range read requests only state hashes from all replicas. Cleared when the
     /// replicas disagree.
@@ -76,7 +77,7 @@ pub(super) struct JoinedRow {
     /// The item's state hash; `None` if differing replica states were joined, so that the hash must
     /// be recomputed.
     pub state_hash: Option<StateHash>,
-    /// The joined state; `None` in a hash-only read.
+    /// The item's siblings, merged from all responding replicas; `None` if only hashes were read.
     pub set: Option<SiblingSet>,
     /// When the item stops being readable; see [`ScanRow::visible_until_us`].
     pub visible_until_us: Option<u64>,
@@ -96,7 +97,7 @@ impl QuorumRangeRead {
     pub fn new(
         preference: &[NodeId],
         n: usize,
-        r: usize,
+        read_quorum: usize,
         strict_quorum: bool,
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
@@ -118,7 +119,7 @@ impl QuorumRangeRead {
         // Prefer the local replica, and try nodes that seem down last.
         replicas.sort_by_key(|replica| (replica.node != me, !is_up(replica.node)));
         replicas.extend(fallbacks.map(|node| replica(node, false)));
-        QuorumRangeRead { replicas, r, hedge_count: 0, hash_only: false }
+        QuorumRangeRead { replicas, read_quorum, hedge_count: 0, hash_only: false }
     }
 
     /// Makes the read fetch only state hashes, unless the replicas disagree.
@@ -128,29 +129,29 @@ impl QuorumRangeRead {
 
     /// Returns the nodes to query next, each with whether to request only hashes.
     pub fn next_requests(&mut self) -> Vec<(NodeId, bool)> {
-        let may_count = |replica: &&ScanReplica| {
+        let is_queried_primary = |replica: &&ScanReplica| {
             replica.is_primary
                 && matches!(
                     replica.status,
                     ReplicaScanStatus::Requested | ReplicaScanStatus::Rows(_)
                 )
         };
-        let mut queried_count = self.replicas.iter().filter(may_count).count();
-        let mut has_rows = self.replicas.iter().any(ScanReplica::provides_full_rows);
+        let mut queried_count = self.replicas.iter().filter(is_queried_primary).count();
+        let mut has_full_row_source = self.replicas.iter().any(ScanReplica::provides_full_rows);
         let mut requests = Vec::new();
         for replica in &mut self.replicas {
             let is_needed = !replica.is_primary
                 || replica.has_mismatch
-                || queried_count < self.r + self.hedge_count;
+                || queried_count < self.read_quorum + self.hedge_count;
             if !matches!(replica.status, ReplicaScanStatus::NotRequested) || !is_needed {
                 continue;
             }
             queried_count += usize::from(replica.is_primary);
             // Request full rows from fallback nodes: a fallback holds few rows, and their hashes
             // would rarely match the primaries'.
-            replica.hash_only =
-                self.hash_only || has_rows && replica.is_primary && !replica.has_mismatch;
-            has_rows |= replica.is_primary;
+            replica.hash_only = self.hash_only
+                || has_full_row_source && replica.is_primary && !replica.has_mismatch;
+            has_full_row_source |= replica.is_primary;
             replica.status = ReplicaScanStatus::Requested;
             requests.push((replica.node, replica.hash_only));
         }
@@ -173,36 +174,39 @@ impl QuorumRangeRead {
             return needs_refetch;
         }
         let mut replicas = self.replicas.iter();
-        let index = replicas.position(|replica| {
+        let reference_index = replicas.position(|replica| {
             !replica.hash_only
                 && replica.is_primary
                 && matches!(replica.status, ReplicaScanStatus::Rows(_))
         });
-        // If no primary returned full rows, use the first response as the reference.
-        let index = index.unwrap_or_else(|| {
+        // If no primary returned full rows, compare the other replicas' hashes against the first
+        // response.
+        let reference_index = reference_index.unwrap_or_else(|| {
             let has_responded =
                 |replica: &ScanReplica| matches!(replica.status, ReplicaScanStatus::Rows(_));
             self.replicas.iter().position(has_responded).unwrap_or_default()
         });
-        let (before, rest) = self.replicas.split_at_mut(index);
-        let Some((reference, after)) = rest.split_first_mut() else {
+        let (replicas_before, remaining_replicas) = self.replicas.split_at_mut(reference_index);
+        let Some((reference_replica, replicas_after)) = remaining_replicas.split_first_mut() else {
             return false;
         };
-        let ReplicaScanStatus::Rows(rows) = &reference.status else {
+        let ReplicaScanStatus::Rows(rows) = &reference_replica.status else {
             return false;
         };
         let mut needs_refetch = false;
-        for replica in before.iter_mut().chain(after).filter(|replica| replica.hash_only) {
-            if matches!(&replica.status, ReplicaScanStatus::Rows(incoming) if !common_prefix_matches(rows, incoming))
+        for replica in
+            replicas_before.iter_mut().chain(replicas_after).filter(|replica| replica.hash_only)
+        {
+            if matches!(&replica.status, ReplicaScanStatus::Rows(replica_rows) if !common_prefix_matches(rows, replica_rows))
             {
                 replica.status = ReplicaScanStatus::NotRequested;
                 replica.has_mismatch = true;
                 needs_refetch = true;
             }
         }
-        if reference.hash_only {
-            reference.status = ReplicaScanStatus::NotRequested;
-            reference.has_mismatch = true;
+        if reference_replica.hash_only {
+            reference_replica.status = ReplicaScanStatus::NotRequested;
+            reference_replica.has_mismatch = true;
             needs_refetch = true;
         }
         needs_refetch
@@ -216,10 +220,12 @@ impl QuorumRangeRead {
             }
             _ => None,
         });
-        let Some((_, first)) = responses.next() else {
+        let Some((_, first_response)) = responses.next() else {
             return true;
         };
-        responses.all(|(replica, rows)| replica.is_primary && common_prefix_matches(first, rows))
+        responses.all(|(replica, rows)| {
+            replica.is_primary && common_prefix_matches(first_response, rows)
+        })
     }
 
     /// Records a replica's rows. An invalid response counts as a failure.
@@ -259,19 +265,19 @@ impl QuorumRangeRead {
 
     /// Returns whether the quorum is met, pending or unattainable.
     pub fn quorum_status(&self) -> QuorumStatus {
-        let count = |predicate: fn(&ScanReplica) -> bool| {
+        let count_replicas = |predicate: fn(&ScanReplica) -> bool| {
             self.replicas.iter().filter(|replica| predicate(replica)).count()
         };
-        let responded_count = count(|replica| {
+        let responded_count = count_replicas(|replica| {
             replica.is_primary && matches!(replica.status, ReplicaScanStatus::Rows(_))
         });
-        let in_flight_count = count(|replica| {
+        let in_flight_count = count_replicas(|replica| {
             replica.is_primary && matches!(replica.status, ReplicaScanStatus::Requested)
         });
-        let pending_fallback_count = count(|replica| {
+        let pending_fallback_count = count_replicas(|replica| {
             !replica.is_primary && matches!(replica.status, ReplicaScanStatus::Requested)
         });
-        match responded_count >= self.r {
+        match responded_count >= self.read_quorum {
             true if pending_fallback_count == 0 => QuorumStatus::Met,
             true => QuorumStatus::Waiting,
             false if in_flight_count == 0 => QuorumStatus::Unmet(responded_count as u32),
@@ -286,12 +292,13 @@ impl QuorumRangeRead {
         replica.map(|replica| replica.node)
     }
 
-    /// Joins the responses, up to the last key that all of them cover.
+    /// Merges the replicas' rows by item key, stopping at the last key that every response covers.
     pub fn join(self, reverse: bool) -> RangeReadResult {
-        let comes_before =
-            |left: &ItemKey, other: &ItemKey| if reverse { left > other } else { left < other };
+        let comes_before = |left_key: &ItemKey, right_key: &ItemKey| {
+            if reverse { left_key > right_key } else { left_key < right_key }
+        };
         let mut result = RangeReadResult::default();
-        let mut is_first = true;
+        let mut is_first_response = true;
         let hashes_only = self.hash_only;
         for replica in self.replicas {
             let ReplicaScanStatus::Rows(ScanResponse { rows, done }) = replica.status else {
@@ -299,19 +306,19 @@ impl QuorumRangeRead {
             };
             let replica_last_key = rows.last().filter(|_| !done).map(|row| row.key.clone());
             result.last_key = match (result.last_key, replica_last_key) {
-                (Some(left), Some(other)) => {
+                (Some(left_key), Some(right_key)) => {
                     let is_left_shorter =
-                        comes_before(&left, &other) != is_planted(PlantedBug::ShortRead);
-                    Some(if is_left_shorter { left } else { other })
+                        comes_before(&left_key, &right_key) != is_planted(PlantedBug::ShortRead);
+                    Some(if is_left_shorter { left_key } else { right_key })
                 }
                 // One of the two responses covers the entire range.
-                (_, _) if !is_first && is_planted(PlantedBug::ShortRead) => None,
-                (left, other) => left.or(other),
+                (_, _) if !is_first_response && is_planted(PlantedBug::ShortRead) => None,
+                (left_key, right_key) => left_key.or(right_key),
             };
-            if !replica.hash_only || hashes_only && is_first {
-                result.rows = merge(result.rows, rows, comes_before);
+            if !replica.hash_only || hashes_only && is_first_response {
+                result.rows = merge_sorted_rows(result.rows, rows, comes_before);
             }
-            is_first = false;
+            is_first_response = false;
         }
         if let Some(last_key) = &result.last_key {
             let is_covered = |row: &JoinedRow| !comes_before(last_key, &row.key);
@@ -345,9 +352,10 @@ fn is_valid_response(range: &KeyRange, reverse: bool, response: &ScanResponse) -
     in_order && in_range && (response.done || !rows.is_empty())
 }
 
-/// Merge-joins two sorted lists of rows, syncing the states of equal keys.
-fn merge(
-    existing: Vec<JoinedRow>,
+/// Merges two lists of rows that are sorted by item key. Rows with the same key have their sibling
+/// sets combined.
+fn merge_sorted_rows(
+    existing_rows: Vec<JoinedRow>,
     incoming: Vec<ScanRow>,
     comes_before: impl Fn(&ItemKey, &ItemKey) -> bool,
 ) -> Vec<JoinedRow> {
@@ -357,27 +365,29 @@ fn merge(
         set: row.set,
         visible_until_us: row.visible_until_us,
     });
-    if existing.is_empty() {
+    if existing_rows.is_empty() {
         return incoming.collect();
     }
-    let mut merged = Vec::with_capacity(existing.len());
+    let mut merged_rows = Vec::with_capacity(existing_rows.len());
     let mut incoming = incoming.peekable();
-    for mut row in existing {
-        while let Some(other) = incoming.next_if(|other| comes_before(&other.key, &row.key)) {
-            merged.push(other);
+    for mut row in existing_rows {
+        while let Some(incoming_row) =
+            incoming.next_if(|incoming_row| comes_before(&incoming_row.key, &row.key))
+        {
+            merged_rows.push(incoming_row);
         }
-        if let Some(other) = incoming.next_if(|other| other.key == row.key)
-            && other.state_hash != row.state_hash
-            && let (Some(set), Some(incoming)) = (&mut row.set, &other.set)
+        if let Some(incoming_row) = incoming.next_if(|incoming_row| incoming_row.key == row.key)
+            && incoming_row.state_hash != row.state_hash
+            && let (Some(set), Some(incoming)) = (&mut row.set, &incoming_row.set)
         {
             set.sync(incoming);
             row.state_hash = None;
             row.visible_until_us = set.visible_until_us();
         }
-        merged.push(row);
+        merged_rows.push(row);
     }
-    merged.extend(incoming);
-    merged
+    merged_rows.extend(incoming);
+    merged_rows
 }
 
 #[cfg(test)]

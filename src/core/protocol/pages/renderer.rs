@@ -29,7 +29,7 @@ pub(super) struct PageRenderer {
 
 impl PageRenderer {
     /// Adds an item to the page. With `raw`, its siblings are not merged.
-    pub fn add(
+    pub fn add_item(
         &mut self,
         io: &Io<'_>,
         table: &Table,
@@ -37,13 +37,13 @@ impl PageRenderer {
         raw: bool,
     ) {
         let written_at_us = set.newest_us();
-        let expired = table.has_expired(&set, io.cluster_time_us());
-        let step = if raw {
+        let is_expired = table.has_expired(&set, io.cluster_time_us());
+        let render_step = if raw {
             RenderStep::Respond(Response::Siblings { set, reason: None, raw })
         } else {
             render_item(table, &key, set, state_hash, io.cluster_time_us())
         };
-        let response = match step {
+        let response = match render_step {
             RenderStep::Respond(response) => response,
             RenderStep::Merge(set, request) => {
                 self.merge_queue.push_back((self.items.len(), set, request));
@@ -51,18 +51,18 @@ impl PageRenderer {
                 Response::Absent { context: None }
             }
         };
-        self.items.push(PageItem { key, written_at_us, state_hash, response, expired });
+        self.items.push(PageItem { key, written_at_us, state_hash, response, is_expired });
     }
 
-    /// Submits queued merges up to the concurrency limit, and returns whether all are done. `job`
-    /// maps an item index to the job that routes its result.
-    pub fn submit_merges(&mut self, io: &mut Io<'_>, job: impl Fn(usize) -> Job) -> bool {
+    /// Submits queued sibling merges up to the concurrency limit, and returns whether all merges
+    /// are done. `job_for_item` builds the job that identifies an item's merge result.
+    pub fn submit_merges(&mut self, io: &mut Io<'_>, job_for_item: impl Fn(usize) -> Job) -> bool {
         while self.merges_in_flight.len() < MAX_CONCURRENT_MERGES
             && let Some((index, set, request)) = self.merge_queue.pop_front()
         {
             self.merges_in_flight.insert(index, set);
             io.counters.read_merges += 1;
-            io.run_module(job(index), *request);
+            io.run_module(job_for_item(index), *request);
         }
         self.merges_in_flight.is_empty()
     }

@@ -7,12 +7,17 @@ use super::*;
 
 /// Creates a write coordinated by node 1. Nodes 1 to 3 are the primaries, and the rest are
 /// fallbacks.
-fn new_put(nodes: u64, w: usize, strict: bool, down: &[u64]) -> (QuorumWrite, Vec<NodeId>) {
-    let preference_list: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+fn new_put(
+    node_count: u64,
+    w: usize,
+    strict_quorum: bool,
+    down_nodes: &[u64],
+) -> (QuorumWrite, Vec<NodeId>) {
+    let preference_list: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
     let (primaries, fallbacks) = preference_list.split_at(3);
     let replica_sets = [primaries.to_vec()];
-    QuorumWrite::new(&replica_sets, fallbacks.to_vec(), w, strict, NodeId(1), |node| {
-        !down.contains(&node.0)
+    QuorumWrite::new(&replica_sets, fallbacks.to_vec(), w, strict_quorum, NodeId(1), |node| {
+        !down_nodes.contains(&node.0)
     })
 }
 
@@ -142,7 +147,8 @@ fn fallback_for_shared_primary_counts_in_both_layouts() {
 
 #[test]
 fn quorum_of_older_layout_is_capped_at_its_size() {
-    // A newly formed cluster: the bootstrap node was the only replica, and W is 2.
+    // Model a newly formed cluster with W = 2, whose older layout has the bootstrap node as its
+    // only replica.
     let replica_sets = [nodes(&[1, 2, 3]), nodes(&[1])];
     let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
     put.on_stored();
@@ -183,8 +189,9 @@ struct WriteModel {
 }
 
 impl WriteModel {
-    /// Returns whether every replica set has its write quorum if `holders` have the write.
-    fn is_quorum_met(&self, holders: &[(NodeId, Option<NodeId>)]) -> bool {
+    /// Returns whether every replica set has a write quorum, assuming that `nodes_with_write` have
+    /// stored the write.
+    fn is_quorum_met(&self, nodes_with_write: &[(NodeId, Option<NodeId>)]) -> bool {
         self.replica_sets.iter().enumerate().all(|(layout_index, replica_set)| {
             let counts_toward_quorum = |node: NodeId, covered_primary: Option<NodeId>| {
                 replica_set.contains(&node)
@@ -193,7 +200,7 @@ impl WriteModel {
                             || covered_primary.is_some_and(|p| replica_set.contains(&p)))
             };
             let mut counted_nodes: Vec<NodeId> = vec![];
-            for &(node, covered_primary) in holders.iter().chain(&[(self.me, None)]) {
+            for &(node, covered_primary) in nodes_with_write.iter().chain(&[(self.me, None)]) {
                 if counts_toward_quorum(node, covered_primary) && !counted_nodes.contains(&node) {
                     counted_nodes.push(node);
                 }
@@ -229,9 +236,9 @@ impl WriteModel {
             Some(_) => prop_assert!(quorum_met),
             None => {
                 prop_assert!(!quorum_met, "quorum met without a client response");
-                let possible_holders = [self.in_flight.clone(), self.durable.clone()].concat();
+                let possible_ackers = [self.in_flight.clone(), self.durable.clone()].concat();
                 prop_assert!(
-                    self.is_quorum_met(&possible_holders),
+                    self.is_quorum_met(&possible_ackers),
                     "quorum unreachable without a client response"
                 );
             }

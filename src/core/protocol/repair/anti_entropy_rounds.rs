@@ -28,7 +28,8 @@ pub const MAX_SESSIONS: usize = 4;
 const MAX_QUEUED_SESSIONS: usize = 4096;
 /// Maximum number of Merkle roots per message: 100 KB at 24 bytes each.
 const MAX_ROOTS_PER_MESSAGE: usize = 4096;
-/// Timeout for a root comparison. The next round retries it.
+/// Timeout for comparing Merkle roots with a peer. The next anti-entropy round retries the
+/// comparison.
 const ROOTS_TIMEOUT_MS: u64 = 10_000;
 
 /// Node-local id of an anti-entropy session.
@@ -39,7 +40,7 @@ pub(crate) struct SessionId(pub u64);
 struct PendingRootComparison {
     peer: NodeId,
     roots: Vec<(Partition, ReplicationFactor)>,
-    /// The local change log positions that the roots reflect.
+    /// The local change log positions at the time when the Merkle roots were read.
     log_positions: Option<PartitionLogPositions>,
     deadline_ms: u64,
     /// Whether a rebuild of this node's replicas waits for the result of the comparison.
@@ -78,9 +79,9 @@ impl AntiEntropy {
         })
     }
 
-    fn is_running(&self, peer_tree: SyncTarget) -> bool {
+    fn is_running(&self, sync_target: SyncTarget) -> bool {
         let mut sessions = self.sessions.values();
-        sessions.any(|active_session| active_session.session.target == peer_tree)
+        sessions.any(|active_session| active_session.session.target == sync_target)
     }
 
     /// Starts due rounds, times out root comparisons and advances the sessions.
@@ -150,7 +151,7 @@ impl AntiEntropy {
         tree_ids: &[(Partition, ReplicationFactor)],
         for_rebuild: bool,
     ) {
-        let width = trees.width();
+        let tree_width = trees.width();
         let root = |&(partition, replication_factor): &(Partition, ReplicationFactor)| {
             let (hash, _) = trees.root(partition, replication_factor)?;
             Some(MerkleRoot { partition, class: replication_factor, hash })
@@ -167,8 +168,11 @@ impl AntiEntropy {
                 deadline_ms,
                 for_rebuild,
             };
-            let request =
-                AntiEntropyRequest::CompareRoots { width, roots: roots.to_vec(), log_positions };
+            let request = AntiEntropyRequest::CompareRoots {
+                width: tree_width,
+                roots: roots.to_vec(),
+                log_positions,
+            };
             let id = io.send_request(peer, AntiEntropyCaller::Roots, request);
             self.pending_comparisons.insert(id, pending_comparison);
         }
@@ -204,34 +208,41 @@ impl AntiEntropy {
         for ((partition, replication_factor), result) in
             pending_comparison.roots.into_iter().zip(results)
         {
-            let peer_tree = SyncTarget::new(pending_comparison.peer, partition, replication_factor);
+            let sync_target =
+                SyncTarget::new(pending_comparison.peer, partition, replication_factor);
             let outcome = match result {
                 RootComparison::Same => Some(Some(io.now.monotonic_ms)),
                 RootComparison::Unknown => Some(None),
                 RootComparison::Differs { items: peer_item_count } => self
-                    .enqueue_session(io, peer_tree, peer_item_count, pending_comparison.for_rebuild)
+                    .enqueue_session(
+                        io,
+                        sync_target,
+                        peer_item_count,
+                        pending_comparison.for_rebuild,
+                    )
                     .then_some(None),
             };
             if let Some(started_ms) = outcome.filter(|_| pending_comparison.for_rebuild) {
-                io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, started_ms));
+                io.queue_event(InternalEvent::TreeSyncFinished(sync_target, started_ms));
             }
         }
         self.run_sessions(io, trees);
     }
 
-    /// Queues a differing tree for a session, at the front if a rebuild needs it. Returns true if
-    /// the queue is full.
+    /// Queues an anti-entropy session for a Merkle tree that differs from the peer's. Sessions for
+    /// a replica rebuild go first. Returns true if the session was dropped because the queue is
+    /// full.
     fn enqueue_session(
         &mut self,
         io: &mut Io<'_>,
-        peer_tree: SyncTarget,
+        sync_target: SyncTarget,
         peer_item_count: u64,
         for_rebuild: bool,
     ) -> bool {
-        if self.is_running(peer_tree) {
+        if self.is_running(sync_target) {
             return false;
         }
-        let is_same_tree = |(other, _): &(SyncTarget, u64)| *other == peer_tree;
+        let is_same_tree = |(other, _): &(SyncTarget, u64)| *other == sync_target;
         match self.session_queue.iter().position(is_same_tree) {
             Some(index) if for_rebuild => {
                 self.session_queue.remove(index);
@@ -243,14 +254,15 @@ impl AntiEntropy {
             return true;
         }
         if for_rebuild {
-            self.session_queue.push_front((peer_tree, peer_item_count))
+            self.session_queue.push_front((sync_target, peer_item_count))
         } else {
-            self.session_queue.push_back((peer_tree, peer_item_count))
+            self.session_queue.push_back((sync_target, peer_item_count))
         }
         false
     }
 
-    /// Handles a failed or timed-out root comparison, and notifies the rebuild if it was waiting.
+    /// Handles a failed or timed-out Merkle root comparison, and reports the failure to any replica
+    /// rebuild that waits for the result.
     pub fn on_roots_lost(&mut self, io: &mut Io<'_>, id: MessageId) {
         let Some(pending_comparison) = self
             .pending_comparisons
@@ -260,8 +272,9 @@ impl AntiEntropy {
             return;
         };
         for (partition, replication_factor) in pending_comparison.roots {
-            let peer_tree = SyncTarget::new(pending_comparison.peer, partition, replication_factor);
-            io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, None));
+            let sync_target =
+                SyncTarget::new(pending_comparison.peer, partition, replication_factor);
+            io.queue_event(InternalEvent::TreeSyncFinished(sync_target, None));
         }
     }
 
@@ -269,83 +282,87 @@ impl AntiEntropy {
 
     fn run_sessions(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
         let now_ms = io.now.monotonic_ms;
-        let ids: Vec<SessionId> = self.sessions.keys().copied().collect();
+        let session_ids: Vec<SessionId> = self.sessions.keys().copied().collect();
         if io.cluster.membership.is_removed(io.me) {
-            // Abort all sessions: a stalled one could resume after this node was removed, and fetch
-            // rows again.
+            // Abort all anti-entropy sessions, so that a stalled session cannot resume and fetch
+            // rows after this node was removed from the cluster.
             self.session_queue.clear();
-            for id in ids {
-                self.end_session(io, id, false);
+            for session_id in session_ids {
+                self.end_session(io, session_id, false);
             }
             return;
         }
-        for id in ids {
-            self.with_session(io, id, |active_session| {
+        for session_id in session_ids {
+            self.with_session(io, session_id, |active_session| {
                 active_session.session.on_tick(trees, now_ms)
             });
         }
         while self.sessions.len() < MAX_SESSIONS {
-            let Some((peer_tree, peer_item_count)) = self.session_queue.pop_front() else {
+            let Some((sync_target, peer_item_count)) = self.session_queue.pop_front() else {
                 break;
             };
-            if !io.cluster.is_up(peer_tree.peer) {
-                io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, None));
+            if !io.cluster.is_up(sync_target.peer) {
+                io.queue_event(InternalEvent::TreeSyncFinished(sync_target, None));
                 continue;
             }
-            let id = SessionId(io.next_id());
-            let session = AntiEntropySession::new(peer_tree, trees, peer_item_count, now_ms);
+            let session_id = SessionId(io.next_id());
+            let session = AntiEntropySession::new(sync_target, trees, peer_item_count, now_ms);
             let active_session =
                 ActiveSession { session, writes_in_flight: 0, has_failed_write: false };
-            self.sessions.insert(id, active_session);
+            self.sessions.insert(session_id, active_session);
             io.counters.sessions_started += 1;
-            self.with_session(io, id, |active_session| {
+            self.with_session(io, session_id, |active_session| {
                 active_session.session.on_tick(trees, now_ms)
             });
         }
     }
 
-    /// Calls `step` on an anti-entropy session and executes the returned action.
+    /// Calls `transition` on an anti-entropy session and executes the returned action.
     fn with_session(
         &mut self,
         io: &mut Io<'_>,
-        id: SessionId,
-        step: impl FnOnce(&mut ActiveSession) -> Option<SessionAction>,
+        session_id: SessionId,
+        transition: impl FnOnce(&mut ActiveSession) -> Option<SessionAction>,
     ) {
-        let Some(active_session) = self.sessions.get_mut(&id) else {
+        let Some(active_session) = self.sessions.get_mut(&session_id) else {
             return;
         };
-        let Some(action) = step(active_session) else {
+        let Some(action) = transition(active_session) else {
             return;
         };
         let SyncTarget { peer, partition, .. } = active_session.session.target;
         match action {
             SessionAction::Throttle => {}
             SessionAction::SendRequest(request) => {
-                io.send_request(peer, AntiEntropyCaller::Session(id), request);
+                io.send_request(peer, AntiEntropyCaller::Session(session_id), request);
             }
             SessionAction::Store(mut request) => {
                 if let StoreRequest::ReadMany { max_bytes, .. } = &mut request {
                     *max_bytes = io.budget.batch_bytes();
                 }
-                io.store(Job::Session(id), request);
+                io.store(Job::Session(session_id), request);
             }
             SessionAction::Apply(rows) => {
                 active_session.writes_in_flight = rows.len();
-                io.queue_event(InternalEvent::IngestRows(RowSource::Session(id), partition, rows));
+                io.queue_event(InternalEvent::IngestRows(
+                    RowSource::Session(session_id),
+                    partition,
+                    rows,
+                ));
             }
-            SessionAction::End { complete } => self.end_session(io, id, complete),
+            SessionAction::End { complete } => self.end_session(io, session_id, complete),
         }
     }
 
-    fn end_session(&mut self, io: &mut Io<'_>, id: SessionId, complete: bool) {
+    fn end_session(&mut self, io: &mut Io<'_>, id: SessionId, succeeded: bool) {
         let Some(ActiveSession { session, .. }) = self.sessions.remove(&id) else {
             return;
         };
         io.queue_event(InternalEvent::CancelIngest(RowSource::Session(id)));
         io.counters.rows_sent += session.rows_sent;
         io.counters.anti_entropy_bytes += session.bytes_transferred;
-        io.counters.sessions_failed += u64::from(!complete);
-        let started_ms = complete.then(|| session.started_ms());
+        io.counters.sessions_failed += u64::from(!succeeded);
+        let started_ms = succeeded.then(|| session.started_ms());
         io.queue_event(InternalEvent::TreeSyncFinished(session.target, started_ms));
     }
 

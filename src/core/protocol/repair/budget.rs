@@ -24,8 +24,8 @@ pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
 /// Maximum delay after one step (batch) of background work. At 64 rows per step, an overloaded
 /// store still ingests about 300 rows per second.
 const MAX_DELAY_MS: u64 = 200;
-/// Maximum unused background time that carries over: one tick interval, because most background
-/// work starts on a tick.
+/// Maximum unused time budget that background work may accumulate. Equals one tick interval,
+/// because most background work starts on a tick.
 const MAX_CREDIT_US: u64 = 10_000;
 /// Window of the moving average of a background task's cost per batch. The latest batch has weight
 /// `1 / COST_EWMA_WINDOW`.
@@ -45,10 +45,11 @@ const LOAD_EWMA_WINDOW: u64 = 16;
 /// Approximate value bytes per batch read for a peer under client load: about 70 typical rows, or
 /// one millisecond.
 const THROTTLED_BATCH_BYTES: usize = 64 << 10;
-/// Cost of restoring one item, in microseconds: commits on three nodes, plus the time that clients
-/// wait for them. With half this value, client p99 latency was 1.4 times as high.
+/// Estimated cost of restoring one item from a backup, in microseconds. Covers the commits on three
+/// nodes and the delay that those commits cause for clients. Halving this value raised client p99
+/// latency by 40%.
 const RESTORE_ITEM_COST_US: u64 = 2_000;
-/// Fixed-point load value that means requests arrived in every tick interval.
+/// The fixed-point value for 100% load, which means that requests arrived during every tick.
 const FULL_LOAD: u64 = 1_000;
 
 /// The kinds of background work. Each has its own cost estimate.
@@ -66,7 +67,8 @@ pub(crate) enum BackgroundTask {
     HintedHandoff,
     /// Offering a batch of misplaced rows to their primaries.
     MisplacedHandoff,
-    /// Voting on and removing tombstones or expired items.
+    /// Removing tombstones or expired items, including the replicas' vote that approves the
+    /// removal.
     TombstoneGc,
 }
 
@@ -74,17 +76,21 @@ const TASK_KIND_COUNT: usize = BackgroundTask::TombstoneGc as usize + 1;
 
 /// Nominal cost per item in microseconds, indexed by `BackgroundTask`.
 ///
-/// The ingest cost comes from profiling nodes on one core; the costs of peer reads and misplaced
-/// row handoff are estimated from it. Scans, leaves and hints are charged more than their store
-/// time, because other nodes also work on them and wait for the writer. With a seventh of the hint
-/// cost, client p99 latency was 50% higher. Errors here have a bounded effect: a step is charged
-/// its measured time, clamped to between 1 and `MAX_COST_FACTOR` times the nominal cost.
+/// The ingest cost was profiled on one core. The costs of peer reads and misplaced row handoff are
+/// derived from the ingest cost.
+///
+/// Scans, Merkle leaves and hints are charged more than their store time, because other nodes also
+/// process them and wait for the writer. With a seventh of the hint cost, client p99 latency was
+/// 50% higher.
+///
+/// The values need not be exact: a batch is charged its measured time, clamped to between 1 and
+/// `MAX_COST_FACTOR` times the nominal cost.
 const ITEM_COST_US: [u64; TASK_KIND_COUNT] = [25, 10, 100, 25, 300, 10, 5];
 
 /// Returns the expected cost of a background step on an otherwise idle store.
-fn nominal_cost_us(task: BackgroundTask, items: usize, bytes: u64) -> u64 {
-    let items_us = (items as u64).saturating_mul(ITEM_COST_US[task as usize]);
-    (STEP_OVERHEAD_US + bytes / BYTES_PER_US).saturating_add(items_us)
+fn nominal_cost_us(task: BackgroundTask, item_count: usize, bytes: u64) -> u64 {
+    let items_cost_us = (item_count as u64).saturating_mul(ITEM_COST_US[task as usize]);
+    (STEP_OVERHEAD_US + bytes / BYTES_PER_US).saturating_add(items_cost_us)
 }
 
 /// Start and end time of one step (batch) of background work.
@@ -99,14 +105,16 @@ pub(crate) struct StepTiming {
 pub(crate) struct BackgroundBudget {
     /// Whether a client or coordinator request arrived since the last tick.
     saw_request: bool,
-    /// Whether a request other than a restore write arrived since the last tick.
+    /// Whether a client request arrived since the last tick, not counting writes that restore a
+    /// backup.
     saw_client_request: bool,
-    /// Moving average of the fraction of ticks with a non-restore request, scaled to `FULL_LOAD`.
+    /// Moving average of the fraction of ticks in which a client request arrived, not counting
+    /// backup restores. `FULL_LOAD` means 100%.
     client_load: u64,
     /// Moving average of the fraction of ticks with any request, scaled to `FULL_LOAD`.
     request_load: u64,
     /// Percentage of time for background work under continuous client load.
-    percent: u64,
+    background_percent: u64,
     /// Earliest monotonic time at which the next step (batch) of background work may start.
     next_step_at_us: u64,
     /// Estimated cost of one step (batch) of background work, indexed by `BackgroundTask`.
@@ -124,7 +132,7 @@ impl Default for BackgroundBudget {
             saw_client_request: false,
             client_load: 0,
             request_load: 0,
-            percent: DEFAULT_BACKGROUND_PERCENT.into(),
+            background_percent: DEFAULT_BACKGROUND_PERCENT.into(),
             next_step_at_us: 0,
             estimated_cost_us: [STEP_OVERHEAD_US; TASK_KIND_COUNT],
             wait_queue: VecDeque::new(),
@@ -137,7 +145,7 @@ impl BackgroundBudget {
     /// Sets the percentage of time for background work. Panics unless it is 1 to 100.
     pub fn set_percent(&mut self, percent: u32) {
         assert!((1..=100).contains(&percent), "background percentage must be 1 to 100");
-        self.percent = percent.into();
+        self.background_percent = percent.into();
     }
 
     /// Records a request from a client, or from another node on behalf of a client.
@@ -145,7 +153,8 @@ impl BackgroundBudget {
         self.saw_request = true;
     }
 
-    /// Records a client request other than a restore, or a peer's read on behalf of such a request.
+    /// Records client load: a client request, or a replica read on behalf of one. Not called for
+    /// backup restores.
     pub fn on_client_request(&mut self) {
         self.saw_request = true;
         self.saw_client_request = true;
@@ -155,13 +164,15 @@ impl BackgroundBudget {
     /// Returns 0 if no other client uses this node.
     pub fn restore_delay_ms(&self, items: usize) -> u64 {
         let work_us = RESTORE_ITEM_COST_US * items as u64;
-        work_us * (100 - self.percent) / self.percent * self.client_load / FULL_LOAD / 1_000
+        work_us * (100 - self.background_percent) / self.background_percent * self.client_load
+            / FULL_LOAD
+            / 1_000
     }
 
     /// Updates the load averages and dequeues tasks that stopped polling. Called every few
     /// milliseconds.
     pub fn on_tick(&mut self) {
-        let load_sample = |active: bool| if active { FULL_LOAD } else { 0 };
+        let load_sample = |had_request: bool| if had_request { FULL_LOAD } else { 0 };
         let request_sample = load_sample(std::mem::take(&mut self.saw_request));
         let client_sample = load_sample(std::mem::take(&mut self.saw_client_request));
         self.client_load =
@@ -188,8 +199,8 @@ impl BackgroundBudget {
         self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES)
     }
 
-    /// Returns whether `task` may start a step now. Tasks that must wait are served in FIFO order,
-    /// provided that they poll on every tick.
+    /// Returns whether `task` may start a batch of background work now. Waiting tasks are served in
+    /// FIFO order, but must call this method on every tick to stay queued.
     pub fn may_start_step(&mut self, task: BackgroundTask, now_ms: u64) -> bool {
         if !self.is_under_load() {
             return true;
@@ -211,28 +222,28 @@ impl BackgroundBudget {
     pub fn start_step(&mut self, task: BackgroundTask, now_ms: u64) {
         let now_us = now_ms.saturating_mul(1_000);
         let delay_us = self.cost_with_delay_us(self.estimated_cost_us[task as usize]);
-        let credit_from_us = now_us.saturating_sub(MAX_CREDIT_US);
+        let earliest_start_us = now_us.saturating_sub(MAX_CREDIT_US);
         self.next_step_at_us = self
             .next_step_at_us
-            .max(credit_from_us)
+            .max(earliest_start_us)
             .saturating_add(delay_us)
             .min(now_us.saturating_add(MAX_DELAY_MS * 1_000));
     }
 
-    /// Charges or refunds the difference between a finished step's actual and estimated cost, and
-    /// updates the estimate. Does nothing without client load: steps then run concurrently, so
-    /// their durations are not meaningful.
+    /// Corrects the time budget and the cost estimate with the actual cost of a finished batch of
+    /// background work. Does nothing without client load, because batches then overlap and their
+    /// durations are not meaningful.
     pub fn finish_step(
         &mut self,
         task: BackgroundTask,
-        items: usize,
+        item_count: usize,
         bytes: u64,
         timing: StepTiming,
     ) {
         if !self.is_under_load() {
             return;
         }
-        let nominal_cost_us = nominal_cost_us(task, items, bytes);
+        let nominal_cost_us = nominal_cost_us(task, item_count, bytes);
         let max_cost_us = nominal_cost_us.saturating_mul(MAX_COST_FACTOR);
         let elapsed_us = timing.now_ms.saturating_sub(timing.started_ms) * 1_000;
         let cost_us = elapsed_us.clamp(nominal_cost_us, max_cost_us);
@@ -247,7 +258,8 @@ impl BackgroundBudget {
 
     /// Returns `work_us` plus the throttling delay that it incurs at the current load.
     fn cost_with_delay_us(&self, work_us: u64) -> u64 {
-        let delay_us = work_us.saturating_mul(100 - self.percent) / self.percent;
+        let delay_us =
+            work_us.saturating_mul(100 - self.background_percent) / self.background_percent;
         work_us.saturating_add(delay_us * self.request_load / FULL_LOAD)
     }
 }
@@ -256,8 +268,8 @@ impl BackgroundBudget {
 mod tests {
     use super::*;
 
-    fn timing(now_ms: u64, ms: u64) -> StepTiming {
-        StepTiming { started_ms: now_ms - ms, now_ms }
+    fn timing_ending_at(now_ms: u64, duration_ms: u64) -> StepTiming {
+        StepTiming { started_ms: now_ms - duration_ms, now_ms }
     }
 
     /// Returns the budget of a node under continuous client load.
@@ -301,13 +313,14 @@ mod tests {
 
     #[test]
     fn background_work_gets_configured_percentage_under_load() {
-        // A 5 ms step plus a 20 ms delay gives 400 steps in ten seconds.
+        // With a 20% budget, each 5 ms batch is followed by a 20 ms delay, which gives 400 batches
+        // in ten seconds.
         let steps_started = count_steps(20, 100, 5);
         assert!((380..=440).contains(&steps_started), "{steps_started}");
-        // A store that takes twice as long gets half as many steps.
+        // Doubling the batch duration to 10 ms halves the number of background batches.
         let slow_store_steps = count_steps(20, 100, 10);
         assert!((190..=220).contains(&slow_store_steps), "{slow_store_steps}");
-        // Budgets of 50% and 100% allow proportionally more steps.
+        // Time budgets of 50% and 100% allow proportionally more background batches than 20% does.
         let half_budget_steps = count_steps(50, 100, 5);
         assert!((950..=1_050).contains(&half_budget_steps), "{half_budget_steps}");
         let full_budget_steps = count_steps(100, 100, 5);
@@ -316,20 +329,20 @@ mod tests {
 
     #[test]
     fn time_spent_waiting_is_not_charged() {
-        // Two rows cost 150 us; the rest of the 10 ms is contention with clients. Charging all of
-        // it would allow only one step per 50 ms.
+        // Each batch of 2 rows takes 10 ms, of which only 150 us is work and the rest is waiting
+        // for clients. Charging the full 10 ms would allow only one batch per 50 ms.
         let steps_started = count_steps(20, 2, 10);
         assert!(steps_started >= 900, "{steps_started}");
         // A large batch is charged its nominal cost even if it took no measurable time.
-        let instant_steps = count_steps(20, 400, 0);
-        assert!(instant_steps <= 220, "{instant_steps}");
+        let zero_duration_step_count = count_steps(20, 400, 0);
+        assert!(zero_duration_step_count <= 220, "{zero_duration_step_count}");
     }
 
     #[test]
     fn step_cost_includes_bytes() {
         let mut budget = budget_under_load(20);
         budget.start_step(BackgroundTask::PeerRead, 60_000);
-        let read_timing = timing(60_010, 10);
+        let read_timing = timing_ending_at(60_010, 10);
         budget.finish_step(BackgroundTask::PeerRead, 1, 1 << 20, read_timing);
         assert!(!budget.may_start_step(BackgroundTask::PeerRead, 60_030));
         assert!(budget.may_start_step(BackgroundTask::PeerRead, 60_060));
@@ -344,7 +357,7 @@ mod tests {
                 budget.on_request();
                 if budget.may_start_step(BackgroundTask::RowIngest, now_ms) {
                     budget.start_step(BackgroundTask::RowIngest, now_ms);
-                    let slow_timing = timing(now_ms, 60_000);
+                    let slow_timing = timing_ending_at(now_ms, 60_000);
                     budget.finish_step(BackgroundTask::RowIngest, 1_000_000, 1 << 40, slow_timing);
                     steps_started += 1;
                 }
@@ -358,7 +371,7 @@ mod tests {
     fn throttling_stops_when_client_load_stops() {
         let mut budget = budget_under_load(20);
         budget.start_step(BackgroundTask::HintedHandoff, 1_000);
-        budget.finish_step(BackgroundTask::HintedHandoff, 1_000, 0, timing(1_000, 100));
+        budget.finish_step(BackgroundTask::HintedHandoff, 1_000, 0, timing_ending_at(1_000, 100));
         assert!(!budget.may_start_step(BackgroundTask::HintedHandoff, 1_000));
         for _ in 0..100 {
             budget.on_tick();
@@ -393,7 +406,7 @@ mod tests {
         }
         for _ in 0..8 {
             budget.start_step(BackgroundTask::MerkleBuild, 10_000);
-            budget.finish_step(BackgroundTask::MerkleBuild, 256, 0, timing(10_000, 1));
+            budget.finish_step(BackgroundTask::MerkleBuild, 256, 0, timing_ending_at(10_000, 1));
         }
         assert!(budget.may_start_step(BackgroundTask::MerkleBuild, 10_010), "{budget:?}");
     }
@@ -406,9 +419,14 @@ mod tests {
                 BackgroundTask::MisplacedHandoff,
                 100_000,
                 0,
-                timing(now_ms * 10_000, 1_000),
+                timing_ending_at(now_ms * 10_000, 1_000),
             );
-            budget.finish_step(BackgroundTask::MerkleBuild, 1, 0, timing(now_ms * 10_000, 1));
+            budget.finish_step(
+                BackgroundTask::MerkleBuild,
+                1,
+                0,
+                timing_ending_at(now_ms * 10_000, 1),
+            );
         }
         budget.start_step(BackgroundTask::MerkleBuild, 2_000_000);
         assert!(budget.may_start_step(BackgroundTask::MisplacedHandoff, 2_000_010), "{budget:?}");
@@ -419,7 +437,7 @@ mod tests {
     #[test]
     fn no_task_starves_another() {
         let mut budget = budget_under_load(20);
-        let mut turns = [0; TASK_KIND_COUNT];
+        let mut steps_per_task = [0; TASK_KIND_COUNT];
         for tick in 0..1_000 {
             let now_ms = 100_000 + tick * 10;
             budget.on_request();
@@ -433,14 +451,14 @@ mod tests {
                 let stopped_polling = task == BackgroundTask::TombstoneGc && tick > 100;
                 if !stopped_polling && budget.may_start_step(task, now_ms) {
                     budget.start_step(task, now_ms);
-                    budget.finish_step(task, 10_000, 0, timing(now_ms, 100));
-                    turns[task as usize] += 1;
+                    budget.finish_step(task, 10_000, 0, timing_ending_at(now_ms, 100));
+                    steps_per_task[task as usize] += 1;
                 }
             }
         }
-        let [ingest_turns, merkle_turns] = [BackgroundTask::RowIngest, BackgroundTask::MerkleBuild]
-            .map(|task| turns[task as usize]);
-        assert!(ingest_turns >= 20 && merkle_turns >= 20, "{turns:?}");
-        assert!(merkle_turns <= ingest_turns + 2, "{turns:?}");
+        let [ingest_steps, merkle_steps] = [BackgroundTask::RowIngest, BackgroundTask::MerkleBuild]
+            .map(|task| steps_per_task[task as usize]);
+        assert!(ingest_steps >= 20 && merkle_steps >= 20, "{steps_per_task:?}");
+        assert!(merkle_steps <= ingest_steps + 2, "{steps_per_task:?}");
     }
 }

@@ -22,8 +22,8 @@ use crate::trees::ReplicationFactor;
 /// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
 /// long.
 const PRUNE_INTERVAL_MS: u64 = 1_000;
-/// Number of periods into which the retention time is divided. The store keeps peers' log positions
-/// per period.
+/// Number of time buckets into which the change log's retention time is divided. The store records
+/// the peers' log positions per bucket.
 const PERIODS_PER_RETENTION: u64 = 16;
 /// Maximum number of cached sync points (change log positions at which two replicas matched). An
 /// evicted sync point is simply written to the store again.
@@ -44,7 +44,7 @@ pub(crate) struct ChangeLog {
     /// request and after a failure.
     applied_retention: Option<Vec<(TableId, u64)>>,
     request_in_flight: bool,
-    due_ms: u64,
+    next_prune_ms: u64,
     /// The last recorded (peer, local) log positions, by peer log id, partition and replication
     /// factor.
     recorded_sync_points: BTreeMap<(u64, Partition, ReplicationFactor), (u64, u64)>,
@@ -55,32 +55,32 @@ pub(crate) struct ChangeLog {
 impl ChangeLog {
     /// Reapplies the retention settings immediately after a catalog change.
     pub fn on_tables_changed(&mut self, io: &mut Io<'_>) {
-        self.due_ms = 0;
+        self.next_prune_ms = 0;
         self.tick(io);
     }
 
     /// Periodically sends the tables' retention settings to the store, which prunes old changes.
     pub fn tick(&mut self, io: &mut Io<'_>) {
-        if io.now.monotonic_ms < self.due_ms {
+        if io.now.monotonic_ms < self.next_prune_ms {
             return;
         }
-        self.due_ms = io.now.monotonic_ms + PRUNE_INTERVAL_MS;
+        self.next_prune_ms = io.now.monotonic_ms + PRUNE_INTERVAL_MS;
         let tables = io.cluster.tables().values();
         let retentions = tables.filter_map(|table| {
             let retention_ms = table.definition.changes?;
             Some((table.id, retention_ms.saturating_mul(1_000)))
         });
         let desired_retention: Vec<(TableId, u64)> = retentions.collect();
-        let has_changed = self.applied_retention.as_ref() != Some(&desired_retention);
-        if !has_changed && (desired_retention.is_empty() || self.request_in_flight) {
+        let has_retention_changed = self.applied_retention.as_ref() != Some(&desired_retention);
+        if !has_retention_changed && (desired_retention.is_empty() || self.request_in_flight) {
             return;
         }
         self.request_in_flight = true;
         self.applied_retention = Some(desired_retention.clone());
         let request = StoreRequest::SetChangeRetention(ChangeRetention {
             now_us: now_us(io),
-            advances_sequence: has_changed && !desired_retention.is_empty(),
-            tables: desired_retention,
+            advances_sequence: has_retention_changed && !desired_retention.is_empty(),
+            retention_us_by_table: desired_retention,
         });
         io.store(Job::SetChangeRetention, request);
     }
@@ -123,15 +123,15 @@ impl ChangeLog {
         if !sync_points.is_empty() {
             let request = StoreRequest::RecordSyncPoints {
                 peer_log_id,
-                period: now_us(io) / (max_retention_us / PERIODS_PER_RETENTION),
+                period_index: now_us(io) / (max_retention_us / PERIODS_PER_RETENTION),
                 sync_points,
             };
             io.store(Job::RecordSyncPoints, request);
         }
     }
 
-    /// Clears the sync point cache after a failed store write, so that the next tree comparison
-    /// retries it.
+    /// Clears the cache of recorded log positions after a failed store write, so that the next
+    /// Merkle tree comparison writes the positions again.
     pub fn on_sync_point_write_failed(&mut self) {
         self.recorded_sync_points.clear();
     }

@@ -13,7 +13,7 @@ use kinfold_causality::siblings::StateHash;
 use crate::effect::{MerkleLeaf, StoreRequest};
 use crate::io::{Io, Job};
 
-/// Deletes the rows behind any of `leaves` that belong to dropped tables.
+/// Deletes the row of each Merkle leaf in `leaves` whose table has been dropped.
 pub(crate) fn delete_dropped_rows(io: &mut Io<'_>, partition: Partition, leaves: &[MerkleLeaf]) {
     let cluster = io.cluster;
     let dropped_leaves = leaves.iter().filter(|leaf| cluster.is_dropped(leaf.key.table()));
@@ -46,26 +46,27 @@ mod tests {
             deleted_at_us: None,
             expiry: Default::default(),
         });
-        let mut purged_tables = |change: fn(&mut kinfold_cluster::catalog::Catalog)| {
-            let _ = node.cluster.membership.change_catalog(change);
-            node.cluster.on_catalog_changed();
-            delete_dropped_rows(&mut node.io(), Partition(3), &leaves);
-            let requests = node.take_store_requests().into_iter().map(|(_, request)| request);
-            let items = requests.flat_map(|request| match request {
-                StoreRequest::DeleteRows { items, .. } => items,
-                other => panic!("{other:?}"),
-            });
-            items.map(|(key, _)| key.table()).collect::<Vec<_>>()
-        };
-        assert_eq!(purged_tables(|_| ()), []);
-        let delete =
+        let mut tables_purged_after =
+            |change_catalog: fn(&mut kinfold_cluster::catalog::Catalog)| {
+                let _ = node.cluster.membership.change_catalog(change_catalog);
+                node.cluster.on_catalog_changed();
+                delete_dropped_rows(&mut node.io(), Partition(3), &leaves);
+                let requests = node.take_store_requests().into_iter().map(|(_, request)| request);
+                let items = requests.flat_map(|request| match request {
+                    StoreRequest::DeleteRows { items, .. } => items,
+                    other => panic!("{other:?}"),
+                });
+                items.map(|(key, _)| key.table()).collect::<Vec<_>>()
+            };
+        assert_eq!(tables_purged_after(|_| ()), []);
+        let drop_table =
             |catalog: &mut kinfold_cluster::catalog::Catalog| assert!(catalog.delete_table("t"));
-        assert_eq!(purged_tables(delete), tables[..1]);
+        assert_eq!(tables_purged_after(drop_table), tables[..1]);
         // A table recreated under the same name gets a new id.
-        let recreate = |catalog: &mut kinfold_cluster::catalog::Catalog| {
+        let recreate_table = |catalog: &mut kinfold_cluster::catalog::Catalog| {
             catalog.set_table("t", Default::default())
         };
-        assert_eq!(purged_tables(recreate), tables[..1]);
-        assert_eq!(purged_tables(delete), tables[..2]);
+        assert_eq!(tables_purged_after(recreate_table), tables[..1]);
+        assert_eq!(tables_purged_after(drop_table), tables[..2]);
     }
 }

@@ -33,10 +33,11 @@ use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 /// Maximum number of expired items queued for removal, at about 100 bytes each. Partitions that
 /// overflow the queue are rescanned.
 const MAX_QUEUED_ITEMS: usize = 65_536;
-/// Number of items removed per batch. With their causal contexts they fit in one small message.
+/// Number of expired items removed per batch. A batch, including the items' causal contexts, fits
+/// in one small message.
 const EXPIRY_BATCH_SIZE: usize = 512;
-/// How long a partial batch waits for more expired items from the same partition. Every batch costs
-/// a read, a vote and a write, regardless of its size.
+/// How long a partial batch waits for more expired items from the same partition. Waiting amortizes
+/// the fixed cost of a batch: a read, a vote among the replicas and a write.
 const BATCH_LINGER_MS: u64 = 1_000;
 /// Minimum delay between two expiry batches of one partition, unless a full batch is ready. With
 /// the default partition count, this limits a node that finds expired items one at a time to about
@@ -59,7 +60,7 @@ const RETRY_DELAY_US: u64 = 10_000_000;
 struct ExpiryQueue {
     /// Expiry time of each item, in microseconds since the Unix epoch.
     items: BTreeMap<ItemKey, u64>,
-    /// When removal starts, unless the items fill a batch earlier.
+    /// When the removal of the queued items starts. A full batch starts earlier.
     due_ms: u64,
 }
 
@@ -75,7 +76,7 @@ struct ExpiryBatch {
     /// context but has no siblings.
     items: Vec<(ItemKey, StateHash, SiblingSet)>,
     /// For each item, the number of replicas that agree that it has expired.
-    votes: Vec<usize>,
+    vote_counts: Vec<usize>,
     pending_nodes: BTreeSet<NodeId>,
     /// False during the vote; true once a majority has agreed and the replicas are removing the
     /// items.
@@ -90,7 +91,7 @@ pub(crate) struct ExpiredItems {
     queues: BTreeMap<Partition, ExpiryQueue>,
     /// Total number of items in `queues`.
     queued_count: usize,
-    /// When each partition last started a batch that emptied its queue.
+    /// For each partition, when its queue of expired items was last drained into a batch.
     last_batch_ms: BTreeMap<Partition, u64>,
     /// Upcoming expiries in tables with a change feed, earliest first.
     scheduled_expiries: BTreeSet<(u64, Partition, ItemKey)>,
@@ -169,8 +170,10 @@ impl ExpiredItems {
             return self.mark_overflowed(partition, expired_at_us);
         }
         let now_ms = io.now.monotonic_ms;
-        let cooldown_end_ms =
-            self.last_batch_ms.get(&partition).map_or(0, |at| at + PARTITION_COOLDOWN_MS);
+        let cooldown_end_ms = self
+            .last_batch_ms
+            .get(&partition)
+            .map_or(0, |last_batch_ms| last_batch_ms + PARTITION_COOLDOWN_MS);
         let queue = self.queues.entry(partition).or_insert_with(|| ExpiryQueue {
             items: BTreeMap::new(),
             due_ms: cooldown_end_ms.max(now_ms + BATCH_LINGER_MS),
@@ -225,15 +228,17 @@ impl ExpiredItems {
             && let Some(next_entry) = queue.items.first_entry()
             && io.cluster.replication_factor_of(next_entry.key().table()) == replication_factor
         {
-            let (key, at_us) = next_entry.remove_entry();
-            items.insert(key, at_us);
+            let (key, expires_at_us) = next_entry.remove_entry();
+            items.insert(key, expires_at_us);
         }
         self.queued_count -= items.len();
-        // The remaining items wait until the other due partitions have had a turn.
+        // Move this partition behind the other due partitions, so that its remaining items do not
+        // starve them.
         queue.due_ms = now_ms;
         if queue.items.is_empty() {
             self.queues.remove(&partition);
-            self.last_batch_ms.retain(|_, at_ms| *at_ms + PARTITION_COOLDOWN_MS > now_ms);
+            self.last_batch_ms
+                .retain(|_, last_batch_ms| *last_batch_ms + PARTITION_COOLDOWN_MS > now_ms);
             self.last_batch_ms.insert(partition, now_ms);
         }
         Some((partition, replication_factor, items))
@@ -264,7 +269,7 @@ impl ExpiredItems {
             primaries: primaries(ring, partition, replication_factor).to_vec(),
             candidates,
             items: Vec::new(),
-            votes: Vec::new(),
+            vote_counts: Vec::new(),
             pending_nodes: BTreeSet::new(),
             is_removing: false,
             started_ms: now_ms,
@@ -275,8 +280,8 @@ impl ExpiredItems {
         io.store(Job::ExpiryBatch(batch_id), request);
     }
 
-    /// Reschedules items whose expiry vote failed or could not be held. Applies only to tables with
-    /// a change feed.
+    /// Schedules another removal attempt for items whose expiry the replicas did not confirm. Skips
+    /// tables without a change feed.
     fn schedule_retry(
         &mut self,
         io: &Io<'_>,
@@ -289,8 +294,8 @@ impl ExpiredItems {
         }
     }
 
-    /// Handles the local read of a batch: casts this node's vote and requests votes from the other
-    /// replicas.
+    /// Handles the local rows of a batch of expiry candidates: checks which items have expired, and
+    /// asks the other replicas to confirm.
     pub fn on_rows(&mut self, io: &mut Io<'_>, batch_id: u64, reply: StoreResult) {
         let now_us = io.cluster_time_us();
         let Some(batch) = self.batch.as_mut().filter(|batch| batch.batch_id == batch_id) else {
@@ -319,9 +324,10 @@ impl ExpiredItems {
         );
         for (key, set) in rows {
             if io.cluster.is_expired(&key, &set, now_us) && set.has_versions() {
-                // This node votes by its local wall clock, not by the cluster time.
+                // Cast this node's expiry vote by its own wall clock, not by the shared cluster
+                // time, so that the votes are independent.
                 let expired_locally = io.cluster.is_expired(&key, &set, io.now.wall_us);
-                batch.votes.push(usize::from(expired_locally));
+                batch.vote_counts.push(usize::from(expired_locally));
                 let item = (key, set.hash(), set.without_versions());
                 batch.items.push(item);
             }
@@ -363,7 +369,7 @@ impl ExpiredItems {
             (batch.is_removing, response)
         {
             for index in matching_indexes {
-                if let Some(votes) = batch.votes.get_mut(index as usize) {
+                if let Some(votes) = batch.vote_counts.get_mut(index as usize) {
                     *votes += 1;
                 }
             }
@@ -383,8 +389,9 @@ impl ExpiredItems {
         }
     }
 
-    /// Ends the batch's current phase. After the vote, sends the removal request for items that won
-    /// a majority; otherwise starts the next batch.
+    /// Ends the voting or removal phase of the current expiry batch. After voting, requests the
+    /// removal of the items that a majority of replicas consider expired. If nothing is left to
+    /// remove, starts the next batch.
     fn finish_phase(&mut self, io: &mut Io<'_>) {
         let Some(mut batch) = self.batch.take() else {
             return;
@@ -395,7 +402,7 @@ impl ExpiredItems {
             batch.primaries.len() / 2 + 1
         };
         if !batch.is_removing {
-            let votes = std::mem::take(&mut batch.votes).into_iter();
+            let votes = std::mem::take(&mut batch.vote_counts).into_iter();
             let items = std::mem::take(&mut batch.items).into_iter();
             let (votes, unconfirmed_items): (Vec<_>, Vec<_>) =
                 items.zip(votes).partition(|(_, votes)| *votes >= quorum);

@@ -21,7 +21,7 @@ pub(crate) struct HintedHandoff {
     scheduler: HintScheduler,
     last_poll_ms: u64,
     /// Whether hints are ready for delivery, but are delayed by the throttling of background work.
-    awaits_budget: bool,
+    is_throttled: bool,
     /// Number of outstanding store requests to delete hints.
     deletes_in_flight: usize,
     /// Whether the hint counts have been loaded from the store.
@@ -32,13 +32,13 @@ pub(crate) struct HintedHandoff {
 
 impl HintedHandoff {
     /// Returns the approximate number of hints held for `node`.
-    pub fn count_for(&self, node: NodeId) -> u64 {
+    pub fn hint_count_for(&self, node: NodeId) -> u64 {
         self.scheduler.hint_count(node)
     }
 
     /// Returns the approximate total number of hints held.
-    pub fn total(&self) -> u64 {
-        self.scheduler.total()
+    pub fn total_hint_count(&self) -> u64 {
+        self.scheduler.total_hint_count()
     }
 
     /// Returns how long the hint backlog has been continuously non-empty, in milliseconds.
@@ -50,7 +50,7 @@ impl HintedHandoff {
     /// Records that one new hint was stored for each of `targets`.
     pub fn on_hints_stored(&mut self, io: &mut Io<'_>, targets: &[NodeId]) {
         io.counters.hints_stored += targets.len() as u64;
-        self.scheduler.on_added(targets);
+        self.scheduler.on_hints_added(targets);
     }
 
     /// Resumes hint delivery to a node that came back up.
@@ -64,14 +64,13 @@ impl HintedHandoff {
         self.counts_loaded = false;
     }
 
-    /// Drives hint delivery. Returns true once per polling interval, when it checks for deliverable
-    /// hints.
+    /// Drives hint delivery. Returns true if this tick started a new hint polling interval.
     pub fn tick(&mut self, io: &mut Io<'_>) -> bool {
         let now_ms = io.now.monotonic_ms;
         let poll_due = now_ms >= self.last_poll_ms + HINT_INTERVAL_MS;
         if poll_due {
             self.last_poll_ms = now_ms;
-            self.backlog_since_ms = match self.total() {
+            self.backlog_since_ms = match self.total_hint_count() {
                 0 => None,
                 _ => self.backlog_since_ms.or(Some(now_ms)),
             };
@@ -79,8 +78,8 @@ impl HintedHandoff {
                 self.request_counts(io);
             }
         }
-        if poll_due || self.awaits_budget {
-            self.deliver(io);
+        if poll_due || self.is_throttled {
+            self.start_due_deliveries(io);
         }
         self.finish_batches(io);
         poll_due
@@ -96,20 +95,20 @@ impl HintedHandoff {
     pub fn on_counts_loaded(&mut self, reply: StoreResult) {
         if let Ok(StoreReply::HintCounts(counts)) = reply {
             self.counts_loaded = true;
-            self.scheduler.on_counts(&counts);
+            self.scheduler.set_initial_counts(&counts);
         }
     }
 
     /// Loads the next batch of hints for every live target. Under client load, loads for one target
     /// at a time and only if the budget allows it.
-    fn deliver(&mut self, io: &mut Io<'_>) {
+    fn start_due_deliveries(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        self.awaits_budget = false;
-        if self.scheduler.total() == 0 {
+        self.is_throttled = false;
+        if self.scheduler.total_hint_count() == 0 {
             return;
         }
         if !io.budget.may_start_step(BackgroundTask::HintedHandoff, now_ms) {
-            self.awaits_budget = true;
+            self.is_throttled = true;
             return;
         }
         let membership = &io.cluster.membership;
@@ -121,7 +120,7 @@ impl HintedHandoff {
         });
         // Try again on the next tick if `max_targets` was reached, since more nodes may have hints
         // due.
-        self.awaits_budget = !due_targets.is_empty() && due_targets.len() == max_targets;
+        self.is_throttled = !due_targets.is_empty() && due_targets.len() == max_targets;
         for target in due_targets {
             io.budget.start_step(BackgroundTask::HintedHandoff, now_ms);
             let request = StoreRequest::ReadHints { target, limit: HINT_BATCH_SIZE };
@@ -142,14 +141,18 @@ impl HintedHandoff {
         if io.cluster.membership.is_removed(target) {
             // Discard the hints of a removed node. The new primaries get the items by partition
             // transfer, and any rows left here are handed off as misplaced.
-            hints.iter_mut().for_each(|hint| hint.row = None);
+            hints.iter_mut().for_each(|hint_id| hint_id.row = None);
         }
         let obsolete_hints = self.scheduler.on_loaded(target, &hints);
         self.delete_hints(io, obsolete_hints);
-        for Hint { id: hint, partition, key, row } in hints {
+        for Hint { id: hint_id, partition, key, row } in hints {
             let Some(row) = row else { continue };
-            let delivered_hint =
-                DeliveredHint { id: hint, partition, key: key.clone(), hash: Some(row.set.hash()) };
+            let delivered_hint = DeliveredHint {
+                id: hint_id,
+                partition,
+                key: key.clone(),
+                hash: Some(row.set.hash()),
+            };
             if is_planted(PlantedBug::HintDroppedEarly) {
                 self.delete_hints(io, vec![delivered_hint.clone()]);
             }
@@ -187,8 +190,8 @@ impl HintedHandoff {
         self.scheduler.on_failed(target, Some(delivered_hint.id));
     }
 
-    /// Deletes the delivered hints of finished batches. The next batch is loaded once the store has
-    /// deleted them.
+    /// Deletes the delivered hints of finished batches. The next batch is loaded once the deletion
+    /// completes.
     fn finish_batches(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         for (started_ms, delivered_hints) in self.scheduler.take_finished_batches(now_ms) {
@@ -198,8 +201,8 @@ impl HintedHandoff {
         }
     }
 
-    /// Deletes hints from the store. If this node is not a primary of the item in any layout that
-    /// receives writes, the row is deleted with its last hint.
+    /// Deletes hints from the store. Also deletes a row together with its last hint, unless this
+    /// node is a primary for the item in an active partition layout.
     fn delete_hints(&mut self, io: &mut Io<'_>, delivered_hints: Vec<DeliveredHint>) {
         let mut hints_by_file = BTreeMap::<u32, Vec<_>>::new();
         for DeliveredHint { id, partition, key, hash } in delivered_hints {
@@ -221,7 +224,7 @@ impl HintedHandoff {
     pub fn on_hints_deleted(&mut self, io: &mut Io<'_>) {
         self.deletes_in_flight -= 1;
         if self.deletes_in_flight == 0 {
-            self.deliver(io);
+            self.start_due_deliveries(io);
         }
     }
 }

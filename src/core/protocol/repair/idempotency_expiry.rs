@@ -1,8 +1,8 @@
-//! Periodically makes the store delete old evicted idempotency keys; see
+//! Periodically deletes old idempotency keys that were evicted from their items' rows; see
 //! [`evicted_keys`](kinfold_causality::evicted_keys).
 //!
-//! Guarantees: a key is kept for the retention period defined there, measured in this node's
-//! uptime.
+//! Guarantees: an evicted idempotency key is kept for the full retention time, measured in this
+//! node's uptime.
 
 use kinfold_causality::evicted_keys::{RETENTION_MS, RETENTION_PERIODS};
 

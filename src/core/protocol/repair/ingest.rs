@@ -23,8 +23,8 @@ use crate::replica::Mutation;
 
 /// Rows stored per batch under client load. One such commit delays client commits by 1 to 2 ms.
 const INGEST_BATCH_ROWS: usize = 64;
-/// Rows stored per batch if none has a value. Such rows are expiry tombstones, which arrive in
-/// batches of hundreds.
+/// Number of rows stored per batch when the batch holds only tombstones of expired items, which are
+/// small and arrive by the hundreds.
 const INGEST_BATCH_EMPTY_ROWS: usize = 256;
 /// Soft limit on value bytes stored per batch. The last row may exceed it.
 const INGEST_BATCH_BYTES: u64 = 64 << 10;
@@ -68,12 +68,14 @@ impl IngestQueue {
     /// Returns whether a row of `partition` received at or before `cutoff_ms` may not be stored
     /// yet.
     pub fn has_rows_received_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
-        let is_old = |row: &QueuedRow| row.partition == partition && row.received_ms <= cutoff_ms;
-        self.queue.iter().any(is_old)
+        let was_received_by_cutoff =
+            |row: &QueuedRow| row.partition == partition && row.received_ms <= cutoff_ms;
+        self.queue.iter().any(was_received_by_cutoff)
             || (self.writes_in_flight > 0 && self.batch_received_ms <= cutoff_ms)
     }
 
-    /// Discards the queued rows of a source that no longer needs them stored.
+    /// Discards the queued rows that came from `source`, for example after an anti-entropy session
+    /// has ended.
     pub fn discard_from(&mut self, source: RowSource) {
         self.queue.retain(|row| row.source != source);
     }
@@ -140,7 +142,8 @@ impl IngestQueue {
         }
     }
 
-    /// Handles the result of writing one row, and forwards it to the row's source.
+    /// Handles the result of writing one row, and reports the result to the session or peer request
+    /// that supplied the row.
     pub fn on_stored(&mut self, io: &mut Io<'_>, source: RowSource, reply: StoreResult) {
         debug_assert!(self.writes_in_flight > 0, "store reply without a write in flight");
         self.writes_in_flight = self.writes_in_flight.saturating_sub(1);
@@ -180,14 +183,14 @@ mod tests {
     use crate::io::tests::test_node::TestNode;
 
     const ROW_COUNT: usize = 3 * INGEST_BATCH_ROWS;
-    const PEER: RowSource = RowSource::PeerRequest(1);
+    const PEER_ROW_SOURCE: RowSource = RowSource::PeerRequest(1);
 
-    fn rows(value_bytes: usize) -> Vec<(ItemKey, SiblingSet)> {
-        let row = |number: usize| {
-            let key = format!("brought{number}");
+    fn sample_rows(value_bytes: usize) -> Vec<(ItemKey, SiblingSet)> {
+        let build_row = |row_index: usize| {
+            let key = format!("brought{row_index}");
             let node = NodeId::from_name("b");
             let epoch = Epoch(7);
-            let dot = Dot { actor: Actor { node, epoch }, counter: number as u64 + 1 };
+            let dot = Dot { actor: Actor { node, epoch }, counter: row_index as u64 + 1 };
             let version = Version {
                 value: Some(Bytes::from(vec![0; value_bytes])),
                 content_type: "a/b".into(),
@@ -199,7 +202,7 @@ mod tests {
             let set = SiblingSet::delta(&Context::new(), dot, version);
             (ItemKey::new(table, key.as_bytes(), None), set)
         };
-        (0..ROW_COUNT).map(row).collect()
+        (0..ROW_COUNT).map(build_row).collect()
     }
 
     /// Completes all pending store requests with a disk-full error, and returns their number.
@@ -217,13 +220,14 @@ mod tests {
     #[test]
     fn idle_node_stores_rows_immediately() {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
-        ingest.enqueue(&mut node.io(), PEER, Partition(1), rows(10));
+        ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), sample_rows(10));
         assert!(!ingest.is_idle());
         assert_eq!(complete_store_requests(&mut node, &mut ingest), ROW_COUNT);
         assert!(ingest.is_idle());
         let notifications = node.take_internal_events();
-        let is_notification =
-            |event: &InternalEvent| matches!(event, InternalEvent::RowIngested(PEER, Err(_)));
+        let is_notification = |event: &InternalEvent| {
+            matches!(event, InternalEvent::RowIngested(PEER_ROW_SOURCE, Err(_)))
+        };
         assert_eq!(
             notifications.iter().filter(|event| is_notification(event)).count(),
             ROW_COUNT,
@@ -236,7 +240,7 @@ mod tests {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         node.simulate_client_load();
         node.node_state.budget.set_percent(5);
-        ingest.enqueue(&mut node.io(), PEER, Partition(1), rows(10));
+        ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), sample_rows(10));
         let started_ms = node.node_state.now.monotonic_ms;
         let mut batch_sizes = Vec::new();
         while !ingest.is_idle() {
@@ -261,14 +265,14 @@ mod tests {
     fn empty_rows_use_larger_batches_under_load() {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         node.simulate_client_load();
-        let empty_row = |number: usize| {
-            let (key, set) = rows(10).swap_remove(number % ROW_COUNT);
-            let name = format!("{key:?}{number}");
+        let empty_row = |row_index: usize| {
+            let (key, set) = sample_rows(10).swap_remove(row_index % ROW_COUNT);
+            let name = format!("{key:?}{row_index}");
             let key = ItemKey::new(key.table(), name.as_bytes(), None);
             (key, set.without_versions())
         };
         let empty_rows = (0..2 * INGEST_BATCH_EMPTY_ROWS).map(empty_row).collect();
-        ingest.enqueue(&mut node.io(), PEER, Partition(1), empty_rows);
+        ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), empty_rows);
         assert_eq!(node.take_store_requests().len(), INGEST_BATCH_EMPTY_ROWS);
     }
 
@@ -276,8 +280,8 @@ mod tests {
     fn large_rows_use_smaller_batches_under_load() {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         node.simulate_client_load();
-        let large_rows = rows(INGEST_BATCH_BYTES as usize / 4);
-        ingest.enqueue(&mut node.io(), PEER, Partition(1), large_rows);
+        let large_rows = sample_rows(INGEST_BATCH_BYTES as usize / 4);
+        ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), large_rows);
         assert_eq!(node.take_store_requests().len(), 4);
     }
 
@@ -286,7 +290,7 @@ mod tests {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         node.simulate_client_load();
         let batch_received_ms = node.node_state.now.monotonic_ms;
-        ingest.enqueue(&mut node.io(), PEER, Partition(1), rows(10));
+        ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), sample_rows(10));
         assert!(ingest.has_rows_received_by(Partition(1), batch_received_ms));
         assert!(!ingest.has_rows_received_by(Partition(1), batch_received_ms - 1));
         // In-flight writes block tombstone GC in every partition, because only queued rows are
@@ -303,8 +307,8 @@ mod tests {
         node.simulate_client_load();
         let (ended_session, active_session) =
             (RowSource::Session(SessionId(1)), RowSource::Session(SessionId(2)));
-        ingest.enqueue(&mut node.io(), active_session, Partition(1), rows(10));
-        ingest.enqueue(&mut node.io(), ended_session, Partition(1), rows(10));
+        ingest.enqueue(&mut node.io(), active_session, Partition(1), sample_rows(10));
+        ingest.enqueue(&mut node.io(), ended_session, Partition(1), sample_rows(10));
         ingest.discard_from(ended_session);
         assert_eq!(ingest.queue.len(), ROW_COUNT - INGEST_BATCH_ROWS);
         assert!(ingest.queue.iter().all(|row| row.source == active_session));

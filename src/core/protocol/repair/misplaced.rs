@@ -45,13 +45,14 @@ enum HandoffStage {
 struct PartitionHandoff {
     partition: Partition,
     replication_factor: ReplicationFactor,
-    /// The primaries that have not confirmed the batch yet. The front one is being contacted.
+    /// The primaries that have not yet confirmed that they store the current batch. The first in
+    /// the queue is being contacted.
     pending_primaries: VecDeque<NodeId>,
     cursor: Option<ItemKey>,
     /// Whether the current batch of misplaced items is the partition's last.
     is_last_batch: bool,
     items: Vec<(ItemKey, StateHash)>,
-    /// Item keys for which the primary being contacted lacks this node's state.
+    /// Keys of the items that are missing or outdated on the primary being contacted.
     missing_keys: Vec<ItemKey>,
     stage: HandoffStage,
     /// Id of the handoff's outstanding store or peer request. Responses with an earlier id are
@@ -69,7 +70,7 @@ pub(crate) fn count_misplaced_items(cluster: &ClusterView, trees: &MerkleTrees) 
         .filter(|(partition, replication_factor, _)| {
             cluster.is_misplaced(*partition, *replication_factor)
         })
-        .map(|(_, _, items)| items)
+        .map(|(_, _, item_count)| item_count)
         .sum()
 }
 
@@ -113,7 +114,7 @@ impl MisplacedHandoff {
         let now_ms = io.now.monotonic_ms;
         if let Some(handoff) = &self.handoff {
             if now_ms >= handoff.deadline_ms {
-                self.stop(io);
+                self.end_handoff(io);
             }
             return;
         }
@@ -143,11 +144,11 @@ impl MisplacedHandoff {
             self.not_before_ms = now_ms;
             return;
         }
-        let next = candidates
+        let next_candidate = candidates
             .iter()
             .find(|candidate| Some(**candidate) > self.last_attempted_tree)
             .or_else(|| candidates.first());
-        let Some(&(partition, replication_factor)) = next else {
+        let Some(&(partition, replication_factor)) = next_candidate else {
             return;
         };
         self.last_attempted_tree = Some((partition, replication_factor));
@@ -168,14 +169,14 @@ impl MisplacedHandoff {
     }
 
     /// Ends the current handoff. A later handoff picks up any remaining rows.
-    fn stop(&mut self, io: &Io<'_>) {
+    fn end_handoff(&mut self, io: &Io<'_>) {
         self.handoff = None;
         self.not_before_ms = io.now.monotonic_ms + POLL_INTERVAL_MS;
     }
 
     /// Moves the handoff to `stage`, with a new id and deadline for that stage's request. Returns
     /// `None` if no handoff is in progress.
-    fn start_step(
+    fn enter_stage(
         &mut self,
         io: &mut Io<'_>,
         stage: HandoffStage,
@@ -197,7 +198,7 @@ impl MisplacedHandoff {
     }
 
     fn list_next_batch(&mut self, io: &mut Io<'_>) {
-        let Some((step_id, handoff)) = self.start_step(io, HandoffStage::ListItems) else {
+        let Some((step_id, handoff)) = self.enter_stage(io, HandoffStage::ListItems) else {
             return;
         };
         let request = StoreRequest::ScanLeaves {
@@ -220,11 +221,11 @@ impl MisplacedHandoff {
             started_ms: deadline_ms - RESPONSE_TIMEOUT_MS,
             now_ms: io.now.monotonic_ms,
         };
-        let (items, bytes) = match &reply {
+        let (item_count, bytes) = match &reply {
             Ok(reply) => reply.rows_and_bytes(),
             Err(_) => (0, 0),
         };
-        io.budget.finish_step(BackgroundTask::MisplacedHandoff, items, bytes, timing);
+        io.budget.finish_step(BackgroundTask::MisplacedHandoff, item_count, bytes, timing);
         match (stage, reply) {
             (HandoffStage::ListItems, Ok(StoreReply::Leaves { leaves, done })) => {
                 self.on_batch_listed(io, leaves, done);
@@ -236,17 +237,22 @@ impl MisplacedHandoff {
                 io.counters.misplaced_rows_moved += deleted_rows.len() as u64;
                 self.finish_batch(io);
             }
-            (_, _) => self.stop(io),
+            (_, _) => self.end_handoff(io),
         }
     }
 
-    fn on_batch_listed(&mut self, io: &mut Io<'_>, leaves: Vec<MerkleLeaf>, done: bool) {
+    fn on_batch_listed(
+        &mut self,
+        io: &mut Io<'_>,
+        leaves: Vec<MerkleLeaf>,
+        is_scan_complete: bool,
+    ) {
         let Some(mut handoff) = self.handoff.take() else {
             return;
         };
         let cluster = io.cluster;
         handoff.cursor = leaves.last().map(|leaf| leaf.key.clone()).or(handoff.cursor);
-        handoff.is_last_batch = done;
+        handoff.is_last_batch = is_scan_complete;
         if leaves.iter().any(|leaf| leaf.hash.is_none()) {
             // Request a partition scrub to repair or delete the corrupt row, which cannot be handed
             // off.
@@ -272,17 +278,22 @@ impl MisplacedHandoff {
         match (is_batch_empty, is_last_batch) {
             (false, _) => self.query_next_primary(io),
             (true, false) => self.list_next_batch(io),
-            (true, true) => self.stop(io),
+            (true, true) => self.end_handoff(io),
         }
     }
 
     /// Sends the current primary the rows that it is missing.
-    fn push_rows(&mut self, io: &mut Io<'_>, rows: Vec<(ItemKey, SiblingSet)>, done: bool) {
+    fn push_rows(
+        &mut self,
+        io: &mut Io<'_>,
+        rows: Vec<(ItemKey, SiblingSet)>,
+        all_keys_read: bool,
+    ) {
         let Some(handoff) = &mut self.handoff else {
             return;
         };
         match rows.last() {
-            Some((last_key, _)) if !done => {
+            Some((last_key, _)) if !all_keys_read => {
                 let last_read_index = handoff.missing_keys.iter().position(|key| key == last_key);
                 handoff
                     .missing_keys
@@ -294,12 +305,12 @@ impl MisplacedHandoff {
             return self.on_primary_confirmed(io);
         }
         let Some(&primary) = handoff.pending_primaries.front() else {
-            return self.stop(io);
+            return self.end_handoff(io);
         };
         handoff.bytes_sent += estimate_rows_bytes(&rows);
         let partition = handoff.partition;
         io.counters.rows_sent += rows.len() as u64;
-        if let Some((step_id, _)) = self.start_step(io, HandoffStage::PushRows) {
+        if let Some((step_id, _)) = self.enter_stage(io, HandoffStage::PushRows) {
             let request = AntiEntropyRequest::PushRows { partition, rows };
             io.send_request(primary, AntiEntropyCaller::MisplacedHandoff(step_id), request);
         }
@@ -313,7 +324,7 @@ impl MisplacedHandoff {
         };
         let delay_ms = std::mem::take(&mut handoff.bytes_sent) * 1000 / SESSION_BYTES_PER_SECOND;
         if handoff.is_last_batch {
-            self.stop(io);
+            self.end_handoff(io);
             self.not_before_ms = now_ms + delay_ms;
         } else if delay_ms > 0
             || !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms)
@@ -336,7 +347,7 @@ impl MisplacedHandoff {
         let skip_confirmation = is_planted(PlantedBug::MisplacedRowDroppedEarly);
         let primary = handoff.pending_primaries.front().copied().filter(|_| !skip_confirmation);
         let stage = primary.map_or(HandoffStage::DeleteRows, |_| HandoffStage::QueryPrimary);
-        let Some((step_id, _)) = self.start_step(io, stage) else {
+        let Some((step_id, _)) = self.enter_stage(io, stage) else {
             return;
         };
         match primary {
@@ -365,7 +376,7 @@ impl MisplacedHandoff {
             return self.on_primary_confirmed(io);
         }
         let max_bytes = io.budget.batch_bytes();
-        let Some((step_id, handoff)) = self.start_step(io, HandoffStage::ReadRows) else {
+        let Some((step_id, handoff)) = self.enter_stage(io, HandoffStage::ReadRows) else {
             return;
         };
         let request = StoreRequest::ReadMany {
@@ -383,8 +394,11 @@ impl MisplacedHandoff {
             return;
         };
         match (stage, response) {
-            (HandoffStage::QueryPrimary, Ok(AntiEntropyResponse::MissingItems(indexes))) => {
-                handoff.missing_keys = indexes
+            (
+                HandoffStage::QueryPrimary,
+                Ok(AntiEntropyResponse::MissingItems(missing_indexes)),
+            ) => {
+                handoff.missing_keys = missing_indexes
                     .into_iter()
                     .filter_map(|index| handoff.items.get(index as usize))
                     .map(|(key, _)| key.clone())
@@ -394,14 +408,14 @@ impl MisplacedHandoff {
             (HandoffStage::PushRows, Ok(AntiEntropyResponse::PushAck)) => {
                 self.read_missing_rows(io)
             }
-            _ => self.stop(io),
+            _ => self.end_handoff(io),
         }
     }
 
     /// Aborts the handoff after its outstanding peer request, or the response, was lost.
     pub fn on_lost(&mut self, io: &mut Io<'_>, step_id: u64) {
         if self.stage(step_id).is_some() {
-            self.stop(io);
+            self.end_handoff(io);
         }
     }
 }

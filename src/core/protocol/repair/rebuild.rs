@@ -65,11 +65,12 @@ pub(crate) struct SyncedLayout {
 #[derive(Default)]
 pub(crate) struct Rebuild {
     /// Version of the partition layout whose data this node is fetching, if any.
-    version: Option<u64>,
+    layout_version: Option<u64>,
     tasks: BTreeMap<SyncTarget, RebuildTask>,
     /// Number of rebuild tasks originally planned per source peer, for progress reporting.
     task_totals: BTreeMap<NodeId, u64>,
-    /// Partitions with corrupt rows that have been synced with every other primary.
+    /// Partitions whose corrupt rows this node has already tried to repair from every other
+    /// primary.
     repair_attempted_partitions: BTreeSet<Partition>,
     /// Whether the layout's tasks changed since the last call to
     /// [`Rebuild::take_incomplete_partitions`].
@@ -77,7 +78,8 @@ pub(crate) struct Rebuild {
 }
 
 impl Rebuild {
-    /// Returns the progress of the layout sync, per source peer.
+    /// Returns, for each source peer, the progress of fetching the partitions assigned to this
+    /// node.
     pub fn transfers(&self) -> Vec<TransferProgress> {
         let pending_count = |peer: NodeId| {
             let tasks = self.tasks.iter();
@@ -95,20 +97,21 @@ impl Rebuild {
             .collect()
     }
 
-    /// Returns the partitions that are still missing data for the layout. Returns `None` if nothing
-    /// changed since the last call, and `Some(None)` if the set is not known.
+    /// Returns the partitions assigned to this node whose data has not fully arrived. Returns
+    /// `None` if nothing changed since the last call, and `Some(None)` if these partitions are
+    /// unknown.
     pub fn take_incomplete_partitions(&mut self) -> Option<Option<BTreeSet<Partition>>> {
         let incomplete_partitions = || {
             let tasks = self.tasks.iter().filter(|(_, task)| task.is_layout_sync);
             tasks.map(|(sync_target, _)| sync_target.partition).collect()
         };
         std::mem::take(&mut self.layout_tasks_changed)
-            .then(|| self.version.map(|_| incomplete_partitions()))
+            .then(|| self.layout_version.map(|_| incomplete_partitions()))
     }
 
     /// Handles the result of syncing a Merkle tree with a peer. `started_ms` is when the successful
     /// comparison started, or `None` if it failed.
-    pub fn on_compared(
+    pub fn on_tree_sync_finished(
         &mut self,
         io: &mut Io<'_>,
         sync_target: SyncTarget,
@@ -129,8 +132,8 @@ impl Rebuild {
         let is_layout_sync = task.is_layout_sync;
         self.remove_task(sync_target);
         let partition = sync_target.partition;
-        let is_pending_repair = |(other, task): (&SyncTarget, &RebuildTask)| {
-            other.partition == partition && !task.is_layout_sync
+        let is_pending_repair = |(other_target, task): (&SyncTarget, &RebuildTask)| {
+            other_target.partition == partition && !task.is_layout_sync
         };
         if !is_layout_sync
             && !self.tasks.iter().any(is_pending_repair)
@@ -146,10 +149,15 @@ impl Rebuild {
         self.layout_tasks_changed |= task.is_some_and(|task| task.is_layout_sync);
     }
 
-    /// Schedules repair from the other primaries for the corrupt rows found by a full partition
-    /// scan. Deletes a row if no other primary has it or this node is not its primary, because a
-    /// permanent read error would also block new writes to the item.
-    pub fn on_corrupt_rows(&mut self, io: &mut Io<'_>, partition: Partition, rows: Vec<ItemKey>) {
+    /// Schedules the repair of corrupt rows from the other primaries. A corrupt row is deleted
+    /// instead if no other primary has a copy or if this node is not a primary for the item.
+    /// Keeping such a row would block all writes to the item.
+    pub fn on_corrupt_rows(
+        &mut self,
+        io: &mut Io<'_>,
+        partition: Partition,
+        corrupt_keys: Vec<ItemKey>,
+    ) {
         let all_peers_tried = self.repair_attempted_partitions.remove(&partition);
         let cluster = io.cluster;
         let is_unrecoverable = |key: &ItemKey| {
@@ -159,7 +167,7 @@ impl Rebuild {
             all_peers_tried || !is_owned
         };
         let (unrecoverable_keys, repairable_keys): (Vec<_>, Vec<_>) =
-            rows.into_iter().partition(is_unrecoverable);
+            corrupt_keys.into_iter().partition(is_unrecoverable);
         if !repairable_keys.is_empty() {
             self.schedule_repair(io, partition);
         }
@@ -188,24 +196,24 @@ impl Rebuild {
         }
     }
 
-    /// Advances the rebuild. Returns the layout once all of its data has arrived, and `None`
-    /// otherwise.
+    /// Advances the fetching of this node's missing data. Returns the partition layout once all
+    /// data that the layout assigns to this node has arrived, and `None` until then.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) -> Option<SyncedLayout> {
         if let Some(version) = io.cluster.membership.version_to_sync()
-            && self.version != Some(version)
+            && self.layout_version != Some(version)
         {
             self.plan_layout_tasks(io, version);
         }
-        if self.tasks.is_empty() && self.version.is_none() {
+        if self.tasks.is_empty() && self.layout_version.is_none() {
             return None;
         }
         self.drop_unowned_tasks(io);
         self.drop_dead_sources(io);
         self.start_comparisons(io, trees);
-        if self.version.is_none() || self.tasks.values().any(|task| task.is_layout_sync) {
+        if self.layout_version.is_none() || self.tasks.values().any(|task| task.is_layout_sync) {
             return None;
         }
-        let version = self.version.take()?;
+        let version = self.layout_version.take()?;
         self.task_totals.clear();
         self.layout_tasks_changed = true;
         let layout = io.cluster.ring()?.layout();
@@ -214,18 +222,18 @@ impl Rebuild {
 
     /// Creates a task for each partition that the layout requires this node to fetch, and each
     /// source peer.
-    fn plan_layout_tasks(&mut self, io: &Io<'_>, version: u64) {
+    fn plan_layout_tasks(&mut self, io: &Io<'_>, layout_version: u64) {
         let cluster = io.cluster;
         let (Some(newest_ring), Some(read_ring)) = (cluster.ring(), cluster.read_ring()) else {
             return;
         };
-        if newest_ring.layout().version() != version {
+        if newest_ring.layout().version() != layout_version {
             return;
         }
-        let synced_version = cluster.membership.me().layout_synced;
+        let synced_version = cluster.membership.local_member().layout_synced;
         let mut rings = cluster.write_rings().iter();
         let synced_ring = rings.find(|ring| ring.layout().version() == synced_version);
-        self.version = Some(version);
+        self.layout_version = Some(layout_version);
         self.layout_tasks_changed = true;
         self.task_totals.clear();
         self.tasks.retain(|_, task| !task.is_layout_sync);
@@ -265,29 +273,32 @@ impl Rebuild {
         self.tasks.retain(|sync_target, task| task.is_layout_sync || owns_partition(sync_target));
     }
 
-    /// Cancels rebuild tasks whose source node was removed, or is down after another source
-    /// (possibly this node) has supplied the data. One source suffices because a quorum write is
-    /// stored on several replicas. The other source must have finished its transfer, not merely be
-    /// up, because sources may be down alternately.
+    /// Cancels the rebuild tasks of source nodes that were removed from the cluster.
+    ///
+    /// Also cancels the task of a source that is down, if another source (possibly this node) has
+    /// supplied the data. One source suffices because a quorum write is stored on several replicas.
+    /// That source must have finished its transfer, since a source that is merely up could still
+    /// fail.
     fn drop_dead_sources(&mut self, io: &Io<'_>) {
         let cluster = io.cluster;
         let Some(read_ring) = cluster.read_ring() else {
             return;
         };
-        let is_dead = |(sync_target, task): &(&SyncTarget, &RebuildTask)| {
-            let removed = cluster.membership.is_removed(sync_target.peer);
-            removed || task.is_layout_sync && !cluster.is_up(sync_target.peer)
+        let is_source_dead = |(sync_target, task): &(&SyncTarget, &RebuildTask)| {
+            let is_source_removed = cluster.membership.is_removed(sync_target.peer);
+            is_source_removed || task.is_layout_sync && !cluster.is_up(sync_target.peer)
         };
         let dead_targets: Vec<SyncTarget> =
-            self.tasks.iter().filter(is_dead).map(|(sync_target, _)| *sync_target).collect();
+            self.tasks.iter().filter(is_source_dead).map(|(sync_target, _)| *sync_target).collect();
         for sync_target in dead_targets {
             let sources =
                 primaries(read_ring, sync_target.partition, sync_target.replication_factor);
             let is_synced = cluster.membership.is_synced_for_reads();
             let has_transferred = |node: NodeId| {
-                let other =
+                let other_target =
                     SyncTarget::new(node, sync_target.partition, sync_target.replication_factor);
-                let is_pending = self.tasks.get(&other).is_some_and(|task| task.is_layout_sync);
+                let is_pending =
+                    self.tasks.get(&other_target).is_some_and(|task| task.is_layout_sync);
                 !is_pending && !cluster.membership.is_removed(node)
             };
             let has_other_source = sources

@@ -45,7 +45,8 @@ use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 const REQUIRED_VOTES: u32 = 3;
 /// Maximum number of tombstones per GC vote request: about 25 KB with typical item keys.
 const GC_BATCH_SIZE: usize = 512;
-/// Maximum number of batches queued for a vote. Partitions that overflow the queue are rescanned.
+/// Maximum number of tombstone batches queued for a GC vote. Partitions whose tombstones do not fit
+/// are rescanned later.
 const MAX_QUEUED_BATCHES: usize = 256;
 
 /// A tombstone GC vote in progress, or the purge that follows the final vote.
@@ -54,9 +55,9 @@ struct GcRound {
     /// Identifies the round, so that responses for earlier rounds are ignored.
     round_id: u64,
     partition: Partition,
-    items: Vec<(ItemKey, StateHash)>,
-    /// The vote history shared by all tombstones in this round.
-    history: VoteHistory,
+    tombstones: Vec<(ItemKey, StateHash)>,
+    /// How many GC votes the tombstones in this round have already passed, and when.
+    vote_history: VoteHistory,
     /// The members that have not responded yet.
     pending_nodes: BTreeSet<NodeId>,
     primaries: Vec<NodeId>,
@@ -67,7 +68,8 @@ struct GcRound {
     deadline_ms: u64,
 }
 
-/// Tombstones of one partition that share a vote history and are due for the next vote.
+/// A batch of one partition's tombstones that have passed the same GC votes and are due for the
+/// next vote.
 type GcBatch = (Partition, ReplicationFactor, VoteHistory, Vec<(ItemKey, StateHash)>);
 
 /// Coordinates tombstone GC for the partitions whose first primary is this node.
@@ -99,11 +101,11 @@ impl TombstoneGc {
             Vec<(ItemKey, StateHash)>,
         > = BTreeMap::new();
         for leaf in leaves {
-            let (Some(hash), Some(deleted_us)) = (leaf.hash, leaf.deleted_at_us) else {
+            let (Some(hash), Some(deleted_at_us)) = (leaf.hash, leaf.deleted_at_us) else {
                 continue;
             };
             let replication_factor = io.cluster.replication_factor_of(leaf.key.table());
-            let age_us = now_us.saturating_sub(deleted_us);
+            let age_us = now_us.saturating_sub(deleted_at_us);
             let is_first_primary =
                 primaries(ring, partition, replication_factor).first() == Some(&io.me);
             if replication_factor == UNKNOWN_REPLICATION_FACTOR
@@ -120,21 +122,21 @@ impl TombstoneGc {
             if age_us < grace_ms.saturating_add(change_feed_delay_ms).saturating_mul(1000) {
                 continue;
             }
-            let history = self.votes.history_of(partition, hash);
-            let is_new = history.votes_passed == 0;
-            if (is_new && self.votes.is_full())
-                || (!is_new && now_ms < history.last_vote_ms.saturating_add(grace_ms))
+            let vote_history = self.votes.history_of(partition, hash);
+            let is_first_vote = vote_history.votes_passed == 0;
+            if (is_first_vote && self.votes.is_full())
+                || (!is_first_vote && now_ms < vote_history.last_vote_ms.saturating_add(grace_ms))
             {
                 continue;
             }
-            let batch = eligible_tombstones.entry((replication_factor, history)).or_default();
+            let batch = eligible_tombstones.entry((replication_factor, vote_history)).or_default();
             batch.push((leaf.key.clone(), hash));
         }
-        for ((replication_factor, history), items) in eligible_tombstones {
+        for ((replication_factor, vote_history), items) in eligible_tombstones {
             for items in items.chunks(GC_BATCH_SIZE) {
                 if self.queue.len() < MAX_QUEUED_BATCHES {
                     let eligible_tombstones =
-                        (partition, replication_factor, history, items.to_vec());
+                        (partition, replication_factor, vote_history, items.to_vec());
                     self.queue.push_back(eligible_tombstones);
                 } else {
                     self.overflowed_partitions.insert(partition);
@@ -143,8 +145,8 @@ impl TombstoneGc {
         }
     }
 
-    /// Times out the current round, starts the next vote and requests rescans of overflowed
-    /// partitions.
+    /// Times out the current tombstone GC round and starts the next vote. Also requests a rescan of
+    /// partitions whose tombstones did not fit in the queue.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let is_timed_out = |round: &GcRound| now_ms >= round.deadline_ms;
@@ -193,8 +195,8 @@ impl TombstoneGc {
             .collect();
         let now_ms = io.now.monotonic_ms;
         let skip_vote = is_planted(PlantedBug::TombstonesPurgedByAge);
-        let all_up = members.iter().all(|&node| cluster.is_up(node));
-        if items.is_empty() || primaries.first() != Some(&io.me) || !(all_up || skip_vote) {
+        let all_members_up = members.iter().all(|&node| cluster.is_up(node));
+        if items.is_empty() || primaries.first() != Some(&io.me) || !(all_members_up || skip_vote) {
             return;
         }
         let round_id = io.next_id();
@@ -202,8 +204,8 @@ impl TombstoneGc {
             round_id,
             partition,
             agreed_indexes: (0..items.len() as u32).collect(),
-            items: items.clone(),
-            history: VoteHistory {
+            tombstones: items.clone(),
+            vote_history: VoteHistory {
                 votes_passed: if skip_vote { REQUIRED_VOTES } else { history.votes_passed },
                 ..history
             },
@@ -215,7 +217,7 @@ impl TombstoneGc {
         if skip_vote {
             return self.finish_vote(io);
         }
-        let vote = AntiEntropyRequest::RequestGcVote {
+        let vote_request = AntiEntropyRequest::RequestGcVote {
             partition,
             class: replication_factor,
             layout_version: ring.layout().version(),
@@ -225,10 +227,11 @@ impl TombstoneGc {
             },
             items,
         };
-        send_to_voters(io, round_id, members, &vote);
+        send_to_voters(io, round_id, members, &vote_request);
     }
 
-    /// Handles a vote or a purge acknowledgement from a member, which may be this node.
+    /// Handles a cluster member's vote on purging tombstones, or its confirmation that they were
+    /// purged. The member may be this node.
     pub fn on_response(
         &mut self,
         io: &mut Io<'_>,
@@ -271,13 +274,13 @@ impl TombstoneGc {
         }
     }
 
-    /// Aborts the current round after an objection or timeout, and resets its tombstones' vote
-    /// history.
+    /// Aborts the current tombstone GC round after a no vote or a timeout. The round's tombstones
+    /// must pass all votes again.
     fn abort_round(&mut self) {
         let Some(round) = self.round.take() else {
             return;
         };
-        let state_hashes = round.items.iter().map(|(_, hash)| *hash);
+        let state_hashes = round.tombstones.iter().map(|(_, hash)| *hash);
         self.votes.remove(round.partition, state_hashes);
     }
 
@@ -289,16 +292,16 @@ impl TombstoneGc {
         };
         let now_ms = io.now.monotonic_ms;
         let partition = round.partition;
-        let state_hashes = round.items.iter().map(|(_, hash)| *hash);
+        let state_hashes = round.tombstones.iter().map(|(_, hash)| *hash);
         self.votes.remove(partition, state_hashes);
-        let items = round.items.into_iter().zip(0u32..);
+        let items = round.tombstones.into_iter().zip(0u32..);
         let agreed_items = items.filter(|(_, index)| round.agreed_indexes.contains(index));
         let confirmed_tombstones: Vec<_> = agreed_items.map(|(item, _)| item).collect();
         let history = VoteHistory {
-            votes_passed: round.history.votes_passed + 1,
-            first_vote_ms: match round.history.votes_passed {
+            votes_passed: round.vote_history.votes_passed + 1,
+            first_vote_ms: match round.vote_history.votes_passed {
                 0 => now_ms,
-                _ => round.history.first_vote_ms,
+                _ => round.vote_history.first_vote_ms,
             },
             last_vote_ms: now_ms,
         };
@@ -313,7 +316,7 @@ impl TombstoneGc {
         let voters: BTreeSet<NodeId> = round.primaries.iter().copied().collect();
         self.round = Some(GcRound {
             round_id,
-            items: confirmed_tombstones.clone(),
+            tombstones: confirmed_tombstones.clone(),
             pending_nodes: voters.clone(),
             agreed_indexes: BTreeSet::new(),
             is_purging: true,

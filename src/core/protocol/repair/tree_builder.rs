@@ -61,7 +61,7 @@ impl MerkleTreeBuilder {
     /// Picks up the ring's partition count and continues building trees.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         if let Some(ring) = io.cluster.ring() {
-            self.trees.set_partitions(ring.layout().partitions());
+            self.trees.set_partition_count(ring.layout().partitions());
         }
         self.request_leaves(io);
     }
@@ -78,11 +78,13 @@ impl MerkleTreeBuilder {
         if !io.budget.may_start_step(BackgroundTask::MerkleBuild, now_ms) {
             return;
         }
-        if let Some((partition, after)) = self.trees.next_request(now_ms, scrub_interval_ms) {
+        if let Some((partition, start_after_key)) =
+            self.trees.next_scan_request(now_ms, scrub_interval_ms)
+        {
             io.budget.start_step(BackgroundTask::MerkleBuild, now_ms);
             let request = StoreRequest::ScanLeaves {
                 partition,
-                after,
+                after: start_after_key,
                 limit: io.budget.step_size(LEAVES_PER_REQUEST, THROTTLED_LEAF_BATCH_SIZE),
             };
             self.request_started_ms = now_ms;

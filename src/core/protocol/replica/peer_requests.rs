@@ -29,8 +29,8 @@ use crate::repair::ingest::RowSource;
 use crate::scan::StoreScan;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
-/// Maximum number of pending peer requests that need the store, including deferred ones. Each holds
-/// up to `MAX_BATCH_BYTES` of values, plus the excess of its last row.
+/// Maximum number of peer requests that may be queued or waiting for the store. Each request holds
+/// at most `MAX_BATCH_BYTES` of values plus one row.
 pub const MAX_PENDING_REQUESTS: usize = 32;
 
 /// A gap this long between ticks means that the process was paused: stopped, swapped out or starved
@@ -137,7 +137,7 @@ fn matching_leaf_indexes(items: &[(ItemKey, StateHash)], leaves: &[MerkleLeaf]) 
 /// Serves requests from peers and tracks the pending ones.
 #[derive(Default)]
 pub(crate) struct PeerRequestHandler {
-    in_flight: BTreeMap<u64, PendingRequest>,
+    in_flight_requests: BTreeMap<u64, PendingRequest>,
     /// Peer requests queued until the background I/O budget lets them start.
     deferred_requests: VecDeque<(RequestSender, PendingOperation, StoreRequest)>,
     /// Number of pending requests that are scans or change feed reads, which have a separate limit.
@@ -159,18 +159,18 @@ impl PeerRequestHandler {
 
     /// Returns the number of pending requests, excluding scans and change feed reads.
     pub fn len(&self) -> usize {
-        self.in_flight.len() + self.deferred_requests.len() - self.pending_scans
+        self.in_flight_requests.len() + self.deferred_requests.len() - self.pending_scans
     }
 
-    /// Detects process pauses and starts deferred requests. A process that was paused may have
-    /// stale messages in its buffers, so it must object in tombstone GC votes.
+    /// Detects process pauses and starts throttled peer requests. After a pause, this node votes
+    /// against purging tombstones, because its buffers may hold stale writes.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         if now_ms > self.last_tick_ms + PAUSE_THRESHOLD_MS {
             self.unpaused_since_ms = now_ms;
         }
         self.last_tick_ms = now_ms;
-        self.start_deferred(io);
+        self.start_deferred_requests(io);
     }
 
     /// Handles a repair request from a peer.
@@ -186,8 +186,8 @@ impl PeerRequestHandler {
         peer_request: AntiEntropyRequest,
         has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
     ) {
-        let not_ready = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
-        let is_full = self.len() >= MAX_PENDING_REQUESTS && sender.0 != io.me;
+        let not_ready_error = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
+        let is_overloaded = self.len() >= MAX_PENDING_REQUESTS && sender.0 != io.me;
         match peer_request {
             AntiEntropyRequest::CompareRoots { width, roots, log_positions } => {
                 let response = changes::compare_roots(io, trees, width, &roots, log_positions);
@@ -210,7 +210,7 @@ impl PeerRequestHandler {
                     Some(differing_branches) => {
                         Ok(AntiEntropyResponse::DifferingBranches(differing_branches))
                     }
-                    None => not_ready("the replica is rebuilding its Merkle trees"),
+                    None => not_ready_error("the replica is rebuilding its Merkle trees"),
                 };
                 send_response(io, sender, response);
             }
@@ -220,10 +220,10 @@ impl PeerRequestHandler {
                 send_response(
                     io,
                     sender,
-                    not_ready("the replica's Merkle trees have a different width"),
+                    not_ready_error("the replica's Merkle trees have a different width"),
                 );
             }
-            _ if is_full => send_response(io, sender, Err(Rejection::Overloaded)),
+            _ if is_overloaded => send_response(io, sender, Err(Rejection::Overloaded)),
             AntiEntropyRequest::CompareLeaves {
                 partition,
                 class: replication_factor,
@@ -239,13 +239,18 @@ impl PeerRequestHandler {
                 };
                 let operation =
                     PendingOperation::CompareLeaves { replication_factor, partition, peer_leaves };
-                self.defer(io, sender, operation, request);
+                self.defer_request(io, sender, operation, request);
             }
             AntiEntropyRequest::PullRows { partition, class: replication_factor, after } => {
                 let max_bytes = io.budget.batch_bytes();
                 let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, max_bytes);
                 let request = StoreRequest::Scan { partition, scan };
-                self.defer(io, sender, PendingOperation::PullRows { replication_factor }, request);
+                self.defer_request(
+                    io,
+                    sender,
+                    PendingOperation::PullRows { replication_factor },
+                    request,
+                );
             }
             AntiEntropyRequest::PushRows { partition, rows } => {
                 self.ingest_rows(io, sender, partition, rows)
@@ -274,8 +279,8 @@ impl PeerRequestHandler {
                     layout_version,
                     since_first_vote_ms,
                 );
-                // The first GC vote checks only that all primaries hold the same tombstones, so it
-                // ignores the age of in-flight work.
+                // Check for old in-flight work only from the second tombstone GC vote on. The first
+                // vote just establishes that all primaries hold the same tombstones.
                 let cutoff_ms =
                     io.now.monotonic_ms.saturating_sub(io.repair_settings.tombstone_grace_ms);
                 let cutoff_ms = (since_first_vote_ms > 0).then_some(cutoff_ms);
@@ -302,7 +307,11 @@ impl PeerRequestHandler {
             AntiEntropyRequest::LegacyScan { partition, .. }
                 if !io.cluster.has_complete_replica(partition) =>
             {
-                send_response(io, sender, not_ready("the replica does not hold its data yet"));
+                send_response(
+                    io,
+                    sender,
+                    not_ready_error("the replica does not hold its data yet"),
+                );
             }
             AntiEntropyRequest::LegacyScan {
                 table,
@@ -323,8 +332,8 @@ impl PeerRequestHandler {
         }
     }
 
-    /// Queues a store request until the background budget allows it.
-    fn defer(
+    /// Queues a store request until the throttle on background work lets the request start.
+    fn defer_request(
         &mut self,
         io: &mut Io<'_>,
         sender: RequestSender,
@@ -332,11 +341,11 @@ impl PeerRequestHandler {
         request: StoreRequest,
     ) {
         self.deferred_requests.push_back((sender, operation, request));
-        self.start_deferred(io);
+        self.start_deferred_requests(io);
     }
 
-    /// Starts deferred requests as far as the background budget allows.
-    fn start_deferred(&mut self, io: &mut Io<'_>) {
+    /// Starts as many queued peer requests as the throttle on background work allows.
+    fn start_deferred_requests(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         // Start repair reads first, so that they do not queue behind expensive background scans.
         for background_task in [BackgroundTask::PeerRead, BackgroundTask::BackgroundScan] {
@@ -390,8 +399,8 @@ impl PeerRequestHandler {
     ) -> Option<bool> {
         let cluster = io.cluster;
         let ring = cluster.stable_ring()?;
-        // Vote no for an unknown replication factor: this node may hold rows of a table that is not
-        // in its catalog yet.
+        // Vote against purging tombstones if the replication factor is unknown: this node may hold
+        // rows of a table that is not in its catalog yet.
         if !cluster.replication_factors().contains(&replication_factor) {
             return None;
         }
@@ -413,7 +422,7 @@ impl PeerRequestHandler {
     ) -> u64 {
         let request_id = io.next_id();
         let pending_request = PendingRequest { sender, operation, started_ms: io.now.monotonic_ms };
-        self.in_flight.insert(request_id, pending_request);
+        self.in_flight_requests.insert(request_id, pending_request);
         request_id
     }
 
@@ -432,9 +441,10 @@ impl PeerRequestHandler {
         io.store(Job::ServePeerRequest(request_id), request);
     }
 
-    /// Handles the result of storing one pushed row, and responds after the last one.
+    /// Handles the result of storing one row that a peer pushed. Responds to the peer once all rows
+    /// of its request are processed.
     pub fn on_row_ingested(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
-        let Some(pending_request) = self.in_flight.get_mut(&request_id) else {
+        let Some(pending_request) = self.in_flight_requests.get_mut(&request_id) else {
             return;
         };
         let PendingOperation::StorePushedRows { rows_remaining, first_error } =
@@ -449,7 +459,7 @@ impl PeerRequestHandler {
                 .take()
                 .map_or(Ok(AntiEntropyResponse::PushAck), |e| Err(rejection_for(e)));
             let sender = pending_request.sender;
-            self.in_flight.remove(&request_id);
+            self.in_flight_requests.remove(&request_id);
             send_response(io, sender, response);
         }
     }
@@ -457,7 +467,7 @@ impl PeerRequestHandler {
     /// Continues a pending request with the store's reply: sends the response or issues the next
     /// store request.
     pub fn on_store_reply(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
-        let Some(pending_request) = self.in_flight.remove(&request_id) else {
+        let Some(pending_request) = self.in_flight_requests.remove(&request_id) else {
             return;
         };
         let PendingRequest { sender, operation, started_ms } = pending_request;
@@ -528,8 +538,8 @@ impl PeerRequestHandler {
                     cluster.replication_factor_of(key.table()) == replication_factor
                 });
                 io.counters.rows_sent += rows.len() as u64;
-                let next = last_key.filter(|_| !done);
-                AntiEntropyResponse::PulledRows { rows, next }
+                let next_cursor = last_key.filter(|_| !done);
+                AntiEntropyResponse::PulledRows { rows, next: next_cursor }
             }
             (PendingOperation::FindMissingItems { items }, Ok(reply)) => {
                 let LeafBatch { leaves, .. } = reply.into_payload();
@@ -608,15 +618,15 @@ fn read_leaves_request(
     partition: Partition,
     items: &[(ItemKey, StateHash)],
 ) -> StoreRequest {
-    let width = trees.width().max(merkle::MIN_WIDTH);
+    let tree_width = trees.width().max(merkle::MIN_WIDTH);
     let mut buckets: Vec<u32> =
-        items.iter().map(|(key, _)| merkle::bucket_of(key, width)).collect();
+        items.iter().map(|(key, _)| merkle::bucket_of(key, tree_width)).collect();
     buckets.sort_unstable();
     buckets.dedup();
     StoreRequest::ReadBucketLeaves {
         partition,
         buckets,
-        width,
+        width: tree_width,
         // Use a generous limit, because the buckets also contain unrelated items. An item beyond
         // the limit is reported as missing, which only costs a redundant transfer.
         limit: 8 * MAX_LEAVES_PER_MESSAGE,
@@ -629,14 +639,18 @@ fn legacy_scan_response(
     table: TableId,
     include_single_versions: bool,
     mut rows: Vec<(ItemKey, SiblingSet)>,
-    done: bool,
+    is_scan_complete: bool,
 ) -> AntiEntropyResponse {
-    let is_last_page = done || rows.iter().any(|(key, _)| key.table() > table);
+    let is_last_page = is_scan_complete || rows.iter().any(|(key, _)| key.table() > table);
     let last_key = rows.last().map(|(key, _)| key.clone());
     rows.retain(|(key, _)| key.table() == table);
-    let scanned = rows.len() as u64;
+    let rows_scanned = rows.len() as u64;
     rows.retain(|(_, set)| include_single_versions || set.len() > 1);
-    AntiEntropyResponse::LegacyScanRows { scanned, rows, next: last_key.filter(|_| !is_last_page) }
+    AntiEntropyResponse::LegacyScanRows {
+        scanned: rows_scanned,
+        rows,
+        next: last_key.filter(|_| !is_last_page),
+    }
 }
 
 fn vote_response(is_safe_to_purge: bool, matching_indexes: Vec<u32>) -> AntiEntropyResponse {

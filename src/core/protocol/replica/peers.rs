@@ -16,24 +16,24 @@ use crate::message::{Message, MessageId, ReadResponse, Rejection};
 /// but rejects reads, because a missing row may not have been copied yet.
 pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<Message> {
     let can_serve = io.cluster.membership.can_participate();
-    let not_ready = |reason: &str| Rejection::NotReady(reason.to_owned());
+    let not_ready_rejection = |reason: &str| Rejection::NotReady(reason.to_owned());
     match message {
         Message::Read { id, partition, .. }
             if !can_serve || !io.cluster.has_complete_replica(*partition) =>
         {
-            let response = Err(not_ready("the replica does not hold its data yet"));
+            let response = Err(not_ready_rejection("the replica does not hold its data yet"));
             Some(Message::ReadResponse { id: *id, response })
         }
         Message::Write { id, .. } if !can_serve => {
-            let response = Err(not_ready("the node is not in the cluster"));
+            let response = Err(not_ready_rejection("the node is not in the cluster"));
             Some(Message::WriteResponse { id: *id, response })
         }
         Message::Write { id, partition, .. } if !io.cluster.has_partition(*partition) => {
-            let response = Err(not_ready("the layout has no such partition"));
+            let response = Err(not_ready_rejection("the layout has no such partition"));
             Some(Message::WriteResponse { id: *id, response })
         }
         Message::PeerRequest { id, request } if !can_serve => {
-            let response = request.reject(not_ready("the node is not in the cluster"));
+            let response = request.reject(not_ready_rejection("the node is not in the cluster"));
             Some(Message::PeerResponse { id: *id, response })
         }
         _ => None,
@@ -51,10 +51,10 @@ pub(crate) fn on_row_read(
         Ok(RowOrHash::Row(row)) => {
             Ok(ReadResponse::State(row.map(|(row, _)| row.set).unwrap_or_default()))
         }
-        Ok(RowOrHash::Hash(state)) => {
+        Ok(RowOrHash::Hash(state_hash)) => {
             // Use the empty hash if there is no item state, for example if the row holds only this
             // node's write counter.
-            let hash = state.unwrap_or(StateHash::EMPTY);
+            let hash = state_hash.unwrap_or(StateHash::EMPTY);
             Ok(ReadResponse::Hash { hash, is_empty: hash == StateHash::EMPTY })
         }
         Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
@@ -72,12 +72,12 @@ pub(crate) fn on_write(
     (from, id): (NodeId, MessageId),
     partition: Partition,
     key: ItemKey,
-    set: SiblingSet,
+    sibling_set: SiblingSet,
     hint_for: Option<NodeId>,
 ) {
-    if !set.is_well_formed() {
-        let malformed = StoreError::Corrupt("a peer sent a malformed state".to_owned());
-        let response = Err(Rejection::Storage(malformed));
+    if !sibling_set.is_well_formed() {
+        let malformed_state_error = StoreError::Corrupt("a peer sent a malformed state".to_owned());
+        let response = Err(Rejection::Storage(malformed_state_error));
         io.send(from, Message::WriteResponse { id, response });
         return;
     }
@@ -90,7 +90,7 @@ pub(crate) fn on_write(
     let job = Job::PeerWrite { from, id, partition, hint_for };
     let max_actors = io.cluster.max_actors(&key);
     let hints = hint_for.into_iter().collect();
-    let request = StoreRequest::sync(partition, key, set, max_actors, hints);
+    let request = StoreRequest::sync(partition, key, sibling_set, max_actors, hints);
     io.store(job, request);
 }
 

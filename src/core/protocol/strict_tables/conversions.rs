@@ -17,7 +17,7 @@ use crate::message::ValueResponse;
 /// entry.
 pub const STRICT_ITEM_ACTOR: Actor = Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(0) };
 
-fn dot(Version(counter): Version) -> Dot {
+fn version_to_dot(Version(counter): Version) -> Dot {
     let actor = STRICT_ITEM_ACTOR;
     Dot { actor, counter }
 }
@@ -26,7 +26,7 @@ fn dot(Version(counter): Version) -> Dot {
 pub fn version_to_context(version: Option<Version>) -> Context {
     let mut context = Context::new();
     if let Some(version) = version {
-        context.add(dot(version), 0);
+        context.add(version_to_dot(version), 0);
     }
     context
 }
@@ -37,8 +37,8 @@ pub fn version_from_context(context: &Context) -> Option<Version> {
     version.filter(|version| *version > 0).map(Version)
 }
 
-/// Converts a strict item to a single-sibling set. The sibling holds the item's data type state if
-/// there is one, and otherwise the item's value.
+/// Converts a strict table's item to a set with one sibling. The sibling holds the item's internal
+/// CRDT state if there is one, and otherwise the item's value.
 pub fn to_sibling_set(item: &Item) -> SiblingSet {
     let (value, content_type) = match &item.state {
         Some(state) => (state.clone(), STATE_CONTENT_TYPE.into()),
@@ -47,7 +47,7 @@ pub fn to_sibling_set(item: &Item) -> SiblingSet {
     let mut sibling = siblings::Version::new(Some(value), content_type, item.written_us);
     let expires_at_us = item.expires_at_us;
     sibling.expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 });
-    SiblingSet::delta(&Context::new(), dot(item.version), sibling)
+    SiblingSet::delta(&Context::new(), version_to_dot(item.version), sibling)
 }
 
 /// Reverses [`to_sibling_set`], returning any module state as the value. Returns `None` if the set
@@ -112,11 +112,11 @@ mod tests {
                 version_from_context(&to_value_response(stateless_item.clone()).context),
                 Some(stateless_item.version)
             );
-            let converted =
+            let round_tripped_item =
                 from_sibling_set(&to_sibling_set(&make_item(Some(b"state"), expires_at_us)))
                     .expect("an item");
             assert_eq!(
-                (converted.value, converted.version),
+                (round_tripped_item.value, round_tripped_item.version),
                 ("state".into(), stateless_item.version)
             );
         }

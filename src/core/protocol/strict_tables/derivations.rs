@@ -8,21 +8,22 @@ use kinfold_strict::derived::history::HistoryDefinition;
 use kinfold_strict::derived::index::SecondaryIndex;
 use kinfold_strict::derived::{Derivation, KeyPrefix};
 
-/// Returns the table's index and history configuration, or `None` if it has never had either.
+/// Returns the table's secondary index and change history configuration, or `None` if the table has
+/// never had an index or a history.
 pub fn for_table(table: &Table) -> Option<Derivation> {
     let revisions = table.creation_versions.as_ref()?;
-    let names = revisions.indexes.keys();
+    let index_names = revisions.index_versions.keys();
     Some(Derivation {
         table: table.id,
-        revision: revisions.revision,
-        history: history(table),
-        indexes: names.filter_map(|name| index(table, name)).collect(),
+        revision: revisions.entry_version,
+        history: history_definition(table),
+        indexes: index_names.filter_map(|name| index_definition(table, name)).collect(),
     })
 }
 
 /// Returns the table's history configuration, or `None` if history is disabled.
-pub fn history(table: &Table) -> Option<HistoryDefinition> {
-    let created_revision = table.creation_versions.as_ref()?.history;
+pub fn history_definition(table: &Table) -> Option<HistoryDefinition> {
+    let created_revision = table.creation_versions.as_ref()?.history_version;
     Some(HistoryDefinition {
         key_prefix: KeyPrefix::from_parts(&[
             &table.id.0.to_be_bytes(),
@@ -33,9 +34,9 @@ pub fn history(table: &Table) -> Option<HistoryDefinition> {
 }
 
 /// Returns the configuration of the named index, or `None` if it does not exist.
-pub fn index(table: &Table, name: &str) -> Option<SecondaryIndex> {
+pub fn index_definition(table: &Table, name: &str) -> Option<SecondaryIndex> {
     let (name, definition) = table.definition.indexes.0.get_key_value(name)?;
-    let created_revision = *table.creation_versions.as_ref()?.indexes.get(name)?;
+    let created_revision = *table.creation_versions.as_ref()?.index_versions.get(name)?;
     let sort_field = definition.sort_field.as_deref();
     let key_prefix = KeyPrefix::from_parts(&[
         &table.id.0.to_be_bytes(),

@@ -13,9 +13,13 @@ use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 use crate::io::{Io, Job};
 use crate::item::rendering::STATE_CONTENT_TYPE;
 
-/// Submits an operation to the table's module. Returns an immediate failure, or `None` if the
-/// result will arrive later.
-pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<OperationResult> {
+/// Submits an operation to the table's WASM module. Returns `Some(failure)` if the module cannot be
+/// called, or `None` if the result will arrive later.
+pub fn submit_operation(
+    io: &mut Io<'_>,
+    job_id: u64,
+    call: OperationCall,
+) -> Option<OperationResult> {
     let make_failure =
         |reason: &str| Some(OperationResult::Failed(Rejection::NotReady(reason.to_owned())));
     let Some(table) = io.cluster.table(call.key.table()).cloned() else {
@@ -24,10 +28,10 @@ pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<Operatio
     let Some(module) = &table.module else {
         return make_failure("the table's reconciler has not arrived there yet");
     };
-    let (counter, written_at_us) = call.event;
-    let dot = |counter| Dot { actor: STRICT_ITEM_ACTOR, counter };
+    let (counter, written_at_us) = call.id_and_timestamp;
+    let dot_for_counter = |counter| Dot { actor: STRICT_ITEM_ACTOR, counter };
     let state = call.state.map(|state| ModuleSibling {
-        dot: dot(counter - 1),
+        dot: dot_for_counter(counter - 1),
         version: Version::new(Some(state), Arc::from(STATE_CONTENT_TYPE), written_at_us),
     });
     let request = ModuleRequest {
@@ -38,7 +42,7 @@ pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<Operatio
         operation: Some(Operation {
             edit_base: None,
             body: call.operation,
-            dot: dot(counter),
+            dot: dot_for_counter(counter),
             written_at_us,
             // The Raft group deduplicates retries, so the module needs no operation id.
             operation_id: None,
@@ -46,10 +50,10 @@ pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<Operatio
         validate_only: false,
         render: true,
         max_output_bytes: table.definition.max_value_bytes,
-        other_versions: table.fallback_modules.clone(),
-        is_substitute: false,
+        fallback_digests: table.fallback_modules.clone(),
+        is_fallback_module: false,
     };
-    io.run_module(Job::StrictModuleCall(job), request);
+    io.run_module(Job::StrictModuleCall(job_id), request);
     None
 }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use kinfold_attributes::{Value, json};
 use serde_json::value::RawValue;
 
-/// The maximum length of an indexed value, in bytes for a string and digits for a number. The value
-/// becomes part of a key.
+/// The maximum length of an indexed value, in bytes for a string and in digits for a number. The
+/// limit exists because the value becomes part of the index entry's key.
 pub const MAX_FIELD_BYTES: usize = 1_024;
 
 /// Type tags. The tag is the first byte of an encoded value.
@@ -72,13 +72,13 @@ impl IndexedValue {
     pub fn extract(document: &str, pointer: &str) -> Result<Self, FieldError> {
         if let Some((expected_type @ ("S" | "N" | "B"), name)) = pointer.split_once(':') {
             let value = object_member(document, name)
-                .and_then(|raw| json::parse_value(raw.as_bytes()).ok());
+                .and_then(|raw_json| json::parse_value(raw_json.as_bytes()).ok());
             let value = value.filter(|value| value.type_name() == expected_type);
             return IndexedValue::from_attribute(&value.ok_or(FieldError::NotIndexable)?);
         }
         let mut segments = pointer.split('/').skip(1);
-        let target = segments.try_fold(document, select_json_child);
-        IndexedValue::parse(target.ok_or(FieldError::NotIndexable)?)
+        let field_json = segments.try_fold(document, select_json_child);
+        IndexedValue::parse(field_json.ok_or(FieldError::NotIndexable)?)
     }
 
     /// Returns the order-preserving encoding. The encoding of a string starts with the encoding of
@@ -87,8 +87,8 @@ impl IndexedValue {
         &self.0
     }
 
-    /// Returns true if the value is too long to be a sort field. Lookup fields are hashed, so the
-    /// limit does not apply to them.
+    /// Returns true if the value is too long to be an index's sort key. The limit does not apply to
+    /// an index's lookup key, which is hashed.
     pub(super) fn is_too_long(&self) -> bool {
         self.is_string() && self.0.len() > 1 + MAX_FIELD_BYTES
     }

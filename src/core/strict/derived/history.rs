@@ -32,7 +32,7 @@ pub struct HistoryRecord {
 }
 
 impl KeyPrefix {
-    /// Returns the row key of the history record to which the Raft group assigned `version`.
+    /// Returns the row key of the table's history record with sequence number `version`.
     pub fn history_key(self, table: TableId, version: Version) -> ItemKey {
         ItemKey::new(hidden_table_id(table), &[self.0, version.0.to_be_bytes()].concat(), None)
     }
@@ -40,9 +40,9 @@ impl KeyPrefix {
 
 /// Returns the sequence number of a history or outbox row, read from the last eight bytes of the
 /// row's partition key.
-pub fn row_version(row: &ItemKey) -> Version {
-    let (_, key, _) = row.parts();
-    Version(key.last_chunk().map_or(0, |version| u64::from_be_bytes(*version)))
+pub fn row_version(row_key: &ItemKey) -> Version {
+    let (_, partition_key, _) = row_key.parts();
+    Version(partition_key.last_chunk().map_or(0, |version| u64::from_be_bytes(*version)))
 }
 
 impl HistoryRecord {

@@ -20,7 +20,8 @@ use super::field::{FieldError, IndexedValue};
 use super::{KeyPrefix, hidden_table_id};
 use crate::request::Item;
 
-/// The length of the truncated hash that replaces a lookup value or the tail of a long key.
+/// Length of the truncated SHA-256 hashes in index entry keys. Such a hash stands for the looked-up
+/// field value, or for the end of an overlong item key.
 const HASH_BYTES: usize = 16;
 /// The largest item value that is copied into a local index entry, so that a page of results takes
 /// one read. Larger items are fetched separately, to avoid storing one copy per index.
@@ -73,14 +74,14 @@ pub struct IndexLookup {
 }
 
 fn truncated_hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
-    let mut hash = Sha256::new();
+    let mut hasher = Sha256::new();
     for part in parts {
-        hash.update((part.len() as u64).to_be_bytes());
-        hash.update(part);
+        hasher.update((part.len() as u64).to_be_bytes());
+        hasher.update(part);
     }
-    let mut truncated = [0; HASH_BYTES];
-    truncated.copy_from_slice(&hash.finalize()[..HASH_BYTES]);
-    truncated
+    let mut hash_prefix = [0; HASH_BYTES];
+    hash_prefix.copy_from_slice(&hasher.finalize()[..HASH_BYTES]);
+    hash_prefix
 }
 
 impl KeyPrefix {
@@ -101,15 +102,15 @@ fn json_text(item: &Item) -> Option<&str> {
 }
 
 /// Returns the partition that holds the global index entries with this lookup prefix.
-fn partition_of_prefix(lookup_prefix: &[u8], partitions: u32) -> Partition {
-    RingPosition::from_key("", lookup_prefix).partition(partitions)
+fn partition_of_prefix(lookup_prefix: &[u8], partition_count: u32) -> Partition {
+    RingPosition::from_key("", lookup_prefix).partition(partition_count)
 }
 
 /// Returns the partition that holds a global index entry.
-pub fn entry_partition(entry: &ItemKey, partitions: u32) -> Partition {
-    let (_, key, _) = entry.parts();
+pub fn entry_partition(entry_key: &ItemKey, partition_count: u32) -> Partition {
+    let (_, partition_key, _) = entry_key.parts();
     let prefix_len = size_of::<KeyPrefix>() + HASH_BYTES;
-    partition_of_prefix(&key[..prefix_len.min(key.len())], partitions)
+    partition_of_prefix(&partition_key[..prefix_len.min(partition_key.len())], partition_count)
 }
 
 impl SecondaryIndex {
@@ -121,14 +122,15 @@ impl SecondaryIndex {
 
     /// Returns the key prefix shared by all index entries for this partition key and lookup value.
     fn lookup_prefix(&self, partition_key: &[u8], value: Option<&IndexedValue>) -> Vec<u8> {
-        let scope = if self.is_local { partition_key } else { &[] };
+        let local_partition_key = if self.is_local { partition_key } else { &[] };
         let value = value.filter(|_| !self.sorts_by_lookup_field());
-        let lookup_hash = truncated_hash(&[scope, value.map_or(&[], IndexedValue::bytes)]);
+        let lookup_hash =
+            truncated_hash(&[local_partition_key, value.map_or(&[], IndexedValue::bytes)]);
         [&self.key_prefix.0[..], &lookup_hash].concat()
     }
 
-    /// Returns the key of an item's index entry, or `None` if the item is not indexed. Fails with
-    /// the pointer of a field that is too long.
+    /// Returns the key of an item's index entry, or `None` if the item is not indexed. If an
+    /// indexed field is too long, returns that field's JSON pointer as the error.
     pub fn entry_key(&self, key: &ItemKey, item: &Item) -> Result<Option<ItemKey>, &str> {
         let Some(document) = json_text(item) else {
             return Ok(None);
@@ -172,16 +174,16 @@ impl SecondaryIndex {
     }
 
     /// Returns the key range of the index entries that match a query.
-    pub fn range(&self, table: TableId, lookup: &IndexLookup) -> KeyRange {
+    pub fn query_range(&self, table: TableId, lookup: &IndexLookup) -> KeyRange {
         let lookup_prefix = self.lookup_prefix(&lookup.partition_key, lookup.value.as_ref());
-        let key_for = |field: &IndexedValue| [&lookup_prefix, field.bytes()].concat();
-        let prefix = lookup.prefix.as_ref().map_or_else(|| lookup_prefix.clone(), key_for);
+        let entry_key_for = |field: &IndexedValue| [&lookup_prefix, field.bytes()].concat();
+        let prefix = lookup.prefix.as_ref().map_or_else(|| lookup_prefix.clone(), entry_key_for);
         let (mut start, mut end) =
-            (lookup.start.as_ref().map(key_for), lookup.end.as_ref().map(key_for));
+            (lookup.start.as_ref().map(entry_key_for), lookup.end.as_ref().map(entry_key_for));
         if let Some(value) = lookup.value.as_ref().filter(|_| self.sorts_by_lookup_field()) {
-            let next = key_for(&value.successor());
-            start = start.max(Some(key_for(value)));
-            end = end.into_iter().chain([next]).min();
+            let successor_key = entry_key_for(&value.successor());
+            start = start.max(Some(entry_key_for(value)));
+            end = end.into_iter().chain([successor_key]).min();
         }
         KeyRange::for_partition_keys(
             hidden_table_id(table),
@@ -192,7 +194,7 @@ impl SecondaryIndex {
     }
 
     /// Returns the partition that holds the global index entries for a query's lookup value.
-    pub fn lookup_partition(&self, lookup: &IndexLookup, partitions: u32) -> Partition {
-        partition_of_prefix(&self.lookup_prefix(&[], lookup.value.as_ref()), partitions)
+    pub fn lookup_partition(&self, lookup: &IndexLookup, partition_count: u32) -> Partition {
+        partition_of_prefix(&self.lookup_prefix(&[], lookup.value.as_ref()), partition_count)
     }
 }

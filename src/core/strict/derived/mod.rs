@@ -74,21 +74,22 @@ impl Derivation {
 
     /// Returns the key ranges that may hold leftover rows of dropped histories and indexes.
     pub fn unused_ranges(&self) -> Vec<KeyRange> {
-        let history = self.history.iter().map(|history| history.key_prefix);
-        let indexes = self.indexes.iter().map(|index| index.key_prefix);
-        let used_prefixes: BTreeSet<KeyPrefix> = history.chain(indexes).collect();
-        let range = |from: Option<&[u8]>, until: Option<&[u8]>| {
-            KeyRange::for_partition_keys(hidden_table_id(self.table), &[], from, until)
+        let history_prefixes =
+            self.history.iter().map(|history_prefixes| history_prefixes.key_prefix);
+        let index_prefixes = self.indexes.iter().map(|index| index.key_prefix);
+        let used_prefixes: BTreeSet<KeyPrefix> = history_prefixes.chain(index_prefixes).collect();
+        let range_between = |range_start: Option<&[u8]>, range_end: Option<&[u8]>| {
+            KeyRange::for_partition_keys(hidden_table_id(self.table), &[], range_start, range_end)
         };
-        let (mut ranges, mut from) = (Vec::new(), [0; 8]);
+        let (mut ranges, mut range_start) = (Vec::new(), [0; 8]);
         for KeyPrefix(key_prefix) in used_prefixes {
-            ranges.push(range(Some(&from), Some(&key_prefix)));
+            ranges.push(range_between(Some(&range_start), Some(&key_prefix)));
             match u64::from_be_bytes(key_prefix).checked_add(1) {
-                Some(next) => from = next.to_be_bytes(),
+                Some(next_prefix) => range_start = next_prefix.to_be_bytes(),
                 None => return ranges,
             }
         }
-        ranges.push(range(Some(&from), None));
+        ranges.push(range_between(Some(&range_start), None));
         ranges
     }
 }
@@ -105,8 +106,8 @@ pub struct ActiveDerivation {
 pub type ActiveDerivations = BTreeMap<TableId, Arc<ActiveDerivation>>;
 
 impl ActiveDerivation {
-    /// Creates the state that results from replacing `previous` with `derivation`. Indexes that
-    /// were built stay built.
+    /// Activates new index and history definitions in place of `previous`. An index whose backfill
+    /// was complete stays marked as complete.
     pub fn replacing(previous: Option<&ActiveDerivation>, derivation: Arc<Derivation>) -> Self {
         let is_built = |index: &&SecondaryIndex| match previous {
             Some(previous) => previous.built_indexes.contains(&index.key_prefix),
@@ -114,9 +115,9 @@ impl ActiveDerivation {
             // definitions before the first write, so no item needs a backfill.
             None => index.created_with_table,
         };
-        let built = derivation.indexes.iter().filter(is_built);
+        let backfilled_indexes = derivation.indexes.iter().filter(is_built);
         ActiveDerivation {
-            built_indexes: built.map(|index| index.key_prefix).collect(),
+            built_indexes: backfilled_indexes.map(|index| index.key_prefix).collect(),
             derivation,
         }
     }
@@ -125,12 +126,12 @@ impl ActiveDerivation {
 /// An internal, idempotent maintenance request for history and index rows.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum IndexTask {
-    /// Makes the Raft group log the latest known history and index definitions of the request's
-    /// table, and report which indexes are backfilled. Also marks `built_index` as backfilled, if
-    /// given.
+    /// Makes the Raft group append the table's latest index and history definitions to its log. If
+    /// `built_index` is set, that index is marked as backfilled. The response lists the backfilled
+    /// indexes.
     SetDerivation { built_index: Option<KeyPrefix> },
-    /// Rewrites the index entry of the request's item, and deletes `stale_entry` unless it is the
-    /// current entry.
+    /// Rewrites the secondary index entry of the request's item. Also deletes `stale_entry`, if
+    /// that key differs from the key of the rewritten entry.
     RepairEntry { index: KeyPrefix, stale_entry: Option<ItemKey> },
     /// Delivers global index updates from another Raft group's outbox. The request's item key names
     /// the watermark row, which holds the sequence number of the last update applied from that

@@ -19,14 +19,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::request::{Item, Version};
 
-/// The hidden tables that hold a group's outbox records and its delivery watermarks.
+/// The hidden table that holds a Raft group's undelivered global index updates (the outbox).
 const OUTBOX_TABLE: TableId = TableId(u64::MAX - 0x6f75);
 const WATERMARK_TABLE: TableId = TableId(u64::MAX - 0x6d61);
 
 /// An update of one global index entry that awaits delivery.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct OutboxRecord {
-    /// The sequence number, which is the version of this record's row in the source group.
+    /// The record's position in the source Raft group's outbox. Equals the item version of the
+    /// outbox row.
     pub sequence: Version,
     pub entry_key: ItemKey,
     /// The new value of the index entry, or `None` to delete the entry.
@@ -65,7 +66,8 @@ impl OutboxRecord {
     }
 }
 
-/// Returns the key of the row that holds the delivery watermark for the source group `from`.
+/// Returns the key of the watermark row, which holds the sequence number of the last index update
+/// applied from the Raft group `from`.
 pub fn watermark_key(from: Partition) -> ItemKey {
     ItemKey::new(WATERMARK_TABLE, &from.0.to_be_bytes(), None)
 }
@@ -90,37 +92,37 @@ pub fn unapplied_records(watermark: Version, records: &[OutboxRecord]) -> &[Outb
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct DeliveryPass {
     /// The sequence numbers of unacknowledged outbox records, by destination.
-    in_flight: BTreeMap<Partition, Vec<Version>>,
+    in_flight_sequences: BTreeMap<Partition, Vec<Version>>,
     /// Destination partitions that may have missed an outbox record. To preserve ordering, these
     /// partitions get no further records in this delivery pass.
     failed_partitions: BTreeSet<Partition>,
-    acknowledged: Vec<Version>,
+    acknowledged_sequences: Vec<Version>,
 }
 
 impl DeliveryPass {
     /// Batches a page of outbox records by destination and marks them as in flight. Skips
     /// destinations that have failed.
-    pub fn send(
+    pub fn batch_by_destination(
         &mut self,
         page: impl IntoIterator<Item = (Partition, OutboxRecord)>,
     ) -> BTreeMap<Partition, Vec<OutboxRecord>> {
         let mut batches: BTreeMap<Partition, Vec<OutboxRecord>> = BTreeMap::new();
-        for (to, record) in page {
-            if !self.failed_partitions.contains(&to)
+        for (destination, record) in page {
+            if !self.failed_partitions.contains(&destination)
                 || is_planted(PlantedBug::IndexUpdatesReordered)
             {
-                self.in_flight.entry(to).or_default().push(record.sequence);
-                batches.entry(to).or_default().push(record);
+                self.in_flight_sequences.entry(destination).or_default().push(record.sequence);
+                batches.entry(destination).or_default().push(record);
             }
         }
         batches
     }
 
-    /// Records whether a destination acknowledged its batch.
+    /// Records whether a destination partition acknowledged its batch of global index updates.
     pub fn on_response(&mut self, from: Partition, is_acknowledged: bool) {
-        let sequences = self.in_flight.remove(&from).unwrap_or_default();
+        let sequences = self.in_flight_sequences.remove(&from).unwrap_or_default();
         if is_acknowledged || is_planted(PlantedBug::OutboxRecordRemovedEarly) {
-            self.acknowledged.extend(sequences)
+            self.acknowledged_sequences.extend(sequences)
         } else {
             self.failed_partitions.insert(from);
         }
@@ -129,8 +131,8 @@ impl DeliveryPass {
     /// Returns the sequence numbers of the acknowledged records, which may be deleted, or `None`
     /// while responses are outstanding.
     pub fn finish_page(&mut self) -> Option<Vec<Version>> {
-        let is_complete = self.in_flight.is_empty();
-        is_complete.then(|| std::mem::take(&mut self.acknowledged))
+        let is_complete = self.in_flight_sequences.is_empty();
+        is_complete.then(|| std::mem::take(&mut self.acknowledged_sequences))
     }
 
     /// Returns true if a delivery failed, so that records remain in the outbox.

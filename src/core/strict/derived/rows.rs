@@ -21,13 +21,13 @@ use crate::request::{
 };
 use crate::transactions::intent::{IntentEffect, WriteIntent};
 
-/// The maximum item size in a table with a history. A log entry contains the item three times and
-/// must fit into a network frame.
+/// The maximum item size in a table with a change history. One Raft log entry holds up to three
+/// copies (the item, and the history record's old and new values), and must fit in a network frame.
 const MAX_HISTORY_ITEM_BYTES: usize = 16 << 20;
 /// The content type of all derived rows.
 const ROW_CONTENT_TYPE: &str = "application/octet-stream";
 
-/// The derived rows of one log entry, which follow the item writes in that entry.
+/// The history, index and outbox rows that are appended to a Raft log entry after its item writes.
 #[derive(Debug)]
 pub struct DerivedRows {
     /// The item version to assign to the next history, index or outbox row.
@@ -42,7 +42,7 @@ pub struct SourceWrite<'w> {
     pub write: &'w Write,
     pub version: Version,
     /// The item's row before the write, which may be a write intent.
-    pub before: Option<&'w Item>,
+    pub previous_item: Option<&'w Item>,
     /// The id of the enclosing transaction, if it is a single-group transaction without write
     /// intents.
     pub transaction: Option<StrictRequestId>,
@@ -73,9 +73,10 @@ pub fn put_or_delete(value: Option<Bytes>) -> Change {
     })
 }
 
-/// Evaluates an index task. An outbox delivery advances the watermark row, and other tasks leave
-/// the item unchanged. Derived rows are added when the write is proposed.
-pub fn evaluate(
+/// Evaluates an index maintenance request. Only a delivery of global index updates changes the
+/// request's row, which holds the last delivered sequence number. The index rows themselves are
+/// added when the write is proposed.
+pub fn evaluate_index_task(
     request: &Request,
     task: &IndexTask,
     context: &EvaluationContext<'_>,
@@ -85,10 +86,10 @@ pub fn evaluate(
     }
     let item_change = match task {
         IndexTask::DeliverOutbox { records, .. } => {
-            let last_unapplied =
+            let last_unapplied_record =
                 outbox::unapplied_records(outbox::watermark(context.item), records).last();
-            let watermark =
-                last_unapplied.map(|last| Bytes::copy_from_slice(&last.sequence.0.to_be_bytes()));
+            let watermark = last_unapplied_record
+                .map(|last_record| Bytes::copy_from_slice(&last_record.sequence.0.to_be_bytes()));
             watermark.map_or(Change::Keep, |watermark| put_or_delete(Some(watermark)))
         }
         _ => Change::Keep,
@@ -116,50 +117,51 @@ impl DerivedRows {
     }
 
     /// Appends a write of one derived row.
-    pub fn add(&mut self, key: ItemKey, change: Change) {
+    pub fn add_row(&mut self, key: ItemKey, change: Change) {
         self.writes.push(Arc::new(internal_write(key, change, self.now_us)));
         self.next_version.0 += 1;
     }
 
     /// Adds the history, index and outbox rows for a write. Fails if the item exceeds a history or
     /// index size limit.
-    pub fn derive(
+    pub fn add_rows_for_write(
         &mut self,
         derivation: &Derivation,
         source: SourceWrite<'_>,
     ) -> Result<(), Rejection> {
         let (write, key) = (source.write, &source.write.key);
-        let Some(new) = write.resulting_item(source.version) else {
+        let Some(new_value) = write.resulting_item(source.version) else {
             return Ok(());
         };
-        if let Some(intent) = new.as_ref().and_then(WriteIntent::from_row) {
+        if let Some(intent) = new_value.as_ref().and_then(WriteIntent::from_row) {
             return self.add_index_intents(derivation, key, intent);
         }
-        if let (Change::Put { .. }, Some(new)) = (&write.change, &new) {
-            check_size_limits(derivation, key, new)?;
+        if let (Change::Put { .. }, Some(new_value)) = (&write.change, &new_value) {
+            check_size_limits(derivation, key, new_value)?;
         }
-        let intent = source.before.and_then(WriteIntent::from_row);
-        let old = intent.as_ref().map_or(source.before, |row| row.before.as_ref());
-        let (provisional, new) =
-            (intent.clone().and_then(|row| row.resolved_item(true)), new.as_ref());
+        let intent = source.previous_item.and_then(WriteIntent::from_row);
+        let old_value = intent.as_ref().map_or(source.previous_item, |row| row.before.as_ref());
+        let (provisional_value, new_value) =
+            (intent.clone().and_then(|row| row.resolved_item(true)), new_value.as_ref());
         for index in &derivation.indexes {
-            let [old, provisional, new] =
-                [old, provisional.as_ref(), new].map(|row| index_entry(index, key, row));
+            let [old_value, provisional_value, new_value] =
+                [old_value, provisional_value.as_ref(), new_value]
+                    .map(|row| index_entry(index, key, row));
             if index.is_local {
-                let stale_entries = [old, provisional].into_iter().flatten();
-                self.replace_entry(index, stale_entries.map(|(key, _)| key), new);
-            } else if old != new {
-                self.replace_entry(index, old.map(|(key, _)| key), new);
+                let stale_entries = [old_value, provisional_value].into_iter().flatten();
+                self.replace_entry(index, stale_entries.map(|(key, _)| key), new_value);
+            } else if old_value != new_value {
+                self.replace_entry(index, old_value.map(|(key, _)| key), new_value);
             }
         }
-        let is_change = intent.is_none() || old != new;
-        if let Some(history) = derivation.history.filter(|_| is_change) {
-            let intent_row = source.before.filter(|_| intent.is_some());
+        let changes_item = intent.is_none() || old_value != new_value;
+        if let Some(history) = derivation.history.filter(|_| changes_item) {
+            let intent_row = source.previous_item.filter(|_| intent.is_some());
             let record = HistoryRecord {
                 key: key.clone(),
-                version: new.or(intent_row).map_or(source.version, |row| row.version),
-                old: old.cloned(),
-                new: match (new, &write.change) {
+                version: new_value.or(intent_row).map_or(source.version, |row| row.version),
+                old: old_value.cloned(),
+                new: match (new_value, &write.change) {
                     (Some(item), _) => {
                         ItemAfterChange::Item(Box::new(Item { state: None, ..item.clone() }))
                     }
@@ -168,87 +170,93 @@ impl DerivedRows {
                 },
                 transaction: intent.as_ref().map(|row| row.txn.request_id).or(source.transaction),
             };
-            let put = Change::Put {
+            let history_put = Change::Put {
                 value: record.encode(),
                 content_type: ROW_CONTENT_TYPE.into(),
                 expires_at_us: Some(self.now_us.saturating_add(history.retention_us)),
                 state: None,
             };
-            self.add(history.key_prefix.history_key(key.table(), self.next_version), put);
+            self.add_row(
+                history.key_prefix.history_key(key.table(), self.next_version),
+                history_put,
+            );
         }
         Ok(())
     }
 
-    /// Adds write intents for the local index entries of an item that gets a write intent.
+    /// Adds write intents (provisional transactional writes) for an item's local index entries,
+    /// mirroring the write intent on the item itself.
     fn add_index_intents(
         &mut self,
         derivation: &Derivation,
         key: &ItemKey,
         intent: WriteIntent,
     ) -> Result<(), Rejection> {
-        let new = match &intent.after {
+        let new_item = match &intent.after {
             IntentEffect::Keep => return Ok(()),
             IntentEffect::Delete => None,
             IntentEffect::Put(item) => {
                 check_size_limits(derivation, key, item).map(|()| Some(item))?
             }
         };
-        let at_us = self.now_us;
+        let now_us = self.now_us;
         for index in derivation.indexes.iter().filter(|index| index.is_local) {
-            let old_and_new =
-                [intent.before.as_ref(), new].map(|item| index_entry(index, key, item));
+            let old_and_new_entries =
+                [intent.before.as_ref(), new_item].map(|item| index_entry(index, key, item));
             let mut keys: Vec<&ItemKey> =
-                old_and_new.iter().flatten().map(|(key, _)| key).collect();
+                old_and_new_entries.iter().flatten().map(|(key, _)| key).collect();
             keys.dedup();
             for key in keys {
-                let [before, after] = old_and_new.each_ref().map(|entry| {
+                let [entry_before, entry_after] = old_and_new_entries.each_ref().map(|entry| {
                     let (_, value) = entry.as_ref().filter(|(entry_key, _)| entry_key == key)?;
-                    let put =
-                        internal_write(key.clone(), put_or_delete(Some(value.clone())), at_us);
-                    put.resulting_item(Version(0)).flatten()
+                    let entry_write =
+                        internal_write(key.clone(), put_or_delete(Some(value.clone())), now_us);
+                    entry_write.resulting_item(Version(0)).flatten()
                 });
                 let entry_intent = WriteIntent {
                     txn: intent.txn,
-                    before,
-                    after: after.map_or(IntentEffect::Delete, IntentEffect::Put),
+                    before: entry_before,
+                    after: entry_after.map_or(IntentEffect::Delete, IntentEffect::Put),
                 };
-                self.add(key.clone(), entry_intent.to_change(None));
+                self.add_row(key.clone(), entry_intent.to_change(None));
             }
         }
         Ok(())
     }
 
-    /// Rewrites an item's index entry, and deletes the `stale` entry if it differs.
+    /// Rewrites an item's index entry. Also deletes the entry at `stale_key`, unless that is the
+    /// rewritten entry's key.
     pub fn repair_entry(
         &mut self,
         index: &SecondaryIndex,
         key: &ItemKey,
         item: Option<&Item>,
-        stale: Option<&ItemKey>,
+        stale_key: Option<&ItemKey>,
     ) {
-        self.replace_entry(index, stale.cloned(), index_entry(index, key, item));
+        self.replace_entry(index, stale_key.cloned(), index_entry(index, key, item));
     }
 
-    /// Replaces an item's `stale` index entries with `new`: directly in a local index, through the
-    /// outbox in a global one.
+    /// Deletes an item's outdated index entries and writes the current entry. A local index is
+    /// updated directly, and a global index through the outbox.
     fn replace_entry(
         &mut self,
         index: &SecondaryIndex,
-        stale: impl IntoIterator<Item = ItemKey>,
-        new: Option<(ItemKey, Bytes)>,
+        stale_keys: impl IntoIterator<Item = ItemKey>,
+        new_entry: Option<(ItemKey, Bytes)>,
     ) {
-        let mut stale: Vec<ItemKey> = stale.into_iter().collect();
-        stale.dedup();
-        stale.retain(|key| new.as_ref().is_none_or(|(new, _)| new != key));
-        let deletions = stale.into_iter().map(|key| (key, None));
-        for (entry_key, value) in deletions.chain(new.map(|(key, value)| (key, Some(value)))) {
+        let mut stale_keys: Vec<ItemKey> = stale_keys.into_iter().collect();
+        stale_keys.dedup();
+        stale_keys.retain(|key| new_entry.as_ref().is_none_or(|(new_entry, _)| new_entry != key));
+        let deletions = stale_keys.into_iter().map(|key| (key, None));
+        for (entry_key, value) in deletions.chain(new_entry.map(|(key, value)| (key, Some(value))))
+        {
             if index.is_local {
-                self.add(entry_key, put_or_delete(value));
+                self.add_row(entry_key, put_or_delete(value));
                 continue;
             }
             let sequence = self.next_version;
             let record = OutboxRecord { sequence, entry_key, value };
-            self.add(OutboxRecord::key(sequence), put_or_delete(Some(record.encode())));
+            self.add_row(OutboxRecord::key(sequence), put_or_delete(Some(record.encode())));
         }
     }
 
@@ -262,7 +270,7 @@ impl DerivedRows {
     ) {
         for record in outbox::unapplied_records(outbox::watermark(watermark), records) {
             if should_apply(&record.entry_key) {
-                self.add(record.entry_key.clone(), put_or_delete(record.value.clone()));
+                self.add_row(record.entry_key.clone(), put_or_delete(record.value.clone()));
             }
         }
     }
@@ -270,8 +278,8 @@ impl DerivedRows {
 
 /// Rejects an item that is too large for the history, or has a field that is too long for an index.
 fn check_size_limits(derivation: &Derivation, key: &ItemKey, item: &Item) -> Result<(), Rejection> {
-    let bytes = item.value.len() + item.state.as_ref().map_or(0, Bytes::len);
-    if derivation.history.is_some() && bytes > MAX_HISTORY_ITEM_BYTES {
+    let item_bytes = item.value.len() + item.state.as_ref().map_or(0, Bytes::len);
+    if derivation.history.is_some() && item_bytes > MAX_HISTORY_ITEM_BYTES {
         return Err(Rejection::ValueRejected(format!(
             "state and value have more than {MAX_HISTORY_ITEM_BYTES} bytes, the limit for a \
              table with history"

@@ -47,13 +47,13 @@ mod tests {
 
     #[test]
     fn median_ignores_one_wrong_clock_of_three() {
-        let now = |wall_us| Now { wall_us, monotonic_ms: 5 };
+        let time_at = |wall_us| Now { wall_us, monotonic_ms: 5 };
         let hour_us = 3_600_000_000;
         let mut clocks = ClusterClock::default();
-        clocks.observe(now(9 * hour_us), NodeId(1), 9 * hour_us);
-        assert_eq!(clocks.now_us(now(0)), 9 * hour_us);
-        clocks.observe(now(0), NodeId(2), 2 * hour_us);
-        clocks.observe(now(0), NodeId(3), 2 * hour_us + 70);
-        assert_eq!(clocks.now_us(now(0)), 2 * hour_us + 70);
+        clocks.observe(time_at(9 * hour_us), NodeId(1), 9 * hour_us);
+        assert_eq!(clocks.now_us(time_at(0)), 9 * hour_us);
+        clocks.observe(time_at(0), NodeId(2), 2 * hour_us);
+        clocks.observe(time_at(0), NodeId(3), 2 * hour_us + 70);
+        assert_eq!(clocks.now_us(time_at(0)), 2 * hour_us + 70);
     }
 }

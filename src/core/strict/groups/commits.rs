@@ -25,9 +25,9 @@ const COMMIT_RETRY_DELAY_MS: u64 = 1_000;
 pub(crate) struct CommitPipeline {
     /// The sequence number of the most recent commit.
     last_sequence: u64,
-    in_flight: usize,
+    in_flight_count: usize,
     /// When failed commits are retried, or `None` if none has failed.
-    retry_ms: Option<u64>,
+    retry_at_ms: Option<u64>,
     error: Option<StorageError>,
     /// The first failed commit and all later ones, by sequence number.
     retry_queue: BTreeMap<u64, Box<PendingCommit>>,
@@ -36,17 +36,17 @@ pub(crate) struct CommitPipeline {
 }
 
 impl CommitPipeline {
-    /// Creates a pipeline whose commit sequence numbers start after `last_job`, so that they exceed
-    /// the sequence numbers of any earlier instance of the group in this process.
-    pub fn starting_after(last_job: u64) -> Self {
-        CommitPipeline { last_sequence: last_job, ..CommitPipeline::default() }
+    /// Creates a pipeline whose commit sequence numbers start after `last_job_id`. This avoids
+    /// reusing sequence numbers if the node leaves and rejoins the Raft group.
+    pub fn starting_after(last_job_id: u64) -> Self {
+        CommitPipeline { last_sequence: last_job_id, ..CommitPipeline::default() }
     }
 
     /// Submits a commit, or queues it behind failed commits.
     fn submit(&mut self, ctx: &mut GroupContext, mut batch: Box<PendingCommit>) {
         self.last_sequence += 1;
         batch.commit.sequence = self.last_sequence;
-        if self.retry_ms.is_some() {
+        if self.retry_at_ms.is_some() {
             self.retry_queue.insert(batch.commit.sequence, batch);
         } else {
             self.send_commit(ctx, batch);
@@ -55,7 +55,7 @@ impl CommitPipeline {
 
     /// Records that the store has completed a commit.
     pub fn on_success(&mut self) {
-        self.in_flight -= 1;
+        self.in_flight_count -= 1;
     }
 
     /// Queues a failed commit for a retry. Returns false if a retry was already scheduled.
@@ -65,25 +65,25 @@ impl CommitPipeline {
         batch: Box<PendingCommit>,
         error: StorageError,
     ) -> bool {
-        self.in_flight -= 1;
+        self.in_flight_count -= 1;
         self.retry_queue.insert(batch.commit.sequence, batch);
-        let is_first = self.retry_ms.is_none();
-        if is_first {
+        let is_first_failure = self.retry_at_ms.is_none();
+        if is_first_failure {
             ctx.report_store_error(&error);
             self.error = Some(error);
-            self.retry_ms = Some(ctx.now_ms() + COMMIT_RETRY_DELAY_MS);
+            self.retry_at_ms = Some(ctx.now_ms() + COMMIT_RETRY_DELAY_MS);
         }
-        is_first
+        is_first_failure
     }
 
     /// Returns when failed commits are retried, or `None` if none has failed.
     pub fn due_ms(&self) -> Option<u64> {
-        self.retry_ms
+        self.retry_at_ms
     }
 
     fn send_commit(&mut self, ctx: &mut GroupContext, mut batch: Box<PendingCommit>) {
-        batch.commit.depends_on_previous = self.in_flight > 0;
-        self.in_flight += 1;
+        batch.commit.depends_on_previous = self.in_flight_count > 0;
+        self.in_flight_count += 1;
         let request = StrictStoreRequest::Commit(batch.commit.clone());
         ctx.submit_to_store(request, Job::Commit(batch.commit.group, batch));
     }
@@ -98,7 +98,7 @@ impl CommitPipeline {
     /// Resubmits the failed commits once the retry delay has passed.
     pub fn retry(&mut self, ctx: &mut GroupContext) {
         let is_due = |retry_ms: &mut u64| *retry_ms <= ctx.now_ms();
-        if self.in_flight == 0 && self.retry_ms.take_if(is_due).is_some() {
+        if self.in_flight_count == 0 && self.retry_at_ms.take_if(is_due).is_some() {
             for batch in std::mem::take(&mut self.retry_queue).into_values() {
                 self.send_commit(ctx, batch);
             }
@@ -107,12 +107,12 @@ impl CommitPipeline {
 
     /// Returns true if failed commits are awaiting a retry.
     pub fn is_store_failing(&self) -> bool {
-        self.retry_ms.is_some() || !self.retry_queue.is_empty()
+        self.retry_at_ms.is_some() || !self.retry_queue.is_empty()
     }
 
     /// Returns true if the group has no store commit in flight or awaiting a retry.
     pub fn is_idle(&self) -> bool {
-        self.in_flight == 0 && self.retry_queue.is_empty()
+        self.in_flight_count == 0 && self.retry_queue.is_empty()
     }
 
     /// Adds Raft's hard state and new log entries to the pending store commit.
@@ -129,7 +129,7 @@ impl CommitPipeline {
         }
         let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(core.id));
         batch.commit.hard_state = hard_state.or(batch.commit.hard_state);
-        batch.commit.append.extend(append);
+        batch.commit.entries_to_append.extend(append);
         batch.commit.can_defer_sync = false;
         batch.raft_write_id = Some(write_id);
     }
@@ -149,7 +149,7 @@ impl CommitPipeline {
     pub fn queue_for_apply(&mut self, group: Partition, entries: Vec<Arc<Entry>>) {
         if !entries.is_empty() {
             let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(group));
-            batch.commit.apply.extend(entries);
+            batch.commit.entries_to_apply.extend(entries);
         }
     }
 
@@ -173,8 +173,8 @@ impl PendingCommit {
                 depends_on_previous: false,
                 snapshot_update: None,
                 hard_state: None,
-                append: Vec::new(),
-                apply: Vec::new(),
+                entries_to_append: Vec::new(),
+                entries_to_apply: Vec::new(),
                 can_defer_sync: true,
                 compact_before: 0,
             },
@@ -183,10 +183,10 @@ impl PendingCommit {
         })
     }
 
-    /// Returns true if the entries directly follow those in this commit. Otherwise they overwrite a
-    /// log suffix and need a separate commit.
+    /// Returns true if `new_entries` directly follow the log entries in this commit. Entries that
+    /// overwrite part of the log need a separate commit.
     fn can_append(&self, append: &[Arc<Entry>]) -> bool {
-        match (self.commit.append.last(), append.first()) {
+        match (self.commit.entries_to_append.last(), append.first()) {
             (Some(last), Some(first)) => first.index == last.index + 1,
             _ => true,
         }

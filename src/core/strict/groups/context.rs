@@ -103,43 +103,45 @@ pub(crate) struct PendingRequest {
 /// its result.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// Writes the bootstrap record. The messages are sent once it is durable.
+    /// Writes the Paxos state of the Raft groups' bootstrap. The given messages are sent once that
+    /// state is durable.
     SaveBootstrap(bootstrap::OutgoingMessages),
     Commit(Partition, Box<PendingCommit>),
-    /// Reads an item for a client. The result is valid only if the group's leadership has not
-    /// changed since `epoch`.
+    /// Reads an item for a client. The result is valid only if the Raft group's leadership has not
+    /// changed since the read began.
     Get {
-        epoch: u64,
+        leadership_epoch: u64,
         /// The ReadIndex round to wait for, or `None` if the read uses batched ReadIndex.
-        round: Option<ReadRound>,
-        pending: PendingRequest,
+        read_round: Option<ReadRound>,
+        pending_request: PendingRequest,
     },
-    /// Reads a range for a client. `committed_txns` were known to be committed before the read.
+    /// Reads a key range for a client. `committed_txns` holds the transactions known to have
+    /// committed before the read began.
     Scan {
-        epoch: u64,
-        round: ReadRound,
-        pending: PendingRequest,
+        leadership_epoch: u64,
+        read_round: ReadRound,
+        pending_request: PendingRequest,
         committed_txns: BTreeSet<StrictRequestId>,
     },
     /// Reads a page of the leader's outbox of undelivered global index updates.
     ReadOutbox {
         group: Partition,
-        epoch: u64,
+        leadership_epoch: u64,
     },
     /// Reads a batch of the change feed or of a table's history.
     ReadChanges {
-        epoch: u64,
-        pending: PendingRequest,
+        leadership_epoch: u64,
+        pending_request: PendingRequest,
     },
     /// Reads the item and deduplication record needed to evaluate a write.
     ReadForWrite {
-        epoch: u64,
-        pending: PendingRequest,
+        leadership_epoch: u64,
+        pending_request: PendingRequest,
     },
     /// Reads the item at this position of a single-group transaction.
     ReadTransactionPart {
         group: Partition,
-        transaction: u64,
+        transaction_id: u64,
         position: usize,
     },
     /// Reads an item from the local replica for a client that accepts stale data.
@@ -148,12 +150,13 @@ pub(crate) enum Job {
         group: Partition,
         from: Index,
     },
-    /// Reads the next items of a dropped table. `pending` is the drop request, if one is waiting.
+    /// Reads the next items of a dropped table, in order to delete them. Holds the client's drop
+    /// request, if one is waiting.
     ScanDroppedTable {
         group: Partition,
-        epoch: u64,
+        leadership_epoch: u64,
         table: TableId,
-        pending: Option<PendingRequest>,
+        pending_request: Option<PendingRequest>,
     },
     /// Deletes expired deduplication records, and change records of dropped tables.
     CollectGarbage,
@@ -165,12 +168,12 @@ pub(crate) enum Job {
     Audit(Partition, u64),
     /// Runs an operation in a data type module, on the item at `base_version`.
     RunOperation {
-        epoch: u64,
+        leadership_epoch: u64,
         base_version: Option<Version>,
-        loaded: Box<LoadedRequest>,
+        loaded_request: Box<LoadedRequest>,
     },
-    /// Lists the local items to delete before a snapshot is installed. The number matches the reply
-    /// to the transfer's current request.
+    /// Lists the local items to delete before a snapshot is installed. The `u64` is a request id,
+    /// used to ignore stale replies.
     ListKeysToDelete(Partition, u64),
     /// Reads a snapshot or audit page that another member has requested.
     ReadSnapshotPage {
@@ -178,8 +181,8 @@ pub(crate) enum Job {
         to: NodeId,
         rpc_id: u64,
     },
-    /// Scans a group for corrupt rows. The number matches the reply to the row repair's current
-    /// request.
+    /// Scans a Raft group for corrupt rows. The `u64` is a request id, used to ignore stale
+    /// replies.
     FindCorruptRows(Partition, u64),
     WriteRepairedRow(Partition, u64),
     /// Reads an item for a replica whose own row is corrupt.
@@ -204,8 +207,8 @@ pub(crate) struct PendingCommit {
     pub commit: Commit,
     /// The write id to pass to Raft once the commit is durable.
     pub raft_write_id: Option<u64>,
-    /// The id that matches this commit to the snapshot transfer's current request, if the commit
-    /// contains snapshot data.
+    /// If the commit contains snapshot data, the id of the snapshot transfer step that waits for
+    /// the commit.
     pub snapshot_step_id: u64,
 }
 
@@ -213,22 +216,23 @@ pub(crate) struct GroupContext {
     pub me: Member,
     pub now: Now,
     /// The cluster's time, in microseconds since the Unix epoch.
-    pub time_us: u64,
-    /// The id of the active bootstrap decision, or 0 before the bootstrap.
+    pub cluster_time_us: u64,
+    /// The id of the Paxos decision that created or last reconfigured the Raft groups, or 0 before
+    /// the groups exist.
     pub bootstrap_id: u64,
     /// The minimum item version of each group that was forcibly reconfigured.
     min_versions: BTreeMap<Partition, Version>,
     /// The number of partitions in the cluster, or 0 until the layout is known.
-    pub partitions: u32,
+    pub partition_count: u32,
     /// The latest history and index definitions that this node has learned, by table.
     pub known_derivations: BTreeMap<TableId, Arc<Derivation>>,
     pub rng: Box<dyn FnMut() -> u64 + Send>,
     pub effects: Vec<Effect>,
     /// The message to send to each peer once the current event has been handled.
-    outgoing: Vec<(NodeId, Message)>,
+    outgoing_messages: Vec<(NodeId, Message)>,
     pub read_index: ReadIndexBatcher,
     pub term_changes: TermChangeCounter,
-    last_job: u64,
+    last_job_id: u64,
     pub jobs: PendingMap<u64, Job>,
     /// Replies to requests that this node sent to its own members, by RPC id.
     pub local_replies: Vec<(u64, MemberReply)>,
@@ -237,13 +241,13 @@ pub(crate) struct GroupContext {
     /// The background search for expired items.
     pub expiry_sweep: ExpirySweep,
     /// The groups that still hold data of dropped tables.
-    pub purges: PurgeScheduler,
+    pub purge_scheduler: PurgeScheduler,
     /// The nodes that the failure detector suspects.
     pub down_nodes: BTreeSet<NodeId>,
     /// The groups that hold one of this node's snapshot transfer slots.
     pub snapshot_slots: SnapshotSlots,
     /// The groups that this node has left and has yet to remove from memory.
-    pub left_groups: Vec<Partition>,
+    pub departed_groups: Vec<Partition>,
     /// When any local group last committed a write.
     pub last_write_ms: Option<u64>,
     /// True if the node is shutting down.
@@ -265,25 +269,25 @@ impl GroupContext {
         GroupContext {
             me,
             now,
-            time_us: now.wall_us,
+            cluster_time_us: now.wall_us,
             bootstrap_id: 0,
             min_versions: BTreeMap::new(),
-            partitions: 0,
+            partition_count: 0,
             known_derivations: BTreeMap::new(),
             read_index: ReadIndexBatcher::new(rng()),
             term_changes: TermChangeCounter::new(rng()),
             rng,
             effects: Vec::new(),
-            outgoing: Vec::new(),
-            last_job: 0,
+            outgoing_messages: Vec::new(),
+            last_job_id: 0,
             jobs: PendingMap::new(),
             local_replies: Vec::new(),
             deadlines: BTreeSet::new(),
             expiry_sweep: ExpirySweep::default(),
-            purges: PurgeScheduler::default(),
+            purge_scheduler: PurgeScheduler::default(),
             down_nodes: BTreeSet::new(),
             snapshot_slots: SnapshotSlots::default(),
-            left_groups: Vec::new(),
+            departed_groups: Vec::new(),
             last_write_ms: None,
             is_stopping: false,
             needs_membership_check: true,
@@ -321,10 +325,10 @@ impl GroupContext {
         }
         self.deadlines.clear();
         self.snapshot_slots = SnapshotSlots::default();
-        self.left_groups.clear();
+        self.departed_groups.clear();
         self.read_index = ReadIndexBatcher::new((self.rng)());
         self.expiry_sweep = ExpirySweep::default();
-        self.purges = PurgeScheduler::default();
+        self.purge_scheduler = PurgeScheduler::default();
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -340,29 +344,29 @@ impl GroupContext {
 
     /// Registers an outstanding job, and returns its id.
     pub fn register_job(&mut self, job: Job) -> u64 {
-        self.last_job += 1;
-        self.jobs.insert(self.last_job, job);
-        self.last_job
+        self.last_job_id += 1;
+        self.jobs.insert(self.last_job_id, job);
+        self.last_job_id
     }
 
     /// Queues a request to another group's leader, and registers the job that handles the response.
-    pub fn send_internal_request(&mut self, purpose: Job, request: Request, timeout_ms: u64) {
-        let job = self.register_job(purpose);
-        self.internal.push_request(job, request, timeout_ms);
+    pub fn send_internal_request(&mut self, response_job: Job, request: Request, timeout_ms: u64) {
+        let job_id = self.register_job(response_job);
+        self.internal.push_request(job_id, request, timeout_ms);
     }
 
     /// Returns the id of the most recently registered job.
-    pub fn last_job(&self) -> u64 {
-        self.last_job
+    pub fn last_job_id(&self) -> u64 {
+        self.last_job_id
     }
 
     fn message_to(&mut self, to: NodeId) -> &mut Message {
-        let existing_position = self.outgoing.iter().position(|(node, _)| *node == to);
+        let existing_position = self.outgoing_messages.iter().position(|(node, _)| *node == to);
         let position = existing_position.unwrap_or_else(|| {
-            self.outgoing.push((to, Message::default()));
-            self.outgoing.len() - 1
+            self.outgoing_messages.push((to, Message::default()));
+            self.outgoing_messages.len() - 1
         });
-        &mut self.outgoing[position].1
+        &mut self.outgoing_messages[position].1
     }
 
     pub fn send_raft(&mut self, to: NodeId, group: Partition, message: raft::Message) {
@@ -438,9 +442,9 @@ impl GroupContext {
         }
         self.seen_rpc_order.push_back(sender);
         if self.seen_rpc_order.len() > MAX_SEEN_RPCS
-            && let Some(oldest) = self.seen_rpc_order.pop_front()
+            && let Some(oldest_rpc) = self.seen_rpc_order.pop_front()
         {
-            self.seen_rpcs.remove(&oldest);
+            self.seen_rpcs.remove(&oldest_rpc);
         }
         true
     }
@@ -451,8 +455,8 @@ impl GroupContext {
 
     /// Removes and returns the message that this node has addressed to itself, if any.
     pub fn take_loopback_message(&mut self) -> Option<Message> {
-        let position = self.outgoing.iter().position(|(node, _)| *node == self.me.node)?;
-        Some(self.outgoing.swap_remove(position).1)
+        let position = self.outgoing_messages.iter().position(|(node, _)| *node == self.me.node)?;
+        Some(self.outgoing_messages.swap_remove(position).1)
     }
 
     /// Sends a ReadIndex probe to each peer for which reads are waiting.
@@ -467,7 +471,7 @@ impl GroupContext {
 
     /// Emits the messages queued while handling the current event, one per peer.
     pub fn flush(&mut self) {
-        for (to, mut message) in self.outgoing.drain(..) {
+        for (to, mut message) in self.outgoing_messages.drain(..) {
             message.read_index.term_changes = self.term_changes.reported_count();
             message.bootstrap_id = self.bootstrap_id;
             message.store_id = self.me.store_id;
@@ -494,8 +498,10 @@ impl GroupContext {
     /// Records a table's history and index definitions, from the catalog or from a peer, if their
     /// revision is higher than the known revision.
     pub fn learn_derivation(&mut self, derivation: Arc<Derivation>) {
-        let current = self.known_derivations.get(&derivation.table);
-        if current.is_none_or(|current| current.revision < derivation.revision) {
+        let known_derivation = self.known_derivations.get(&derivation.table);
+        if known_derivation
+            .is_none_or(|known_derivation| known_derivation.revision < derivation.revision)
+        {
             self.known_derivations.insert(derivation.table, derivation);
         }
     }
@@ -523,7 +529,7 @@ impl GroupContext {
     pub fn call_module(&mut self, call: OperationCall, job: Job) {
         let job = self.register_job(job);
         let call = Box::new(call);
-        self.effects.push(Effect::RunOperation { job, run: call });
+        self.effects.push(Effect::RunOperation { job, call });
     }
 }
 

@@ -46,7 +46,8 @@ pub(crate) struct RaftGroup {
     last_used_ms: u64,
     /// When a request last timed out while waiting for a leader.
     last_leaderless_ms: Option<u64>,
-    /// The last term of this member that is included in the node's term change counter.
+    /// This member's Raft term when the node-wide count of term changes was last updated. Used to
+    /// detect the next term change.
     last_counted_term: Term,
     leases: LeaseTracker,
     /// The deadline that is registered for this group in the shared timer set.
@@ -66,44 +67,44 @@ pub(crate) struct RaftGroup {
 }
 
 impl RaftGroup {
-    pub fn new(ctx: &mut GroupContext, stored: &StoredGroup) -> Self {
-        let rng = (ctx.rng)();
-        let mut raft = Raft::new(ctx.me, stored, ctx.now_ms(), rng);
+    pub fn new(ctx: &mut GroupContext, stored_group: &StoredGroup) -> Self {
+        let rng_seed = (ctx.rng)();
+        let mut raft = Raft::new(ctx.me, stored_group, ctx.now_ms(), rng_seed);
         if ctx.is_stopping {
             raft.begin_shutdown();
         }
         let core = GroupCore {
-            id: stored.group,
+            id: stored_group.group,
             raft,
-            overlay: WriteOverlay::new(stored.version_offset),
+            overlay: WriteOverlay::new(stored_group.version_offset),
             responses: ResponseQueue::default(),
             parked_requests: Vec::new(),
             // Start at an unused leadership epoch, so that late store replies for an earlier
             // instance of this group are recognized as stale.
-            epoch: ctx.last_job(),
-            commit_index: stored.applied.0,
+            leadership_epoch: ctx.last_job_id(),
+            commit_index: stored_group.applied.0,
             last_proposed_index: 0,
             is_leader: false,
-            state: stored.state(),
-            proposed_dedup_horizon_us: stored.dedup_horizon_us,
+            state: stored_group.state(),
+            proposed_dedup_horizon_us: stored_group.dedup_horizon_us,
             actions: Vec::new(),
-            store_applied: stored.applied,
+            store_applied_position: stored_group.applied,
         };
         RaftGroup {
             core,
-            dedup_usage: DedupUsage::from_horizon(stored.dedup_horizon_us),
+            dedup_usage: DedupUsage::from_horizon(stored_group.dedup_horizon_us),
             last_used_ms: ctx.now_ms(),
             last_leaderless_ms: None,
-            last_counted_term: stored.hard_state.term,
+            last_counted_term: stored_group.hard_state.term,
             leases: LeaseTracker::default(),
             deadline_ms: None,
-            commits: CommitPipeline::starting_after(ctx.last_job()),
+            commits: CommitPipeline::starting_after(ctx.last_job_id()),
             audit_comparison: None,
             read_index: GroupReadIndex::default(),
             operations: OperationQueues::default(),
             transactions: SingleGroupTransactions::default(),
             row_repair: RowRepairer::default(),
-            snapshot: SnapshotReceiver::new(stored),
+            snapshot: SnapshotReceiver::new(stored_group),
             intents: IntentTracker::default(),
             purge: GroupPurge::default(),
             derivations: PendingDerivations::default(),
@@ -125,7 +126,7 @@ impl RaftGroup {
             applied: (0, 0),
             unapplied_entries: Vec::new(),
             first_index: 1,
-            missing: members.voters.is_empty().then_some(MissingState::Everything),
+            missing_state: members.voters.is_empty().then_some(MissingState::Everything),
             members,
             tracked_tables: TrackedTables::new(),
             dropped_tables: DroppedTables::default(),
@@ -168,8 +169,9 @@ impl RaftGroup {
     /// changes as one commit.
     pub fn execute_actions(&mut self, ctx: &mut GroupContext) {
         while !self.core.actions.is_empty() || self.core.responses.needs_round() {
-            // Take the queued actions; actions that they trigger run in the next iteration. Do not
-            // reuse the vector: by this group's next event its memory has left the CPU cache.
+            // Take the queued Raft actions; any new actions run in the next iteration. The vector
+            // is dropped instead of reused, because it would be out of the CPU cache by this
+            // group's next event.
             for action in std::mem::take(&mut self.core.actions) {
                 self.execute_action(ctx, action);
             }
@@ -194,7 +196,7 @@ impl RaftGroup {
                 self.commits.queue_raft_write(&self.core, ctx, write_id, hard_state, append)
             }
             Action::Send { to, message } => ctx.send_raft(to.node, self.core.id, message),
-            Action::Apply { entries } => self.apply(ctx, entries),
+            Action::Apply { entries } => self.apply_committed_entries(ctx, entries),
             Action::BecameLeader { .. } => self.on_became_leader(ctx),
             Action::BecameFollower { leader } => self.on_became_follower(ctx, leader),
             Action::ReadReady { read_round, .. } => {
@@ -211,13 +213,14 @@ impl RaftGroup {
                 };
                 ctx.submit_to_store(request, Job::FetchEntries { group, from });
             }
-            // A leader without full state cannot send a snapshot. Transfer leadership without
-            // waiting for the term's first commit, which may depend on the lagging follower.
+            // Transfer leadership now: this leader's replica is incomplete, so it cannot send a
+            // snapshot. Waiting for the term's first commit could block forever on the lagging
+            // follower.
             Action::NeedsSnapshot { .. } if self.snapshot.is_active() => {
                 self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
             }
             Action::NeedsSnapshot { member } => {
-                let applied = self.core.store_applied;
+                let applied = self.core.store_applied_position;
                 let is_witness = self.core.raft.members().is_witness(member);
                 let message = SnapshotMessage::NeedsSnapshot { applied, is_witness };
                 ctx.send_snapshot_message(member.node, self.core.id, message);
@@ -227,11 +230,11 @@ impl RaftGroup {
 
     /// Applies committed entries to the in-memory state, queues them for the store, and releases
     /// the responses that waited for them.
-    fn apply(&mut self, ctx: &mut GroupContext, entries: Vec<Arc<Entry>>) {
-        let Some(last) = entries.last() else {
+    fn apply_committed_entries(&mut self, ctx: &mut GroupContext, entries: Vec<Arc<Entry>>) {
+        let Some(last_entry) = entries.last() else {
             return;
         };
-        self.core.commit_index = last.index;
+        self.core.commit_index = last_entry.index;
         for entry in &entries {
             if let Some(audit_comparison) = &mut self.audit_comparison {
                 audit_comparison.on_committed(entry);
@@ -247,7 +250,9 @@ impl RaftGroup {
                             .for_each(|record| self.dedup_usage.add(record));
                     }
                     self.outbox.on_committed(&self.core, ctx, entry.command.writes());
-                    self.core.overlay.reserve_versions(entry.index, entry.command.extra_versions());
+                    self.core
+                        .overlay
+                        .reserve_versions(entry.index, entry.command.version_offset_increment());
                 }
                 Command::ExpireResponses { before_us } => {
                     self.core.proposed_dedup_horizon_us =
@@ -260,7 +265,7 @@ impl RaftGroup {
                 }
                 Command::DropTable(table_drop) => {
                     ctx.known_derivations.remove(&table_drop.table);
-                    ctx.purges.add(self.core.id);
+                    ctx.purge_scheduler.schedule_purge(self.core.id);
                 }
                 Command::Noop | Command::TrackChanges(_) | Command::SetDerivation(_) => {}
             }
@@ -281,7 +286,7 @@ impl RaftGroup {
             // requests.
             return self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
         }
-        self.core.epoch += 1;
+        self.core.leadership_epoch += 1;
         self.read_index = GroupReadIndex::default();
         self.purge.reset();
         self.outbox = OutboxDelivery::default();
@@ -290,8 +295,8 @@ impl RaftGroup {
         if !self.core.state.derivations.is_empty() {
             self.outbox.schedule(ctx.now_ms());
         }
-        // Transfer leadership again if this node is shutting down: a member that lacks items may
-        // have handed leadership back.
+        // Transfer leadership away if this node became leader while shutting down, for example
+        // because a member with an incomplete replica handed leadership back.
         let must_transfer = ctx.is_stopping && !self.core.is_leader;
         if self.core.is_leader {
             // The leadership transfer was aborted, so resume the pending ReadIndex rounds.
@@ -311,7 +316,7 @@ impl RaftGroup {
     /// Handles the loss of leadership or a change of leader. Pending requests are redirected, and
     /// their senders retry on the new leader.
     fn on_became_follower(&mut self, ctx: &mut GroupContext, leader: Option<Member>) {
-        self.core.epoch += 1;
+        self.core.leadership_epoch += 1;
         self.core.is_leader = false;
         self.purge.reset();
         // Forget the uncommitted proposals: the new leader may overwrite them with a shorter log.
@@ -330,9 +335,9 @@ impl RaftGroup {
         if leader.is_some() {
             // Redirect the waiting requests to the new leader, even if the failure detector
             // suspects its node: the leader has just sent a message.
-            for pending in std::mem::take(&mut self.core.parked_requests) {
+            for pending_request in std::mem::take(&mut self.core.parked_requests) {
                 let reply = MemberReply::NotLeader { leader, may_have_applied: false };
-                ctx.reply(pending.sender, reply);
+                ctx.reply(pending_request.sender, reply);
             }
         }
     }
@@ -349,8 +354,8 @@ impl RaftGroup {
         self.with_raft(ctx, |raft, now_ms, actions| raft.tick(now_ms, actions));
     }
 
-    /// Registers the group's earliest deadline. An earlier registration is kept, because a
-    /// premature wakeup is cheap.
+    /// Registers a timer for the group's earliest deadline. An existing timer that fires sooner is
+    /// kept, because an early wakeup is cheap.
     fn schedule_deadline(&mut self, ctx: &mut GroupContext) {
         let deadlines = [
             self.core.raft.next_deadline_ms(),
@@ -397,8 +402,8 @@ impl RaftGroup {
     /// group gets a request.
     pub fn on_node_down(&mut self, ctx: &mut GroupContext, node: NodeId) {
         let hosts_leader = self.core.raft.leader().is_some_and(|leader| leader.node == node);
-        let is_used = ctx.now_ms() < self.last_used_ms + RECENT_USE_WINDOW_MS;
-        if !hosts_leader || is_used || !self.core.parked_requests.is_empty() {
+        let was_recently_used = ctx.now_ms() < self.last_used_ms + RECENT_USE_WINDOW_MS;
+        if !hosts_leader || was_recently_used || !self.core.parked_requests.is_empty() {
             self.with_raft(ctx, |raft, now_ms, actions| {
                 raft.on_node_down(now_ms, node, actions);
             });
@@ -409,35 +414,40 @@ impl RaftGroup {
     pub fn on_store_commit(
         &mut self,
         ctx: &mut GroupContext,
-        batch: Box<PendingCommit>,
+        pending_commit: Box<PendingCommit>,
         reply: StorageResult,
     ) {
         if let Err(error) = reply {
-            if self.commits.on_failure(ctx, batch, error) {
+            if self.commits.on_failure(ctx, pending_commit, error) {
                 self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
             }
             return self.execute_actions(ctx);
         }
         self.commits.on_success();
-        if let Some(update) = &batch.commit.snapshot_update {
+        if let Some(update) = &pending_commit.commit.snapshot_update {
             if let Some((state, _)) = &update.state {
-                self.core.store_applied = state.applied;
+                self.core.store_applied_position = state.applied;
             }
             let expiries = update.items.iter().filter_map(|(_, item)| item.expires_at_us);
             expiries.for_each(|expires_at_us| ctx.expiry_sweep.record_expiry(expires_at_us));
         }
-        if let Some(last) = batch.commit.apply.last() {
-            self.core.store_applied = self.core.store_applied.max((last.index, last.term));
-            self.core.overlay.apply(last.index, ctx.last_job());
-            let expiries = batch.commit.apply.iter().filter_map(|entry| entry.earliest_expiry_us());
+        if let Some(last_entry) = pending_commit.commit.entries_to_apply.last() {
+            self.core.store_applied_position =
+                self.core.store_applied_position.max((last_entry.index, last_entry.term));
+            self.core.overlay.on_applied(last_entry.index, ctx.last_job_id());
+            let expiries = pending_commit
+                .commit
+                .entries_to_apply
+                .iter()
+                .filter_map(|entry| entry.earliest_expiry_us());
             expiries.for_each(|expires_at_us| ctx.expiry_sweep.record_expiry(expires_at_us));
             self.resume_parked(ctx);
         }
-        if let Some(write_id) = batch.raft_write_id {
+        if let Some(write_id) = pending_commit.raft_write_id {
             self.core.raft.on_persisted(ctx.now_ms(), write_id, &mut self.core.actions);
         }
-        if batch.commit.snapshot_update.is_some() {
-            let step_id = batch.snapshot_step_id;
+        if pending_commit.commit.snapshot_update.is_some() {
+            let step_id = pending_commit.snapshot_step_id;
             let is_complete =
                 self.with_snapshot(|snapshot, env| snapshot.on_update_stored(env, ctx, step_id));
             if is_complete && self.core.raft.can_serve() {

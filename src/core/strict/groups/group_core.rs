@@ -26,7 +26,7 @@ pub(crate) struct GroupCore {
     pub parked_requests: Vec<PendingRequest>,
     /// The leadership epoch, incremented on every leadership change. Identifies asynchronous work
     /// that was started before the change.
-    pub epoch: u64,
+    pub leadership_epoch: u64,
     /// The index of the last committed entry.
     pub commit_index: Index,
     /// The index of the last entry that this member proposed as leader.
@@ -40,7 +40,7 @@ pub(crate) struct GroupCore {
     pub proposed_dedup_horizon_us: u64,
     pub actions: Vec<Action>,
     /// The index and term of the last entry that the store has applied.
-    pub store_applied: (Index, Term),
+    pub store_applied_position: (Index, Term),
 }
 
 impl GroupCore {
@@ -50,10 +50,15 @@ impl GroupCore {
         Some(self.last_proposed_index)
     }
 
-    /// Submits a store read. The in-memory overlay of recent writes retains later writes until the
-    /// job's handler ends the read.
-    pub fn submit_read(&mut self, ctx: &mut GroupContext, read: StrictStoreRequest, job: Job) {
-        self.overlay.begin_read(ctx.submit_to_store(read, job));
+    /// Submits a store read. Until the read's handler calls `end_read`, newer writes stay in memory
+    /// so that they can be merged into the result.
+    pub fn submit_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        read_request: StrictStoreRequest,
+        job: Job,
+    ) {
+        self.overlay.begin_read(ctx.submit_to_store(read_request, job));
     }
 
     /// Sends a response once log entry `index` is committed and ReadIndex round `round` is
@@ -75,9 +80,9 @@ impl GroupCore {
         self.overlay.version(self.raft.next_index())
     }
 
-    pub fn park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
-        ctx.deadlines.insert((pending.deadline_ms, self.id));
-        self.parked_requests.push(pending);
+    pub fn park_request(&mut self, ctx: &mut GroupContext, pending_request: PendingRequest) {
+        ctx.deadlines.insert((pending_request.deadline_ms, self.id));
+        self.parked_requests.push(pending_request);
     }
 
     /// Asks the preferred leader to campaign. Campaigns locally instead if the preferred leader is
@@ -95,8 +100,8 @@ impl GroupCore {
         }
     }
 
-    /// Queues a response without a log entry. It is sent once `observed_index` is committed and
-    /// ReadIndex has confirmed leadership.
+    /// Queues a response that needs no log entry. The response is sent once `observed_index` is
+    /// committed and ReadIndex has confirmed leadership.
     pub fn respond_when_confirmed(
         &mut self,
         ctx: &mut GroupContext,
@@ -104,18 +109,18 @@ impl GroupCore {
         observed_index: Index,
         response: Response,
     ) {
-        let mut round = self.responses.next_round();
+        let mut read_round = self.responses.next_round();
         if is_planted(PlantedBug::RejectionSkipsReadIndex) {
-            round = 0;
+            read_round = 0;
         }
         // Hold a `DedupRecordExpired` rejection until all proposals are committed: it may result
         // from an uncommitted expiry of deduplication records.
-        let index = match response {
+        let required_index = match response {
             Response::Rejected(Rejection::DedupRecordExpired) => self.last_proposed_index,
             _ => observed_index,
         };
         let pending_response = PendingResponse { sender, response, is_logged: false };
-        self.respond_after(ctx, index, round, pending_response);
+        self.respond_after(ctx, required_index, read_round, pending_response);
     }
 
     /// Proposes to expire the deduplication records of requests first sent before this time.
@@ -133,8 +138,13 @@ impl GroupCore {
         scan: &RangeScan,
         stored_page: RangeScanPage,
     ) -> RangeScanPage {
-        let stored = stored_page.items.into_iter().collect();
-        self.merge_overlay(scan, &stored, stored_page.resume_after.as_ref(), self.commit_index)
+        let stored_items = stored_page.items.into_iter().collect();
+        self.merge_overlay(
+            scan,
+            &stored_items,
+            stored_page.resume_after.as_ref(),
+            self.commit_index,
+        )
     }
 
     /// Merges the recent in-memory writes up to log index `up_to` into the items read from the
@@ -176,7 +186,7 @@ impl GroupCore {
 
     /// Returns the nodes of all members.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.raft.members().all().map(|member| member.node)
+        self.raft.members().all_members().map(|member| member.node)
     }
 
     /// Removes a parked request. Returns `None` if the request is not parked, for example because
@@ -209,7 +219,7 @@ impl GroupCore {
             Some(node) => self.raft.on_node_down(ctx.now_ms(), node, &mut self.actions),
             None => self.request_election(ctx),
         }
-        self.park(ctx, pending);
+        self.park_request(ctx, pending);
     }
 
     /// Picks the live replica to fetch from: first the leader, then each other member in turn.

@@ -91,8 +91,9 @@ impl LocalGroups {
                 && group.core.raft.members().voters.contains(&me)
         };
         let dormant = self.dormant.get(&partition);
-        let is_stored_readable =
-            |stored: &StoredGroup| stored.missing.is_none() && stored.members.voters.contains(&me);
+        let is_stored_readable = |stored: &StoredGroup| {
+            stored.missing_state.is_none() && stored.members.voters.contains(&me)
+        };
         group.is_some_and(is_readable) || dormant.is_some_and(is_stored_readable)
     }
 }

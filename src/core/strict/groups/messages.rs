@@ -15,7 +15,7 @@ use crate::entry::{Index, Term};
 use crate::raft;
 use crate::request::{Request, Response};
 use crate::storage::{SnapshotCursor, SnapshotPage};
-use crate::well_formed::in_range;
+use crate::well_formed::are_within_peer_limit;
 
 /// A batch of everything that a node's Raft groups send to one peer while handling one event.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -43,8 +43,9 @@ pub struct Message {
 /// A message for snapshot transfer, replica audit or row repair.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum SnapshotMessage {
-    /// Sent by the leader when the receiver needs compacted entries. `applied` is the leader's
-    /// applied position. A witness fetches only the group state.
+    /// Sent by the leader when the receiver needs log entries that were compacted. `applied` is the
+    /// index and term that the leader has applied. If `is_witness` is set, the receiver fetches
+    /// only metadata and no items.
     NeedsSnapshot { applied: (Index, Term), is_witness: bool },
     /// Sent by a snapshot receiver or an auditing leader to request a page that is at least as
     /// recent as index `applied`.
@@ -103,11 +104,13 @@ pub(crate) enum MemberReply {
 impl SnapshotMessage {
     fn is_well_formed(&self) -> bool {
         match self {
-            SnapshotMessage::NeedsSnapshot { applied, .. } => in_range(&[applied.0, applied.1]),
+            SnapshotMessage::NeedsSnapshot { applied, .. } => {
+                are_within_peer_limit(&[applied.0, applied.1])
+            }
             SnapshotMessage::PageRequest { applied, .. }
-            | SnapshotMessage::RowRequest { applied, .. } => in_range(&[*applied]),
+            | SnapshotMessage::RowRequest { applied, .. } => are_within_peer_limit(&[*applied]),
             SnapshotMessage::PageResponse { page, .. } => {
-                in_range(&[page.catch_up_index]) && page.state.is_well_formed()
+                are_within_peer_limit(&[page.catch_up_index]) && page.state.is_well_formed()
             }
             SnapshotMessage::RowResponse { .. } => true,
         }
@@ -118,10 +121,11 @@ impl Message {
     /// Returns true if the message passes the checks of [`well_formed`](crate::well_formed). Only such
     /// messages may be given to [`RaftGroups::step`](super::RaftGroups::step).
     pub fn is_well_formed(&self) -> bool {
-        let is_valid = |forwarded: &ForwardedRequest| {
-            in_range(&[forwarded.timeout_ms]) && forwarded.request.kind.is_well_formed()
+        let is_valid = |forwarded_request: &ForwardedRequest| {
+            are_within_peer_limit(&[forwarded_request.timeout_ms])
+                && forwarded_request.request.kind.is_well_formed()
         };
-        in_range(&[self.wall_us])
+        are_within_peer_limit(&[self.wall_us])
             && self.bootstrap.iter().all(bootstrap::BootstrapMessage::is_well_formed)
             && self.raft.iter().all(|(_, raft)| raft.is_well_formed())
             && self.snapshot.iter().all(|(_, snapshot)| snapshot.is_well_formed())
@@ -140,8 +144,8 @@ impl Message {
 
     /// Subtracts queueing or transit time from the timeouts of the forwarded requests.
     pub fn reduce_timeouts(&mut self, elapsed_ms: u64) {
-        for forwarded in &mut self.requests {
-            forwarded.timeout_ms = forwarded.timeout_ms.saturating_sub(elapsed_ms);
+        for forwarded_request in &mut self.requests {
+            forwarded_request.timeout_ms = forwarded_request.timeout_ms.saturating_sub(elapsed_ms);
         }
     }
 }

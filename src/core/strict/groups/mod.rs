@@ -103,9 +103,11 @@ pub enum Event {
     NodeDown { node: NodeId },
     /// A suspected peer is responding again.
     NodeUp { node: NodeId },
-    /// Sent by the runtime on every layout change once strict tables exist. `primaries` lists the
-    /// nodes that should hold each partition, preferred leader first. `nodes` includes leaving
-    /// nodes, which may know of a bootstrap that the other nodes missed.
+    /// Sent by the runtime whenever the partition layout changes, once strict tables exist.
+    ///
+    /// `primaries` lists the nodes that should hold each partition, preferred leader first. `nodes`
+    /// includes nodes that are leaving the cluster, because they may be the only ones to know that
+    /// Raft groups were already created.
     LayoutChanged {
         primaries: Vec<(Partition, Vec<NodeId>)>,
         nodes: Vec<NodeId>,
@@ -141,7 +143,7 @@ pub enum Effect {
     /// Submit a store request, and return its reply with this job id.
     Store { job: u64, request: StrictStoreRequest },
     /// Run an operation in the table's data type module, and return its result with this job id.
-    RunOperation { job: u64, run: Box<OperationCall> },
+    RunOperation { job: u64, call: Box<OperationCall> },
     /// Send a response to a client.
     Respond { client_request_id: u64, response: Response },
     /// Log a problem for the operator.
@@ -187,7 +189,7 @@ impl RaftGroups {
         let groups = stored_node.groups.into_iter();
         let mut dormant_groups = groups.map(|stored| (stored.group, stored)).collect();
         let recovery = Recovery::new(me, bootstrap.state().decision(), &mut dormant_groups);
-        ctx.purges = PurgeScheduler::new(dormant_groups.values());
+        ctx.purge_scheduler = PurgeScheduler::new(dormant_groups.values());
         RaftGroups {
             layout: PlacementState::new(&mut dormant_groups),
             clocks,
@@ -215,17 +217,17 @@ impl RaftGroups {
         if matches!(event, Event::Tick) {
             self.clocks.observe(now, self.ctx.me.node, now.wall_us);
         }
-        self.ctx.time_us = self.clocks.now_us(now);
+        self.ctx.cluster_time_us = self.clocks.now_us(now);
         std::mem::swap(&mut self.ctx.effects, effects);
         match event {
-            Event::Client { client_request_id, request: incoming, timeout_ms } => {
-                self.on_client_request(client_request_id, incoming, timeout_ms)
+            Event::Client { client_request_id, request, timeout_ms } => {
+                self.on_client_request(client_request_id, request, timeout_ms)
             }
             Event::Peer { from, message } => self.on_peer(from, message),
             Event::Undelivered { to, message } => {
-                for incoming in message.requests {
+                for request in message.requests {
                     self.with_router(|router, env| {
-                        router.on_request_undelivered(env, to, incoming.rpc_id)
+                        router.on_request_undelivered(env, to, request.rpc_id)
                     });
                 }
                 read_index::fail_probes_to(&mut self.ctx, &mut self.groups, to);
@@ -298,13 +300,13 @@ impl RaftGroups {
 
     /// Passes the result of a module call to the group that requested it.
     fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
-        if let Some(Job::RunOperation { epoch, base_version, loaded: loaded_request }) =
+        if let Some(Job::RunOperation { leadership_epoch, base_version, loaded_request }) =
             self.ctx.jobs.remove(&job)
         {
-            let partition = loaded_request.pending.request.partition;
+            let partition = loaded_request.pending_request.request.partition;
             let module_run = OperationRun { base_version, result };
             self.with_group(partition, |group, ctx| {
-                group.on_operation_result(ctx, epoch, *loaded_request, &module_run);
+                group.on_operation_result(ctx, leadership_epoch, *loaded_request, &module_run);
             });
         }
     }
@@ -480,7 +482,7 @@ impl RaftGroups {
         for group in self.groups.running.values_mut() {
             group.core.raft.begin_shutdown();
             if group.core.is_leader && group.core.raft.members().voters.len() > 1 {
-                shutdown_transfers.push((group.core.id, group.core.epoch));
+                shutdown_transfers.push((group.core.id, group.core.leadership_epoch));
                 group.with_raft(&mut self.ctx, |raft, now_ms, actions| {
                     raft.transfer_leadership(now_ms, None, actions);
                 });
@@ -493,8 +495,8 @@ impl RaftGroups {
         let now_ms = self.ctx.now_ms();
         self.bootstrap.tick(&mut self.ctx, &self.recovery);
         self.recovery.advance_resets(&mut self.ctx, &mut self.groups);
-        // Each deadline fires once. A group that is still due afterwards, for example while waiting
-        // for the store before a retry, runs on the next tick.
+        // Take the due timers out of the set first, so that each fires at most once per tick. A
+        // group whose new deadline is already due runs on the next tick.
         let future_deadlines = self.ctx.deadlines.split_off(&(now_ms + 1, Partition(0)));
         for (due_ms, partition) in std::mem::replace(&mut self.ctx.deadlines, future_deadlines) {
             self.with_group(partition, |group, ctx| group.on_deadline(ctx, due_ms));
@@ -518,7 +520,8 @@ impl RaftGroups {
         let is_bootstrapping = needs_bootstrap
             || self.bootstrap.state().is_in_progress()
             || self.recovery.is_resetting();
-        let has_requests = self.router.is_busy() || self.ctx.read_index.is_busy();
+        let has_requests =
+            self.router.has_pending_requests() || self.ctx.read_index.has_probes_in_flight();
         let has_work = has_requests || self.coordinators.is_busy();
         is_bootstrapping || has_work || !self.ctx.deadlines.is_empty()
     }
@@ -533,14 +536,14 @@ impl RaftGroups {
     pub fn may_stop(&self) -> bool {
         let has_finished = |(partition, epoch): &(Partition, u64)| {
             let group = self.groups.running.get(partition);
-            group.is_none_or(|group| group.core.epoch != *epoch)
+            group.is_none_or(|group| group.core.leadership_epoch != *epoch)
         };
         (self.shutdown_transfers.as_ref())
             .is_some_and(|shutdown_transfers| shutdown_transfers.iter().all(has_finished))
     }
 
     /// Returns how many rows the audit has found to differ between this node and another replica.
-    pub fn rows_differing(&self) -> u64 {
+    pub fn mismatched_row_count(&self) -> u64 {
         self.audit.mismatch_count()
     }
 }

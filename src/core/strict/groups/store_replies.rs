@@ -16,11 +16,11 @@ impl Job {
     /// Returns the group if this job reads items for a client, and `None` otherwise.
     fn client_read_group(&self) -> Option<Partition> {
         match self {
-            Job::Get { pending, .. }
-            | Job::Scan { pending, .. }
-            | Job::ReadChanges { pending, .. }
-            | Job::ReadForWrite { pending, .. }
-            | Job::StaleRead(pending) => Some(pending.request.partition),
+            Job::Get { pending_request, .. }
+            | Job::Scan { pending_request, .. }
+            | Job::ReadChanges { pending_request, .. }
+            | Job::ReadForWrite { pending_request, .. }
+            | Job::StaleRead(pending_request) => Some(pending_request.request.partition),
             Job::ReadTransactionPart { group, .. } => Some(*group),
             _ => None,
         }
@@ -38,9 +38,8 @@ impl Job {
 
     /// Returns true if the job reads item rows, which can be repaired from other replicas.
     fn reads_rows(&self) -> bool {
-        let is_for_member =
-            matches!(self, Job::ReadSnapshotPage { .. } | Job::ReadRowForPeer { .. });
-        is_for_member || self.client_read_group().is_some()
+        let is_for_peer = matches!(self, Job::ReadSnapshotPage { .. } | Job::ReadRowForPeer { .. });
+        is_for_peer || self.client_read_group().is_some()
     }
 }
 
@@ -62,8 +61,9 @@ fn items_in_reply(reply: &mut StrictStoreReply) -> Vec<&mut Item> {
 }
 
 impl RaftGroups {
-    /// Handles a store reply: raises item versions in forcibly reconfigured groups, diverts
-    /// corruption to row repair, and dispatches the rest.
+    /// Dispatches a store reply to its job's handler, or starts a repair if an item row is corrupt.
+    /// In a forcibly reconfigured Raft group, first raises the returned item versions to the
+    /// group's minimum.
     pub(super) fn on_store_reply(&mut self, job_id: u64, mut reply: StorageResult) {
         let Some(job) = self.ctx.jobs.remove(&job_id) else {
             return;
@@ -77,7 +77,7 @@ impl RaftGroups {
         }
         let reply = match reply {
             Ok(StrictStoreReply::Unreadable(reason)) if job.reads_rows() => {
-                return self.on_unreadable(job_id, job, reason);
+                return self.on_unreadable_row(job_id, job, reason);
             }
             Ok(StrictStoreReply::Unreadable(reason)) => job.reply_for_corruption(reason),
             reply => reply,
@@ -93,9 +93,9 @@ impl RaftGroups {
             | Job::ReadChanges { .. }
             | Job::ReadForWrite { .. }
             | Job::StaleRead(_) => self.on_client_read(id, job, reply),
-            Job::ReadTransactionPart { group, transaction, position } => {
+            Job::ReadTransactionPart { group, transaction_id, position } => {
                 self.with_group(group, |group, ctx| {
-                    group.on_transaction_part_read(ctx, (transaction, position), reply);
+                    group.on_transaction_part_read(ctx, (transaction_id, position), reply);
                 });
             }
             Job::ReloadGroups => self.on_groups_reloaded(reply),
@@ -113,7 +113,7 @@ impl RaftGroups {
             // mistake missing items for deleted ones.
             Job::ReadSnapshotPage { group, .. } if !self.has_full_state(group) => {}
             Job::ReadSnapshotPage { group, to, rpc_id: id } => {
-                on_page_read(&mut self.ctx, (group, to, id), reply);
+                on_snapshot_page_read(&mut self.ctx, (group, to, id), reply);
             }
             Job::ReadRowForPeer { group, to, .. } => {
                 let reply = reply.ok().filter(|_| self.has_full_state(group));
@@ -128,12 +128,17 @@ impl RaftGroups {
                 self.with_group(partition, |group, ctx| group.on_row_repaired(ctx, step_id));
             }
             Job::Join(partition) => self.layout.on_joined(partition, reply.is_ok()),
-            Job::ScanDroppedTable { group, epoch, table, pending } => {
+            Job::ScanDroppedTable { group, leadership_epoch, table, pending_request } => {
                 self.with_group(group, |group, ctx| {
-                    group.on_dropped_table_scanned(ctx, id, (epoch, table, pending), reply);
+                    group.on_dropped_table_scanned(
+                        ctx,
+                        id,
+                        (leadership_epoch, table, pending_request),
+                        reply,
+                    );
                 });
             }
-            Job::CollectGarbage => self.ctx.purges.on_garbage_collected(reply),
+            Job::CollectGarbage => self.ctx.purge_scheduler.on_garbage_collected(reply),
             Job::FindExpired => {
                 expiry::on_expiries_read(&mut self.ctx, &mut self.groups, reply);
             }
@@ -152,34 +157,36 @@ impl RaftGroups {
             }
             // These jobs are not store requests and complete through other events.
             Job::RunOperation { .. } | Job::InternalRequest(..) => {}
-            Job::FetchEntries { group, from } => self.on_entries(group, from, reply),
-            Job::ReadOutbox { group, epoch } => {
+            Job::FetchEntries { group, from } => self.on_log_entries_read(group, from, reply),
+            Job::ReadOutbox { group, leadership_epoch } => {
                 self.with_group(group, |group, ctx| {
-                    group.on_outbox_page_read(ctx, (id, epoch), reply);
+                    group.on_outbox_page_read(ctx, (id, leadership_epoch), reply);
                 });
             }
         }
     }
 
-    /// Passes log entries read from the store to Raft. After a failed read, the leader retries on
-    /// its own.
-    fn on_entries(&mut self, group: Partition, from: Index, reply: StorageResult) {
+    /// Passes log entries read from the store to Raft. A failed read is ignored, because the leader
+    /// requests the entries again.
+    fn on_log_entries_read(&mut self, group: Partition, first_index: Index, reply: StorageResult) {
         if let Ok(StrictStoreReply::Entries(entries)) = reply {
             self.with_group(group, |group, ctx| {
                 group.with_raft(ctx, |raft, now_ms, actions| {
-                    raft.on_entries(now_ms, from, entries, actions);
+                    raft.on_entries(now_ms, first_index, entries, actions);
                 });
             });
         }
     }
 
     /// Starts a row repair after a job has hit locally corrupt data.
-    fn on_unreadable(&mut self, job_id: u64, job: Job, reason: String) {
+    fn on_unreadable_row(&mut self, job_id: u64, job: Job, reason: String) {
         let (partition, pending) = match job {
-            Job::Get { pending, .. }
-            | Job::Scan { pending, .. }
-            | Job::ReadChanges { pending, .. }
-            | Job::ReadForWrite { pending, .. } => (pending.request.partition, pending),
+            Job::Get { pending_request, .. }
+            | Job::Scan { pending_request, .. }
+            | Job::ReadChanges { pending_request, .. }
+            | Job::ReadForWrite { pending_request, .. } => {
+                (pending_request.request.partition, pending_request)
+            }
             Job::StaleRead(pending) => return self.on_unreadable_stale_read(&pending, reason),
             Job::ReadRowForPeer { group, key, to } => {
                 row_repair::on_row_read(&mut self.ctx, group, to, None);
@@ -223,25 +230,36 @@ impl RaftGroups {
     /// Dispatches the store's reply for a client request.
     fn on_client_read(&mut self, job_id: u64, job: Job, reply: StorageResult) {
         match job {
-            Job::Get { epoch, round, pending } => {
-                self.with_group(pending.request.partition, |group, ctx| {
-                    group.on_item_read(ctx, job_id, (epoch, round, pending), reply);
+            Job::Get { leadership_epoch, read_round, pending_request } => {
+                self.with_group(pending_request.request.partition, |group, ctx| {
+                    group.on_item_read(
+                        ctx,
+                        job_id,
+                        (leadership_epoch, read_round, pending_request),
+                        reply,
+                    );
                 });
             }
-            Job::Scan { epoch, round, pending, committed_txns } => {
-                self.with_group(pending.request.partition, |group, ctx| {
-                    let scan_state = (epoch, round, pending, committed_txns);
+            Job::Scan { leadership_epoch, read_round, pending_request, committed_txns } => {
+                self.with_group(pending_request.request.partition, |group, ctx| {
+                    let scan_state =
+                        (leadership_epoch, read_round, pending_request, committed_txns);
                     group.on_scan_read(ctx, job_id, scan_state, reply);
                 });
             }
-            Job::ReadChanges { epoch, pending } => {
-                self.with_group(pending.request.partition, |group, ctx| {
-                    group.on_changes_read(ctx, job_id, (epoch, pending), reply);
+            Job::ReadChanges { leadership_epoch, pending_request } => {
+                self.with_group(pending_request.request.partition, |group, ctx| {
+                    group.on_changes_read(ctx, job_id, (leadership_epoch, pending_request), reply);
                 });
             }
-            Job::ReadForWrite { epoch, pending } => {
-                self.with_group(pending.request.partition, |group, ctx| {
-                    group.on_write_state_read(ctx, job_id, (epoch, pending), reply);
+            Job::ReadForWrite { leadership_epoch, pending_request } => {
+                self.with_group(pending_request.request.partition, |group, ctx| {
+                    group.on_write_state_read(
+                        ctx,
+                        job_id,
+                        (leadership_epoch, pending_request),
+                        reply,
+                    );
                 });
             }
             Job::StaleRead(pending) => {
@@ -257,7 +275,7 @@ impl RaftGroups {
 }
 
 /// Sends a page read from the store to the member that requested it.
-fn on_page_read(
+fn on_snapshot_page_read(
     ctx: &mut GroupContext,
     (group, to, rpc_id): (Partition, NodeId, u64),
     reply: StorageResult,

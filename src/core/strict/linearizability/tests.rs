@@ -48,7 +48,7 @@ fn get(invoked_at: u64, completed_at: u64, read: Option<(&str, u64)>) -> Operati
     operation(invoked_at, completed_at, RegisterRequest::Get, RegisterResponse::Item(item))
 }
 
-fn indeterminate(invoked_at: u64, request: RegisterRequest) -> Operation {
+fn indeterminate_operation(invoked_at: u64, request: RegisterRequest) -> Operation {
     Operation { client: "someone".into(), invoked_at, request, response: None }
 }
 
@@ -59,8 +59,8 @@ fn assert_linearizable(operations: &[Operation]) {
     }
 }
 
-/// Asserts that the history is not linearizable, and that the minimal counterexample has this many
-/// operations.
+/// Asserts that the history is not linearizable, and that the minimal counterexample has
+/// `counterexample_len` operations.
 #[track_caller]
 fn assert_violation(operations: &[Operation], counterexample_len: usize) {
     let violation = check(operations).expect_err("history should not be linearizable");
@@ -83,11 +83,11 @@ fn concurrent_operations_may_linearize_in_either_order() {
 #[test]
 fn stale_and_future_reads_are_violations() {
     assert_violation(&[put(1, 2, "a", 1), get(3, 4, None)], 2);
-    let stale = [put(1, 2, "a", 1), put(3, 4, "b", 2), get(5, 6, Some(("a", 1)))];
-    assert_violation(&stale, 3);
+    let stale_read_history = [put(1, 2, "a", 1), put(3, 4, "b", 2), get(5, 6, Some(("a", 1)))];
+    assert_violation(&stale_read_history, 3);
     assert_violation(&[get(1, 2, Some(("a", 1))), put(3, 4, "a", 1)], 1);
-    let non_monotonic = [put(1, 9, "a", 1), get(2, 3, Some(("a", 1))), get(4, 5, None)];
-    assert_violation(&non_monotonic, 3);
+    let non_monotonic_history = [put(1, 9, "a", 1), get(2, 3, Some(("a", 1))), get(4, 5, None)];
+    assert_violation(&non_monotonic_history, 3);
     // A stale read may return an earlier state, but not a value that was never written.
     assert_linearizable(&[put(1, 2, "a", 1), get(0, 4, None)]);
     assert_violation(&[put(1, 2, "a", 1), get(0, 4, Some(("b", 1)))], 1);
@@ -97,8 +97,8 @@ fn stale_and_future_reads_are_violations() {
 fn non_increasing_versions_are_violations() {
     assert_violation(&[put(1, 2, "a", 5), put(3, 4, "b", 4)], 2);
     assert_violation(&[put(1, 4, "a", 5), put(3, 6, "b", 5)], 2);
-    let deleted = [put(1, 2, "a", 5), delete(3, 4, 6), put(5, 6, "b", 6)];
-    assert_violation(&deleted, 2);
+    let history_with_delete = [put(1, 2, "a", 5), delete(3, 4, 6), put(5, 6, "b", 6)];
+    assert_violation(&history_with_delete, 2);
 }
 
 #[test]
@@ -128,16 +128,16 @@ fn conditional_write_outcomes_must_match_state() {
 
 #[test]
 fn indeterminate_write_takes_effect_at_most_once() {
-    let indeterminate_put = indeterminate(1, put_if(Condition::None, "a"));
+    let indeterminate_put = indeterminate_operation(1, put_if(Condition::None, "a"));
     let indeterminate_delete = |invoked_at| {
         let condition = Condition::None;
-        indeterminate(invoked_at, RegisterRequest::Delete { condition })
+        indeterminate_operation(invoked_at, RegisterRequest::Delete { condition })
     };
     assert_linearizable(&[indeterminate_put.clone(), get(2, 3, None), get(4, 5, Some(("a", 7)))]);
     // The indeterminate put may have been applied and then overwritten.
-    let rejected = operation(3, 4, put_if(Condition::Absent, "b"), condition_failed(Some(7)));
-    assert_linearizable(&[indeterminate_put.clone(), rejected.clone()]);
-    assert_violation(std::slice::from_ref(&rejected), 1);
+    let rejected_put = operation(3, 4, put_if(Condition::Absent, "b"), condition_failed(Some(7)));
+    assert_linearizable(&[indeterminate_put.clone(), rejected_put.clone()]);
+    assert_violation(std::slice::from_ref(&rejected_put), 1);
     let successful_delete = delete(3, 4, 9);
     assert_linearizable(&[indeterminate_put.clone(), successful_delete.clone()]);
     assert_violation(&[successful_delete], 1);
@@ -158,13 +158,18 @@ fn indeterminate_write_takes_effect_at_most_once() {
 fn long_history_is_checked_quickly() {
     let mut operations = Vec::new();
     for round in 0..3_000_u64 {
-        let (at, value) = (round * 10, format!("{round}"));
+        let (start_time, value) = (round * 10, format!("{round}"));
         let put = |value: &str| put_if(Condition::None, value);
-        operations.push(operation(at, at + 12, put(&value), write_succeeded(2 * round + 1)));
-        operations.push(get(at + 1, at + 14, Some((&value, 2 * round + 1))));
-        operations.push(get(at + 12, at + 14, Some((&value, 2 * round + 1))));
+        operations.push(operation(
+            start_time,
+            start_time + 12,
+            put(&value),
+            write_succeeded(2 * round + 1),
+        ));
+        operations.push(get(start_time + 1, start_time + 14, Some((&value, 2 * round + 1))));
+        operations.push(get(start_time + 12, start_time + 14, Some((&value, 2 * round + 1))));
         if round % 10 == 0 {
-            operations.push(indeterminate(at, put("lost")));
+            operations.push(indeterminate_operation(start_time, put("lost")));
         }
     }
     assert_linearizable(&operations);
@@ -175,24 +180,30 @@ fn long_history_is_checked_quickly() {
 
 #[test]
 fn indeterminate_write_may_satisfy_condition_of_another() {
-    let first = put(1, 2, "a", 1);
+    let initial_put = put(1, 2, "a", 1);
     let condition = Condition::None;
-    let delete = indeterminate(3, RegisterRequest::Delete { condition });
-    let create = indeterminate(4, put_if(Condition::Absent, "b"));
+    let delete = indeterminate_operation(3, RegisterRequest::Delete { condition });
+    let put_if_absent = indeterminate_operation(4, put_if(Condition::Absent, "b"));
     let read = get(5, 6, Some(("b", 3)));
-    assert_linearizable(&[first.clone(), delete, create.clone(), read.clone()]);
-    assert_violation(&[first.clone(), create, read.clone()], 3);
-    let unobserved_put = indeterminate(3, put_if(Condition::None, "x"));
-    let compare_and_swap = indeterminate(4, put_if(Condition::VersionIn(vec![Version(2)]), "b"));
-    assert_linearizable(&[first.clone(), unobserved_put, compare_and_swap.clone(), read.clone()]);
-    assert_violation(&[first, compare_and_swap, read], 3);
+    assert_linearizable(&[initial_put.clone(), delete, put_if_absent.clone(), read.clone()]);
+    assert_violation(&[initial_put.clone(), put_if_absent, read.clone()], 3);
+    let unobserved_put = indeterminate_operation(3, put_if(Condition::None, "x"));
+    let compare_and_swap =
+        indeterminate_operation(4, put_if(Condition::VersionIn(vec![Version(2)]), "b"));
+    assert_linearizable(&[
+        initial_put.clone(),
+        unobserved_put,
+        compare_and_swap.clone(),
+        read.clone(),
+    ]);
+    assert_violation(&[initial_put, compare_and_swap, read], 3);
 }
 
 #[test]
 fn observed_indeterminate_write_is_reserved_for_its_read() {
     assert_linearizable(&[
-        indeterminate(1, put_if(Condition::None, "a")),
-        indeterminate(2, put_if(Condition::None, "b")),
+        indeterminate_operation(1, put_if(Condition::None, "a")),
+        indeterminate_operation(2, put_if(Condition::None, "b")),
         operation(3, 4, put_if(Condition::Exists, "c"), write_succeeded(4)),
         get(5, 6, Some(("a", 5))),
     ]);

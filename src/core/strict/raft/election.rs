@@ -14,9 +14,10 @@ use super::{Action, Message, MessageBody, Raft, Role};
 use crate::entry::{Index, Member, Term};
 use crate::storage::HardState;
 
-/// The minimum election timeout, and how long a leader waits for a majority before stepping down.
-/// Followers randomize up to twice this value to avoid split votes (thesis §3.4). Far above the
-/// response time of a busy node.
+/// The minimum election timeout, chosen to be far above a busy node's response time. Followers pick
+/// a random timeout of up to twice this value to avoid split votes (thesis §3.4).
+///
+/// A leader also steps down after this long without contact with a majority.
 pub const ELECTION_TIMEOUT_MS: u64 = 1000;
 
 /// The maximum random election delay when the group is known to have no leader. Longer than a
@@ -50,22 +51,22 @@ impl Raft {
 
     /// Shortens the election timer, for when the group is known to need a leader.
     fn schedule_fast_election(&mut self) {
-        // Delay the election on a member that lacks items: as leader, such a member could only
-        // transfer leadership.
+        // Delay the election if this member's replica is incomplete: as leader, the member could
+        // not serve requests and would have to transfer leadership.
         let delay_ms = if self.has_full_state { 0 } else { FAST_ELECTION_TIMEOUT_MS };
         let fast_deadline_ms = self.now_ms + delay_ms + self.random_below(FAST_ELECTION_TIMEOUT_MS);
-        let earliest =
+        let earliest_deadline_ms =
             self.deadline_ms.map_or(fast_deadline_ms, |deadline| deadline.min(fast_deadline_ms));
-        self.deadline_ms = self.can_campaign().then_some(earliest);
+        self.deadline_ms = self.can_campaign().then_some(earliest_deadline_ms);
     }
 
     /// Returns a random number below `bound` (SplitMix64).
     fn random_below(&mut self, bound: u64) -> u64 {
-        self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.rng;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % bound
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed_bits = self.rng_state;
+        mixed_bits = (mixed_bits ^ (mixed_bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed_bits = (mixed_bits ^ (mixed_bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed_bits ^ (mixed_bits >> 31)) % bound
     }
 
     /// Returns true if this member is a voter. A removed voter may campaign until its removal is
@@ -130,7 +131,7 @@ impl Raft {
         let message = Message {
             term: self.hard_state.term + 1,
             body: MessageBody::RequestVote {
-                last_log: self.log.last(),
+                last_log: self.log.last_index_and_term(),
                 pre_vote: true,
                 transfer: false,
             },
@@ -153,30 +154,34 @@ impl Raft {
         self.become_role(Role::Candidate { votes }, actions);
         self.reset_election_timer();
         for to in self.other_voters() {
-            let request =
-                MessageBody::RequestVote { last_log: self.log.last(), pre_vote: false, transfer };
+            let request = MessageBody::RequestVote {
+                last_log: self.log.last_index_and_term(),
+                pre_vote: false,
+                transfer,
+            };
             self.send_after_persist(to, request, actions);
         }
     }
 
     fn other_voters(&self) -> Vec<Member> {
         let members = self.members();
-        let mut others = members.voters.clone();
-        others.extend(&members.outgoing_voters);
+        let mut other_voters = members.voters.clone();
+        other_voters.extend(&members.outgoing_voters);
         if is_planted(PlantedBug::VoteCountsTwice) {
-            others.extend(&members.learners);
+            other_voters.extend(&members.learners);
         }
-        others.sort_unstable();
-        others.dedup();
-        others.retain(|member| *member != self.me);
-        others
+        other_voters.sort_unstable();
+        other_voters.dedup();
+        other_voters.retain(|member| *member != self.me);
+        other_voters
     }
 
     /// Promotes a pre-candidate or candidate that has a quorum. A candidate's own vote counts only
     /// once it is durable.
     pub(super) fn tally_votes(&mut self, actions: &mut Vec<Action>) {
-        let has_majority = |granted: &[Member]| {
-            let has_voted = |member| u64::from(member == self.me || granted.contains(&member));
+        let has_majority = |granted_votes: &[Member]| {
+            let has_voted =
+                |member| u64::from(member == self.me || granted_votes.contains(&member));
             quorum_value(self.members(), has_voted) > 0
         };
         match &self.role {
@@ -195,10 +200,11 @@ impl Raft {
     fn has_other_live_leader(&self, candidate: Member) -> bool {
         match &self.role {
             Role::Follower(follower) => {
-                let other = follower.leader.filter(|leader| *leader != candidate);
-                let is_recent = self.now_ms < follower.last_contact_ms + ELECTION_TIMEOUT_MS;
-                other.is_some_and(|leader| !self.is_down(leader))
-                    && (follower.is_quiescent || is_recent)
+                let other_leader = follower.leader.filter(|leader| *leader != candidate);
+                let has_recent_contact =
+                    self.now_ms < follower.last_contact_ms + ELECTION_TIMEOUT_MS;
+                other_leader.is_some_and(|leader| !self.is_down(leader))
+                    && (follower.is_quiescent || has_recent_contact)
             }
             Role::PreCandidate { .. } | Role::Candidate { .. } => false,
             Role::Leader(_) => true,
@@ -226,11 +232,11 @@ impl Raft {
             // Inform the stale candidate of the current term.
             return self.send(from, MessageBody::ProbeLeader, actions);
         }
-        let (index, last_term) = self.log.last();
+        let (index, last_term) = self.log.last_index_and_term();
         let is_up_to_date = (last_log.1, last_log.0) >= (last_term, index);
         if !is_up_to_date && self.leader().is_none_or(|leader| leader == from) {
-            // The candidate's log is behind, so campaign instead, even after too many failed
-            // elections.
+            // The candidate's log is behind the local log, so start an election on this member,
+            // even if `MAX_ELECTION_ATTEMPTS` has been reached.
             self.needs_leader = true;
             self.schedule_fast_election();
         }
@@ -306,8 +312,9 @@ impl Raft {
 
     /// Handles a removal notice, unless a later entry has added this member again.
     pub(super) fn on_removed(&mut self, member: Member, as_of: (Index, Term)) {
-        let (index, members) = self.log.members();
-        let was_added_again = *index > as_of.0 && members.all().any(|other| other == self.me);
+        let (membership_index, members) = self.log.members();
+        let was_added_again =
+            *membership_index > as_of.0 && members.all_members().any(|other| other == self.me);
         if member == self.me && !was_added_again && !matches!(self.role, Role::Leader(_)) {
             self.removed_as_of = Some(as_of);
             self.deadline_ms = None;
@@ -325,8 +332,9 @@ impl Raft {
         }
     }
 
-    /// Marks a node as suspected. If it hosts the leader, an election starts after a short random
-    /// delay. The runtime may defer this call for idle groups until they are used.
+    /// Records that the failure detector suspects `node`. If that node hosts the leader, an
+    /// election starts after a short random delay. For an idle group, the runtime may defer this
+    /// call until the next request.
     pub fn on_node_down(&mut self, now_ms: u64, node: NodeId, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
         if !self.down_nodes.contains(&node) {
@@ -348,7 +356,7 @@ impl Raft {
         if matches!(self.role, Role::Leader(_)) {
             self.unquiesce();
             let on_node = |member: &Member| member.node == node;
-            let on_node: Vec<Member> = self.members().all().filter(on_node).collect();
+            let on_node: Vec<Member> = self.members().all_members().filter(on_node).collect();
             for member in on_node {
                 self.respond_to_probe(member, actions);
             }

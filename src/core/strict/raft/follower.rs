@@ -66,8 +66,8 @@ impl Raft {
             self.log.commit(commit_index.min(matching_index));
             self.log.compact_to(compaction_index);
         }
-        let is_caught_up =
-            matching_index == Some(self.log.last().0) && self.log.commit_index() == commit_index;
+        let is_caught_up = matching_index == Some(self.log.last_index_and_term().0)
+            && self.log.commit_index() == commit_index;
         let is_persisted = matching_index
             .is_some_and(|matching_index| matching_index <= self.log.persisted_index());
         let now_ms = self.now_ms;
@@ -119,7 +119,7 @@ impl Raft {
     }
 
     /// Sends an AppendEntries response if one is due or more entries have become durable.
-    pub(super) fn acknowledge(&mut self, actions: &mut Vec<Action>) {
+    pub(super) fn send_append_response(&mut self, actions: &mut Vec<Action>) {
         let is_hard_state_persisted = self.is_hard_state_persisted();
         let Role::Follower(follower) = &mut self.role else {
             return;

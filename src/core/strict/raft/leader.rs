@@ -33,9 +33,9 @@ pub struct LeaderState {
     /// True if the leader has announced quiescence to its followers.
     is_quiescent: bool,
     /// The latest ReadIndex round that a read is waiting for.
-    requested_round: u64,
-    sent_round: u64,
-    confirmed_round: u64,
+    requested_read_round: u64,
+    sent_read_round: u64,
+    confirmed_read_round: u64,
     /// The start index and start time of the in-flight read of log entries from disk.
     pending_fetch: Option<(Index, u64)>,
     /// The commit index at the last heartbeat. Learners must reach it before they are promoted
@@ -65,9 +65,9 @@ impl LeaderState {
     }
 
     /// Returns true if every full replica in the target membership has the log up to
-    /// `compaction_index`, where the log of a witness (log-only voter) starts. Any one full replica
-    /// plus the witness can then recover the whole state.
-    pub fn full_replicas_reach(
+    /// `compaction_index`, where the log of a witness (log-only voter) starts. If so, the witness
+    /// can bring any full replica up to date.
+    pub fn full_replicas_have_log_up_to(
         &self,
         target_membership: &Membership,
         compaction_index: Index,
@@ -84,25 +84,28 @@ impl LeaderState {
         self.followers.iter().find(|follower| follower.member == member)
     }
 
-    /// Selects the followers that receive a ReadIndex round, and returns the selected follower with
-    /// the highest member id.
+    /// Chooses the smallest set of followers needed to confirm a ReadIndex round, and returns the
+    /// highest member id in that set.
     ///
-    /// Selects the lowest member ids that complete a majority, so that the rounds of many groups
-    /// share one message to the same peer. The other followers get a still pending round with the
-    /// next heartbeat. Returns `None`, meaning all followers, if the membership is changing or a
-    /// selected follower is down or slow.
+    /// The lowest member ids are chosen, so that the rounds of many groups share one message to the
+    /// same peer. If the round is still unconfirmed at the next heartbeat, the other followers
+    /// receive it too.
+    ///
+    /// Returns `None`, meaning all followers, if the membership is changing or a chosen follower is
+    /// down or slow.
     fn read_quorum_cutoff(
         &self,
         members: &Membership,
         read_round: u64,
         down_nodes: &[NodeId],
     ) -> Option<Member> {
-        if self.followers.iter().all(|follower| follower.sent_round == read_round) {
+        if self.followers.iter().all(|follower| follower.sent_read_round == read_round) {
             return None;
         }
-        let is_changing = !members.outgoing_voters.is_empty() || !members.learners.is_empty();
+        let is_membership_changing =
+            !members.outgoing_voters.is_empty() || !members.learners.is_empty();
         let required_followers = members.voters.len() / 2;
-        if is_changing
+        if is_membership_changing
             || required_followers == 0
             || self.followers.len() + 1 != members.voters.len()
         {
@@ -112,7 +115,8 @@ impl LeaderState {
         followers.sort_unstable_by_key(|follower| follower.member);
         let quorum = &followers[..required_followers];
         let has_pending_response = |follower: &&FollowerProgress| {
-            follower.acknowledged_round < follower.sent_round && follower.sent_round < read_round
+            follower.acknowledged_read_round < follower.sent_read_round
+                && follower.sent_read_round < read_round
         };
         let is_down = |follower: &&FollowerProgress| down_nodes.contains(&follower.member.node);
         let is_unresponsive =
@@ -141,7 +145,7 @@ impl AppendHeader {
         actions: &mut Vec<Action>,
     ) {
         follower.on_sent(&entries);
-        follower.sent_round = self.read_round;
+        follower.sent_read_round = self.read_round;
         follower.sent_since_heartbeat = true;
         let body = MessageBody::AppendEntries {
             prev_log,
@@ -163,7 +167,7 @@ impl AppendHeader {
         log: &RaftLog,
         actions: &mut Vec<Action>,
     ) -> Option<Index> {
-        while follower.next_index <= log.last().0 && follower.can_send() {
+        while follower.next_index <= log.last_index_and_term().0 && follower.can_send() {
             let Some(prev_log) = follower.prev_log(log) else {
                 return Some(follower.next_index - 1);
             };
@@ -193,12 +197,12 @@ impl Raft {
     pub(super) fn become_leader(&mut self, actions: &mut Vec<Action>) {
         let leader_state = LeaderState {
             followers: Vec::new(),
-            term_start_index: self.log.last().0 + 1,
+            term_start_index: self.log.last_index_and_term().0 + 1,
             has_committed_in_term: false,
             is_quiescent: false,
-            requested_round: 0,
-            sent_round: 0,
-            confirmed_round: 0,
+            requested_read_round: 0,
+            sent_read_round: 0,
+            confirmed_read_round: 0,
             pending_fetch: None,
             catch_up_index: self.log.commit_index(),
             target_membership: None,
@@ -212,7 +216,7 @@ impl Raft {
 
     /// Appends an entry to the leader's log.
     pub(super) fn append(&mut self, command: Command) -> Index {
-        let index = self.log.last().0 + 1;
+        let index = self.log.last_index_and_term().0 + 1;
         let changes_members = matches!(command, Command::SetMembership(_));
         self.log.push(Arc::new(Entry { term: self.hard_state.term, index, command }));
         if changes_members {
@@ -250,10 +254,10 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return None;
         };
-        if leader_state.requested_round == leader_state.sent_round {
-            leader_state.requested_round += 1;
+        if leader_state.requested_read_round == leader_state.sent_read_round {
+            leader_state.requested_read_round += 1;
         }
-        Some(leader_state.requested_round)
+        Some(leader_state.requested_read_round)
     }
 
     /// Commits the entries that a quorum has persisted. An entry of an earlier term is committed
@@ -263,7 +267,7 @@ impl Raft {
         let Role::Leader(leader_state) = &self.role else {
             return;
         };
-        if self.log.commit_index() == self.log.last().0 {
+        if self.log.commit_index() == self.log.last_index_and_term().0 {
             return;
         }
         let persisted_index = self.log.persisted_index();
@@ -287,9 +291,9 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        let is_complete = self.log.commit_index() >= leader_state.term_start_index
+        let has_committed_noop = self.log.commit_index() >= leader_state.term_start_index
             || is_planted(PlantedBug::LeaderServesEarly);
-        if !leader_state.has_committed_in_term && is_complete {
+        if !leader_state.has_committed_in_term && has_committed_noop {
             leader_state.has_committed_in_term = true;
             let term = self.hard_state.term;
             actions.push(Action::BecameLeader { term });
@@ -314,9 +318,10 @@ impl Raft {
         );
         for follower in &mut leader_state.followers {
             let fetch_from = header.send_entries(follower, &self.log, actions);
-            let awaits_snapshot = follower.snapshot_request.is_some_and(|(next, since_ms)| {
-                next == follower.next_index && now_ms < since_ms + SNAPSHOT_RETRY_MS
-            });
+            let awaits_snapshot =
+                follower.snapshot_request.is_some_and(|(requested_index, since_ms)| {
+                    requested_index == follower.next_index && now_ms < since_ms + SNAPSHOT_RETRY_MS
+                });
             let is_fetching = leader_state
                 .pending_fetch
                 .is_some_and(|(_, since_ms)| now_ms < since_ms + ELECTION_TIMEOUT_MS);
@@ -324,8 +329,9 @@ impl Raft {
                 leader_state.pending_fetch = Some((from, now_ms));
                 actions.push(Action::FetchEntries { from });
             }
-            let is_needed = quorum_cutoff.is_none_or(|last| follower.member <= last);
-            if follower.sent_round < header.read_round && is_needed {
+            let is_in_read_quorum = quorum_cutoff
+                .is_none_or(|last_quorum_member| follower.member <= last_quorum_member);
+            if follower.sent_read_round < header.read_round && is_in_read_quorum {
                 header.send_heartbeat(follower, &self.log, actions);
             }
         }
@@ -339,13 +345,13 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        while leader_state.requested_round > leader_state.confirmed_round {
-            if leader_state.sent_round == leader_state.confirmed_round {
-                leader_state.sent_round = leader_state.requested_round;
+        while leader_state.requested_read_round > leader_state.confirmed_read_round {
+            if leader_state.sent_read_round == leader_state.confirmed_read_round {
+                leader_state.sent_read_round = leader_state.requested_read_round;
             }
-            let sent_round = leader_state.sent_round;
+            let sent_round = leader_state.sent_read_round;
             let acknowledged_round = |member| match leader_state.progress_of(member) {
-                Some(follower) => follower.acknowledged_round,
+                Some(follower) => follower.acknowledged_read_round,
                 None if member == self.me => sent_round,
                 None => 0,
             };
@@ -353,7 +359,7 @@ impl Raft {
             if !is_confirmed && !is_planted(PlantedBug::ReadIndexSkipped) {
                 return;
             }
-            leader_state.confirmed_round = sent_round;
+            leader_state.confirmed_read_round = sent_round;
             actions
                 .push(Action::ReadReady { read_round: sent_round, index: self.log.commit_index() });
         }
@@ -389,7 +395,7 @@ impl Raft {
             } else {
                 compaction_index
             },
-            read_round: leader_state.sent_round,
+            read_round: leader_state.sent_read_round,
             quiesce: leader_state.is_quiescent,
         })
     }
@@ -422,7 +428,8 @@ impl Raft {
         read_round: u64,
         (has_full_state, follower_compaction_index): (bool, Index),
     ) {
-        let (compaction_index, last_index) = (self.log.compaction_index(), self.log.last().0);
+        let (compaction_index, last_index) =
+            (self.log.compaction_index(), self.log.last_index_and_term().0);
         let learners = &self.log.members().1.learners;
         let Role::Leader(leader_state) = &mut self.role else {
             return;
@@ -438,7 +445,7 @@ impl Raft {
         }
         let may_have_lost_entries = follower.regressed_since_ms.is_some();
         follower.last_contact_ms = self.now_ms;
-        follower.acknowledged_round = follower.acknowledged_round.max(read_round);
+        follower.acknowledged_read_round = follower.acknowledged_read_round.max(read_round);
         if has_full_state || is_planted(PlantedBug::VoterBeforeSnapshot) {
             follower.full_state_index = follower.full_state_index.max(match_index);
         }
@@ -457,9 +464,9 @@ impl Raft {
 
     /// Sends entries fetched from disk to the followers that need them, or requests a snapshot if
     /// the entries were compacted.
-    pub(super) fn on_fetched(
+    pub(super) fn on_entries_fetched(
         &mut self,
-        from: Index,
+        from_index: Index,
         entries: Vec<Entry>,
         actions: &mut Vec<Action>,
     ) {
@@ -469,13 +476,13 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        leader_state.pending_fetch.take_if(|(requested_index, _)| *requested_index == from);
+        leader_state.pending_fetch.take_if(|(requested_index, _)| *requested_index == from_index);
         let entries: Vec<Arc<Entry>> = entries.into_iter().map(Arc::new).collect();
         for follower in &mut leader_state.followers {
             let prev_log = follower.prev_log(&self.log);
             let needed_index = follower.next_index - u64::from(prev_log.is_none());
             let is_in_memory = prev_log.is_some() && self.log.is_in_memory(follower.next_index);
-            if needed_index != from || is_in_memory || !follower.can_send() {
+            if needed_index != from_index || is_in_memory || !follower.can_send() {
                 continue;
             }
             match (prev_log, entries.first()) {
@@ -485,11 +492,11 @@ impl Raft {
                     actions.push(Action::NeedsSnapshot { member });
                 }
                 (Some(prev_log), _) => header.send(follower, prev_log, entries.clone(), actions),
-                (None, Some(first)) => {
-                    let prev_log = (first.index, first.term);
+                (None, Some(first_entry)) => {
+                    let prev_log = (first_entry.index, first_entry.term);
                     follower.set_prev_log(prev_log);
-                    let rest = entries[1..].to_vec();
-                    header.send(follower, prev_log, rest, actions);
+                    let remaining_entries = entries[1..].to_vec();
+                    header.send(follower, prev_log, remaining_entries, actions);
                 }
             }
         }
@@ -498,7 +505,7 @@ impl Raft {
     /// Returns true if all live followers have caught up and no commit, leadership transfer or
     /// feasible membership change is pending.
     fn can_quiesce(&self, leader_state: &LeaderState) -> bool {
-        let last_index = self.log.last().0;
+        let last_index = self.log.last_index_and_term().0;
         let is_caught_up = |follower: &FollowerProgress| {
             follower.match_index == last_index && follower.regressed_since_ms.is_none()
                 || self.is_down(follower.member)
@@ -533,9 +540,9 @@ impl Raft {
         }
         // Do not quiesce under steady writes: the next AppendEntries message will carry the commit
         // index anyway.
-        let is_in_use = !leader_state.is_quiescent
+        let has_recent_traffic = !leader_state.is_quiescent
             && leader_state.followers.iter().any(|follower| follower.sent_since_heartbeat);
-        let can_quiesce = !is_in_use && self.can_quiesce(leader_state);
+        let can_quiesce = !has_recent_traffic && self.can_quiesce(leader_state);
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
@@ -543,7 +550,7 @@ impl Raft {
         leader_state.is_quiescent = can_quiesce;
         leader_state.catch_up_index = self.log.commit_index();
         let can_stop_timer =
-            can_quiesce && leader_state.requested_round == leader_state.confirmed_round;
+            can_quiesce && leader_state.requested_read_round == leader_state.confirmed_read_round;
         self.deadline_ms = (!can_stop_timer).then_some(now_ms + HEARTBEAT_INTERVAL_MS);
         self.broadcast_heartbeat(enters_quiescence, actions);
     }
@@ -558,7 +565,8 @@ impl Raft {
             return;
         };
         let now_ms = self.now_ms;
-        let has_pending_read = leader_state.requested_round > leader_state.confirmed_round;
+        let has_pending_read =
+            leader_state.requested_read_round > leader_state.confirmed_read_round;
         for follower in &mut leader_state.followers {
             // Send a heartbeat to a silent follower even if it was just sent entries: a slow disk
             // delays the acknowledgement of entries, but not of heartbeats.
@@ -568,7 +576,7 @@ impl Raft {
             let is_due = if header.quiesce {
                 let is_down = self.down_nodes.contains(&follower.member.node);
                 enters_quiescence && !is_down
-                    || has_pending_read && follower.acknowledged_round < header.read_round
+                    || has_pending_read && follower.acknowledged_read_round < header.read_round
             } else {
                 !was_sent_recently
             };

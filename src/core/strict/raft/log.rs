@@ -29,9 +29,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 256;
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct RaftLog {
     /// Index and term of the entry before the first one in memory.
-    before_first: (Index, Term),
+    preceding_index_and_term: (Index, Term),
     entries: VecDeque<Arc<Entry>>,
-    bytes: usize,
+    in_memory_bytes: usize,
     /// The highest index known to be committed.
     commit_index: Index,
     /// The highest committed index that was handed to the runtime to apply.
@@ -39,13 +39,13 @@ pub struct RaftLog {
     /// The highest index that is durable on the local disk.
     persisted_index: Index,
     /// The first index that was not yet handed to the runtime to persist.
-    first_unwritten: Index,
+    first_unwritten_index: Index,
     /// In-flight disk writes: each write id with the last index that the write makes durable.
     pending_writes: VecDeque<(u64, Index)>,
     /// Entries before this index are no longer needed and may be deleted from disk.
     compaction_index: Index,
     /// The indexes at which the most recent segments of [`SEGMENT_BYTES`] end.
-    segment_ends: VecDeque<Index>,
+    segment_end_indexes: VecDeque<Index>,
     open_segment_bytes: usize,
     /// The last committed membership, followed by any uncommitted ones, each with its log index.
     memberships: Vec<(Index, Membership)>,
@@ -53,44 +53,44 @@ pub struct RaftLog {
 
 impl RaftLog {
     /// Restores the log from a group's stored state.
-    pub fn new(stored: &StoredGroup) -> Self {
-        let applied_index = stored.applied.0;
+    pub fn new(stored_group: &StoredGroup) -> Self {
+        let applied_index = stored_group.applied.0;
         let mut log = RaftLog {
-            before_first: stored.applied,
+            preceding_index_and_term: stored_group.applied,
             entries: VecDeque::new(),
-            bytes: 0,
+            in_memory_bytes: 0,
             commit_index: applied_index,
             applied_index,
             persisted_index: applied_index,
-            first_unwritten: applied_index + 1,
+            first_unwritten_index: applied_index + 1,
             pending_writes: VecDeque::new(),
-            compaction_index: if stored.first_index <= 1 {
+            compaction_index: if stored_group.first_index <= 1 {
                 0
             } else {
-                stored.first_index.min(applied_index)
+                stored_group.first_index.min(applied_index)
             },
-            segment_ends: VecDeque::new(),
+            segment_end_indexes: VecDeque::new(),
             open_segment_bytes: 0,
-            memberships: vec![(applied_index, stored.members.clone())],
+            memberships: vec![(applied_index, stored_group.members.clone())],
         };
-        for entry in &stored.unapplied_entries {
+        for entry in &stored_group.unapplied_entries {
             log.push(Arc::new(entry.clone()));
         }
-        log.persisted_index = log.last().0;
-        log.first_unwritten = log.persisted_index + 1;
+        log.persisted_index = log.last_index_and_term().0;
+        log.first_unwritten_index = log.persisted_index + 1;
         log
     }
 
     /// Returns the index and term of the last entry.
-    pub fn last(&self) -> (Index, Term) {
-        self.entries.back().map_or(self.before_first, |entry| (entry.index, entry.term))
+    pub fn last_index_and_term(&self) -> (Index, Term) {
+        self.entries.back().map_or(self.preceding_index_and_term, |entry| (entry.index, entry.term))
     }
 
     /// Returns the term of an entry, or `None` unless the entry is in memory or directly precedes
     /// those in memory.
     pub fn term(&self, index: Index) -> Option<Term> {
-        if index == self.before_first.0 {
-            return Some(self.before_first.1);
+        if index == self.preceding_index_and_term.0 {
+            return Some(self.preceding_index_and_term.1);
         }
         self.get(index).map(|entry| entry.term)
     }
@@ -101,7 +101,7 @@ impl RaftLog {
     }
 
     fn get(&self, index: Index) -> Option<&Arc<Entry>> {
-        let position = index.checked_sub(self.before_first.0 + 1)?;
+        let position = index.checked_sub(self.preceding_index_and_term.0 + 1)?;
         self.entries.get(usize::try_from(position).ok()?)
     }
 
@@ -110,13 +110,13 @@ impl RaftLog {
         if let Command::SetMembership(members) = &entry.command {
             self.memberships.push((entry.index, members.clone()));
         }
-        self.bytes += entry_size_bytes(&entry);
+        self.in_memory_bytes += entry_size_bytes(&entry);
         self.open_segment_bytes += entry_size_bytes(&entry);
         if self.open_segment_bytes >= SEGMENT_BYTES {
             self.open_segment_bytes = 0;
-            self.segment_ends.push_back(entry.index);
-            if self.segment_ends.len() > MAX_RETAINED_SEGMENTS {
-                self.segment_ends.pop_front();
+            self.segment_end_indexes.push_back(entry.index);
+            if self.segment_end_indexes.len() > MAX_RETAINED_SEGMENTS {
+                self.segment_end_indexes.pop_front();
             }
         }
         self.entries.push_back(entry);
@@ -127,15 +127,18 @@ impl RaftLog {
     pub fn forced_compaction_index(&self) -> Index {
         // Force compaction only if the newest segment is committed: a long uncommitted tail does
         // not mean that a follower is lagging.
-        let exceeds_retention = self.segment_ends.len() >= MAX_RETAINED_SEGMENTS
-            && self.segment_ends.back().is_some_and(|last| *last <= self.commit_index);
-        let first = self.segment_ends.front().copied();
-        first.filter(|_| exceeds_retention).unwrap_or_default()
+        let exceeds_retention = self.segment_end_indexes.len() >= MAX_RETAINED_SEGMENTS
+            && self
+                .segment_end_indexes
+                .back()
+                .is_some_and(|newest_segment_end| *newest_segment_end <= self.commit_index);
+        let oldest_segment_end = self.segment_end_indexes.front().copied();
+        oldest_segment_end.filter(|_| exceeds_retention).unwrap_or_default()
     }
 
-    /// Moves the log to a snapshot at this committed entry, which is durable once `write_id`
-    /// completes. Returns true if the log contained the entry, in which case later entries are
-    /// retained (thesis §5.1).
+    /// Resets the start of the log to the snapshot's last included index and term. The snapshot is
+    /// durable once the disk write `write_id` completes. Returns true if the log contained the
+    /// snapshot's last entry, in which case later entries are retained (thesis §5.1).
     pub fn install_snapshot(
         &mut self,
         (index, term): (Index, Term),
@@ -147,25 +150,25 @@ impl RaftLog {
         // snapshot write completes.
         let max_valid_index = if has_entry { Index::MAX } else { self.applied_index };
         self.persisted_index = self.persisted_index.min(max_valid_index);
-        for (_, last) in &mut self.pending_writes {
-            *last = (*last).min(max_valid_index);
+        for (_, last_index) in &mut self.pending_writes {
+            *last_index = (*last_index).min(max_valid_index);
         }
         if !has_entry {
             self.entries.clear();
-            self.segment_ends.clear();
-            self.bytes = 0;
+            self.segment_end_indexes.clear();
+            self.in_memory_bytes = 0;
             self.memberships.clear();
-            self.first_unwritten = index + 1;
+            self.first_unwritten_index = index + 1;
         }
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
-            self.bytes -= entry_size_bytes(&entry);
+            self.in_memory_bytes -= entry_size_bytes(&entry);
         }
-        self.first_unwritten = self.first_unwritten.max(index + 1);
-        self.before_first = (index, term);
+        self.first_unwritten_index = self.first_unwritten_index.max(index + 1);
+        self.preceding_index_and_term = (index, term);
         self.commit_index = self.commit_index.max(index);
         self.applied_index = index;
         self.compaction_index = self.compaction_index.max(index);
-        self.memberships.retain(|(since, _)| *since > index);
+        self.memberships.retain(|(membership_index, _)| *membership_index > index);
         self.memberships.insert(0, (index, members.clone()));
         self.pending_writes.push_back((write_id, index));
         has_entry
@@ -174,37 +177,37 @@ impl RaftLog {
     /// Removes the uncommitted entries from index `from` on, which conflict with the leader's log.
     pub fn truncate(&mut self, from: Index) {
         while let Some(entry) = self.entries.pop_back_if(|entry| entry.index >= from) {
-            self.bytes -= entry_size_bytes(&entry);
+            self.in_memory_bytes -= entry_size_bytes(&entry);
         }
         self.memberships.retain(|(index, _)| *index < from);
-        self.segment_ends.retain(|index| *index < from);
-        self.first_unwritten = self.first_unwritten.min(from);
+        self.segment_end_indexes.retain(|index| *index < from);
+        self.first_unwritten_index = self.first_unwritten_index.min(from);
         self.persisted_index = self.persisted_index.min(from - 1);
-        for (_, last) in &mut self.pending_writes {
-            *last = (*last).min(from - 1);
+        for (_, last_index) in &mut self.pending_writes {
+            *last_index = (*last_index).min(from - 1);
         }
     }
 
     /// Returns the entries not yet submitted for persistence, and assigns them to the disk write
     /// `write_id`.
     pub fn begin_write(&mut self, write_id: u64) -> Vec<Arc<Entry>> {
-        let entries = self.entries_from(self.first_unwritten, usize::MAX);
-        self.first_unwritten = self.last().0 + 1;
-        self.pending_writes.push_back((write_id, self.last().0));
+        let entries = self.entries_from(self.first_unwritten_index, usize::MAX);
+        self.first_unwritten_index = self.last_index_and_term().0 + 1;
+        self.pending_writes.push_back((write_id, self.last_index_and_term().0));
         entries
     }
 
     /// Returns true if some entries have not been submitted for persistence.
-    pub fn has_unwritten(&self) -> bool {
-        self.first_unwritten <= self.last().0
+    pub fn has_unwritten_entries(&self) -> bool {
+        self.first_unwritten_index <= self.last_index_and_term().0
     }
 
     /// Marks this disk write and all earlier ones as complete.
     pub fn on_persisted(&mut self, write_id: u64) {
-        while let Some((_, last)) =
-            self.pending_writes.pop_front_if(|(other, _)| *other <= write_id)
+        while let Some((_, last_index)) =
+            self.pending_writes.pop_front_if(|(pending_write_id, _)| *pending_write_id <= write_id)
         {
-            self.persisted_index = self.persisted_index.max(last);
+            self.persisted_index = self.persisted_index.max(last_index);
         }
     }
 
@@ -230,7 +233,7 @@ impl RaftLog {
 
     /// Advances the commit index to `index`, but not past the last entry.
     pub fn commit(&mut self, index: Index) {
-        self.commit_index = self.commit_index.max(index.min(self.last().0));
+        self.commit_index = self.commit_index.max(index.min(self.last_index_and_term().0));
     }
 
     /// Returns the newly committed entries and marks them as applied. If they change the
@@ -239,37 +242,38 @@ impl RaftLog {
         if self.applied_index == self.commit_index {
             return (Vec::new(), None);
         }
-        let count = self.commit_index - self.applied_index;
+        let newly_committed_count = self.commit_index - self.applied_index;
         let mut entries = self.entries_from(self.applied_index + 1, usize::MAX);
-        entries.truncate(usize::try_from(count).unwrap_or(usize::MAX));
+        entries.truncate(usize::try_from(newly_committed_count).unwrap_or(usize::MAX));
         self.applied_index = self.commit_index;
         let is_committed = |(index, _): &&(Index, Membership)| *index <= self.commit_index;
         let superseded_count = self.memberships.iter().take_while(is_committed).count() - 1;
-        let replaced = self.memberships.drain(..superseded_count).next();
-        (entries, replaced.map(|(_, members)| members))
+        let previous_membership = self.memberships.drain(..superseded_count).next();
+        (entries, previous_membership.map(|(_, members)| members))
     }
 
     /// Returns up to `max_bytes` of entries, but at least one if any exists, starting at the
     /// in-memory index `from`.
     pub fn entries_from(&self, from: Index, max_bytes: usize) -> Vec<Arc<Entry>> {
-        let skip_count = usize::try_from(from - self.before_first.0 - 1).unwrap_or(usize::MAX);
+        let skip_count =
+            usize::try_from(from - self.preceding_index_and_term.0 - 1).unwrap_or(usize::MAX);
         let mut remaining_bytes = max_bytes;
-        let mut count = 0;
+        let mut entry_count = 0;
         let remaining_entries = self.entries.iter().skip(skip_count);
         for entry in remaining_entries.clone() {
-            let size = entry_size_bytes(entry);
-            if size > remaining_bytes && count > 0 {
+            let entry_bytes = entry_size_bytes(entry);
+            if entry_bytes > remaining_bytes && entry_count > 0 {
                 break;
             }
-            remaining_bytes = remaining_bytes.saturating_sub(size);
-            count += 1;
+            remaining_bytes = remaining_bytes.saturating_sub(entry_bytes);
+            entry_count += 1;
         }
-        remaining_entries.take(count).cloned().collect()
+        remaining_entries.take(entry_count).cloned().collect()
     }
 
     /// Returns the total size of the entries in memory.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    pub fn in_memory_bytes(&self) -> usize {
+        self.in_memory_bytes
     }
 
     /// Returns the index before which the log may be compacted.
@@ -281,14 +285,14 @@ impl RaftLog {
     pub fn compact_to(&mut self, index: Index) {
         self.compaction_index = self.compaction_index.max(index.min(self.commit_index));
         let evictable_index = self.applied_index.min(self.persisted_index);
-        while let Some(first) = self.entries.front() {
-            let must_stay_cached =
-                first.index > self.compaction_index && self.bytes <= MAX_CACHED_BYTES;
-            if first.index > evictable_index || must_stay_cached {
+        while let Some(oldest_entry) = self.entries.front() {
+            let must_stay_cached = oldest_entry.index > self.compaction_index
+                && self.in_memory_bytes <= MAX_CACHED_BYTES;
+            if oldest_entry.index > evictable_index || must_stay_cached {
                 return;
             }
-            self.before_first = (first.index, first.term);
-            self.bytes -= entry_size_bytes(first);
+            self.preceding_index_and_term = (oldest_entry.index, oldest_entry.term);
+            self.in_memory_bytes -= entry_size_bytes(oldest_entry);
             self.entries.pop_front();
         }
         // Release the buffer, because most groups are idle most of the time.
@@ -308,19 +312,25 @@ impl RaftLog {
         })
     }
 
-    /// Returns true if `member` was removed from the group: the committed membership excludes
-    /// `member`, and the member's log, which ends at `last`, lacks that membership entry or is less
-    /// up to date than the local log.
-    pub fn is_removed_member(&self, member: Member, last: (Index, Term)) -> bool {
-        let (index, members) = &self.memberships[0];
-        let (last_index, term) = self.last();
-        let contains_member = |members: &Membership| members.all().any(|other| other == member);
+    /// Returns true if `member`, whose log ends at `member_last_log`, is known to have been removed
+    /// from the group.
+    ///
+    /// The committed membership must exclude the member. In addition, the member's log must end
+    /// before that membership entry or be behind the local log; otherwise the member may have been
+    /// added by an entry not yet seen here.
+    pub fn is_removed_member(&self, member: Member, member_last_log: (Index, Term)) -> bool {
+        let (membership_index, members) = &self.memberships[0];
+        let (last_index, last_term) = self.last_index_and_term();
+        let contains_member =
+            |members: &Membership| members.all_members().any(|other| other == member);
         // Report no removal while the local membership is empty, as on a member that has just
         // joined.
         let is_membership_known = !members.voters.is_empty();
-        let is_log_behind =
-            (last.1, last.0) < (term, last_index) && !contains_member(&self.members().1);
-        is_membership_known && (last.0 < *index || is_log_behind) && !contains_member(members)
+        let is_log_behind = (member_last_log.1, member_last_log.0) < (last_term, last_index)
+            && !contains_member(&self.members().1);
+        is_membership_known
+            && (member_last_log.0 < *membership_index || is_log_behind)
+            && !contains_member(members)
     }
 }
 

@@ -18,18 +18,20 @@ use crate::entry::{Command, Member, Membership};
 
 impl Raft {
     /// Starts a membership change towards `target`, whose first voter is the preferred leader.
-    /// Returns immediately; a later call replaces the target. Only a leader acts on the target, and
-    /// discards it on stepping down, so call this again after [`Action::BecameLeader`] while
-    /// [`Raft::members`] differs.
+    /// Returns immediately; a later call replaces the target.
+    ///
+    /// Only a leader acts on the target, and a leader that steps down discards the target. Call
+    /// this method again after [`Action::BecameLeader`] if [`Raft::members`] still differs from the
+    /// target.
     ///
     /// The target is ignored unless a majority of its voters are full replicas rather than
-    /// witnesses.
+    /// witnesses (log-only voters).
     pub fn change_members(&mut self, now_ms: u64, target: &Membership, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        let mut seen = BTreeSet::new();
-        let is_new = |voter: &&Member| seen.insert(**voter);
+        let mut seen_voters = BTreeSet::new();
+        let is_first_occurrence = |voter: &&Member| seen_voters.insert(**voter);
         let target = Membership {
-            voters: target.voters.iter().filter(is_new).copied().collect(),
+            voters: target.voters.iter().filter(is_first_occurrence).copied().collect(),
             ..target.clone()
         };
         let has_full_replica_majority = target.witnesses.is_empty()
@@ -64,18 +66,19 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return false;
         };
-        let (index, members) = self.log.members();
-        let is_committed = leader_state.has_committed_in_term && *index <= self.log.commit_index();
-        let is_inherited = *index < leader_state.term_start_index
+        let (membership_index, members) = self.log.members();
+        let is_committed =
+            leader_state.has_committed_in_term && *membership_index <= self.log.commit_index();
+        let is_from_earlier_term = *membership_index < leader_state.term_start_index
             && is_planted(PlantedBug::InheritedConfigAssumedCommitted);
-        if !is_committed && !is_inherited || leader_state.transfer.is_some() {
+        if !is_committed && !is_from_earlier_term || leader_state.transfer.is_some() {
             return false;
         }
-        let next = if members.outgoing_voters.is_empty() {
+        let next_config = if members.outgoing_voters.is_empty() {
             let Some(target) = &leader_state.target_membership else {
                 return false;
             };
-            let is_ready = |member: &Member| {
+            let is_caught_up = |member: &Member| {
                 let is_witness = target.witnesses.contains(member);
                 match leader_state.progress_of(*member) {
                     Some(follower) => {
@@ -84,44 +87,46 @@ impl Raft {
                         } else {
                             follower.full_state_index
                         };
-                        reached_index >= leader_state.catch_up_index.max(*index)
+                        reached_index >= leader_state.catch_up_index.max(*membership_index)
                             && self.now_ms < follower.last_contact_ms + ELECTION_TIMEOUT_MS
                             && (!is_witness
-                                || leader_state
-                                    .full_replicas_reach(target, follower.compaction_index))
+                                || leader_state.full_replicas_have_log_up_to(
+                                    target,
+                                    follower.compaction_index,
+                                ))
                     }
                     None => *member == self.me && (self.has_full_state || is_witness),
                 }
             };
-            let next = next_membership(members, target, is_ready);
+            let next_config = next_membership(members, target, is_caught_up);
             if members.has_same_roles(target) {
                 leader_state.target_membership = None;
             }
-            next
+            next_config
         } else {
-            let mut next = members.clone();
-            next.outgoing_voters.clear();
-            next.witnesses = members.witnesses.clone();
-            next.witnesses.retain(|member| next.voters.contains(member));
-            Some(next)
+            let mut next_config = members.clone();
+            next_config.outgoing_voters.clear();
+            next_config.witnesses = members.witnesses.clone();
+            next_config.witnesses.retain(|member| next_config.voters.contains(member));
+            Some(next_config)
         };
-        let Some(next) = next else {
+        let Some(next_config) = next_config else {
             return false;
         };
-        self.append(Command::SetMembership(next));
+        self.append(Command::SetMembership(next_config));
         true
     }
 
     /// Updates the leader's follower list to the current membership, keeping the progress of
     /// existing followers.
     pub(super) fn sync_followers(&mut self) {
-        let last_index = self.log.last().0;
+        let last_index = self.log.last_index_and_term().0;
         let members = &self.log.members().1;
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
         let mut previous_followers = std::mem::take(&mut leader_state.followers);
-        for member in members.all() {
+        for member in members.all_members() {
             let is_tracked = leader_state.progress_of(member).is_some();
             if member == self.me || is_tracked {
                 continue;
@@ -146,8 +151,8 @@ impl Raft {
         }
         let members = self.log.members().1.clone();
         let mut removed_members: Vec<Member> = old_membership
-            .all()
-            .filter(|member| members.all().all(|other| other != *member))
+            .all_members()
+            .filter(|member| members.all_members().all(|other| other != *member))
             .collect();
         removed_members.sort_unstable();
         removed_members.dedup();
@@ -175,9 +180,9 @@ impl Raft {
         let members = self.members();
         let followers = leader_state.followers.iter();
         let is_eligible = |follower: &&FollowerProgress| {
-            let may_serve = members.voters.contains(&follower.member)
+            let is_full_voter = members.voters.contains(&follower.member)
                 && !members.witnesses.contains(&follower.member);
-            may_serve && !self.is_down(follower.member)
+            is_full_voter && !self.is_down(follower.member)
         };
         // Prefer a voter that has all items, since any other voter would have to transfer
         // leadership again.
@@ -221,7 +226,7 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        let last_index = self.log.last().0;
+        let last_index = self.log.last_index_and_term().0;
         let mut followers = leader_state.followers.iter();
         let Some(transfer) =
             leader_state.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent)
@@ -237,8 +242,8 @@ impl Raft {
         }
     }
 
-    /// Resumes serving if a leadership transfer has timed out. A leader without full state keeps
-    /// prompting the runtime to transfer, even if no target was available at first.
+    /// Aborts a leadership transfer that has timed out, and resumes serving. A leader whose replica
+    /// is incomplete also re-emits `BecameLeader`, so that the runtime retries the transfer.
     pub(super) fn abort_overdue_transfer(&mut self, actions: &mut Vec<Action>) {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
@@ -269,8 +274,9 @@ fn next_membership(
     // catch up first.
     let is_promoted_witness =
         |member: &&Member| members.witnesses.contains(member) && !is_witness(member);
-    let is_new = |member: &&Member| !members.voters.contains(member) || is_promoted_witness(member);
-    let new_voters: Vec<&Member> = target.voters.iter().filter(is_new).collect();
+    let is_new_voter =
+        |member: &&Member| !members.voters.contains(member) || is_promoted_witness(member);
+    let new_voters: Vec<&Member> = target.voters.iter().filter(is_new_voter).collect();
     let is_non_voter = |member: &&Member| !members.voters.contains(member);
     let target_learners = target.learners.iter().filter(is_non_voter);
     let has_vote = |member: &&Member| members.voters.contains(member);

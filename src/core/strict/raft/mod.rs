@@ -48,7 +48,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::storage::{HardState, StoredGroup};
-use crate::well_formed::in_range;
+use crate::well_formed::are_within_peer_limit;
 
 /// The maximum number of bytes that the runtime should read for [`Action::FetchEntries`].
 pub const MAX_FETCH_BYTES: usize = 512 * 1024;
@@ -60,7 +60,7 @@ const MAX_UNCOMMITTED_BYTES: usize = 16 * 1024 * 1024;
 impl Message {
     /// Returns true if all indexes and terms are within bounds, and any entries are consecutive.
     pub(crate) fn is_well_formed(&self) -> bool {
-        in_range(&[self.term])
+        are_within_peer_limit(&[self.term])
             && match &self.body {
                 MessageBody::AppendEntries {
                     prev_log,
@@ -72,17 +72,27 @@ impl Message {
                     let is_consecutive = |(entry, index): (&Arc<Entry>, Index)| {
                         entry.index == index && entry.is_well_formed()
                     };
-                    in_range(&[prev_log.0, prev_log.1, *commit_index, *compaction_index])
-                        && entries.iter().zip(prev_log.0 + 1..).all(is_consecutive)
+                    are_within_peer_limit(&[
+                        prev_log.0,
+                        prev_log.1,
+                        *commit_index,
+                        *compaction_index,
+                    ]) && entries.iter().zip(prev_log.0 + 1..).all(is_consecutive)
                 }
                 MessageBody::AppendResponse {
                     match_index,
                     rejected_index,
                     compaction_index,
                     ..
-                } => in_range(&[*match_index, rejected_index.unwrap_or(0), *compaction_index]),
+                } => are_within_peer_limit(&[
+                    *match_index,
+                    rejected_index.unwrap_or(0),
+                    *compaction_index,
+                ]),
                 MessageBody::RequestVote { last_log: (index, term), .. }
-                | MessageBody::Removed { as_of: (index, term), .. } => in_range(&[*index, *term]),
+                | MessageBody::Removed { as_of: (index, term), .. } => {
+                    are_within_peer_limit(&[*index, *term])
+                }
                 MessageBody::VoteResponse { .. }
                 | MessageBody::TimeoutNow
                 | MessageBody::ProbeLeader => true,
@@ -123,10 +133,12 @@ pub enum Action {
     /// Emitted when this member steps down or learns of a different leader. This member's pending
     /// proposals may or may not be committed.
     BecameFollower { leader: Option<Member> },
-    /// A ReadIndex round has completed (thesis §6.4): this member was the leader at some point
-    /// after [`Raft::request_read_index`] returned `read_round`. All entries committed by then are
-    /// at or below `index`, and were already emitted in [`Action::Apply`]. Completes all lower
-    /// rounds too. Rounds still pending at [`Action::BecameFollower`] never complete.
+    /// Emitted when a quorum has confirmed this member's leadership for the ReadIndex round
+    /// `read_round` and all earlier rounds (thesis §6.4).
+    ///
+    /// Every entry committed before the round was requested is at or below `index`, and was already
+    /// emitted in [`Action::Apply`]. Rounds that are still pending at [`Action::BecameFollower`]
+    /// never complete.
     ReadReady { read_round: u64, index: Index },
     /// A follower needs entries that are no longer in memory. Read up to [`MAX_FETCH_BYTES`] from
     /// this index, and call [`Raft::on_entries`].
@@ -216,11 +228,11 @@ enum Role {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct PendingWrites {
     /// The id of the last disk write requested from the runtime.
-    last_requested: u64,
+    last_requested_write_id: u64,
     /// The id of the last completed disk write.
-    last_persisted: u64,
+    last_persisted_write_id: u64,
     /// The id of the last disk write that included the hard state.
-    last_hard_state_write: u64,
+    last_hard_state_write_id: u64,
     held_messages: Vec<(u64, Member, Message)>,
 }
 
@@ -236,21 +248,21 @@ pub struct Raft {
     is_hard_state_dirty: bool,
     log: RaftLog,
     role: Role,
-    writes: PendingWrites,
+    pending_writes: PendingWrites,
     /// The nodes that the failure detector suspects.
     down_nodes: Vec<NodeId>,
     now_ms: u64,
     /// When the election timeout expires or, on a leader, the next heartbeat is due.
     deadline_ms: Option<u64>,
     /// The state of the random number generator for election timeouts.
-    rng: u64,
+    rng_state: u64,
     /// The number of elections started since the last contact with a leader.
     election_attempts: u32,
     /// True if a request is waiting for a leader, so this member campaigns even if a majority seems
     /// down.
     needs_leader: bool,
-    /// The index and term of the committed entry named in the notice that this member was removed
-    /// from the group, if such a notice arrived.
+    /// If this member was notified of its removal from the group, the index and term of the
+    /// committed entry that the notification named.
     removed_as_of: Option<(Index, Term)>,
     /// True if the local replica has all items of the group.
     has_full_state: bool,
@@ -263,22 +275,22 @@ impl Raft {
     ///
     /// A node learns that it has joined a group when it receives a message for that group. It then
     /// creates a member with empty [`membership`](StoredGroup::members), log and hard state.
-    pub fn new(me: Member, stored: &StoredGroup, now_ms: u64, rng: u64) -> Self {
+    pub fn new(me: Member, stored_group: &StoredGroup, now_ms: u64, rng_state: u64) -> Self {
         let mut raft = Raft {
             me,
-            hard_state: stored.hard_state,
+            hard_state: stored_group.hard_state,
             is_hard_state_dirty: false,
-            log: RaftLog::new(stored),
+            log: RaftLog::new(stored_group),
             role: Role::Follower(FollowerState::default()),
-            writes: PendingWrites::default(),
+            pending_writes: PendingWrites::default(),
             down_nodes: Vec::new(),
             now_ms,
             deadline_ms: None,
-            rng,
+            rng_state,
             election_attempts: 0,
             needs_leader: false,
             removed_as_of: None,
-            has_full_state: stored.missing.is_none(),
+            has_full_state: stored_group.missing_state.is_none(),
             is_shutting_down: false,
         };
         raft.init_election_timer();
@@ -304,9 +316,10 @@ impl Raft {
         self.advance(actions);
     }
 
-    /// Handles a Raft message. `from` is the node and store id that the sender reports. Messages
-    /// meant for an earlier store id of this node may be dropped or passed in, because responses
-    /// are attributed to the current member only.
+    /// Handles a Raft message. `from` is the node and store id that the sender reports.
+    ///
+    /// Messages addressed to this node's previous store (before a disk loss) are harmless, because
+    /// the response carries the current store id.
     pub fn on_message(
         &mut self,
         now_ms: u64,
@@ -362,7 +375,8 @@ impl Raft {
     /// Handles the completion of the [`Action::Persist`] with this id and of all earlier ones.
     pub fn on_persisted(&mut self, now_ms: u64, write_id: u64, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        self.writes.last_persisted = self.writes.last_persisted.max(write_id);
+        self.pending_writes.last_persisted_write_id =
+            self.pending_writes.last_persisted_write_id.max(write_id);
         self.log.on_persisted(write_id);
         self.release_held_messages(actions);
         self.advance(actions);
@@ -378,19 +392,19 @@ impl Raft {
         actions: &mut Vec<Action>,
     ) {
         self.now_ms = now_ms;
-        self.on_fetched(from, entries, actions);
+        self.on_entries_fetched(from, entries, actions);
         self.advance(actions);
     }
 
-    /// Returns the index that the next proposal will get. Callers need it in advance, because the
-    /// entry contains the item version derived from it.
+    /// Returns the log index that the next proposal will get. Callers derive the entry's item
+    /// version from this index before proposing.
     pub fn next_index(&self) -> Index {
-        self.log.last().0 + 1
+        self.log.last_index_and_term().0 + 1
     }
 
     /// Returns the index and term of the last log entry.
     pub fn last_log(&self) -> (Index, Term) {
-        self.log.last()
+        self.log.last_index_and_term()
     }
 
     /// Appends a command to the log and returns its index. Returns `None` if this member [cannot
@@ -402,7 +416,7 @@ impl Raft {
         actions: &mut Vec<Action>,
     ) -> Option<Index> {
         self.now_ms = now_ms;
-        if !self.can_serve() || self.log.bytes() > MAX_UNCOMMITTED_BYTES {
+        if !self.can_serve() || self.log.in_memory_bytes() > MAX_UNCOMMITTED_BYTES {
             return None;
         }
         let index = self.append(command);
@@ -432,9 +446,9 @@ impl Raft {
         }
     }
 
-    /// Returns true if this member is a leader with full state that accepts proposals and reads:
-    /// from [`Action::BecameLeader`] until [`Action::BecameFollower`] or
-    /// [`Raft::transfer_leadership`].
+    /// Returns true if this member is the leader, has all items of the group, and accepts proposals
+    /// and reads. Serving starts at [`Action::BecameLeader`], and ends at
+    /// [`Action::BecameFollower`] or [`Raft::transfer_leadership`].
     pub fn can_serve(&self) -> bool {
         let has_items = self.has_full_state || is_planted(PlantedBug::ServesWithoutFullState);
         matches!(&self.role, Role::Leader(leader_state) if leader_state.can_serve() && has_items)
@@ -449,7 +463,7 @@ impl Raft {
     /// membership yet.
     pub fn is_witness(&self) -> Option<bool> {
         let members = self.members();
-        let is_member = members.all().any(|member| member == self.me);
+        let is_member = members.all_members().any(|member| member == self.me);
         is_member.then(|| members.is_witness(self.me))
     }
 
@@ -484,13 +498,13 @@ impl Raft {
         self.removed_as_of.is_some()
     }
 
-    /// Returns the last entry known to be committed. A member that leaves the group must persist it
-    /// with its hard state, or it could later vote for a candidate that does not know of the
-    /// removal.
+    /// Returns the index and term of the last entry known to be committed. A member that leaves the
+    /// group must persist this position, to avoid later voting for a candidate that is unaware of
+    /// the removal.
     pub fn last_known_committed(&self) -> (Index, Term) {
-        let committed = self.log.commit_index();
-        let committed = (committed, self.log.term(committed).unwrap_or_default());
-        committed.max(self.removed_as_of.unwrap_or_default())
+        let commit_position = self.log.commit_index();
+        let commit_position = (commit_position, self.log.term(commit_position).unwrap_or_default());
+        commit_position.max(self.removed_as_of.unwrap_or_default())
     }
 
     /// Sets whether the local replica has all items of the group. A member that lacks items must
@@ -514,7 +528,8 @@ impl Raft {
         self.is_shutting_down = true;
     }
 
-    /// Returns true if the log contains this committed entry, or has committed past it.
+    /// Returns true if the log contains the committed entry with this index and term, or the commit
+    /// index has already reached `index`.
     pub fn has_entry(&self, (index, term): (Index, Term)) -> bool {
         index <= self.log.commit_index() || self.log.term(index) == Some(term)
     }
@@ -531,23 +546,25 @@ impl Raft {
         if matches!(self.role, Role::Leader(_)) || applied.0 < self.log.applied_index() {
             return None;
         }
-        self.writes.last_requested += 1;
-        let write_id = self.writes.last_requested;
-        let keeps_log_tail = self.log.install_snapshot(applied, members, write_id);
-        Some((write_id, keeps_log_tail))
+        self.pending_writes.last_requested_write_id += 1;
+        let write_id = self.pending_writes.last_requested_write_id;
+        let retains_later_entries = self.log.install_snapshot(applied, members, write_id);
+        Some((write_id, retains_later_entries))
     }
 
     /// Returns true if this member has no running timer, in-flight disk write or held message.
     pub fn is_quiescent(&self) -> bool {
-        self.deadline_ms.is_none() && !self.log.is_writing() && self.writes.held_messages.is_empty()
+        self.deadline_ms.is_none()
+            && !self.log.is_writing()
+            && self.pending_writes.held_messages.is_empty()
     }
 
     /// Returns the member to which a message is attributed. A node that lost its disk is a
     /// different member than before.
     fn identify_sender(&self, from: Member) -> Member {
-        let mut members = self.members().all();
-        let same_node = members.find(|member| member.node == from.node);
-        match same_node {
+        let mut members = self.members().all_members();
+        let member_on_same_node = members.find(|member| member.node == from.node);
+        match member_on_same_node {
             Some(member) if is_planted(PlantedBug::WipedMemberCounts) => member,
             _ => from,
         }
@@ -560,25 +577,25 @@ impl Raft {
             self.tally_votes(actions);
             self.persist(actions);
             self.advance_commit_index();
-            self.apply(actions);
+            self.apply_committed_entries(actions);
             if !self.advance_membership_change() {
                 break;
             }
         }
         self.replicate(actions);
-        self.acknowledge(actions);
+        self.send_append_response(actions);
     }
 
     /// Requests one disk write for the changed hard state and all new entries.
     fn persist(&mut self, actions: &mut Vec<Action>) {
-        if !self.is_hard_state_dirty && !self.log.has_unwritten() {
+        if !self.is_hard_state_dirty && !self.log.has_unwritten_entries() {
             return;
         }
-        self.writes.last_requested += 1;
-        let write_id = self.writes.last_requested;
+        self.pending_writes.last_requested_write_id += 1;
+        let write_id = self.pending_writes.last_requested_write_id;
         let is_hard_state_dirty = std::mem::take(&mut self.is_hard_state_dirty);
         if is_hard_state_dirty {
-            self.writes.last_hard_state_write = write_id;
+            self.pending_writes.last_hard_state_write_id = write_id;
         }
         actions.push(Action::Persist {
             write_id,
@@ -589,13 +606,13 @@ impl Raft {
             self.log.on_persisted(write_id);
         }
         if is_planted(PlantedBug::VoteBeforeSync) {
-            self.writes.last_persisted = write_id;
+            self.pending_writes.last_persisted_write_id = write_id;
             self.release_held_messages(actions);
         }
     }
 
     /// Emits newly committed entries to the runtime.
-    fn apply(&mut self, actions: &mut Vec<Action>) {
+    fn apply_committed_entries(&mut self, actions: &mut Vec<Action>) {
         let (entries, old_membership) = self.log.take_committed();
         if !entries.is_empty() {
             actions.push(Action::Apply { entries });
@@ -616,25 +633,28 @@ impl Raft {
     fn send_after_persist(&mut self, to: Member, body: MessageBody, actions: &mut Vec<Action>) {
         let term = self.hard_state.term;
         let message = Message { term, body };
-        let required_write = if self.is_hard_state_dirty {
-            self.writes.last_requested + 1
+        let required_write_id = if self.is_hard_state_dirty {
+            self.pending_writes.last_requested_write_id + 1
         } else {
-            self.writes.last_hard_state_write
+            self.pending_writes.last_hard_state_write_id
         };
-        self.writes.held_messages.push((required_write, to, message));
+        self.pending_writes.held_messages.push((required_write_id, to, message));
         self.release_held_messages(actions);
     }
 
     fn is_hard_state_persisted(&self) -> bool {
-        !self.is_hard_state_dirty && self.writes.last_hard_state_write <= self.writes.last_persisted
+        !self.is_hard_state_dirty
+            && self.pending_writes.last_hard_state_write_id
+                <= self.pending_writes.last_persisted_write_id
     }
 
     /// Sends the held messages whose disk writes have completed.
     fn release_held_messages(&mut self, actions: &mut Vec<Action>) {
-        let last_persisted = self.writes.last_persisted;
-        let is_releasable =
-            |(required_write, _, _): &mut (u64, Member, Message)| *required_write <= last_persisted;
-        for (_, to, message) in self.writes.held_messages.extract_if(.., is_releasable) {
+        let last_persisted_write_id = self.pending_writes.last_persisted_write_id;
+        let is_releasable = |(required_write_id, _, _): &mut (u64, Member, Message)| {
+            *required_write_id <= last_persisted_write_id
+        };
+        for (_, to, message) in self.pending_writes.held_messages.extract_if(.., is_releasable) {
             actions.push(Action::Send { to, message });
         }
     }

@@ -25,52 +25,52 @@ pub struct FollowerProgress {
     /// The index of the next entry to send.
     pub next_index: Index,
     /// Index and term of the last entry that was sent.
-    last_sent: (Index, Term),
+    last_sent_entry: (Index, Term),
     /// True while the leader searches for the point where the logs diverge, sending one message at
     /// a time.
     is_probing: bool,
     /// The `prev_log` index of the last message that carried entries.
-    last_prev_index: Index,
+    last_sent_prev_log_index: Index,
     /// The last index and byte size of each unacknowledged message.
-    in_flight: VecDeque<(Index, usize)>,
+    in_flight_appends: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
-    /// The highest match index at which the follower reported having all items of the group. An
-    /// index rather than a flag, because responses can be reordered.
+    /// The highest match index at which the follower reported a complete replica (all items of the
+    /// group). Stored as an index instead of a flag, to tolerate reordered responses.
     pub full_state_index: Index,
     /// The follower may have compacted the entries before this index.
     pub compaction_index: Index,
     /// When the follower last responded.
     pub last_contact_ms: u64,
     /// The latest ReadIndex round sent to the follower.
-    pub sent_round: u64,
-    pub acknowledged_round: u64,
+    pub sent_read_round: u64,
+    pub acknowledged_read_round: u64,
     /// True if a message was sent to the follower since the last heartbeat.
     pub sent_since_heartbeat: bool,
-    /// The compacted index that the follower needs, and when the leader requested a snapshot for
-    /// it.
+    /// Set when the follower needs a snapshot: the follower's next log index, and the time at which
+    /// the leader requested the snapshot.
     pub snapshot_request: Option<(Index, u64)>,
-    /// The time since which the follower has kept rejecting entries that it acknowledged earlier,
-    /// or `None` if its last response did not.
+    /// When the follower started reporting a shorter log than it had acknowledged. `None` if the
+    /// latest response showed no such loss.
     pub regressed_since_ms: Option<u64>,
 }
 
 impl FollowerProgress {
-    /// Creates the progress of a follower whose log is unknown. `last` is the leader's last index.
-    pub fn new(member: Member, last: Index, now_ms: u64) -> Self {
+    /// Creates the replication state of a follower whose log position is not known yet.
+    pub fn new(member: Member, leader_last_index: Index, now_ms: u64) -> Self {
         FollowerProgress {
             member,
             match_index: 0,
-            next_index: last + 1,
-            last_sent: (0, 0),
+            next_index: leader_last_index + 1,
+            last_sent_entry: (0, 0),
             is_probing: true,
-            last_prev_index: 0,
-            in_flight: VecDeque::new(),
+            last_sent_prev_log_index: 0,
+            in_flight_appends: VecDeque::new(),
             in_flight_bytes: 0,
             full_state_index: 0,
             compaction_index: 0,
             last_contact_ms: now_ms,
-            sent_round: 0,
-            acknowledged_round: 0,
+            sent_read_round: 0,
+            acknowledged_read_round: 0,
             sent_since_heartbeat: false,
             snapshot_request: None,
             regressed_since_ms: None,
@@ -80,50 +80,53 @@ impl FollowerProgress {
     /// Returns true if flow control allows sending more entries.
     pub fn can_send(&self) -> bool {
         if self.is_probing {
-            return self.in_flight.is_empty();
+            return self.in_flight_appends.is_empty();
         }
-        self.in_flight.len() < MAX_IN_FLIGHT_MESSAGES && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
+        self.in_flight_appends.len() < MAX_IN_FLIGHT_MESSAGES
+            && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
     }
 
     /// Returns the index and term of the entry before `next_index`, or `None` if that entry is not
     /// in memory.
     pub fn prev_log(&self, log: &log::RaftLog) -> Option<(Index, Term)> {
         let prev_index = self.next_index - 1;
-        if prev_index == 0 || self.last_sent.0 == prev_index {
-            return Some((prev_index, if prev_index == 0 { 0 } else { self.last_sent.1 }));
+        if prev_index == 0 || self.last_sent_entry.0 == prev_index {
+            return Some((prev_index, if prev_index == 0 { 0 } else { self.last_sent_entry.1 }));
         }
         log.term(prev_index).map(|term| (prev_index, term))
     }
 
     /// Records the index and term of the entry before `next_index`.
     pub fn set_prev_log(&mut self, prev_log: (Index, Term)) {
-        self.last_sent = prev_log;
+        self.last_sent_entry = prev_log;
     }
 
     /// Marks entries that start at `next_index` as in flight.
     pub fn on_sent(&mut self, entries: &[Arc<Entry>]) {
-        let Some(last) = entries.last() else { return };
-        self.last_prev_index = self.next_index - 1;
+        let Some(last_entry) = entries.last() else { return };
+        self.last_sent_prev_log_index = self.next_index - 1;
         let bytes = entries.iter().map(|entry| log::entry_size_bytes(entry)).sum();
-        self.in_flight.push_back((last.index, bytes));
+        self.in_flight_appends.push_back((last_entry.index, bytes));
         self.in_flight_bytes += bytes;
-        self.last_sent = (last.index, last.term);
-        self.next_index = last.index + 1;
+        self.last_sent_entry = (last_entry.index, last_entry.term);
+        self.next_index = last_entry.index + 1;
     }
 
     /// Records that the follower has acknowledged the log up to `match_index`.
     pub fn on_matched(&mut self, match_index: Index) {
         self.match_index = self.match_index.max(match_index);
         self.next_index = self.next_index.max(self.match_index + 1);
-        while let Some((_, bytes)) = self.in_flight.pop_front_if(|(last, _)| *last <= match_index) {
+        while let Some((_, bytes)) =
+            self.in_flight_appends.pop_front_if(|(last_index, _)| *last_index <= match_index)
+        {
             self.in_flight_bytes -= bytes;
             self.is_probing = false;
         }
     }
 
-    /// Records a response, and returns true if the follower has lost acknowledged entries, through
-    /// a lost fsync or a restored disk. Rejections must persist for an election timeout, because a
-    /// single one may be delayed or follow a restart.
+    /// Records an AppendEntries response, and returns true if the follower has lost entries that it
+    /// had acknowledged, for example after a disk restore. The follower must keep rejecting for an
+    /// election timeout, because a single rejection may be a delayed message or follow a restart.
     pub fn detect_lost_entries(
         &mut self,
         match_index: Index,
@@ -132,8 +135,8 @@ impl FollowerProgress {
     ) -> bool {
         let has_regressed = is_rejection && match_index < self.match_index;
         self.regressed_since_ms = has_regressed.then(|| self.regressed_since_ms.unwrap_or(now_ms));
-        let is_persistent = |since_ms| now_ms >= since_ms + ELECTION_TIMEOUT_MS;
-        self.regressed_since_ms.is_some_and(is_persistent)
+        let has_outlasted_timeout = |since_ms| now_ms >= since_ms + ELECTION_TIMEOUT_MS;
+        self.regressed_since_ms.is_some_and(has_outlasted_timeout)
             && !is_planted(PlantedBug::FollowerLogLossIgnored)
     }
 
@@ -152,46 +155,49 @@ impl FollowerProgress {
         match_index: Index,
         compaction_index: Index,
     ) {
-        let is_current =
-            rejected_index == self.last_prev_index || rejected_index == self.next_index - 1;
-        if rejected_index <= self.match_index || self.is_probing && !is_current {
+        let responds_to_latest_append = rejected_index == self.last_sent_prev_log_index
+            || rejected_index == self.next_index - 1;
+        if rejected_index <= self.match_index || self.is_probing && !responds_to_latest_append {
             // Ignore a stale rejection, which responds to an earlier message.
             return;
         }
-        // Probe at the compaction index first: a restarted follower may report too low a match
-        // index, but has that entry if it was a member when the log was compacted.
-        let skips_compacted = match_index < compaction_index && compaction_index < rejected_index;
-        let probe_index = if skips_compacted { compaction_index } else { match_index };
+        // Probe at the leader's compaction index before falling back to a snapshot. A restarted
+        // follower may under-report its match index and still have that entry.
+        let should_probe_compaction_index =
+            match_index < compaction_index && compaction_index < rejected_index;
+        let probe_index =
+            if should_probe_compaction_index { compaction_index } else { match_index };
         self.next_index = probe_index.max(self.match_index) + 1;
-        self.last_sent = (0, 0);
+        self.last_sent_entry = (0, 0);
         self.is_probing = true;
-        self.in_flight.clear();
+        self.in_flight_appends.clear();
         self.in_flight_bytes = 0;
     }
 }
 
 /// Returns the highest value that a quorum has reached. Joint consensus requires majorities of both
 /// the old and the new voters (thesis §4.3).
-pub fn quorum_value(members: &Membership, value: impl Fn(Member) -> u64) -> u64 {
-    let value = |member| {
+pub fn quorum_value(members: &Membership, value_of: impl Fn(Member) -> u64) -> u64 {
+    let value_of = |member| {
         if is_planted(PlantedBug::VoteCountsTwice) && members.witnesses.contains(&member) {
-            (members.learners.iter().map(|learner| value(*learner))).fold(value(member), u64::max)
+            (members.learners.iter().map(|learner| value_of(*learner)))
+                .fold(value_of(member), u64::max)
         } else {
-            value(member)
+            value_of(member)
         }
     };
-    let incoming_value = majority_value(&members.voters, &value);
+    let new_voters_value = majority_value(&members.voters, &value_of);
     if members.outgoing_voters.is_empty() || is_planted(PlantedBug::JointQuorumIgnoresOldVoters) {
-        return incoming_value;
+        return new_voters_value;
     }
-    incoming_value.min(majority_value(&members.outgoing_voters, &value))
+    new_voters_value.min(majority_value(&members.outgoing_voters, &value_of))
 }
 
-fn majority_value(voters: &[Member], value: &impl Fn(Member) -> u64) -> u64 {
+fn majority_value(voters: &[Member], value_of: &impl Fn(Member) -> u64) -> u64 {
     let has_majority = |threshold: &u64| {
-        let count = voters.iter().filter(|voter| value(**voter) >= *threshold);
-        count.count() > voters.len() / 2
+        let voters_at_threshold = voters.iter().filter(|voter| value_of(**voter) >= *threshold);
+        voters_at_threshold.count() > voters.len() / 2
     };
-    let values = voters.iter().map(|voter| value(*voter));
+    let values = voters.iter().map(|voter| value_of(*voter));
     values.filter(has_majority).max().unwrap_or(0)
 }

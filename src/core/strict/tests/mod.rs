@@ -18,8 +18,8 @@ pub fn seeds(default: Range<u64>) -> Range<u64> {
     }
 }
 
-/// Defines two tests for a function that takes a range of seeds. `NAME::quick` runs the seeds below
-/// `quick`, and `NAME::full`, in the full tier, runs those from there to `full`.
+/// Defines two tests for a function that takes a range of seeds. `NAME::quick` runs seeds
+/// `0..quick`. `NAME::full`, which is ignored by default, runs seeds `quick..full`.
 macro_rules! seeded_tests {
     ($name:ident, quick: $quick:expr, full: $full:expr) => {
         mod $name {

@@ -37,7 +37,7 @@ const TIMEOUT_GRACE_MS: u64 = 20;
 pub struct CoordinatorEnv<'m> {
     pub now_ms: u64,
     /// The cluster's time, in microseconds since the Unix epoch.
-    pub time_us: u64,
+    pub cluster_time_us: u64,
     /// The random number generator.
     pub rng: &'m mut dyn FnMut() -> u64,
 }
@@ -84,10 +84,10 @@ enum CoordinatorPhase {
     QueryingStatus,
     WritingIntents,
     Deciding(ProposedDecision),
-    /// The coordinator is resolving the write intents on the items in `unresolved`.
+    /// The coordinator is resolving the transaction's remaining write intents.
     ResolvingIntents {
-        unresolved: BTreeSet<usize>,
-        committed: bool,
+        unresolved_positions: BTreeSet<usize>,
+        is_committed: bool,
         /// True if no request to resolve an intent has been rejected so far.
         all_succeeded: bool,
         /// True if another attempt follows once the intents are resolved.
@@ -149,10 +149,10 @@ impl Coordinator {
         actions: &mut Vec<CoordinatorAction>,
     ) -> Self {
         let started_us = match (attempt.sent_us, attempt.is_first) {
-            (0, true) => env.time_us,
+            (0, true) => env.cluster_time_us,
             // A retry without a timestamp is assumed to be as old as the deduplication retention
             // period.
-            (0, false) => env.time_us.saturating_sub(DEDUP_RETENTION_US),
+            (0, false) => env.cluster_time_us.saturating_sub(DEDUP_RETENTION_US),
             (sent_us, _) => sent_us,
         };
         let first_part = transaction.parts.first();
@@ -193,8 +193,8 @@ impl Coordinator {
         coordinator
     }
 
-    /// Returns true if all items are in one Raft group and no part needs a module call, which is
-    /// asynchronous.
+    /// Returns true if the transaction can commit in one log entry: all items are in one Raft
+    /// group, and no operation needs an asynchronous WASM module call.
     fn can_commit_in_one_entry(&self) -> bool {
         let mut parts = self.parts.iter();
         parts.all(|part| {
@@ -229,7 +229,7 @@ impl Coordinator {
             return self.begin_attempt(env, actions);
         }
         self.phase = CoordinatorPhase::Reading(ReadOnlyTransaction::new(self.parts.len()));
-        self.read_all(env, actions);
+        self.read_all_items(env, actions);
     }
 
     /// Creates a coordinator that resolves the intents of a decided transaction whose original
@@ -292,10 +292,10 @@ impl Coordinator {
                 }
                 response => self.finish_with(response, actions),
             },
-            (StepKind::Read(position), CoordinatorPhase::Reading(reads))
-                if reads.is_pending(position) =>
+            (StepKind::Read(position), CoordinatorPhase::Reading(read_transaction))
+                if read_transaction.is_pending(position) =>
             {
-                let progress = reads.on_response(position, response);
+                let progress = read_transaction.on_response(position, response);
                 self.on_read_progress(progress, env, actions);
             }
             (StepKind::QueryStatus, CoordinatorPhase::QueryingStatus) => match response {
@@ -313,16 +313,16 @@ impl Coordinator {
             (StepKind::WriteIntent(position), CoordinatorPhase::WritingIntents) => {
                 self.on_intent_response(position, response, env, actions)
             }
-            (StepKind::Decision, CoordinatorPhase::Deciding(proposal)) => {
-                let proposal = *proposal;
-                self.on_decide_response(proposal, response, env, actions);
+            (StepKind::Decision, CoordinatorPhase::Deciding(proposed_decision)) => {
+                let proposed_decision = *proposed_decision;
+                self.on_decide_response(proposed_decision, response, env, actions);
             }
             (
                 StepKind::ResolveIntent(position),
-                CoordinatorPhase::ResolvingIntents { unresolved, all_succeeded, .. },
+                CoordinatorPhase::ResolvingIntents { unresolved_positions, all_succeeded, .. },
             ) => {
                 *all_succeeded &= !matches!(response, Response::Rejected(_));
-                if unresolved.remove(&position) && unresolved.is_empty() {
+                if unresolved_positions.remove(&position) && unresolved_positions.is_empty() {
                     self.on_intents_resolved(env, actions);
                 }
             }
@@ -341,7 +341,7 @@ impl Coordinator {
         match self.phase {
             CoordinatorPhase::BackingOff { until_ms } if env.now_ms >= until_ms => {
                 self.attempt_number += 1;
-                self.txn = self.txn.next();
+                self.txn = self.txn.next_attempt();
                 self.begin_attempt(env, actions);
             }
             CoordinatorPhase::WritingIntents
@@ -356,8 +356,8 @@ impl Coordinator {
 
     fn respond(&mut self, response: Response, actions: &mut Vec<CoordinatorAction>) {
         if !std::mem::replace(&mut self.has_responded, true) {
-            // Check that the response fits this transaction: the response may come from a
-            // transaction record that a peer supplied.
+            // Report an unknown outcome if the response does not match this transaction's parts.
+            // The check is needed because the response may come from a peer's transaction record.
             let response = if response.matches_transaction(self.parts.len()) {
                 response
             } else {
@@ -428,7 +428,7 @@ impl Coordinator {
     }
 
     /// Starts one round of reads of all items of a read-only transaction.
-    fn read_all(&self, env: &CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
+    fn read_all_items(&self, env: &CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
         for (position, part) in self.parts.iter().enumerate() {
             let item_location = (part.partition, part.key.clone());
             let step = (TransactionStep::Read, StrictRequestId([0; 16]));
@@ -450,7 +450,7 @@ impl Coordinator {
     ) {
         match progress {
             Ok(ReadProgress::Pending) => {}
-            Ok(ReadProgress::ReadAgain) => self.read_all(env, actions),
+            Ok(ReadProgress::ReadAgain) => self.read_all_items(env, actions),
             Ok(ReadProgress::Complete(items)) => {
                 let responses = items.into_iter().map(|item| Some(Response::Item(item)));
                 let response =
@@ -480,7 +480,9 @@ impl Coordinator {
         };
         self.respond(response, actions);
         match self.phase {
-            CoordinatorPhase::WritingIntents => self.decide(ProposedDecision::Retry, env, actions),
+            CoordinatorPhase::WritingIntents => {
+                self.record_decision(ProposedDecision::Retry, env, actions)
+            }
             CoordinatorPhase::SingleGroup
             | CoordinatorPhase::Reading(_)
             | CoordinatorPhase::QueryingStatus

@@ -49,8 +49,9 @@ impl WriteIntent {
         if is_intent(row) { postcard::from_bytes(&row.value).ok() } else { None }
     }
 
-    /// Returns the change that stores this intent, with a cleanup deadline measured from `now_us`.
-    /// Pass `None` for an intent that is resolved together with another one.
+    /// Returns the row change that stores this write intent. The intent's cleanup deadline is
+    /// measured from `now_us`. Pass `None` to set no deadline, as for index intents, which are
+    /// resolved with their item.
     pub fn to_change(&self, now_us: Option<u64>) -> Change {
         let bytes = postcard::to_stdvec(self).expect("a write intent encodes into memory");
         Change::Put {
@@ -93,11 +94,11 @@ pub fn ignore_intent(row: Option<Item>) -> Option<Item> {
 /// `min_version`. Used after a forced reconfiguration of the Raft group.
 pub fn raise_versions(row: &mut Item, min_version: Version) {
     if let Some(mut intent) = WriteIntent::from_row(row) {
-        let after = match &mut intent.after {
+        let provisional_item = match &mut intent.after {
             IntentEffect::Put(item) => Some(item),
             IntentEffect::Keep | IntentEffect::Delete => None,
         };
-        for item in intent.before.iter_mut().chain(after) {
+        for item in intent.before.iter_mut().chain(provisional_item) {
             item.version = item.version.max(min_version);
         }
         if let Change::Put { value, .. } = intent.to_change(None) {

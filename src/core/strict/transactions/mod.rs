@@ -77,7 +77,8 @@ impl Transaction {
 /// Identifies one attempt of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct TransactionAttempt {
-    /// The request id of the decision, which is also the key of the transaction record.
+    /// The request id under which the commit or abort decision is written. Also the key of the
+    /// transaction record.
     pub request_id: StrictRequestId,
     /// A hash of the transaction's contents, which distinguishes it from another transaction that
     /// reuses the id.
@@ -101,7 +102,7 @@ impl TransactionAttempt {
     }
 
     /// Returns the next attempt of the same transaction.
-    pub fn next(self) -> Self {
+    pub fn next_attempt(self) -> Self {
         TransactionAttempt {
             request_id: self.request_id_at_offset(REQUEST_IDS_PER_ATTEMPT),
             ..self
@@ -195,8 +196,8 @@ pub struct TransactionRecord {
     /// The hash of the transaction's contents, see [`TransactionAttempt::digest`].
     pub digest: u64,
     pub started_us: u64,
-    /// The responses to replay if the client retries. If `None`, an aborted transaction is
-    /// attempted again.
+    /// The responses to replay if the client retries the transaction. `None` on an aborted
+    /// transaction means that a retry runs it again.
     #[serde(deserialize_with = "crate::well_formed::nested")]
     pub responses: Option<Vec<Option<Response>>>,
     /// The items that may still have write intents. Empty once all are resolved, or if the
@@ -233,7 +234,7 @@ impl TransactionRecord {
     }
 
     /// Returns true if this record commits the write intents of `txn`.
-    pub fn commits(&self, txn: &TransactionAttempt) -> bool {
+    pub fn is_commit_of(&self, txn: &TransactionAttempt) -> bool {
         self.committed && self.digest == txn.digest
     }
 

@@ -18,15 +18,15 @@ use crate::request::{
     Item, Rejection, Request, RequestAttempt, RequestKind, Response, Version, WriteOutcome,
 };
 
-/// How long a transaction record without unresolved intents is retained, in microseconds. Longer
-/// than any earlier request can be in flight.
+/// How long a transaction record is retained after its write intents are resolved, in microseconds.
+/// Must exceed the time that any of the transaction's requests can be in flight.
 const RECORD_RETENTION_US: u64 = 20 * 60 * 1_000_000;
-/// The delay after which the transaction record's leader resolves the intents of a committed
-/// transaction, if the coordinator has not, in microseconds.
+/// How long the coordinator of a committed transaction has to resolve the write intents, in
+/// microseconds. Afterwards, the Raft leader that holds the transaction record resolves them.
 const RECOVERY_DELAY_US: u64 = 5_000_000;
 
 /// Evaluates a transaction step against the current state of its item or transaction record.
-pub fn evaluate(
+pub fn evaluate_transaction_step(
     request: &Request,
     step: &TransactionStep,
     context: &EvaluationContext<'_>,
@@ -41,7 +41,7 @@ pub fn evaluate(
         TransactionStep::QueryStatus { txn, requester } => {
             query_status(request, txn, *requester, context)
         }
-        TransactionStep::Decide { decision, .. } => decide(request, decision, context),
+        TransactionStep::Decide { decision, .. } => evaluate_decision(request, decision, context),
         TransactionStep::MarkResolved { .. } => mark_resolved(request, context),
         TransactionStep::Read => Evaluation::Respond(Response::VersionedRead {
             item: context.item.cloned(),
@@ -69,22 +69,22 @@ fn write_intent(
     }
     // Evaluate as a first attempt, so that a rejection is not logged here. Only the transaction
     // record stores rejections.
-    let single_request = Request {
+    let standalone_request = Request {
         partition: request.partition,
         key: request.key.clone(),
         kind: kind.clone(),
         attempt: RequestAttempt { is_first: true, ..request.attempt },
     };
-    let without_dedup = EvaluationContext { dedup_record: None, ..context.clone() };
-    let (dedup_record, after, returned_item) =
-        match evaluate::evaluate(&single_request, &without_dedup) {
+    let context_without_dedup = EvaluationContext { dedup_record: None, ..context.clone() };
+    let (dedup_record, intent_effect, returned_item) =
+        match evaluate::evaluate(&standalone_request, &context_without_dedup) {
             Evaluation::Propose { write, returned_item } => {
-                let after = match write.resulting_item(context.next_version) {
+                let intent_effect = match write.resulting_item(context.next_version) {
                     Some(Some(item)) => IntentEffect::Put(item),
                     Some(None) => IntentEffect::Delete,
                     None => IntentEffect::Keep,
                 };
-                (write.dedup_record, after, returned_item)
+                (write.dedup_record, intent_effect, returned_item)
             }
             Evaluation::Respond(Response::Written { outcome, returned_item })
                 if !outcome.is_rejection()
@@ -96,7 +96,7 @@ fn write_intent(
             }
             other => return other,
         };
-    let intent = WriteIntent { txn: *txn, before: context.item.cloned(), after };
+    let intent = WriteIntent { txn: *txn, before: context.item.cloned(), after: intent_effect };
     Evaluation::Propose {
         write: Write {
             key: request.key.clone(),
@@ -115,8 +115,9 @@ fn resolve_intent(
     context: &EvaluationContext<'_>,
 ) -> Evaluation {
     let belongs_to_txn = |intent: &WriteIntent| {
-        let is_same = (intent.txn.request_id, intent.txn.digest) == (txn.request_id, txn.digest);
-        is_same || is_planted(PlantedBug::ForeignIntentResolved)
+        let is_same_transaction =
+            (intent.txn.request_id, intent.txn.digest) == (txn.request_id, txn.digest);
+        is_same_transaction || is_planted(PlantedBug::ForeignIntentResolved)
     };
     match context.item.and_then(WriteIntent::from_row).filter(belongs_to_txn) {
         Some(intent) => propose_change(request, intent.resolve(committed), context),
@@ -184,8 +185,8 @@ fn query_status(
         }
         Some(decision) => status_response(Some(Box::new(decision.status_only()))),
         None if requester != StatusRequester::BlockedWriter => status_response(None),
-        // Report the transaction as aborted: it is too old to commit now, and if it had committed,
-        // its record would exist as long as any of its write intents.
+        // Report an old transaction without a record as aborted. The transaction can no longer
+        // commit, and the record of a committed transaction always outlives its write intents.
         None if txn.started_us < context.dedup_horizon_us => {
             status_response(Some(Box::new(TransactionRecord::aborted(txn))))
         }
@@ -198,7 +199,7 @@ fn query_status(
     }
 }
 
-fn decide(
+fn evaluate_decision(
     request: &Request,
     decision: &TransactionRecord,
     context: &EvaluationContext<'_>,
@@ -224,8 +225,8 @@ fn mark_resolved(request: &Request, context: &EvaluationContext<'_>) -> Evaluati
     }
 }
 
-/// Returns the step required before an expired transaction record may be deleted, or `None` if the
-/// item may be deleted now.
+/// Returns the work that the leader must do before deleting an expired transaction record. Returns
+/// `None` if the row can be deleted now or is not a transaction record.
 pub fn expiry_prerequisite(
     request: &Request,
     context: &EvaluationContext<'_>,
@@ -259,7 +260,7 @@ pub fn visible_item(intent: WriteIntent, decision: Option<&TransactionRecord>) -
     {
         return intent.resolved_item(is_planted(PlantedBug::IntentReadAsCommitted));
     }
-    let committed = decision.is_some_and(|decision| decision.commits(&intent.txn));
+    let committed = decision.is_some_and(|decision| decision.is_commit_of(&intent.txn));
     intent.resolved_item(committed)
 }
 
@@ -267,7 +268,7 @@ pub fn visible_item(intent: WriteIntent, decision: Option<&TransactionRecord>) -
 /// committed, or `None` if it is undecided.
 pub fn commit_status(txn: &TransactionAttempt, response: &Response) -> Option<bool> {
     match response {
-        Response::TransactionStatus(Some(decision)) => Some(decision.commits(txn)),
+        Response::TransactionStatus(Some(decision)) => Some(decision.is_commit_of(txn)),
         // A write response means that the status query itself has just aborted the transaction.
         Response::Written { .. } => Some(false),
         Response::TransactionStatus(None) if is_planted(PlantedBug::PendingIntentDropped) => {

@@ -14,10 +14,11 @@ const MAX_FAILED_VALIDATIONS: u32 = 3;
 /// The state of an optimistic read-only transaction.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct ReadOnlyTransaction {
-    /// The items read in this round, each with its group's version. `None` while the response is
-    /// outstanding.
+    /// The items read in this round, each with its Raft group's version counter at the time of the
+    /// read. An entry is `None` until its response arrives.
     current_round: Vec<Option<(Option<Item>, Version)>>,
-    /// The item and group versions from the previous round of reads.
+    /// The results of the previous round of reads: each item's version or, for an absent item, its
+    /// Raft group's version counter.
     previous_versions: Option<Vec<(Option<Version>, Version)>>,
     failed_validations: u32,
 }
@@ -49,7 +50,8 @@ impl ReadOnlyTransaction {
         self.current_round.get(position).is_some_and(Option::is_none)
     }
 
-    /// Records the response for one item. Returns a rejection as the error.
+    /// Records the read response for one item. If the read was rejected, returns the rejection as
+    /// `Err`.
     pub fn on_response(
         &mut self,
         position: usize,

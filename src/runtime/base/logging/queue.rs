@@ -30,9 +30,9 @@ pub struct LogQueue {
 
 #[derive(Default)]
 struct QueueState {
-    bytes: Vec<u8>,
+    queued_text: Vec<u8>,
     /// The number of queued lines.
-    lines: u64,
+    line_count: u64,
     /// The number of lines dropped on a full queue since the writer thread last took a batch.
     overflowed_lines: u64,
     /// Whether the writer thread is still writing a dequeued batch.
@@ -43,7 +43,7 @@ impl LogQueue {
     /// Starts a thread that writes to `sink`.
     pub fn start(
         sink: impl Write + Send + 'static,
-        format_dropped: DroppedLinesFormatter,
+        format_drop_notice: DroppedLinesFormatter,
     ) -> std::io::Result<Arc<Self>> {
         let queue = Arc::new(LogQueue {
             state: Mutex::default(),
@@ -53,7 +53,7 @@ impl LogQueue {
         let writer_queue = queue.clone();
         thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || writer_queue.run_writer(sink, format_dropped))?;
+            .spawn(move || writer_queue.run_writer(sink, format_drop_notice))?;
         Ok(queue)
     }
 
@@ -64,17 +64,17 @@ impl LogQueue {
     /// Enqueues a line, which must include its newline. Drops it if the queue is full.
     pub fn push(&self, line: &[u8]) {
         let mut state = self.state();
-        if state.bytes.len() + line.len() > MAX_QUEUED_BYTES {
+        if state.queued_text.len() + line.len() > MAX_QUEUED_BYTES {
             state.overflowed_lines += 1;
             drop(state);
             self.dropped_lines.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let is_first = state.lines == 0;
-        state.bytes.extend_from_slice(line);
-        state.lines += 1;
+        let was_empty = state.line_count == 0;
+        state.queued_text.extend_from_slice(line);
+        state.line_count += 1;
         drop(state);
-        if is_first {
+        if was_empty {
             self.state_changed.notify_all();
         }
     }
@@ -88,7 +88,7 @@ impl LogQueue {
     pub fn flush(&self, timeout: Duration) {
         let stopwatch = Stopwatch::start();
         let mut state = self.state();
-        while state.lines > 0 || state.is_writing {
+        while state.line_count > 0 || state.is_writing {
             let waited = Duration::from_nanos(stopwatch.elapsed_ns());
             let remaining = timeout.saturating_sub(waited);
             if remaining.is_zero() {
@@ -100,24 +100,26 @@ impl LogQueue {
     }
 
     /// Runs the writer thread's loop, which drains the queue into `sink`.
-    fn run_writer(&self, mut sink: impl Write, format_dropped: DroppedLinesFormatter) {
-        // Count lost lines separately, to report each gap at its position in the log: failed writes
-        // before the next batch, and queue overflow after the current batch.
+    fn run_writer(&self, mut sink: impl Write, format_drop_notice: DroppedLinesFormatter) {
+        // Count the two kinds of lost lines separately, so that each notice appears where the gap
+        // is. Failed writes are reported before the next batch, and queue overflow after the
+        // current batch.
         let (mut unwritten_lines, mut unreported_overflow) = (0, 0);
         let report_dropped = |sink: &mut dyn Write, missing_lines: u64| {
-            missing_lines > 0 && sink.write_all(format_dropped(missing_lines).as_bytes()).is_ok()
+            missing_lines > 0
+                && sink.write_all(format_drop_notice(missing_lines).as_bytes()).is_ok()
         };
         loop {
             let mut state = self.state();
             state.is_writing = false;
             self.state_changed.notify_all();
-            while state.lines == 0 {
+            while state.line_count == 0 {
                 let wait_result = self.state_changed.wait(state);
                 state = wait_result.unwrap_or_else(PoisonError::into_inner);
             }
             state.is_writing = true;
-            let bytes = std::mem::take(&mut state.bytes);
-            let lines = std::mem::take(&mut state.lines);
+            let bytes = std::mem::take(&mut state.queued_text);
+            let line_count = std::mem::take(&mut state.line_count);
             let overflowed_lines = std::mem::take(&mut state.overflowed_lines);
             drop(state);
             if report_dropped(&mut sink, unwritten_lines) {
@@ -125,8 +127,8 @@ impl LogQueue {
             }
             let write_result = sink.write_all(&bytes).and_then(|()| sink.flush());
             if write_result.is_err() {
-                self.dropped_lines.fetch_add(lines, Ordering::Relaxed);
-                unwritten_lines += lines;
+                self.dropped_lines.fetch_add(line_count, Ordering::Relaxed);
+                unwritten_lines += line_count;
             }
             unreported_overflow += overflowed_lines;
             if report_dropped(&mut sink, unreported_overflow) {
@@ -145,7 +147,7 @@ mod tests {
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn format_dropped(lines: u64) -> String {
+    fn format_drop_notice(lines: u64) -> String {
         format!("{lines} missing\n")
     }
 
@@ -176,8 +178,8 @@ mod tests {
     fn start_gated_queue() -> (Arc<LogQueue>, Sender<io::Result<()>>, Receiver<Vec<u8>>) {
         let (output_tx, output_rx) = channel();
         let (permit_tx, permit_rx) = channel();
-        let queue =
-            LogQueue::start(GatedSink { output_tx, permit_rx }, format_dropped).expect("a thread");
+        let queue = LogQueue::start(GatedSink { output_tx, permit_rx }, format_drop_notice)
+            .expect("a thread");
         (queue, permit_tx, output_rx)
     }
 
@@ -187,12 +189,12 @@ mod tests {
         queue.push(b"first\n");
         let line = [b'x'; 1 << 10];
         // `push` returns even though the sink is blocked.
-        let count = 2 * MAX_QUEUED_BYTES / line.len();
-        for _ in 0..count {
+        let line_count = 2 * MAX_QUEUED_BYTES / line.len();
+        for _ in 0..line_count {
             queue.push(&line);
         }
         let dropped_lines = queue.dropped_lines();
-        assert!(dropped_lines > 0 && (dropped_lines as usize) < count, "{dropped_lines}");
+        assert!(dropped_lines > 0 && (dropped_lines as usize) < line_count, "{dropped_lines}");
         queue.flush(Duration::from_millis(1));
         // Permit enough writes for the queued lines (one or two batches) and the dropped-lines
         // notice.

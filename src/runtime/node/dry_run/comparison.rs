@@ -17,12 +17,14 @@ use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 
-/// Default number of examples kept per outcome, small enough for a person to read.
+/// Default number of example items that a dry run reports per comparison outcome, small enough for
+/// a person to read.
 pub const DEFAULT_EXAMPLE_COUNT: usize = 10;
 /// Maximum number of examples per outcome that a client may request. Examples after the first
 /// [`DEFAULT_EXAMPLE_COUNT`] omit their siblings, so each takes at most about 10 KiB.
 pub const MAX_REQUESTED_EXAMPLES: usize = 1_000;
-/// Maximum number of items for which the candidate's printed output is kept, at a few KiB each.
+/// Maximum number of items for which a dry run keeps the candidate module's debug output, which is
+/// a few KiB per item.
 pub const MAX_LOGGED_ITEMS: usize = 100;
 /// Maximum number of bytes of a value included in a dry run report.
 pub const MAX_PREVIEW_BYTES: usize = 4 << 10;
@@ -111,13 +113,13 @@ impl From<&ReadResult> for ReadResultPreview {
 pub enum ComparisonOutcome {
     /// Both modules give the client the same result.
     Same,
-    /// The candidate gives the client a different result.
+    /// The candidate module gives the client a different result than the current module.
     Different,
     /// The candidate module failed to merge the siblings.
     Failed,
     /// The candidate module declined to resolve the siblings.
     Unresolved,
-    /// The candidate module fails on a stored state even without a conflict.
+    /// The candidate module fails on a stored item that has only one sibling.
     Unreadable,
 }
 
@@ -145,8 +147,8 @@ pub struct DryRunExample {
     pub sibling_count: u64,
     /// Previews of up to [`MAX_PREVIEW_SIBLINGS`] of the item's siblings.
     pub sibling_previews: Vec<SiblingPreview>,
-    pub current: ReadResultPreview,
-    pub candidate: ReadResultPreview,
+    pub current_result: ReadResultPreview,
+    pub candidate_result: ReadResultPreview,
 }
 
 /// The number of module calls that failed for the same reason, and the most WebAssembly fuel that
@@ -212,21 +214,21 @@ pub struct DryRunResults {
     pub conflicting_items: u64,
     pub single_sibling_items: u64,
     /// Number of tested items that consist only of tombstones, for which no module runs.
-    pub deleted: u64,
-    pub same: u64,
-    pub different: u64,
+    pub deleted_items: u64,
+    pub same_result_items: u64,
+    pub different_result_items: u64,
     /// Number of items that clients currently read as unmerged siblings but that the candidate
-    /// module merges. These items are also counted in `different`.
-    pub newly_merged: u64,
-    pub failed: u64,
-    pub unresolved: u64,
-    pub unreadable: u64,
+    /// module merges. These items also count as having a different result.
+    pub newly_merged_items: u64,
+    pub failed_items: u64,
+    pub unresolved_items: u64,
+    pub unreadable_items: u64,
     /// Number of items that currently merge successfully but would not with the candidate.
     pub regressions: u64,
     /// The candidate module's failures, grouped by reason.
     pub failures: BTreeMap<String, FailureStats>,
     /// Number of items that the current module failed or declined to merge.
-    pub current_failed: u64,
+    pub current_module_failures: u64,
     pub current_costs: ModuleCostSamples,
     pub candidate_costs: ModuleCostSamples,
     pub examples: Vec<DryRunExample>,
@@ -242,7 +244,8 @@ pub(super) struct ModuleComparator {
     /// Whether to run the merge function on conflict-free values too. This finds values that the
     /// candidate module would fail on once a conflict occurs.
     pub test_single_values: bool,
-    /// Maximum number of examples kept per outcome.
+    /// Maximum number of example items kept per comparison outcome (such as "different" or
+    /// "failed").
     pub max_examples: usize,
 }
 
@@ -309,8 +312,8 @@ impl ModuleComparator {
             validate_only: false,
             render: true,
             max_output_bytes: self.candidate_table.definition.max_value_bytes,
-            other_versions: Arc::default(),
-            is_substitute: false,
+            fallback_digests: Arc::default(),
+            is_fallback_module: false,
         };
         let (reply, cost) = self.sandbox.force_merge(&request);
         let merge_result = match reply {
@@ -325,8 +328,8 @@ impl ModuleComparator {
         (merge_result, Some(cost))
     }
 
-    /// Returns the failure and fuel used if the candidate cannot merge a single sibling. Returns
-    /// `None` on success or if the check does not apply.
+    /// Tests whether the candidate module can merge an item that has one sibling. Returns the
+    /// failure and the fuel consumed, or `None` if the merge succeeds or the test is skipped.
     fn single_sibling_failure(
         &self,
         key: &ItemKey,
@@ -348,7 +351,8 @@ impl ModuleComparator {
         (!merge_result.is_merged()).then_some((merge_result, cost.fuel))
     }
 
-    /// Runs both modules on one item and records the outcome. Blocks.
+    /// Runs the current and the candidate module on one item, and records how their results
+    /// compare. Blocks the calling thread.
     pub fn compare_item(
         &self,
         key: &ItemKey,
@@ -363,32 +367,37 @@ impl ModuleComparator {
             results.conflicting_items += 1
         }
         if set.is_absent() {
-            results.deleted += 1;
-            results.same += 1;
+            results.deleted_items += 1;
+            results.same_result_items += 1;
             return;
         }
-        let (current, cost) = self.simulate_read(&self.current_table, key, set);
+        let (current_result, cost) = self.simulate_read(&self.current_table, key, set);
         cost.into_iter().for_each(|cost| results.current_costs.add(cost));
-        if matches!(current, ReadResult::Failed(_) | ReadResult::Unresolved) {
-            results.current_failed += 1;
+        if matches!(current_result, ReadResult::Failed(_) | ReadResult::Unresolved) {
+            results.current_module_failures += 1;
         }
         drop(self.sandbox.take_output());
-        let (mut candidate, cost) = self.simulate_read(&self.candidate_table, key, set);
+        let (mut candidate_result, cost) = self.simulate_read(&self.candidate_table, key, set);
         cost.into_iter().for_each(|cost| results.candidate_costs.add(cost));
         let mut fuel = cost.unwrap_or_default().fuel;
-        if has_single_sibling && candidate.is_merged() {
+        if has_single_sibling && candidate_result.is_merged() {
             // Also check that the candidate can merge this single sibling. Otherwise the item would
             // become unreadable at its first conflict.
             let failure = self.single_sibling_failure(key, &module_siblings(set), results);
             if let Some((reason, fuel_used)) = failure {
-                (candidate, fuel) = (reason, fuel_used);
+                (candidate_result, fuel) = (reason, fuel_used);
             }
         }
         let module_output = self.sandbox.take_output();
         if !module_output.is_empty() && results.module_output.len() < MAX_LOGGED_ITEMS {
             results.module_output.push((key.clone(), module_output));
         }
-        let outcome = results.classify(has_single_sibling, &current, &candidate, fuel);
+        let outcome = results.classify_and_count(
+            has_single_sibling,
+            &current_result,
+            &candidate_result,
+            fuel,
+        );
         let examples = results.examples.iter();
         let example_count = examples.filter(|example| example.outcome == outcome).count();
         if outcome != ComparisonOutcome::Same && example_count < self.max_examples {
@@ -404,8 +413,8 @@ impl ModuleComparator {
                 replica,
                 sibling_count: set.len() as u64,
                 sibling_previews,
-                current: ReadResultPreview::from(&current),
-                candidate: ReadResultPreview::from(&candidate),
+                current_result: ReadResultPreview::from(&current_result),
+                candidate_result: ReadResultPreview::from(&candidate_result),
             });
         }
     }
@@ -425,47 +434,47 @@ fn preview_siblings(set: &SiblingSet) -> Vec<SiblingPreview> {
 
 impl DryRunResults {
     /// Determines an item's outcome and updates the counters.
-    fn classify(
+    fn classify_and_count(
         &mut self,
         has_single_sibling: bool,
-        current: &ReadResult,
-        candidate: &ReadResult,
+        current_result: &ReadResult,
+        candidate_result: &ReadResult,
         fuel: u64,
     ) -> ComparisonOutcome {
-        self.regressions += u64::from(current.is_merged() && !candidate.is_merged());
-        match candidate {
+        self.regressions += u64::from(current_result.is_merged() && !candidate_result.is_merged());
+        match candidate_result {
             ReadResult::Failed(reason) => {
                 self.count_failure(reason, fuel);
                 if has_single_sibling {
-                    self.unreadable += 1;
+                    self.unreadable_items += 1;
                     return ComparisonOutcome::Unreadable;
                 }
-                self.failed += 1;
+                self.failed_items += 1;
                 ComparisonOutcome::Failed
             }
-            ReadResult::Siblings if candidate == current => {
-                self.same += 1;
+            ReadResult::Siblings if candidate_result == current_result => {
+                self.same_result_items += 1;
                 ComparisonOutcome::Same
             }
             ReadResult::Unresolved | ReadResult::Siblings => {
-                self.unresolved += 1;
+                self.unresolved_items += 1;
                 ComparisonOutcome::Unresolved
             }
-            merge_result if merge_result == current => {
-                self.same += 1;
+            merge_result if merge_result == current_result => {
+                self.same_result_items += 1;
                 ComparisonOutcome::Same
             }
             _ => {
-                self.different += 1;
-                self.newly_merged += u64::from(!current.is_merged());
+                self.different_result_items += 1;
+                self.newly_merged_items += u64::from(!current_result.is_merged());
                 ComparisonOutcome::Different
             }
         }
     }
 
     fn count_failure(&mut self, reason: &str, fuel: u64) {
-        let is_known = self.failures.contains_key(reason);
-        let reason = if is_known || self.failures.len() < MAX_FAILURE_REASONS {
+        let is_known_reason = self.failures.contains_key(reason);
+        let reason = if is_known_reason || self.failures.len() < MAX_FAILURE_REASONS {
             reason
         } else {
             "other reasons"
@@ -475,9 +484,10 @@ impl DryRunResults {
         failures.fuel_max = failures.fuel_max.max(fuel);
     }
 
-    /// Returns the number of currently merged items whose value would change.
+    /// Returns the number of items that both the current and the candidate module merge, but with
+    /// different results.
     pub fn changed_item_count(&self) -> u64 {
-        self.different - self.newly_merged
+        self.different_result_items - self.newly_merged_items
     }
 
     /// Returns whether any currently readable item would fail or change.
@@ -501,26 +511,34 @@ mod tests {
 
     #[test]
     fn each_item_is_counted_under_one_outcome() {
-        let failed = || ReadResult::Failed("ran out of fuel (limit 5)".to_owned());
+        let failed_result = || ReadResult::Failed("ran out of fuel (limit 5)".to_owned());
         let mut results = DryRunResults::default();
-        for (has_single_sibling, current, candidate, outcome) in [
+        for (has_single_sibling, current_result, candidate_result, outcome) in [
             (false, value(b"a"), value(b"a"), ComparisonOutcome::Same),
             (false, ReadResult::Deleted, ReadResult::Deleted, ComparisonOutcome::Same),
             (false, value(b"a"), value(b"b"), ComparisonOutcome::Different),
             (false, value(b"a"), ReadResult::Deleted, ComparisonOutcome::Different),
             (false, ReadResult::Siblings, value(b"a"), ComparisonOutcome::Different),
-            (false, failed(), value(b"a"), ComparisonOutcome::Different),
-            (false, failed(), failed(), ComparisonOutcome::Failed),
+            (false, failed_result(), value(b"a"), ComparisonOutcome::Different),
+            (false, failed_result(), failed_result(), ComparisonOutcome::Failed),
             (false, value(b"a"), ReadResult::Unresolved, ComparisonOutcome::Unresolved),
-            (true, value(b"a"), failed(), ComparisonOutcome::Unreadable),
+            (true, value(b"a"), failed_result(), ComparisonOutcome::Unreadable),
             (true, value(b"a"), value(b"a"), ComparisonOutcome::Same),
         ] {
-            let actual = results.classify(has_single_sibling, &current, &candidate, 7);
-            assert_eq!(actual, outcome, "{current:?} {candidate:?}");
+            let actual = results.classify_and_count(
+                has_single_sibling,
+                &current_result,
+                &candidate_result,
+                7,
+            );
+            assert_eq!(actual, outcome, "{current_result:?} {candidate_result:?}");
         }
-        assert_eq!((results.same, results.different), (3, 4));
-        assert_eq!(results.newly_merged, 2);
-        assert_eq!((results.failed, results.unreadable, results.unresolved), (1, 1, 1));
+        assert_eq!((results.same_result_items, results.different_result_items), (3, 4));
+        assert_eq!(results.newly_merged_items, 2);
+        assert_eq!(
+            (results.failed_items, results.unreadable_items, results.unresolved_items),
+            (1, 1, 1)
+        );
         let failures = results.failures["ran out of fuel (limit 5)"];
         assert_eq!((failures.count, failures.fuel_max), (2, 7));
     }

@@ -46,8 +46,8 @@ const MAX_SAMPLE_BYTES: u64 = 32 << 20;
 
 /// A table before and after a catalog change.
 struct TableChange {
-    before: Arc<Table>,
-    after: Arc<Table>,
+    old_table: Arc<Table>,
+    new_table: Arc<Table>,
 }
 
 type SampledRow = (NodeId, ItemKey, SiblingSet);
@@ -111,12 +111,12 @@ impl Node {
             ChangeOrigin { at_us: self.services.clock.now().wall_us, node_name: self.name.clone() };
         let changes = TableChange::affected_tables(&self.catalog(), change, &origin);
         for change in changes.iter().filter(|change| change.changes_storage_format()) {
-            if self.may_hold_items(change.before.id).await {
+            if self.may_hold_items(change.old_table.id).await {
                 return Err(AdminError::ConfirmationRequired(format!(
                     "either this module or the present one is a data type, so the items of the \
                      table {} could not be read any more; nothing was changed. Upload it under \
                      another name, or add ?confirm={name} if this is what you want",
-                    change.before.name
+                    change.old_table.name
                 )));
             }
         }
@@ -153,7 +153,8 @@ impl Node {
         let mut sandbox_state: Option<SandboxState> = None;
         let mut reports = Vec::new();
         for change in changes {
-            let sample = self.sample_items(change.before.id, SAMPLING_TIMEOUT / table_count).await;
+            let sample =
+                self.sample_items(change.old_table.id, SAMPLING_TIMEOUT / table_count).await;
             if sample.conflicts.is_empty() && sample.non_conflicts.is_empty() {
                 continue;
             }
@@ -177,14 +178,14 @@ impl Node {
     async fn sample_items(&self, table: TableId, time_budget: Duration) -> ItemSample {
         let clock = self.services.clock.clone();
         let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
-        let partitions = self.partition_count();
-        let segment_width = partitions.div_ceil(RING_SEGMENT_COUNT).max(1);
-        let mut segments: Vec<RingSegment> = (0..partitions)
+        let partition_count = self.partition_count();
+        let segment_width = partition_count.div_ceil(RING_SEGMENT_COUNT).max(1);
+        let mut segments: Vec<RingSegment> = (0..partition_count)
             .step_by(segment_width as usize)
             .map(|first_partition| RingSegment {
                 cursor: ScanPosition { partition: Partition(first_partition), after: None },
                 last_partition: Partition(
-                    (first_partition + segment_width - 1).min(partitions - 1),
+                    (first_partition + segment_width - 1).min(partition_count - 1),
                 ),
             })
             .collect();
@@ -196,9 +197,9 @@ impl Node {
                 if now_ms >= deadline_ms || sample.is_full() {
                     return sample;
                 }
-                let next =
+                let remaining_segment =
                     self.sample_segment(table, segment, deadline_ms - now_ms, &mut sample).await;
-                unfinished_segments.extend(next);
+                unfinished_segments.extend(remaining_segment);
             }
             segments = unfinished_segments;
         }
@@ -218,7 +219,7 @@ impl Node {
         let RingSegment { cursor, last_partition } = segment;
         let partition = cursor.partition;
         let request = self.raw_scan_request(table, cursor, Some(last_partition), SCAN_PAGE_SIZE);
-        let next = match self.scan_page(ScanPageRequest { timeout_ms, ..request }).await {
+        let next_position = match self.scan_page(ScanPageRequest { timeout_ms, ..request }).await {
             Ok(page) => {
                 let replica = page.source_node.unwrap_or(NodeId::UNSPECIFIED);
                 let rows = page.items.into_iter();
@@ -227,7 +228,7 @@ impl Node {
                     _ => None,
                 });
                 sample.add(replica, sets);
-                page.next
+                page.next_position
             }
             Err(Rejection::NoSuchTable) => None,
             Err(error) => {
@@ -235,7 +236,7 @@ impl Node {
                 Some(ScanPosition { partition: Partition(partition.0 + 1), after: None })
             }
         };
-        let cursor = next.filter(|cursor| cursor.partition <= last_partition)?;
+        let cursor = next_position.filter(|cursor| cursor.partition <= last_partition)?;
         Some(RingSegment { cursor, last_partition })
     }
 }
@@ -259,9 +260,9 @@ impl TableChange {
         }
         let mut after = after.resolve();
         let tables = catalog.resolve().into_iter();
-        let changes = tables.filter_map(|(name, before)| {
-            let after = after.remove(&name)?;
-            Some(TableChange { before, after })
+        let changes = tables.filter_map(|(name, old_table)| {
+            let new_table = after.remove(&name)?;
+            Some(TableChange { old_table, new_table })
         });
         changes.filter(TableChange::affects_reads).collect()
     }
@@ -271,34 +272,34 @@ impl TableChange {
     fn affects_reads(&self) -> bool {
         let digest = |table: &Table| table.module.as_ref().map(|module| module.digest);
         let max_bytes = |table: &Table| table.definition.max_value_bytes;
-        let lowers_size_limit =
-            self.after.module.is_some() && max_bytes(&self.after) < max_bytes(&self.before);
-        digest(&self.before) != digest(&self.after) || lowers_size_limit
+        let lowers_size_limit = self.new_table.module.is_some()
+            && max_bytes(&self.new_table) < max_bytes(&self.old_table);
+        digest(&self.old_table) != digest(&self.new_table) || lowers_size_limit
     }
 
     /// Returns whether the table switches between plain values and data type states.
     fn changes_storage_format(&self) -> bool {
         // Require a module both before and after the change: a deleted reconciler's storage format
         // is unknown and does not count as a mismatch.
-        self.before.module.is_some()
-            && self.after.module.is_some()
-            && self.before.is_data_type() != self.after.is_data_type()
+        self.old_table.module.is_some()
+            && self.new_table.module.is_some()
+            && self.old_table.is_data_type() != self.new_table.is_data_type()
     }
 }
 
 /// A dry run sandbox and the digests of the modules compiled in it.
 type SandboxState = (DryRunSandbox, BTreeSet<Digest>);
 
-/// Runs the old and the new module on the sampled items. Blocks.
+/// Runs the old and the new module on the sampled items. Blocks the calling thread.
 fn test_sample(
     modules: &dyn ModuleRegistry,
     (mut sandbox, mut compiled_digests): SandboxState,
-    TableChange { before, after }: &TableChange,
+    TableChange { old_table, new_table }: &TableChange,
     sample: &ItemSample,
     (clock, time_budget): (&dyn Clock, Duration),
 ) -> Result<(SandboxState, DryRunReport), AdminError> {
     let start_ms = clock.now().monotonic_ms;
-    for module in [&before.module, &after.module].into_iter().flatten() {
+    for module in [&old_table.module, &new_table.module].into_iter().flatten() {
         if compiled_digests.insert(module.digest) {
             let bytes = load_module_bytes(modules, module.digest)?;
             sandbox.prepare(&bytes).map_err(invalid_module_error)?;
@@ -306,8 +307,8 @@ fn test_sample(
     }
     let comparator = ModuleComparator {
         sandbox,
-        current_table: before.clone(),
-        candidate_table: after.clone(),
+        current_table: old_table.clone(),
+        candidate_table: new_table.clone(),
         test_single_values: true,
         max_examples: DEFAULT_EXAMPLE_COUNT,
     };
@@ -325,15 +326,15 @@ fn test_sample(
         throttle.record_work(elapsed_since(clock, start_us));
     }
     let report = DryRunReport {
-        table: before.clone(),
-        candidate: after.module.clone(),
+        table: old_table.clone(),
+        candidate: new_table.module.clone(),
         is_upload: false,
         is_sample: true,
-        limit: (MAX_SAMPLED_CONFLICTS + MAX_SAMPLED_NON_CONFLICTS) as u64,
-        partitions: 0,
+        item_limit: (MAX_SAMPLED_CONFLICTS + MAX_SAMPLED_NON_CONFLICTS) as u64,
+        partition_count: 0,
         partitions_read: 0,
         partitions_unread: 0,
-        replicas: BTreeMap::new(),
+        reads_by_replica: BTreeMap::new(),
         items_scanned: sample.items_scanned,
         results,
         stop_reason,

@@ -45,8 +45,8 @@ fn into_feed_page(response: Response) -> Option<ChangeBatch> {
 }
 
 impl Node {
-    /// Scans the given ranges for records of committed transactions that may still have write
-    /// intents, and returns their keys as ranges.
+    /// Scans the given key ranges for committed transactions that may still have write intents.
+    /// Returns a single-key range for each such transaction's record.
     async fn unresolved_transactions(
         &self,
         mut remaining_ranges: Vec<(Partition, KeyRange)>,
@@ -87,8 +87,8 @@ impl Node {
         Ok(unresolved_ranges)
     }
 
-    /// Returns a position per Raft group up to which the history contains every write committed
-    /// before this call.
+    /// Returns one history position per Raft group. Every write committed before this call appears
+    /// in the table's history at or before its group's position.
     pub async fn history_barrier(
         &self,
         table: &Table,

@@ -46,7 +46,8 @@ pub async fn run_index_backfill(node: Weak<Node>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
         let tables = node.tables();
-        let revision = |table: &Table| Some((table.id, table.creation_versions.as_ref()?.revision));
+        let revision =
+            |table: &Table| Some((table.id, table.creation_versions.as_ref()?.entry_version));
         let current_revisions: BTreeMap<TableId, u64> =
             tables.values().filter_map(|table| revision(table)).collect();
         applied_revisions.retain(|table, revision| current_revisions.get(table) == Some(revision));
@@ -100,9 +101,10 @@ impl Node {
     /// read.
     pub(super) fn ensure_definition_unchanged(&self, table: &Table) -> Result<(), Rejection> {
         let tables = self.tables();
-        let current = tables.get(&table.name);
-        if current.is_some_and(|current| {
-            current.id == table.id && current.creation_versions == table.creation_versions
+        let current_table = tables.get(&table.name);
+        if current_table.is_some_and(|current_table| {
+            current_table.id == table.id
+                && current_table.creation_versions == table.creation_versions
         }) {
             Ok(())
         } else {
@@ -184,9 +186,8 @@ impl Node {
         let outboxes = self.scan_all(scanned_groups.iter().map(peek_outbox).collect()).await?;
         let (mut delivered_groups, mut pending_groups) = (Vec::new(), Vec::new());
         for ((group, last_version), outbox) in scanned_groups.into_iter().zip(outboxes) {
-            // Keep waiting if the outbox still holds a backfill entry. Add 1 because an outbox
-            // record's version is one higher than the version of the write that produced the
-            // record.
+            // Keep waiting if the group's outbox still holds an index entry from the backfill. An
+            // outbox record's sequence number is its write's item version plus 1.
             if outbox
                 .items
                 .first()
@@ -210,7 +211,7 @@ impl Node {
         if !table
             .creation_versions
             .as_ref()
-            .is_some_and(|creation_versions| creation_versions.has_changed)
+            .is_some_and(|creation_versions| creation_versions.changed_since_creation)
         {
             return Ok(());
         }
@@ -230,19 +231,19 @@ impl Node {
                 )
             };
             let pages = self.scan_all(batch.iter().map(scan_request).collect()).await?;
-            let mut removals = Vec::new();
+            let mut delete_requests = Vec::new();
             for ((group, range), page) in batch.into_iter().zip(pages) {
                 remaining_scans.extend(remaining_range(range, &page).map(|range| (group, range)));
                 let keys: Vec<_> = page.items.into_iter().map(|(key, _)| key).collect();
                 if !keys.is_empty() {
-                    removals.push(table_request(
+                    delete_requests.push(table_request(
                         table.id,
                         group,
                         maintenance_request(IndexTask::RemoveRows { keys, revision }),
                     ));
                 }
             }
-            self.request_all(removals.into_iter(), Some).await?;
+            self.request_all(delete_requests.into_iter(), Some).await?;
         }
         Ok(())
     }

@@ -148,7 +148,7 @@ impl Node {
         group: Partition,
         items: &[(ItemKey, Item)],
     ) -> Result<Vec<StrictItemRequest>, Rejection> {
-        let (mut get_requests, mut expected) = (Vec::new(), Vec::new());
+        let (mut get_requests, mut expected_entries) = (Vec::new(), Vec::new());
         for (key, item) in items {
             if let Ok(Some(entry)) = index.entry_key(key, item) {
                 let entry_partition = if index.is_local {
@@ -157,10 +157,11 @@ impl Node {
                     entry_partition(&entry, self.partition_count())
                 };
                 get_requests.push(background_request(entry_partition, entry, RequestKind::Get));
-                expected.push((key, index.entry_value(key, item)));
+                expected_entries.push((key, index.entry_value(key, item)));
             }
         }
-        let stored_and_expected = self.get_all(get_requests).await?.into_iter().zip(expected);
+        let stored_and_expected =
+            self.get_all(get_requests).await?.into_iter().zip(expected_entries);
         let mismatches = stored_and_expected
             .filter(|(row, (_, value))| row.as_ref().is_none_or(|row| row.value != *value));
         Ok(mismatches
@@ -175,18 +176,18 @@ impl Node {
         index: &SecondaryIndex,
         rows: &[(ItemKey, Item)],
     ) -> Result<Vec<StrictItemRequest>, Rejection> {
-        let decode_entry = |(row, entry): &(ItemKey, Item)| {
-            Some((row.clone(), IndexEntry::decode(&entry.value)?.key))
+        let decode_entry = |(entry_key, entry): &(ItemKey, Item)| {
+            Some((entry_key.clone(), IndexEntry::decode(&entry.value)?.key))
         };
         let entries: Vec<(ItemKey, ItemKey)> = rows.iter().filter_map(decode_entry).collect();
         let get_requests =
             entries.iter().map(|(_, key)| self.item_request(table, key, RequestKind::Get));
         let items = self.get_all(get_requests.collect()).await?;
         let mut repairs = Vec::new();
-        for ((row, key), item) in entries.into_iter().zip(items) {
+        for ((entry_key, key), item) in entries.into_iter().zip(items) {
             let entry = item.and_then(|item| index.entry_key(&key, &item).ok().flatten());
-            if entry.as_ref() != Some(&row) {
-                repairs.push(self.index_repair_request(table, index, &key, Some(row)));
+            if entry.as_ref() != Some(&entry_key) {
+                repairs.push(self.index_repair_request(table, index, &key, Some(entry_key)));
             }
         }
         Ok(repairs)

@@ -7,14 +7,14 @@
 pub fn from_open_metrics(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     // Buffer each HELP line until its TYPE line, because the type determines the family's name.
-    let mut help = None;
+    let mut pending_help = None;
     for line in open_metrics.lines() {
         if let Some(help_subject) = line.strip_prefix("# HELP ") {
-            help = help_subject.split_once(' ');
+            pending_help = help_subject.split_once(' ');
         } else if let Some((name, kind)) = parse_type_line(line) {
             let suffix = if kind == "counter" { "_total" } else { "" };
             if let Some((_, help_text)) =
-                help.take().filter(|(help_subject, _)| *help_subject == name)
+                pending_help.take().filter(|(help_subject, _)| *help_subject == name)
             {
                 text.push_str(&format!("# HELP {name}{suffix} {help_text}\n"));
             }

@@ -30,7 +30,8 @@ impl EndpointKind {
     /// The label for requests that match no endpoint.
     pub const UNKNOWN: Self = EndpointKind::Other("unknown");
 
-    /// Returns the index of the cached series (single-item requests only) and the label value.
+    /// Returns this request kind's index in the cache of metric series (`None` unless it is a
+    /// single-item request), and its `kind` label value.
     fn index_and_label(self) -> (Option<usize>, &'static str) {
         match self {
             EndpointKind::Get => (Some(0), "get"),
@@ -65,7 +66,7 @@ struct CachedSeries {
 
 /// Counters and latency histograms of completed HTTP requests.
 pub(super) struct RequestMetrics {
-    totals: LabelledMetric<RequestLabels, Counter>,
+    request_counters: LabelledMetric<RequestLabels, Counter>,
     latencies: LabelledMetric<KindLabels, Histogram>,
     cached_series: [CachedSeries; ITEM_ENDPOINT_COUNT],
 }
@@ -73,12 +74,12 @@ pub(super) struct RequestMetrics {
 impl RequestMetrics {
     /// Registers the request metrics, initially without any series.
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let totals = LabelledMetric::default();
-        registry.register("requests", "HTTP requests served", totals.clone());
+        let request_counters = LabelledMetric::default();
+        registry.register("requests", "HTTP requests served", request_counters.clone());
         let latencies =
             LabelledMetric::<KindLabels, Histogram>::new_with_constructor(super::latency_histogram);
         registry.register("request_seconds", "HTTP request latency", latencies.clone());
-        RequestMetrics { totals, latencies, cached_series: Default::default() }
+        RequestMetrics { request_counters, latencies, cached_series: Default::default() }
     }
 
     /// Increments the counter for a completed request.
@@ -89,11 +90,11 @@ impl RequestMetrics {
             (Some(cache_index), 200, "") => &self.cached_series[cache_index].ok_counter,
             (Some(cache_index), 204, "") => &self.cached_series[cache_index].no_content_counter,
             _ => {
-                self.totals.get_or_create(&labels).inc();
+                self.request_counters.get_or_create(&labels).inc();
                 return;
             }
         };
-        cached_counter.get_or_init(|| self.totals.get_or_create_owned(&labels)).inc();
+        cached_counter.get_or_init(|| self.request_counters.get_or_create_owned(&labels)).inc();
     }
 
     /// Records a request's latency.

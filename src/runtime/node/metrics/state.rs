@@ -25,7 +25,7 @@ fn labelled_gauge(
 /// Converts the node's status and cluster view to metric families.
 pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
     let NodeState { cluster, is_ready, start_time_s } = state;
-    let info = vec![
+    let info_labels = vec![
         ("node", cluster.node.to_string()),
         ("release", env!("CARGO_PKG_VERSION").to_owned()),
         ("cluster", cluster.cluster.clone().unwrap_or_default()),
@@ -36,14 +36,15 @@ pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
         Some((labels, offset_us as f64 / 1e6))
     });
     let transfers = cluster.transfers.iter().map(|transfer| {
-        let remaining = transfer.partitions.saturating_sub(transfer.partitions_done);
-        (vec![("from", transfer.from.to_string())], remaining as f64)
+        let remaining_partitions =
+            transfer.partition_count.saturating_sub(transfer.partitions_done);
+        (vec![("from", transfer.from.to_string())], remaining_partitions as f64)
     });
     vec![
         labelled_gauge(
             "kinfold_info",
             "The node's release, and its cluster; always 1",
-            vec![(info, 1.0)],
+            vec![(info_labels, 1.0)],
         ),
         gauge(
             "kinfold_ready",

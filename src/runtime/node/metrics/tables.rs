@@ -42,7 +42,8 @@ struct TableCounters {
     name: Arc<str>,
     reads: AtomicU64,
     writes: AtomicU64,
-    /// Age of the last change returned to a change feed consumer that had more changes pending.
+    /// The change feed lag: the age of the last change delivered to a consumer that is not caught
+    /// up.
     lag: ChangeFeedLag,
 }
 
@@ -82,8 +83,8 @@ impl TableMetrics {
         }));
     }
 
-    /// Records a change feed consumer's lag. The table already has counters, because the read was
-    /// recorded first.
+    /// Records a change feed consumer's lag. Does nothing unless `record_usage` has already created
+    /// the table's counters.
     pub fn record_lag(&self, id: TableId, seconds: u64) {
         let tables = self.tables.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(counters) = tables.get(&id) {
@@ -91,15 +92,15 @@ impl TableMetrics {
         }
     }
 
-    /// Returns the usage and lag metrics, discarding the counters of tables that are not in
-    /// `existing`.
-    pub fn families<'t>(
+    /// Returns the per-table usage and change feed lag metrics. Discards the counters of tables
+    /// that are not in `existing_tables`.
+    pub fn metric_families<'t>(
         &self,
-        existing: impl Iterator<Item = &'t Arc<Table>>,
+        existing_tables: impl Iterator<Item = &'t Arc<Table>>,
     ) -> [MetricFamily; 2] {
-        let existing: Vec<&Arc<Table>> = existing.collect();
+        let existing_tables: Vec<&Arc<Table>> = existing_tables.collect();
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
-        tables.retain(|id, _| existing.iter().any(|table| table.id == *id));
+        tables.retain(|id, _| existing_tables.iter().any(|table| table.id == *id));
         let samples = tables.values().flat_map(|counters| {
             let sample = |action: &str, count: &AtomicU64| {
                 let labels =
@@ -113,7 +114,8 @@ impl TableMetrics {
             help: "Items that clients read and wrote, by table",
             samples: MetricSamples::Counter(samples.collect()),
         };
-        let change_feed_tables = existing.iter().filter(|table| table.definition.changes.is_some());
+        let change_feed_tables =
+            existing_tables.iter().filter(|table| table.definition.changes.is_some());
         let lag = change_feed_tables.filter_map(|table| {
             let counters = tables.get(&table.id)?;
             let labels = vec![("table", counters.name.to_string())];

@@ -1,4 +1,5 @@
-//! Tests that the law check rejects incorrect merge functions and accepts correct ones.
+//! Tests that the property test of merge laws rejects incorrect merge functions and accepts correct
+//! ones.
 
 mod mistakes;
 
@@ -17,7 +18,7 @@ fn run_check(module: &[u8], seed: u64, cases: u64) -> Report {
     LawCheckFixture::new(module, SandboxLimits::default().fuel).run_check(seed, cases)
 }
 
-/// A compiled module and its sandbox, ready for a law check.
+/// A compiled module and its sandbox, ready for property testing of the merge function.
 pub(super) struct LawCheckFixture {
     sandbox: Sandbox,
     loaded_module: Arc<LoadedModule>,
@@ -57,10 +58,11 @@ fn built_in_modules_satisfy_merge_laws() {
                 Verdict::Violated(counterexample) => panic!("{name}: {counterexample}"),
             }
             // Sequence CRDTs grow with every insertion, so a note about state growth is expected.
-            let grows = ["list", "text"].contains(name);
-            let is_expected = |note: &String| grows && note.starts_with("a state grows");
+            let is_sequence_crdt = ["list", "text"].contains(name);
+            let is_expected_note =
+                |note: &String| is_sequence_crdt && note.starts_with("a state grows");
             let notes = &report.notes;
-            assert!(notes.iter().all(is_expected), "{name}: {notes:?}");
+            assert!(notes.iter().all(is_expected_note), "{name}: {notes:?}");
             let usage = report.usage.expect("the sandbox reports resource usage");
             assert!(usage.fuel_peak > 0 && usage.memory_peak_bytes > 0);
         }
@@ -76,25 +78,26 @@ fn concatenating_merge_fails_law_check_with_hint() {
     assert_eq!(json["seed"], 42);
     assert!(json["hint"].as_str().expect("a hint").contains("concatenation"));
     // The same seed reproduces the counterexample.
-    let replayed = run_check(MISBEHAVING_MODULE, 42, counterexample.case + 1).verdict;
-    assert_eq!(replayed, Verdict::Violated(counterexample));
+    let replayed_verdict = run_check(MISBEHAVING_MODULE, 42, counterexample.case + 1).verdict;
+    assert_eq!(replayed_verdict, Verdict::Violated(counterexample));
 }
 
-/// On a busy host, a law check can time out at any point, including between a merge and the
-/// comparison of its result.
+/// A property test of the merge laws must not report a violation when cancelled. On a busy host it
+/// can time out at any point, including between a merge and the comparison of its result.
 #[test]
 fn cancelled_law_check_reports_no_false_violation() {
-    let unsorted = include_bytes!("../../../../reconcilers/prebuilt/test/unsorted.wasm");
-    let fixture = LawCheckFixture::new(unsorted, SandboxLimits::default().fuel);
-    for cancel_after in (1..600).step_by(7) {
+    let unsorted_module = include_bytes!("../../../../reconcilers/prebuilt/test/unsorted.wasm");
+    let fixture = LawCheckFixture::new(unsorted_module, SandboxLimits::default().fuel);
+    for polls_before_cancel in (1..600).step_by(7) {
         let poll_count = Cell::new(0);
-        let should_continue = move || poll_count.replace(poll_count.get() + 1) < cancel_after;
+        let should_continue =
+            move || poll_count.replace(poll_count.get() + 1) < polls_before_cancel;
         let report = cancellation::run_cancellable(Duration::MAX, should_continue, || {
             fixture.run_check(1, 100)
         });
         match report.verdict {
             Verdict::Violated(counterexample) => {
-                panic!("after {cancel_after} calls: {counterexample}")
+                panic!("after {polls_before_cancel} calls: {counterexample}")
             }
             Verdict::Unchecked { reason } => assert!(!reason.contains("treats all"), "{reason}"),
             Verdict::NoCounterexample { .. } => {}

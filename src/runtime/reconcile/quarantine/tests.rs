@@ -23,8 +23,8 @@ fn test_dot(counter: u64) -> Dot {
     Dot { actor, counter }
 }
 
-fn request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
-    let sibling = |dot: &u64| ModuleSibling {
+fn merge_request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
+    let make_sibling = |dot: &u64| ModuleSibling {
         dot: test_dot(*dot),
         version: Version {
             value: Some(Bytes::from_static(b"v")),
@@ -38,13 +38,13 @@ fn request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
         digest: Digest::of(module.as_bytes()),
         table: "t".into(),
         key: ItemKey::new(TableId(1), key.as_bytes(), None),
-        siblings: dots.iter().map(sibling).collect(),
+        siblings: dots.iter().map(make_sibling).collect(),
         operation: None,
         validate_only: false,
         render: false,
         max_output_bytes: 1,
-        other_versions: Arc::default(),
-        is_substitute: false,
+        fallback_digests: Arc::default(),
+        is_fallback_module: false,
     }
 }
 
@@ -56,7 +56,7 @@ impl Fixture {
         let admission = self.tracker.admit(&summary, self.now);
         if let Admission::Run { is_probe } = admission {
             self.admitted_count += 1;
-            self.tracker.report(&summary, is_probe, outcome, self.now);
+            self.tracker.report_outcome(&summary, is_probe, outcome, self.now);
         }
         admission
     }
@@ -75,7 +75,7 @@ impl Fixture {
     /// Reports failures for enough items to quarantine `module`.
     fn trigger_quarantine(&mut self, module: &str) {
         for key in 0..QUARANTINE_THRESHOLD_ITEMS {
-            self.submit(&request(module, &key.to_string(), &[1, 2]), OUT_OF_FUEL);
+            self.submit(&merge_request(module, &key.to_string(), &[1, 2]), OUT_OF_FUEL);
         }
         assert!(self.is_quarantined(module));
     }
@@ -88,12 +88,12 @@ fn is_short_circuited(admission: &Admission) -> bool {
 #[test]
 fn poison_item_backs_off_without_affecting_others() {
     let mut fixture = Fixture::default();
-    let poison = request("m", "poison", &[1, 2]);
+    let poison_request = merge_request("m", "poison", &[1, 2]);
     for round in 0..1_000u32 {
-        fixture.submit(&poison, OUT_OF_FUEL);
-        let healthy = request("m", &round.to_string(), &[1, 2]);
+        fixture.submit(&poison_request, OUT_OF_FUEL);
+        let healthy_request = merge_request("m", &round.to_string(), &[1, 2]);
         assert_eq!(
-            fixture.submit(&healthy, CallOutcome::Succeeded),
+            fixture.submit(&healthy_request, CallOutcome::Succeeded),
             Admission::Run { is_probe: false }
         );
         fixture.advance_ms(10);
@@ -104,7 +104,7 @@ fn poison_item_backs_off_without_affecting_others() {
         (SAME_INPUT_FAILURE_LIMIT as u64..8).contains(&admitted_count),
         "{admitted_count} runs in ten seconds"
     );
-    let admission = fixture.submit(&poison, OUT_OF_FUEL);
+    let admission = fixture.submit(&poison_request, OUT_OF_FUEL);
     let Admission::ShortCircuit(ModuleResponse::Failed(text)) = admission else {
         panic!("{admission:?}");
     };
@@ -115,7 +115,7 @@ fn poison_item_backs_off_without_affecting_others() {
 fn single_failing_item_never_quarantines_module() {
     let mut fixture = Fixture::default();
     for dot in 0..3_000 {
-        fixture.submit(&request("m", "poison", &[dot, dot + 1]), OUT_OF_FUEL);
+        fixture.submit(&merge_request("m", "poison", &[dot, dot + 1]), OUT_OF_FUEL);
         assert!(!fixture.is_quarantined("m"), "one item counts once");
         fixture.advance_ms(100);
     }
@@ -125,13 +125,13 @@ fn single_failing_item_never_quarantines_module() {
         "{admitted_count} are too few to show it"
     );
     assert!(admitted_count < 24, "{admitted_count} runs of ever new siblings in five minutes");
-    // A request with fewer siblings than any failed one is admitted, because a client may have
-    // repaired the item.
+    // The item's backoff does not apply to a request with fewer siblings than all of its failed
+    // merges, because a client may have repaired the item.
     let repaired_admission =
-        fixture.submit(&request("m", "poison", &[5_000]), CallOutcome::Succeeded);
+        fixture.submit(&merge_request("m", "poison", &[5_000]), CallOutcome::Succeeded);
     assert_eq!(repaired_admission, Admission::Run { is_probe: false });
     let next_admission =
-        fixture.submit(&request("m", "poison", &[5_000, 5_001]), CallOutcome::Succeeded);
+        fixture.submit(&merge_request("m", "poison", &[5_000, 5_001]), CallOutcome::Succeeded);
     assert_eq!(next_admission, Admission::Run { is_probe: false }, "a success clears the backoff");
 }
 
@@ -139,11 +139,12 @@ fn single_failing_item_never_quarantines_module() {
 fn new_siblings_of_failing_item_bypass_backoff() {
     let mut fixture = Fixture::default();
     for _ in 0..3 {
-        fixture.submit(&request("m", "k", &[1, 2]), OUT_OF_FUEL);
+        fixture.submit(&merge_request("m", "k", &[1, 2]), OUT_OF_FUEL);
     }
-    assert!(is_short_circuited(&fixture.submit(&request("m", "k", &[1, 2]), OUT_OF_FUEL)));
-    let other = fixture.submit(&request("m", "k", &[2, 3]), CallOutcome::Succeeded);
-    assert!(!is_short_circuited(&other));
+    assert!(is_short_circuited(&fixture.submit(&merge_request("m", "k", &[1, 2]), OUT_OF_FUEL)));
+    let new_siblings_admission =
+        fixture.submit(&merge_request("m", "k", &[2, 3]), CallOutcome::Succeeded);
+    assert!(!is_short_circuited(&new_siblings_admission));
 }
 
 #[test]
@@ -152,7 +153,8 @@ fn module_failing_on_many_items_is_quarantined_and_probed() {
     fixture.trigger_quarantine("m");
     let runs_before = fixture.admitted_count;
     for key in 0..1_000 {
-        let admission = fixture.submit(&request("m", &format!("x{key}"), &[1, 2]), OUT_OF_FUEL);
+        let admission =
+            fixture.submit(&merge_request("m", &format!("x{key}"), &[1, 2]), OUT_OF_FUEL);
         let Admission::ShortCircuit(ModuleResponse::Quarantined(text)) = admission else {
             panic!("{admission:?}");
         };
@@ -162,21 +164,21 @@ fn module_failing_on_many_items_is_quarantined_and_probed() {
     assert!(fixture.tracker.module_health()[&Digest::of(b"m")].short_circuit_count >= 1_000);
     // While probes keep failing, the backoff settles at about one probe per minute.
     for tick in 0..36_000u32 {
-        fixture.submit(&request("m", &format!("y{tick}"), &[1, 2]), OUT_OF_FUEL);
+        fixture.submit(&merge_request("m", &format!("y{tick}"), &[1, 2]), OUT_OF_FUEL);
         fixture.advance_ms(100);
     }
-    let probes = fixture.admitted_count - runs_before;
-    assert!((50..80).contains(&probes), "{probes} probes in an hour");
+    let probe_count = fixture.admitted_count - runs_before;
+    assert!((50..80).contains(&probe_count), "{probe_count} probes in an hour");
     // Once the module works again, three back-to-back probes lift the quarantine.
     fixture.advance_ms(MAX_PROBE_BACKOFF_MS);
     for key in 0..REQUIRED_PROBE_SUCCESSES {
         assert!(fixture.is_quarantined("m"));
-        let probe =
-            fixture.submit(&request("m", &format!("z{key}"), &[1, 2]), CallOutcome::Succeeded);
-        assert_eq!(probe, Admission::Run { is_probe: true });
+        let probe_admission = fixture
+            .submit(&merge_request("m", &format!("z{key}"), &[1, 2]), CallOutcome::Succeeded);
+        assert_eq!(probe_admission, Admission::Run { is_probe: true });
     }
     assert!(!fixture.is_quarantined("m"));
-    let admission = fixture.submit(&request("m", "z", &[1, 2]), CallOutcome::Succeeded);
+    let admission = fixture.submit(&merge_request("m", "z", &[1, 2]), CallOutcome::Succeeded);
     assert_eq!(admission, Admission::Run { is_probe: false });
     // The module's health status still shows the last failure after the quarantine is lifted.
     let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
@@ -188,33 +190,35 @@ fn only_one_probe_runs_until_it_times_out() {
     let mut fixture = Fixture::default();
     fixture.trigger_quarantine("m");
     fixture.advance_ms(PROBE_BACKOFF_MS);
-    let summary = |key: &str| RequestSummary::from_request(&request("m", key, &[1, 2]));
-    let admitted = Admission::Run { is_probe: true };
-    assert_eq!(fixture.tracker.admit(&summary("a"), fixture.now), admitted);
-    assert!(is_short_circuited(&fixture.tracker.admit(&summary("b"), fixture.now)));
+    let summary_for_key =
+        |key: &str| RequestSummary::from_request(&merge_request("m", key, &[1, 2]));
+    let probe_admission = Admission::Run { is_probe: true };
+    assert_eq!(fixture.tracker.admit(&summary_for_key("a"), fixture.now), probe_admission);
+    assert!(is_short_circuited(&fixture.tracker.admit(&summary_for_key("b"), fixture.now)));
     // The probe did not run because the queue was full, so the next request becomes the probe.
-    fixture.tracker.report(&summary("a"), true, CallOutcome::NotRun, fixture.now);
-    assert_eq!(fixture.tracker.admit(&summary("b"), fixture.now), admitted);
-    assert!(is_short_circuited(&fixture.tracker.admit(&summary("c"), fixture.now)));
+    fixture.tracker.report_outcome(&summary_for_key("a"), true, CallOutcome::NotRun, fixture.now);
+    assert_eq!(fixture.tracker.admit(&summary_for_key("b"), fixture.now), probe_admission);
+    assert!(is_short_circuited(&fixture.tracker.admit(&summary_for_key("c"), fixture.now)));
     fixture.advance_ms(PROBE_TIMEOUT_MS);
-    assert_eq!(fixture.tracker.admit(&summary("c"), fixture.now), admitted);
+    assert_eq!(fixture.tracker.admit(&summary_for_key("c"), fixture.now), probe_admission);
 }
 
 #[test]
 fn quarantine_is_per_digest_and_call_kind() {
     let mut fixture = Fixture::default();
     fixture.trigger_quarantine("m");
-    let other = fixture.submit(&request("better", "0", &[1, 2]), CallOutcome::Succeeded);
-    assert_eq!(other, Admission::Run { is_probe: false });
-    let mut operation = request("m", "0", &[1, 2]);
-    operation.operation = Some(Operation {
+    let other_module_admission =
+        fixture.submit(&merge_request("better", "0", &[1, 2]), CallOutcome::Succeeded);
+    assert_eq!(other_module_admission, Admission::Run { is_probe: false });
+    let mut operation_request = merge_request("m", "0", &[1, 2]);
+    operation_request.operation = Some(Operation {
         edit_base: None,
         body: Bytes::from_static(b"{}"),
         dot: test_dot(9),
         written_at_us: 1,
         operation_id: None,
     });
-    let admission = fixture.submit(&operation, CallOutcome::Succeeded);
+    let admission = fixture.submit(&operation_request, CallOutcome::Succeeded);
     assert_eq!(admission, Admission::Run { is_probe: false });
 }
 
@@ -223,11 +227,11 @@ fn failure_rate_below_half_does_not_quarantine() {
     let mut fixture = Fixture::default();
     for round in 0..10_000u64 {
         let outcome = if round % 3 == 0 { OUT_OF_FUEL } else { CallOutcome::Succeeded };
-        fixture.submit(&request("m", &round.to_string(), &[1, 2]), outcome);
+        fixture.submit(&merge_request("m", &round.to_string(), &[1, 2]), outcome);
         assert!(!fixture.is_quarantined("m"), "after {round}");
     }
     let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
-    assert!(health.failing_items <= MAX_FAILING_ITEMS as u64);
+    assert!(health.failing_item_count <= MAX_FAILING_ITEMS as u64);
 }
 
 #[test]
@@ -235,42 +239,43 @@ fn unexecuted_requests_are_not_failures() {
     for reply in [ModuleResponse::Missing, ModuleResponse::Overloaded] {
         let mut fixture = Fixture::default();
         for key in 0..100 {
-            let module_request = request("m", &key.to_string(), &[1, 2]);
+            let module_request = merge_request("m", &key.to_string(), &[1, 2]);
             fixture.submit(&module_request, CallOutcome::from_response(&reply));
         }
         assert!(fixture.tracker.module_health().is_empty());
     }
-    let rejected = ModuleResponse::BadOperation { reason: "no".into(), is_always_invalid: false };
-    assert_eq!(CallOutcome::from_response(&rejected), CallOutcome::Succeeded);
+    let bad_operation_response =
+        ModuleResponse::BadOperation { reason: "no".into(), is_always_invalid: false };
+    assert_eq!(CallOutcome::from_response(&bad_operation_response), CallOutcome::Succeeded);
     assert_eq!(CallOutcome::from_response(&ModuleResponse::Unresolved), CallOutcome::Succeeded);
 }
 
 #[test]
 fn rejected_values_back_off_item_without_quarantine() {
-    let rejected = ModuleResponse::Rejected("refused: no cart".into());
-    let rejected = CallOutcome::from_response(&rejected);
+    let rejection = ModuleResponse::Rejected("refused: no cart".into());
+    let rejection = CallOutcome::from_response(&rejection);
     let mut fixture = Fixture::default();
     for key in 0..100 {
-        let module_request = request("m", &key.to_string(), &[1, 2]);
+        let module_request = merge_request("m", &key.to_string(), &[1, 2]);
         for _ in 0..2 * SAME_INPUT_FAILURE_LIMIT {
-            fixture.submit(&module_request, rejected);
+            fixture.submit(&module_request, rejection);
         }
         assert!(
-            is_short_circuited(&fixture.submit(&module_request, rejected)),
+            is_short_circuited(&fixture.submit(&module_request, rejection)),
             "they are refused again"
         );
         assert!(!fixture.is_quarantined("m"));
     }
-    let healthy = request("m", "healthy", &[1, 2]);
-    let admitted = Admission::Run { is_probe: false };
-    assert_eq!(fixture.submit(&healthy, CallOutcome::Succeeded), admitted);
+    let healthy_request = merge_request("m", "healthy", &[1, 2]);
+    let normal_admission = Admission::Run { is_probe: false };
+    assert_eq!(fixture.submit(&healthy_request, CallOutcome::Succeeded), normal_admission);
     // A probe call in which the module rejects its input counts as a success, so such calls can
     // lift a quarantine.
     fixture.trigger_quarantine("other");
     for probe in 0..REQUIRED_PROBE_SUCCESSES {
         fixture.advance_ms(MAX_PROBE_BACKOFF_MS);
-        let module_request = request("other", &format!("probe {probe}"), &[1, 2]);
-        assert_eq!(fixture.submit(&module_request, rejected), Admission::Run { is_probe: true });
+        let module_request = merge_request("other", &format!("probe {probe}"), &[1, 2]);
+        assert_eq!(fixture.submit(&module_request, rejection), Admission::Run { is_probe: true });
     }
     assert!(!fixture.is_quarantined("other"));
 }
@@ -278,14 +283,18 @@ fn rejected_values_back_off_item_without_quarantine() {
 #[test]
 fn rejected_writes_do_not_block_later_validation() {
     let mut fixture = Fixture::default();
-    let rejected = CallOutcome::Rejected("refused: no cart");
-    let admitted = Admission::Run { is_probe: false };
+    let rejection = CallOutcome::Rejected("refused: no cart");
+    let normal_admission = Admission::Run { is_probe: false };
     for dot in 1..=u64::from(4 * ITEM_FAILURE_LIMIT) {
-        let check = ModuleRequest { validate_only: true, ..request("m", "k", &[dot]) };
-        assert_eq!(fixture.submit(&check, rejected), admitted);
+        let validation_request =
+            ModuleRequest { validate_only: true, ..merge_request("m", "k", &[dot]) };
+        assert_eq!(fixture.submit(&validation_request, rejection), normal_admission);
     }
     // Rejected writes do not affect merges of the item's stored siblings.
-    assert_eq!(fixture.submit(&request("m", "k", &[1, 2]), CallOutcome::Succeeded), admitted);
+    assert_eq!(
+        fixture.submit(&merge_request("m", "k", &[1, 2]), CallOutcome::Succeeded),
+        normal_admission
+    );
     assert!(fixture.tracker.module_health().is_empty());
 }
 
@@ -294,10 +303,12 @@ fn quarantine_is_per_table() {
     let mut fixture = Fixture::default();
     fixture.trigger_quarantine("m");
     let other_table_request =
-        ModuleRequest { table: "other".into(), ..request("m", "healthy", &[1, 2]) };
-    let admitted = Admission::Run { is_probe: false };
-    assert_eq!(fixture.submit(&other_table_request, CallOutcome::Succeeded), admitted);
-    assert!(is_short_circuited(&fixture.submit(&request("m", "healthy", &[1, 2]), OUT_OF_FUEL)));
+        ModuleRequest { table: "other".into(), ..merge_request("m", "healthy", &[1, 2]) };
+    let normal_admission = Admission::Run { is_probe: false };
+    assert_eq!(fixture.submit(&other_table_request, CallOutcome::Succeeded), normal_admission);
+    assert!(is_short_circuited(
+        &fixture.submit(&merge_request("m", "healthy", &[1, 2]), OUT_OF_FUEL)
+    ));
     assert!(fixture.is_quarantined("m"), "the quarantine is still reported");
 }
 
@@ -305,7 +316,7 @@ fn quarantine_is_per_table() {
 fn circuit_breaker_count_is_bounded() {
     let mut fixture = Fixture::default();
     for module in 0..MAX_TRACKED_MODULES + 10 {
-        fixture.submit(&request(&module.to_string(), "k", &[1, 2]), OUT_OF_FUEL);
+        fixture.submit(&merge_request(&module.to_string(), "k", &[1, 2]), OUT_OF_FUEL);
         fixture.advance_ms(1);
     }
     assert_eq!(fixture.tracker.breakers.len(), MAX_TRACKED_MODULES);

@@ -21,8 +21,8 @@ pub const IDEMPOTENCY_INTERFACE: &str = "kinfold:reconciler/once@1.0.0";
 /// The optional WIT interface for data types in strict tables.
 pub const STRICT_INTERFACE: &str = "kinfold:reconciler/strict@1.0.0";
 
-/// The optional WIT interface for data types that apply edits relative to a version that the client
-/// has read.
+/// The optional WIT interface for data types that apply a client's edit relative to the item
+/// version that the client read.
 pub const EDITING_INTERFACE: &str = "kinfold:reconciler/editing@1.0.0";
 
 /// The optional WIT interface that tests two values for semantic equality.
@@ -112,12 +112,12 @@ pub struct ClientEdit<'a> {
 
 impl<'a> ClientEdit<'a> {
     pub fn new(body: &'a [u8], edit_base: &EditBase) -> Self {
-        let unseen = edit_base.unseen_writes.iter().map(|range| DotRange {
+        let unseen_ranges = edit_base.unseen_writes.iter().map(|range| DotRange {
             actor: range.actor.to_bytes().into(),
-            first: range.first,
-            last: range.last,
+            first: range.first_counter,
+            last: range.last_counter,
         });
-        ClientEdit { body, is_whole: edit_base.is_full_document, unseen: unseen.collect() }
+        ClientEdit { body, is_whole: edit_base.is_full_document, unseen: unseen_ranges.collect() }
     }
 }
 

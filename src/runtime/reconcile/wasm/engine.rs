@@ -7,8 +7,8 @@ use wasmtime::{Config, Engine, InstanceAllocationStrategy, OptLevel, PoolingAllo
 use super::limits::{MAX_WORKERS, SandboxLimits};
 use super::scheduler::MAX_SLOW_CALLS;
 
-/// Maximum number of concurrent calls outside the worker pool, for law checks and dry runs. Further
-/// calls fail with [`CallError::Busy`](super::CallError::Busy).
+/// Maximum number of concurrent module calls outside the worker pool, such as merge property tests
+/// and dry runs. Further calls fail with [`CallError::Busy`](super::CallError::Busy).
 const MAX_NON_WORKER_CALLS: usize = 16;
 /// Maximum number of core WebAssembly instances per component. A wrapped core module needs up to
 /// three. A component that embeds an interpreter needs one per stubbed import interface (for

@@ -36,7 +36,7 @@ struct TickerState {
 /// Marks a module call as running until dropped.
 pub struct ActiveCallGuard<'e> {
     state: &'e TickerState,
-    /// The number of running calls when this one started, including itself.
+    /// The number of module calls that were running when this call started, including this call.
     pub concurrent_calls: u64,
 }
 

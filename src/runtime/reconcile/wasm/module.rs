@@ -36,12 +36,12 @@ pub struct LoadedModule {
     /// Whether the module is for strict tables only.
     pub(super) is_strict_only: bool,
     pub(super) instance_pre: InstancePre<InstanceState>,
-    pub(super) exports: Exports,
-    pub(super) counters: Counters,
+    pub(super) exports: ModuleExports,
+    pub(super) counters: ModuleCallCounters,
 }
 
 /// The indices of the module's functions.
-pub(super) struct Exports {
+pub(super) struct ModuleExports {
     pub describe: ComponentExportIndex,
     pub fold: ComponentExportIndex,
     pub generate: Option<ComponentExportIndex>,
@@ -67,7 +67,7 @@ pub(super) struct StrictExports {
 }
 
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct ModuleCallCounters {
     pub calls: AtomicU64,
     pub failures: AtomicU64,
     pub rejections: AtomicU64,
@@ -108,7 +108,7 @@ impl LoadedModule {
         exports.is_some_and(|exports| exports.apply_once.is_some())
     }
 
-    /// Returns true if the module generates sample values for the law check.
+    /// Returns true if the module generates sample values for property tests of its merge function.
     #[cfg(test)]
     pub fn has_samples(&self) -> bool {
         self.exports.generate.is_some()
@@ -165,15 +165,15 @@ pub(super) fn compile(engine: &Engine, component: &[u8]) -> Result<Component, In
 pub(super) fn link(
     engine: &Engine,
     component: &Component,
-) -> Result<(InstancePre<InstanceState>, Exports), InvalidModule> {
+) -> Result<(InstancePre<InstanceState>, ModuleExports), InvalidModule> {
     check_imports(engine, component)?;
     let interface = ExportedInterface { component, name: abi::RECONCILE_INTERFACE };
     if !interface.is_exported() {
         return Err(InvalidModule::MissingExport(abi::RECONCILE_INTERFACE));
     }
-    let mut exports = Exports {
-        describe: interface.func::<abi::DescribeParams, abi::DescribeResult>("describe")?,
-        fold: interface.func::<abi::FoldParams, abi::FoldResult>("fold")?,
+    let mut exports = ModuleExports {
+        describe: interface.typed_func::<abi::DescribeParams, abi::DescribeResult>("describe")?,
+        fold: interface.typed_func::<abi::FoldParams, abi::FoldResult>("fold")?,
         generate: interface.optional_func::<abi::GenerateParams, abi::GenerateResult>(
             abi::SAMPLES_INTERFACE,
             "generate",
@@ -196,9 +196,10 @@ pub(super) fn link(
                 "edit",
             )?,
             strict: strict_exports(interface)?,
-            apply: interface.func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
-            render: interface.func::<abi::RenderParams, abi::RenderResult>("render")?,
-            operations: interface.func::<abi::GenerateParams, abi::GenerateResult>("operations")?,
+            apply: interface.typed_func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
+            render: interface.typed_func::<abi::RenderParams, abi::RenderResult>("render")?,
+            operations: interface
+                .typed_func::<abi::GenerateParams, abi::GenerateResult>("operations")?,
         });
     }
     let instance_pre = Linker::new(engine)
@@ -217,16 +218,16 @@ fn strict_exports(
     }
     Ok(Some(StrictExports {
         is_strict_only: interface
-            .func::<abi::IsStrictOnlyParams, abi::IsStrictOnlyResult>("is-only")?,
-        check: interface.func::<abi::CheckParams<'_>, abi::CheckResult>("check")?,
+            .typed_func::<abi::IsStrictOnlyParams, abi::IsStrictOnlyResult>("is-only")?,
+        check: interface.typed_func::<abi::CheckParams<'_>, abi::CheckResult>("check")?,
     }))
 }
 
 /// Rejects all imports except type definitions. Those must be allowed, because a component imports
 /// the interface that defines the record types of its exports.
 fn check_imports(engine: &Engine, component: &Component) -> Result<(), InvalidModule> {
-    let ty = component.component_type();
-    for (name, import) in ty.imports(engine) {
+    let component_type = component.component_type();
+    for (name, import) in component_type.imports(engine) {
         match import.ty {
             ComponentItem::Type(_) => {}
             ComponentItem::ComponentInstance(instance) => {
@@ -273,12 +274,12 @@ impl ExportedInterface<'_> {
     {
         let interface = ExportedInterface { name, ..self };
         let lookup_result =
-            interface.is_exported().then(|| interface.func::<Params, Return>(function));
+            interface.is_exported().then(|| interface.typed_func::<Params, Return>(function));
         lookup_result.transpose()
     }
 
     /// Looks up an exported function, checks its type and returns its index.
-    fn func<Params, Return>(&self, name: &str) -> Result<ComponentExportIndex, InvalidModule>
+    fn typed_func<Params, Return>(&self, name: &str) -> Result<ComponentExportIndex, InvalidModule>
     where
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift,
@@ -292,10 +293,10 @@ impl ExportedInterface<'_> {
             .get_export(None, self.name)
             .and_then(|(_, instance)| self.component.get_export(Some(&instance), name));
         let (item, index) = export.ok_or_else(|| mistyped_error("it is missing".to_owned()))?;
-        let ComponentItem::ComponentFunc(func) = item else {
+        let ComponentItem::ComponentFunc(typed_func) = item else {
             return Err(mistyped_error("not a function".to_owned()));
         };
-        self.typecheck::<Params, Return>(&func)
+        self.typecheck::<Params, Return>(&typed_func)
             .map_err(|error| mistyped_error(to_single_line(&format!("{error:#}"))))?;
         Ok(index)
     }

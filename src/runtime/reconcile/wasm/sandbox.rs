@@ -24,7 +24,7 @@ use super::engine::{
 use super::epochs::{EPOCH_MS, EpochTicker};
 use super::failure::{CallError, CallLimits, InvalidModule, classify_call_error, to_single_line};
 use super::limits::SandboxLimits;
-use super::module::{Counters, LoadedModule, compile, encode_component, link};
+use super::module::{LoadedModule, ModuleCallCounters, compile, encode_component, link};
 use super::workers::on_time_slice_expired;
 use crate::{ModuleStats, built_in_updates};
 
@@ -36,7 +36,8 @@ pub const MAX_LOADED_MODULES: usize = 1024;
 const TIME_SLICE_EPOCHS: u64 = 2;
 /// The interval at which a long-running call checks for shutdown or cancellation.
 const RECHECK_INTERVAL_EPOCHS: u64 = 50;
-/// Allowance on top of the output limit for a result's lengths, names and content types.
+/// Extra bytes allowed beyond a module call's output limit, for metadata such as lengths, names and
+/// content types.
 const OUTPUT_OVERHEAD_BYTES: u64 = 64 << 10;
 /// Size limit of the sample values that a module generates for merge property tests. In practice,
 /// the module's memory limit is reached first.
@@ -80,7 +81,7 @@ pub(super) struct InstanceState {
     memory_limit_bytes: usize,
     memory_used: usize,
     memory_denied: bool,
-    /// Epochs remaining until the wall-clock timeout.
+    /// The number of wasmtime epoch ticks remaining until the call times out.
     epochs_left: u64,
     /// Whether the host aborted the call because of overload, shutdown or cancellation.
     is_aborted: bool,
@@ -226,11 +227,11 @@ impl Sandbox {
             is_strict_only: false,
             instance_pre,
             exports,
-            counters: Counters::default(),
+            counters: ModuleCallCounters::default(),
         };
-        let index = module.exports.describe;
+        let export_index = module.exports.describe;
         let (description,) = self
-            .call::<_, abi::DescribeResult>(&module, index, (), OUTPUT_OVERHEAD_BYTES)
+            .call::<_, abi::DescribeResult>(&module, export_index, (), OUTPUT_OVERHEAD_BYTES)
             .map_err(InvalidModule::DescribeFailed)?;
         module.description = ModuleDescription {
             summary: to_single_line(&description.summary),
@@ -238,11 +239,11 @@ impl Sandbox {
             ..description
         };
         let data_type = module.exports.data_type.as_ref();
-        if let Some(strict) = data_type.and_then(|exports| exports.strict) {
+        if let Some(strict_exports) = data_type.and_then(|exports| exports.strict) {
             let (is_strict_only,) = self
                 .call::<_, abi::IsStrictOnlyResult>(
                     &module,
-                    strict.is_strict_only,
+                    strict_exports.is_strict_only,
                     (),
                     OUTPUT_OVERHEAD_BYTES,
                 )
@@ -289,7 +290,7 @@ impl Sandbox {
     fn call<Params, Return>(
         &self,
         module: &LoadedModule,
-        index: ComponentExportIndex,
+        export_index: ComponentExportIndex,
         params: Params,
         max_output_bytes: u64,
     ) -> Result<Return, CallError>
@@ -309,20 +310,20 @@ impl Sandbox {
         if call_guard.concurrent_calls > MAX_CONCURRENT_CALLS as u64 {
             return Err(CallError::Busy);
         }
-        let time_slice = next_epoch_deadline(&mut state, TIME_SLICE_EPOCHS);
+        let time_slice_epochs = next_epoch_deadline(&mut state, TIME_SLICE_EPOCHS);
         let mut store = Store::new(&self.engine, state);
         store.limiter(|state| state);
-        store.set_epoch_deadline(time_slice);
+        store.set_epoch_deadline(time_slice_epochs);
         store.epoch_deadline_callback(on_epoch_deadline);
         let hostcall_fuel = max_output_bytes.saturating_add(OUTPUT_OVERHEAD_BYTES);
         store.set_hostcall_fuel(usize::try_from(hostcall_fuel).unwrap_or(usize::MAX));
-        let run = |store: &mut Store<InstanceState>| {
+        let instantiate_and_call = |store: &mut Store<InstanceState>| {
             store.set_fuel(self.limits.fuel)?;
             let instance = module.instance_pre.instantiate(&mut *store)?;
-            let func = instance.get_typed_func::<Params, Return>(&mut *store, &index)?;
+            let func = instance.get_typed_func::<Params, Return>(&mut *store, &export_index)?;
             func.call(&mut *store, params)
         };
-        let result = run(&mut store);
+        let result = instantiate_and_call(&mut store);
         let remaining_fuel = store.get_fuel().unwrap_or(0);
         let consumed_fuel = self.limits.fuel.saturating_sub(remaining_fuel);
         let counters = &module.counters;
@@ -353,7 +354,7 @@ impl Sandbox {
     pub fn fold(
         &self,
         module: &LoadedModule,
-        call: &CallContext<'_>,
+        call_context: &CallContext<'_>,
         siblings: &[ModuleSibling],
     ) -> Result<MergeOutcome, CallError> {
         let actors: Vec<[u8; 16]> =
@@ -366,12 +367,12 @@ impl Sandbox {
         let (outcome,) = self.call::<abi::FoldParams<'_>, abi::FoldResult>(
             module,
             module.exports.fold,
-            (call.item(), &wit_siblings),
-            call.max_output_bytes,
+            (call_context.item(), &wit_siblings),
+            call_context.max_output_bytes,
         )?;
         let outcome = outcome.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
         if let MergeOutcome::Merged(value) = &outcome {
-            call.check_size(value.len())?;
+            call_context.check_size(value.len())?;
         }
         Ok(outcome)
     }
@@ -384,12 +385,16 @@ impl Sandbox {
         operation: &[u8],
     ) -> Result<Option<String>, CallError> {
         let exports = module.exports.data_type.as_ref();
-        let Some(strict) = exports.and_then(|exports| exports.strict) else {
+        let Some(strict_exports) = exports.and_then(|exports| exports.strict) else {
             return Ok(None);
         };
         let params: abi::CheckParams<'_> = (operation,);
-        let (check_result,) =
-            self.call::<_, abi::CheckResult>(module, strict.check, params, OUTPUT_OVERHEAD_BYTES)?;
+        let (check_result,) = self.call::<_, abi::CheckResult>(
+            module,
+            strict_exports.check,
+            params,
+            OUTPUT_OVERHEAD_BYTES,
+        )?;
         Ok(check_result.err().map(|reason| to_single_line(&reason)))
     }
 
@@ -398,30 +403,32 @@ impl Sandbox {
     pub fn apply(
         &self,
         module: &LoadedModule,
-        call: &CallContext<'_>,
+        call_context: &CallContext<'_>,
         state: Option<&[u8]>,
         operation: &Operation,
     ) -> Result<Bytes, CallError> {
         let exports = module.exports.data_type.as_ref();
-        let exports = exports.ok_or_else(not_a_data_type)?;
+        let exports = exports.ok_or_else(not_a_data_type_error)?;
         let actor = operation.dot.actor.to_bytes();
         let dot = abi::Dot { actor: &actor, counter: operation.dot.counter };
-        let (item, body, written_at) = (call.item(), &operation.body[..], operation.written_at_us);
-        let max_bytes = call.max_output_bytes;
+        let (item, body, written_at) =
+            (call_context.item(), &operation.body[..], operation.written_at_us);
+        let max_bytes = call_context.max_output_bytes;
         let (state,) = match (&operation.edit_base, exports.apply_once.zip(operation.operation_id))
         {
             (Some(edit_base), _) => {
                 let edits_unsupported =
                     || CallError::Rejected("this module does not support edits".to_owned());
-                let index = exports.edit.ok_or_else(edits_unsupported)?;
+                let export_index = exports.edit.ok_or_else(edits_unsupported)?;
                 let edit = abi::ClientEdit::new(body, edit_base);
                 let params: abi::EditParams<'_> = (item, state, edit, dot, written_at);
-                self.call::<_, abi::ApplyResult>(module, index, params, max_bytes)?
+                self.call::<_, abi::ApplyResult>(module, export_index, params, max_bytes)?
             }
-            (None, Some((index, name))) => {
-                let metadata = abi::IdempotentOperationMetadata { dot, written_at, name };
+            (None, Some((export_index, operation_id))) => {
+                let metadata =
+                    abi::IdempotentOperationMetadata { dot, written_at, name: operation_id };
                 let params: abi::ApplyIdempotentParams<'_> = (item, state, body, metadata);
-                self.call::<_, abi::ApplyResult>(module, index, params, max_bytes)?
+                self.call::<_, abi::ApplyResult>(module, export_index, params, max_bytes)?
             }
             _ => {
                 let metadata = abi::OperationMetadata { dot, written_at };
@@ -430,7 +437,7 @@ impl Sandbox {
             }
         };
         let state = state.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
-        call.check_size(state.len())?;
+        call_context.check_size(state.len())?;
         Ok(state.into())
     }
 
@@ -457,7 +464,7 @@ impl Sandbox {
         max_output_bytes: u64,
     ) -> Result<RenderedView, CallError> {
         let exports = module.exports.data_type.as_ref();
-        let index = exports.ok_or_else(not_a_data_type)?.render;
+        let index = exports.ok_or_else(not_a_data_type_error)?.render;
         let (view,) = self.call::<abi::RenderParams<'_>, abi::RenderResult>(
             module,
             index,
@@ -484,7 +491,7 @@ impl Sandbox {
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
         let index = module.exports.generate;
-        index.map(|index| self.generate(module, index, seed, count)).transpose()
+        index.map(|index| self.call_sample_generator(module, index, seed, count)).transpose()
     }
 
     /// Generates sample operations for property tests of the merge function. Returns `None` if the
@@ -496,19 +503,21 @@ impl Sandbox {
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
         let exports = module.exports.data_type.as_ref();
-        exports.map(|exports| self.generate(module, exports.operations, seed, count)).transpose()
+        exports
+            .map(|exports| self.call_sample_generator(module, exports.operations, seed, count))
+            .transpose()
     }
 
-    fn generate(
+    fn call_sample_generator(
         &self,
         module: &LoadedModule,
-        index: ComponentExportIndex,
+        export_index: ComponentExportIndex,
         seed: u64,
         count: u32,
     ) -> Result<Vec<Vec<u8>>, CallError> {
         let params: abi::GenerateParams = (seed, count);
         let (samples,) =
-            self.call::<_, abi::GenerateResult>(module, index, params, MAX_SAMPLES_BYTES)?;
+            self.call::<_, abi::GenerateResult>(module, export_index, params, MAX_SAMPLES_BYTES)?;
         Ok(samples)
     }
 
@@ -521,7 +530,7 @@ impl Sandbox {
     }
 }
 
-fn not_a_data_type() -> CallError {
+fn not_a_data_type_error() -> CallError {
     CallError::Malformed("the module is not a data type: it takes no operations".to_owned())
 }
 

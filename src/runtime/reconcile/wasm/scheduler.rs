@@ -26,8 +26,9 @@ use kinfold_cluster::catalog::Digest;
 pub(super) const MAX_SLOW_CALLS: usize = 4;
 /// Maximum number of slow-lane calls per module, so that one module cannot fill the lane.
 const MAX_SLOW_CALLS_PER_MODULE: usize = 2;
-/// The number of slow items at which all of a module's requests move to the slow lane. A table may
-/// have one or two expensive items, whereas an infinite loop affects all of them.
+/// When this many items have exceeded their time slice, all requests for the module move to the
+/// low-priority queue. A table may have one or two expensive items, whereas an infinite loop
+/// affects every item.
 const MAX_SLOW_ITEMS: usize = 4;
 /// Maximum number of requests queued behind one module's slow calls. At several seconds per call,
 /// clients would time out before a longer queue drained.
@@ -39,17 +40,17 @@ pub(super) type JobKey = (Digest, u64);
 /// Queues module requests in a fast lane and a slow lane until a worker thread is free.
 pub(super) struct Scheduler<T> {
     fast_lane: VecDeque<(JobKey, T)>,
-    /// The modules that have calls in the slow lane.
+    /// The modules that have calls running in the slow (low-priority) lane.
     slow_modules: BTreeMap<Digest, SlowModule<T>>,
     /// The total number of queued requests in both lanes.
     queued_count: usize,
     /// The maximum number of queued requests.
     capacity: usize,
-    slow_calls: usize,
+    slow_call_count: usize,
 }
 
 struct SlowModule<T> {
-    /// The number of this module's calls running in the slow lane.
+    /// The number of this module's calls running at low priority.
     running_calls: usize,
     /// Hashes of the items whose calls have exceeded the time slice since the module entered the
     /// slow lane.
@@ -62,7 +63,8 @@ impl<T> SlowModule<T> {
         SlowModule { running_calls: 0, slow_items: BTreeSet::new(), deferred_jobs: VecDeque::new() }
     }
 
-    /// Returns true if requests for `item` must queue behind the module's slow calls.
+    /// Returns true if requests for the item with `item_hash` must wait for the module's
+    /// long-running calls.
     fn should_defer(&self, item_hash: u64) -> bool {
         self.slow_items.len() >= MAX_SLOW_ITEMS || self.slow_items.contains(&item_hash)
     }
@@ -86,7 +88,7 @@ impl<T> Scheduler<T> {
             slow_modules: BTreeMap::new(),
             queued_count: 0,
             capacity,
-            slow_calls: 0,
+            slow_call_count: 0,
         }
     }
 
@@ -97,11 +99,11 @@ impl<T> Scheduler<T> {
     }
 
     /// Returns the number of calls running in the slow lane.
-    pub fn slow_calls(&self) -> usize {
-        self.slow_calls
+    pub fn slow_call_count(&self) -> usize {
+        self.slow_call_count
     }
 
-    /// Enqueues a request. Returns it as the error if its queue is full.
+    /// Enqueues a job. Returns `Err(job)` if the queue is full.
     pub fn push(&mut self, key: JobKey, job: T) -> Result<(), T> {
         if self.queued_count >= self.capacity {
             return Err(job);
@@ -136,20 +138,20 @@ impl<T> Scheduler<T> {
 
     /// Dequeues the next fast-lane request, or returns `None` if there is none.
     pub fn pop(&mut self) -> Option<(JobKey, T)> {
-        let next = self.fast_lane.pop_front()?;
+        let next_job = self.fast_lane.pop_front()?;
         self.queued_count -= 1;
-        Some(next)
+        Some(next_job)
     }
 
     /// Demotes or aborts a call that has exceeded its time slice. Demotion also moves queued
     /// requests for the same item, or for the entire module, to the slow lane.
-    pub fn on_overrun(&mut self, (digest, item_hash): JobKey) -> OverrunDecision<T> {
+    pub fn on_time_slice_overrun(&mut self, (digest, item_hash): JobKey) -> OverrunDecision<T> {
         let slow_module = self.slow_modules.get(&digest);
         let module_calls = slow_module.map_or(0, |slow_module| slow_module.running_calls);
-        if self.slow_calls >= MAX_SLOW_CALLS || module_calls >= MAX_SLOW_CALLS_PER_MODULE {
+        if self.slow_call_count >= MAX_SLOW_CALLS || module_calls >= MAX_SLOW_CALLS_PER_MODULE {
             return OverrunDecision::Abort;
         }
-        self.slow_calls += 1;
+        self.slow_call_count += 1;
         let slow_module = self.slow_modules.entry(digest).or_insert_with(SlowModule::new);
         slow_module.running_calls += 1;
         slow_module.slow_items.insert(item_hash);
@@ -186,11 +188,12 @@ impl<T> Scheduler<T> {
             return Some(((digest, item_hash), job));
         }
         slow_module.running_calls -= 1;
-        self.slow_calls -= 1;
+        self.slow_call_count -= 1;
         if slow_module.running_calls == 0
             && let Some(slow_module) = self.slow_modules.remove(&digest)
         {
-            // Deferred requests have waited longest, so they go to the front of the fast lane.
+            // Move the deferred requests to the front of the normal-priority queue, because they
+            // have waited longest.
             for (item_hash, job) in slow_module.deferred_jobs.into_iter().rev() {
                 self.fast_lane.push_front(((digest, item_hash), job));
             }
@@ -221,7 +224,7 @@ mod tests {
     /// Asserts that an overrunning call is demoted, and returns the requests that were evicted.
     #[track_caller]
     fn expect_demoted(scheduler: &mut Scheduler<usize>, key: JobKey) -> Vec<usize> {
-        match scheduler.on_overrun(key) {
+        match scheduler.on_time_slice_overrun(key) {
             OverrunDecision::Demote(overflow_jobs) => overflow_jobs,
             OverrunDecision::Abort => panic!("expected a demotion, but the call was aborted"),
         }
@@ -243,12 +246,12 @@ mod tests {
         let fast_lane: Vec<usize> =
             std::iter::from_fn(|| scheduler.pop()).map(|(_, job)| job).collect();
         assert_eq!(fast_lane, [10, 11, 20, 21], "requests for the slow item are deferred");
-        assert_eq!((scheduler.queued_count(), scheduler.slow_calls()), (2, 1));
-        let next = scheduler.next_slow_job(slow_module, false);
-        assert_eq!(next, Some(((slow_module, 7), 1)), "one after the other");
+        assert_eq!((scheduler.queued_count(), scheduler.slow_call_count()), (2, 1));
+        let next_job = scheduler.next_slow_job(slow_module, false);
+        assert_eq!(next_job, Some(((slow_module, 7), 1)), "one after the other");
         // The last call finished within its time slice, so the item returns to the fast lane.
         assert_eq!(scheduler.next_slow_job(slow_module, true), None);
-        assert_eq!(scheduler.slow_calls(), 0);
+        assert_eq!(scheduler.slow_call_count(), 0);
         assert_eq!(scheduler.pop(), Some(((slow_module, 7), 2)));
         assert_eq!(scheduler.queued_count(), 0);
     }
@@ -261,7 +264,10 @@ mod tests {
         assert!(expect_demoted(&mut scheduler, (slow_module, 1)).is_empty());
         for item_hash in 2..MAX_SLOW_ITEMS as u64 {
             // The per-module limit on slow calls is reached, so this call is aborted and requeued.
-            assert_eq!(scheduler.on_overrun((slow_module, item_hash)), OverrunDecision::Abort);
+            assert_eq!(
+                scheduler.on_time_slice_overrun((slow_module, item_hash)),
+                OverrunDecision::Abort
+            );
             scheduler.requeue((slow_module, item_hash), item_hash as usize).expect("it waits");
         }
         scheduler.push((slow_module, 99), 99).expect("queued");
@@ -292,7 +298,10 @@ mod tests {
         for module in 0..MAX_SLOW_CALLS {
             assert!(expect_demoted(&mut scheduler, (digest(&module.to_string()), 0)).is_empty());
         }
-        assert_eq!(scheduler.on_overrun((digest("one more"), 0)), OverrunDecision::Abort);
+        assert_eq!(
+            scheduler.on_time_slice_overrun((digest("one more"), 0)),
+            OverrunDecision::Abort
+        );
 
         let slow_module = digest("0");
         for job in 0..MAX_DEFERRED_PER_MODULE {
@@ -300,7 +309,8 @@ mod tests {
         }
         assert_eq!(scheduler.push((slow_module, 0), 7), Err(7));
 
-        // Demotion also enforces the per-module bound on requests already queued in the fast lane.
+        // Check that demoting a call to low priority evicts queued requests in excess of the
+        // per-module queue limit.
         let mut scheduler = Scheduler::new(MAX_DEFERRED_PER_MODULE + 3);
         for job in 0..MAX_DEFERRED_PER_MODULE + 3 {
             scheduler.push((slow_module, 0), job).expect("queued");

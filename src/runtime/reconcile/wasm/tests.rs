@@ -28,7 +28,7 @@ const MISBEHAVING_CORE_MODULE: &[u8] =
 const MODULE_WITH_IMPORTS: &[u8] =
     include_bytes!("../../../../reconcilers/prebuilt/test/imports.wasm");
 
-fn limits() -> SandboxLimits {
+fn test_limits() -> SandboxLimits {
     SandboxLimits {
         // Enough fuel for the tests' merges, but quickly exhausted by an infinite loop.
         fuel: 50_000_000,
@@ -37,14 +37,14 @@ fn limits() -> SandboxLimits {
     }
 }
 
-fn sandbox() -> Sandbox {
-    Sandbox::new(limits(), None).expect("a sandbox")
+fn new_sandbox() -> Sandbox {
+    Sandbox::new(test_limits(), None).expect("a sandbox")
 }
 
-fn built_in(name: &str) -> &'static [u8] {
+fn built_in_module(name: &str) -> &'static [u8] {
     let built_ins = crate::registry::built_ins();
-    let found = built_ins.iter().find(|(candidate, _)| *candidate == name);
-    found.expect("a built-in").1
+    let matching_entry = built_ins.iter().find(|(candidate, _)| *candidate == name);
+    matching_entry.expect("a built-in").1
 }
 
 fn sibling(value: Option<&str>, written_at_us: u64, actor: u64, counter: u64) -> ModuleSibling {
@@ -70,8 +70,8 @@ fn request(module: &[u8], siblings: Vec<ModuleSibling>) -> ModuleRequest {
         validate_only: false,
         render: false,
         max_output_bytes: 1 << 20,
-        other_versions: Arc::default(),
-        is_substitute: false,
+        fallback_digests: Arc::default(),
+        is_fallback_module: false,
     }
 }
 
@@ -94,22 +94,27 @@ fn submit_and_wait(workers: &WorkerPool, request: ModuleRequest) -> ModuleRespon
 #[test]
 fn response_reports_fuel_consumed() {
     let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
-    let fuel = |text: &'static str| {
+    let fuel_consumed = |text: &'static str| {
         let siblings = vec![sibling(Some(text), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
         let (tx, rx) = mpsc::channel();
-        let callback = move |_, fuel: u64| tx.send(fuel).expect("the test waits");
+        let callback = move |_, fuel_consumed: u64| tx.send(fuel_consumed).expect("the test waits");
         workers.submit(request(MISBEHAVING_MODULE, siblings), Box::new(callback));
         rx.recv().expect("a response")
     };
-    let short_value_fuel = fuel("a");
+    let short_value_fuel = fuel_consumed("a");
     assert!(short_value_fuel > 0);
-    assert_eq!(fuel("a"), short_value_fuel, "fuel does not depend on what ran before");
-    assert!(fuel("a longer value burns more, since its bytes are copied") > short_value_fuel);
-    assert!(fuel("spin") >= workers.sandbox().limits().fuel, "an infinite loop consumes all fuel");
+    assert_eq!(fuel_consumed("a"), short_value_fuel, "fuel does not depend on what ran before");
+    assert!(
+        fuel_consumed("a longer value burns more, since its bytes are copied") > short_value_fuel
+    );
+    assert!(
+        fuel_consumed("spin") >= workers.sandbox().limits().fuel,
+        "an infinite loop consumes all fuel"
+    );
 }
 
 fn start_worker_pool(modules: &[&[u8]]) -> WorkerPool {
-    let sandbox = Arc::new(sandbox());
+    let sandbox = Arc::new(new_sandbox());
     for module in modules {
         sandbox.load(module).expect("a module");
     }
@@ -117,16 +122,16 @@ fn start_worker_pool(modules: &[&[u8]]) -> WorkerPool {
 }
 
 /// Runs a merge with the misbehaving test module. The first sibling's value selects the behaviour.
-fn run_misbehaving(workers: &WorkerPool, first: &str) -> ModuleResponse {
-    let siblings = vec![sibling(Some(first), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
+fn merge_with_misbehaving_module(workers: &WorkerPool, first_value: &str) -> ModuleResponse {
+    let siblings = vec![sibling(Some(first_value), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
     submit_and_wait(workers, request(MISBEHAVING_MODULE, siblings))
 }
 
-fn success(value: &str) -> ModuleResponse {
+fn success_response(value: &str) -> ModuleResponse {
     ModuleResponse::Done { value: Some(Bytes::copy_from_slice(value.as_bytes())), view: None }
 }
 
-fn failed(reason: &str) -> ModuleResponse {
+fn failure_response(reason: &str) -> ModuleResponse {
     ModuleResponse::Failed(reason.to_owned())
 }
 
@@ -135,26 +140,38 @@ fn failed(reason: &str) -> ModuleResponse {
 #[test]
 fn module_failure_affects_only_its_own_request() {
     for strategy in [MemoryStrategy::Pooled, MemoryStrategy::OnDemand] {
-        let engine = engine_with_strategy(&limits(), strategy).expect("an engine");
-        let sandbox = Sandbox::with_engine(engine, limits(), None).expect("a sandbox");
+        let engine = engine_with_strategy(&test_limits(), strategy).expect("an engine");
+        let sandbox = Sandbox::with_engine(engine, test_limits(), None).expect("a sandbox");
         sandbox.load(MISBEHAVING_MODULE).expect("a module");
         assert_all_failure_modes(&WorkerPool::start(Arc::new(sandbox)).expect("threads"));
     }
 }
 
 fn assert_all_failure_modes(workers: &WorkerPool) {
-    assert_eq!(run_misbehaving(workers, "spin"), failed("ran out of fuel (limit 50000000)"));
-    assert_eq!(run_misbehaving(workers, "hog"), failed("ran out of memory (limit 16777216 bytes)"));
-    assert_eq!(run_misbehaving(workers, "huge"), failed("gave more than 1048576 bytes of output"));
-    assert_eq!(run_misbehaving(workers, "trap"), failed("trapped: unreachable"));
     assert_eq!(
-        run_misbehaving(workers, "error"),
+        merge_with_misbehaving_module(workers, "spin"),
+        failure_response("ran out of fuel (limit 50000000)")
+    );
+    assert_eq!(
+        merge_with_misbehaving_module(workers, "hog"),
+        failure_response("ran out of memory (limit 16777216 bytes)")
+    );
+    assert_eq!(
+        merge_with_misbehaving_module(workers, "huge"),
+        failure_response("gave more than 1048576 bytes of output")
+    );
+    assert_eq!(
+        merge_with_misbehaving_module(workers, "trap"),
+        failure_response("trapped: unreachable")
+    );
+    assert_eq!(
+        merge_with_misbehaving_module(workers, "error"),
         ModuleResponse::Rejected("refused: asked to fail".to_owned())
     );
-    assert_eq!(run_misbehaving(workers, "unresolved"), ModuleResponse::Unresolved);
-    let deleted = ModuleResponse::Done { value: None, view: None };
-    assert_eq!(run_misbehaving(workers, "delete"), deleted);
-    assert_eq!(run_misbehaving(workers, "fine"), success("finex"));
+    assert_eq!(merge_with_misbehaving_module(workers, "unresolved"), ModuleResponse::Unresolved);
+    let deleted_response = ModuleResponse::Done { value: None, view: None };
+    assert_eq!(merge_with_misbehaving_module(workers, "delete"), deleted_response);
+    assert_eq!(merge_with_misbehaving_module(workers, "fine"), success_response("finex"));
 
     let stats = workers.sandbox().stats()[&Digest::of(MISBEHAVING_MODULE)];
     assert_eq!((stats.calls, stats.failures, stats.rejections), (8, 5, 1));
@@ -167,22 +184,25 @@ fn output_just_over_limit_is_rejection_not_failure() {
     let siblings = vec![sibling(Some("abc"), 1, 1, 1), sibling(Some("de"), 1, 2, 1)];
     let mut module_request = request(MISBEHAVING_MODULE, siblings);
     module_request.max_output_bytes = 5;
-    assert_eq!(submit_and_wait(&workers, module_request.clone()), success("abcde"));
+    assert_eq!(submit_and_wait(&workers, module_request.clone()), success_response("abcde"));
     module_request.max_output_bytes = 4;
-    let rejected = submit_and_wait(&workers, module_request);
-    let ModuleResponse::Rejected(reason) = &rejected else {
-        panic!("{rejected:?}");
+    let rejection = submit_and_wait(&workers, module_request);
+    let ModuleResponse::Rejected(reason) = &rejection else {
+        panic!("{rejection:?}");
     };
     assert!(reason.contains("more than 4 bytes"), "{reason}");
 }
 
 #[test]
 fn wall_clock_timeout_stops_call_with_unlimited_fuel() {
-    let limits = SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 1, ..limits() };
+    let limits = SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 1, ..test_limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let workers = WorkerPool::start(sandbox).expect("threads");
-    assert_eq!(run_misbehaving(&workers, "spin"), failed("ran out of time (limit 1 ms)"));
+    assert_eq!(
+        merge_with_misbehaving_module(&workers, "spin"),
+        failure_response("ran out of time (limit 1 ms)")
+    );
 }
 
 #[test]
@@ -192,7 +212,7 @@ fn epoch_ticker_parks_when_idle_and_resumes_on_call() {
         // parked.
         fuel: 4_000_000_000,
         deadline_ms: 30,
-        ..limits()
+        ..test_limits()
     };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
@@ -204,7 +224,10 @@ fn epoch_ticker_parks_when_idle_and_resumes_on_call() {
             sandbox.epoch_ticker.is_parked()
         });
         assert!(is_parked);
-        assert_eq!(run_misbehaving(&workers, "spin"), failed("ran out of time (limit 30 ms)"));
+        assert_eq!(
+            merge_with_misbehaving_module(&workers, "spin"),
+            failure_response("ran out of time (limit 30 ms)")
+        );
     }
 }
 
@@ -212,15 +235,18 @@ fn epoch_ticker_parks_when_idle_and_resumes_on_call() {
 fn module_state_does_not_persist_between_calls() {
     let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     for _ in 0..20 {
-        assert_eq!(run_misbehaving(&workers, "remember"), success("0"));
+        assert_eq!(merge_with_misbehaving_module(&workers, "remember"), success_response("0"));
     }
 }
 
 #[test]
 fn merge_is_skipped_for_zero_or_one_sibling() {
     let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
-    let one = vec![sibling(Some("trap"), 1, 1, 1)];
-    assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, one)), success("trap"));
+    let single_sibling = vec![sibling(Some("trap"), 1, 1, 1)];
+    assert_eq!(
+        submit_and_wait(&workers, request(MISBEHAVING_MODULE, single_sibling)),
+        success_response("trap")
+    );
     let empty_response = ModuleResponse::Done { value: None, view: None };
     assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![])), empty_response);
     let tombstone = vec![sibling(None, 1, 1, 1)];
@@ -233,13 +259,13 @@ fn core_module_is_wrapped_in_component_on_load() {
     let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 1, 2, 1)];
     assert_eq!(
         submit_and_wait(&workers, request(MISBEHAVING_CORE_MODULE, siblings)),
-        success("ab")
+        success_response("ab")
     );
 }
 
 #[test]
 fn forbidden_import_is_named_in_error() {
-    let error = sandbox().load(MODULE_WITH_IMPORTS).err().expect("refused");
+    let error = new_sandbox().load(MODULE_WITH_IMPORTS).err().expect("refused");
     assert_eq!(
         error.to_string(),
         "the module imports bad:clock/wall@0.1.0 (now); a reconciler imports nothing"
@@ -248,34 +274,37 @@ fn forbidden_import_is_named_in_error() {
 
 #[test]
 fn invalid_binary_is_rejected_with_reason() {
-    let sandbox = sandbox();
+    let sandbox = new_sandbox();
     let load_error = |bytes: &[u8]| sandbox.load(bytes).err().expect("refused");
     assert_eq!(load_error(b""), InvalidModule::NotWasm);
     assert_eq!(load_error(b"not wasm at all"), InvalidModule::NotWasm);
-    let truncated = &MISBEHAVING_MODULE[..MISBEHAVING_MODULE.len() / 2];
-    assert!(matches!(load_error(truncated), InvalidModule::NotCompilable(_)));
+    let truncated_module = &MISBEHAVING_MODULE[..MISBEHAVING_MODULE.len() / 2];
+    assert!(matches!(load_error(truncated_module), InvalidModule::NotCompilable(_)));
     let empty_component = b"\0asm\x0d\0\x01\0";
-    let missing = InvalidModule::MissingExport("kinfold:reconciler/reconcile@1.0.0");
-    assert_eq!(load_error(empty_component), missing);
+    let missing_export_error = InvalidModule::MissingExport("kinfold:reconciler/reconcile@1.0.0");
+    assert_eq!(load_error(empty_component), missing_export_error);
     // An empty core module, which has no type metadata either.
-    let empty_core = load_error(b"\0asm\x01\0\0\0");
+    let empty_core_error = load_error(b"\0asm\x01\0\0\0");
     assert!(
-        matches!(empty_core, InvalidModule::MissingExport(_) | InvalidModule::NotEncodable(_)),
-        "{empty_core}"
+        matches!(
+            empty_core_error,
+            InvalidModule::MissingExport(_) | InvalidModule::NotEncodable(_)
+        ),
+        "{empty_core_error}"
     );
-    let too_large = vec![0; MAX_MODULE_BYTES as usize + 1];
-    assert!(matches!(load_error(&too_large), InvalidModule::TooLarge { .. }));
+    let oversized_module = vec![0; MAX_MODULE_BYTES as usize + 1];
+    assert!(matches!(load_error(&oversized_module), InvalidModule::TooLarge { .. }));
 }
 
 #[test]
 fn request_for_unloaded_module_returns_missing() {
     let workers = start_worker_pool(&[]);
-    assert_eq!(run_misbehaving(&workers, "fine"), ModuleResponse::Missing);
+    assert_eq!(merge_with_misbehaving_module(&workers, "fine"), ModuleResponse::Missing);
 }
 
 #[test]
 fn full_queue_rejects_immediately_and_close_completes_pending() {
-    let limits = SandboxLimits { workers: 1, queue: 2, ..limits() };
+    let limits = SandboxLimits { workers: 1, queue: 2, ..test_limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let workers = WorkerPool::start(sandbox).expect("threads");
@@ -301,10 +330,13 @@ fn full_queue_rejects_immediately_and_close_completes_pending() {
     unblock_tx.send(()).expect("the thread waits");
     workers.close();
     // Each queued request got exactly one response: a result, or a rejection due to shutdown.
-    let remaining: Vec<ModuleResponse> = rx.try_iter().collect();
-    assert_eq!(remaining.len(), 2);
-    let allowed = [ModuleResponse::Overloaded, success("ab")];
-    assert!(remaining.iter().all(|reply| allowed.contains(reply)), "{remaining:?}");
+    let remaining_responses: Vec<ModuleResponse> = rx.try_iter().collect();
+    assert_eq!(remaining_responses.len(), 2);
+    let allowed_responses = [ModuleResponse::Overloaded, success_response("ab")];
+    assert!(
+        remaining_responses.iter().all(|reply| allowed_responses.contains(reply)),
+        "{remaining_responses:?}"
+    );
     let response_after_close =
         super::tests::submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![]));
     assert_eq!(response_after_close, ModuleResponse::Overloaded);
@@ -313,21 +345,21 @@ fn full_queue_rejects_immediately_and_close_completes_pending() {
 #[test]
 fn code_cache_is_reused_and_recompiled_when_corrupt() {
     let dir = tempfile::tempdir().expect("a folder");
-    let cache = dir.path().join("code");
-    let open = || Sandbox::new(limits(), Some(cache.clone())).expect("a sandbox");
-    let files = || -> Vec<std::path::PathBuf> {
-        let entries = std::fs::read_dir(&cache).expect("the cache");
+    let cache_dir = dir.path().join("code");
+    let open_sandbox = || Sandbox::new(test_limits(), Some(cache_dir.clone())).expect("a sandbox");
+    let list_cache_files = || -> Vec<std::path::PathBuf> {
+        let entries = std::fs::read_dir(&cache_dir).expect("the cache");
         entries.map(|entry| entry.expect("an entry").path()).collect()
     };
-    open().load(MISBEHAVING_MODULE).expect("compiled");
-    let [file] = &files()[..] else {
-        panic!("one file: {:?}", files());
+    open_sandbox().load(MISBEHAVING_MODULE).expect("compiled");
+    let [file] = &list_cache_files()[..] else {
+        panic!("one file: {:?}", list_cache_files());
     };
     let valid_code = std::fs::read(file).expect("compiled code");
 
     // A recompilation would rewrite the file and change its modification time.
     let mtime_before = std::fs::metadata(file).expect("a file").modified().expect("a time");
-    open().load(MISBEHAVING_MODULE).expect("from the cache");
+    open_sandbox().load(MISBEHAVING_MODULE).expect("from the cache");
     let mtime_after = std::fs::metadata(file).expect("a file").modified().expect("a time");
     assert_eq!(mtime_before, mtime_after, "a hit writes nothing");
 
@@ -335,47 +367,50 @@ fn code_cache_is_reused_and_recompiled_when_corrupt() {
         let mut corrupt_code = valid_code.clone();
         corrupt_code[offset] ^= 1;
         std::fs::write(file, &corrupt_code).expect("damaged");
-        open().load(MISBEHAVING_MODULE).expect("compiled again");
+        open_sandbox().load(MISBEHAVING_MODULE).expect("compiled again");
         assert_eq!(std::fs::read(file).expect("compiled code"), valid_code, "byte {offset}");
     }
     std::fs::write(file, &valid_code[..valid_code.len() / 2]).expect("cut short");
-    open().load(MISBEHAVING_MODULE).expect("compiled again");
+    open_sandbox().load(MISBEHAVING_MODULE).expect("compiled again");
     assert_eq!(std::fs::read(file).expect("compiled code"), valid_code);
 
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt;
-        let mode = |path: &std::path::Path| {
+        let permission_bits = |path: &std::path::Path| {
             let metadata = std::fs::metadata(path).expect("a file");
             metadata.permissions().mode() & 0o777
         };
-        assert_eq!((mode(&cache), mode(file)), (0o700, 0o600));
+        assert_eq!((permission_bits(&cache_dir), permission_bits(file)), (0o700, 0o600));
         // A world-writable cache file is not trusted, even if its contents are valid.
         let world_writable = std::fs::Permissions::from_mode(0o666);
         std::fs::set_permissions(file, world_writable).expect("a mode");
-        open().load(MISBEHAVING_MODULE).expect("compiled again");
-        assert_eq!(mode(file), 0o600);
+        open_sandbox().load(MISBEHAVING_MODULE).expect("compiled again");
+        assert_eq!(permission_bits(file), 0o600);
     }
 }
 
 #[test]
 fn lww_picks_latest_timestamp_then_greatest_dot() {
-    let lww = built_in("lww");
+    let lww = built_in_module("lww");
     let workers = start_worker_pool(&[lww]);
-    let fold = |siblings: Vec<ModuleSibling>| submit_and_wait(&workers, request(lww, siblings));
-    let old = sibling(Some("old"), 1, 9, 9);
-    let new = sibling(Some("new"), 2, 1, 1);
-    assert_eq!(fold(vec![new.clone(), old.clone()]), success("new"));
-    let tie = sibling(Some("greater dot"), 2, 1, 2);
-    assert_eq!(fold(vec![new.clone(), tie, old]), success("greater dot"));
+    let merge = |siblings: Vec<ModuleSibling>| submit_and_wait(&workers, request(lww, siblings));
+    let old_sibling = sibling(Some("old"), 1, 9, 9);
+    let new_sibling = sibling(Some("new"), 2, 1, 1);
+    assert_eq!(merge(vec![new_sibling.clone(), old_sibling.clone()]), success_response("new"));
+    let tied_sibling = sibling(Some("greater dot"), 2, 1, 2);
+    assert_eq!(
+        merge(vec![new_sibling.clone(), tied_sibling, old_sibling]),
+        success_response("greater dot")
+    );
     let tombstone = sibling(None, 3, 2, 1);
-    let deleted = ModuleResponse::Done { value: None, view: None };
-    assert_eq!(fold(vec![new, tombstone]), deleted);
+    let deleted_response = ModuleResponse::Done { value: None, view: None };
+    assert_eq!(merge(vec![new_sibling, tombstone]), deleted_response);
 }
 
 #[test]
 fn cart_union_keeps_max_quantity_per_product() {
-    let cart = built_in("cart-union");
+    let cart = built_in_module("cart-union");
     let workers = start_worker_pool(&[cart]);
     let siblings = vec![
         sibling(Some(r#"{"pear":1,"apple":2}"#), 1, 1, 1),
@@ -383,7 +418,7 @@ fn cart_union_keeps_max_quantity_per_product() {
     ];
     assert_eq!(
         submit_and_wait(&workers, request(cart, siblings)),
-        success(r#"{"apple":5,"pear":1}"#)
+        success_response(r#"{"apple":5,"pear":1}"#)
     );
     let siblings = vec![sibling(Some("no cart"), 1, 1, 1), sibling(Some("{}"), 1, 2, 1)];
     let reply = submit_and_wait(&workers, request(cart, siblings));
@@ -393,7 +428,8 @@ fn cart_union_keeps_max_quantity_per_product() {
     );
 }
 
-/// Applies an operation to a state, and returns the new state and its view.
+/// Applies an operation to a data type's state. Returns the new state and the value that clients
+/// would read.
 fn apply_operation(
     workers: &WorkerPool,
     module: &[u8],
@@ -417,7 +453,7 @@ fn state_sibling(bytes: &Bytes, counter: u64, actor: u64) -> ModuleSibling {
 
 #[test]
 fn or_cart_merges_applies_and_renders_in_one_request() {
-    let cart = built_in("or-cart");
+    let cart = built_in_module("or-cart");
     let workers = start_worker_pool(&[cart]);
     let (state_a, view) =
         apply_operation(&workers, cart, vec![], operation(r#"{"add":"apple","quantity":2}"#, 1));
@@ -444,7 +480,7 @@ fn or_cart_merges_applies_and_renders_in_one_request() {
 
 #[test]
 fn pn_counter_merges_concurrent_updates() {
-    let counter = built_in("pn-counter");
+    let counter = built_in_module("pn-counter");
     let workers = start_worker_pool(&[counter]);
     let (state_a, view) = apply_operation(&workers, counter, vec![], operation(r#"{"add":5}"#, 1));
     assert_eq!(&view.body[..], b"5");
@@ -465,7 +501,7 @@ fn plain_reconciler_has_no_operations_or_view() {
     let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     let mut module_request = request(MISBEHAVING_MODULE, vec![sibling(Some("a"), 1, 1, 1)]);
     module_request.render = true;
-    assert_eq!(submit_and_wait(&workers, module_request.clone()), success("a"));
+    assert_eq!(submit_and_wait(&workers, module_request.clone()), success_response("a"));
     module_request.operation = Some(operation("x", 1));
     let reply = submit_and_wait(&workers, module_request);
     assert!(
@@ -476,11 +512,11 @@ fn plain_reconciler_has_no_operations_or_view() {
 
 #[test]
 fn loaded_module_reports_kind_and_description() {
-    let sandbox = sandbox();
-    let kind = |name| sandbox.load(built_in(name)).expect("a module").kind();
-    assert_eq!(kind("lww"), ModuleKind::Reconciler);
-    assert_eq!(kind("or-cart"), ModuleKind::DataType);
-    let lww = sandbox.get_module(Digest::of(built_in("lww"))).expect("loaded");
+    let sandbox = new_sandbox();
+    let module_kind = |name| sandbox.load(built_in_module(name)).expect("a module").kind();
+    assert_eq!(module_kind("lww"), ModuleKind::Reconciler);
+    assert_eq!(module_kind("or-cart"), ModuleKind::DataType);
+    let lww = sandbox.get_module(Digest::of(built_in_module("lww"))).expect("loaded");
     assert!(lww.description().eager && lww.has_samples());
     assert!(!lww.description().summary.is_empty());
     sandbox.unload(lww.digest());
@@ -492,20 +528,20 @@ fn cancellation_interrupts_running_call() {
     let limits =
         SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, ..SandboxLimits::default() };
     let sandbox = Sandbox::new(limits, None).expect("a sandbox");
-    let loaded = sandbox.load(MISBEHAVING_MODULE).expect("a module");
+    let loaded_module = sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let key = ItemKey::new(TableId(1), b"k", None);
     let siblings = [sibling(Some("spin"), 1, 1, 1), sibling(Some("spin"), 1, 2, 1)];
-    let count = Rc::new(Cell::new(0));
-    let poll_count = count.clone();
-    // Simulate a client disconnect during the call. The fuel limit and timeout are too high to stop
-    // it.
+    let observed_poll_count = Rc::new(Cell::new(0));
+    let poll_count = observed_poll_count.clone();
+    // Cancel the module call on the third poll, as a client disconnect would. The fuel limit and
+    // timeout are too high to stop the call.
     let should_continue = move || {
         poll_count.set(poll_count.get() + 1);
         poll_count.get() < 3
     };
     let result = cancellation::run_cancellable(Duration::from_secs(3_600), should_continue, || {
-        sandbox.fold(&loaded, &CallContext::new("t", &key, 1), &siblings)
+        sandbox.fold(&loaded_module, &CallContext::new("t", &key, 1), &siblings)
     });
     assert!(matches!(result, Err(CallError::Busy)), "{result:?}");
-    assert_eq!(count.get(), 3);
+    assert_eq!(observed_poll_count.get(), 3);
 }

@@ -53,10 +53,10 @@ pub(super) fn embed_wit_types(module: &[u8]) -> anyhow::Result<Cow<'_, [u8]>> {
     Ok(Cow::Owned(typed_module))
 }
 
-/// Returns the kinfold interfaces from which `module` exports functions, or an empty list if it
-/// already has type metadata.
+/// Returns the kinfold interfaces from which `module` exports functions. The list is empty if the
+/// module already has type metadata.
 fn exported_interfaces(module: &[u8]) -> anyhow::Result<Vec<&'static str>> {
-    let mut names: Vec<&str> = Vec::new();
+    let mut export_names: Vec<&str> = Vec::new();
     for payload in Parser::new(0).parse_all(module) {
         match payload? {
             Payload::CustomSection(section) if section.name().starts_with(TYPES_SECTION_PREFIX) => {
@@ -64,16 +64,16 @@ fn exported_interfaces(module: &[u8]) -> anyhow::Result<Vec<&'static str>> {
             }
             Payload::ExportSection(exports) => {
                 for export in exports {
-                    names.push(export?.name);
+                    export_names.push(export?.name);
                 }
             }
             _ => {}
         }
     }
     let is_exported = |interface: &str| {
-        names.iter().any(|name| {
-            let function = name.strip_prefix(interface);
-            function.is_some_and(|rest| rest.starts_with('#'))
+        export_names.iter().any(|name| {
+            let function_suffix = name.strip_prefix(interface);
+            function_suffix.is_some_and(|rest| rest.starts_with('#'))
         })
     };
     let exported_interfaces = INTERFACES.iter().filter(|(name, _)| is_exported(name));
@@ -111,11 +111,11 @@ mod tests {
     fn wit_types_are_inferred_from_export_names() {
         assert_eq!(exported_interfaces(C_BITMAP).expect("readable"), ["reconcile"]);
         let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
-        let loaded = sandbox.load(C_BITMAP).expect("a module");
-        assert_eq!(loaded.kind(), ModuleKind::Reconciler);
-        assert_eq!(loaded.description().version, "1.0.0");
+        let loaded_module = sandbox.load(C_BITMAP).expect("a module");
+        assert_eq!(loaded_module.kind(), ModuleKind::Reconciler);
+        assert_eq!(loaded_module.description().version, "1.0.0");
         assert_eq!(
-            loaded.size_bytes(),
+            loaded_module.size_bytes(),
             C_BITMAP.len() as u64,
             "the size refers to the uploaded binary"
         );

@@ -32,7 +32,7 @@ const SLOW_LANE_NICENESS: i32 = 15;
 
 /// A pool of threads that execute module requests from a bounded queue.
 pub struct WorkerPool {
-    shared: Arc<PoolState>,
+    pool_state: Arc<PoolState>,
 }
 
 struct PoolState {
@@ -59,14 +59,15 @@ struct Job {
 
 /// A worker thread's scheduling state for its current request.
 struct WorkerState {
-    shared: Arc<PoolState>,
-    /// The module and item of the current call.
-    key: JobKey,
+    pool_state: Arc<PoolState>,
+    /// The module digest and item hash of the request that this thread is running.
+    job_key: JobKey,
     /// Whether the thread has been permanently demoted to the slow (low-priority) lane.
-    is_slow: bool,
+    is_low_priority: bool,
     /// Whether a call for the current request has exceeded its time slice.
-    has_overrun: bool,
-    /// Whether the call was aborted because the slow lane was full.
+    exceeded_time_slice: bool,
+    /// Whether the module call was aborted because the limit on concurrent long-running calls was
+    /// reached.
     slow_lane_was_full: bool,
 }
 
@@ -87,31 +88,32 @@ pub(super) fn on_time_slice_expired() -> bool {
 
 impl WorkerState {
     fn on_time_slice_expired(&mut self) -> bool {
-        self.has_overrun = true;
-        if self.shared.queue().is_closed {
+        self.exceeded_time_slice = true;
+        if self.pool_state.lock_queue().is_closed {
             return false;
         }
-        if self.is_slow {
+        if self.is_low_priority {
             return true;
         }
         let OverrunDecision::Demote(overflow_jobs) =
-            self.shared.queue().scheduler.on_overrun(self.key)
+            self.pool_state.lock_queue().scheduler.on_time_slice_overrun(self.job_key)
         else {
             self.slow_lane_was_full = true;
             return false;
         };
         for job in overflow_jobs {
-            self.shared.reject(job.callback);
+            self.pool_state.reject(job.callback);
         }
-        if let Err(error) = start_thread(&self.shared) {
+        if let Err(error) = start_thread(&self.pool_state) {
             tracing::error!(%error, "failed to spawn a replacement worker; aborting the slow call");
-            let next_job = self.shared.queue().scheduler.next_slow_job(self.key.0, true);
+            let next_job =
+                self.pool_state.lock_queue().scheduler.next_slow_job(self.job_key.0, true);
             debug_assert!(next_job.is_none(), "the module returns to the fast lane");
             return false;
         }
-        self.is_slow = true;
+        self.is_low_priority = true;
         lower_thread_priority();
-        tracing::debug!(digest = %self.key.0, "module call exceeded its time slice; moved to the slow lane");
+        tracing::debug!(digest = %self.job_key.0, "module call exceeded its time slice; moved to the slow lane");
         true
     }
 }
@@ -126,17 +128,17 @@ fn lower_thread_priority() {
 }
 
 impl PoolState {
-    fn queue(&self) -> MutexGuard<'_, JobQueue> {
+    fn lock_queue(&self) -> MutexGuard<'_, JobQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
+    fn lock_threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
         self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until a fast-lane request is available. Returns `None` on shutdown.
+    /// Blocks until a normal-priority request is available. Returns `None` on shutdown.
     fn next_job(&self) -> Option<Job> {
-        let mut queue = self.queue();
+        let mut queue = self.lock_queue();
         loop {
             if queue.is_closed {
                 return None;
@@ -154,74 +156,76 @@ impl PoolState {
     }
 }
 
-/// Spawns a fast-lane worker thread.
-fn start_thread(shared: &Arc<PoolState>) -> Result<(), SandboxError> {
-    let mut threads = shared.threads();
+/// Spawns a worker thread that serves normal-priority requests.
+fn start_thread(pool_state: &Arc<PoolState>) -> Result<(), SandboxError> {
+    let mut threads = pool_state.lock_threads();
     threads.retain(|thread| !thread.is_finished());
-    let thread_shared = shared.clone();
+    let thread_pool_state = pool_state.clone();
     let thread = thread::Builder::new()
         .name("guest".to_owned())
-        .spawn(move || worker_loop(&thread_shared))
+        .spawn(move || worker_loop(&thread_pool_state))
         .map_err(SandboxError::Thread)?;
     threads.push(thread);
     Ok(())
 }
 
-/// Runs fast-lane requests until shutdown or until this thread is demoted. A demoted thread runs
-/// its module's deferred requests and then exits.
-fn worker_loop(shared: &Arc<PoolState>) {
-    while let Some(job) = shared.next_job() {
+/// Runs requests until shutdown or until a long call demotes this thread to low priority. A demoted
+/// thread runs the requests queued behind that call and then exits.
+fn worker_loop(pool_state: &Arc<PoolState>) {
+    while let Some(job) = pool_state.next_job() {
         let digest = job.key.0;
-        let mut worker = run_job(shared, job, false);
-        while worker.is_slow {
+        let mut worker = run_job(pool_state, job, false);
+        while worker.is_low_priority {
             let next_job = {
-                let mut queue = shared.queue();
+                let mut queue = pool_state.lock_queue();
                 if queue.is_closed {
                     return;
                 }
-                queue.scheduler.next_slow_job(digest, !worker.has_overrun)
+                queue.scheduler.next_slow_job(digest, !worker.exceeded_time_slice)
             };
-            let now_ms = shared.clock.now().monotonic_ms;
-            // Wake the workers, because deferred requests may have returned to the fast lane.
-            shared.work_available.notify_all();
+            let now_ms = pool_state.clock.now().monotonic_ms;
+            // Wake the workers, because deferred requests may have moved back to the
+            // normal-priority queue.
+            pool_state.work_available.notify_all();
             match next_job {
                 None => return,
                 Some((_, job))
                     if now_ms.saturating_sub(job.enqueued_at_ms) > MAX_SLOW_LANE_WAIT_MS =>
                 {
-                    shared.reject(job.callback);
-                    worker.has_overrun = true;
+                    pool_state.reject(job.callback);
+                    worker.exceeded_time_slice = true;
                 }
-                Some((_, job)) => worker = run_job(shared, job, true),
+                Some((_, job)) => worker = run_job(pool_state, job, true),
             }
         }
     }
 }
 
-/// Runs one request and sends its response, or requeues it. Returns the worker's resulting state.
-fn run_job(shared: &Arc<PoolState>, job: Job, is_slow: bool) -> WorkerState {
+/// Runs one request and sends the response, or requeues the request if too many long calls are
+/// running. Returns the worker's scheduling state afterwards.
+fn run_job(pool_state: &Arc<PoolState>, job: Job, is_low_priority: bool) -> WorkerState {
     WORKER_STATE.set(Some(WorkerState {
-        shared: shared.clone(),
-        key: job.key,
-        is_slow,
-        has_overrun: false,
+        pool_state: pool_state.clone(),
+        job_key: job.key,
+        is_low_priority,
+        exceeded_time_slice: false,
         slow_lane_was_full: false,
     }));
     let fuel_before = thread_fuel_consumed();
-    let reply = run_blocking(&shared.sandbox, &job.request);
-    let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
+    let reply = run_blocking(&pool_state.sandbox, &job.request);
+    let fuel_consumed = thread_fuel_consumed().wrapping_sub(fuel_before);
     let worker = WORKER_STATE.take().expect("worker state was set above");
     let mut job = Some(job);
     if worker.slow_lane_was_full && reply == ModuleResponse::Overloaded {
-        // The slow lane was full, so retry the request after the module's other slow calls.
-        let mut queue = shared.queue();
+        // Requeue the aborted request, to retry it after the module's other long-running calls.
+        let mut queue = pool_state.lock_queue();
         job = match job.take() {
             Some(job) if !queue.is_closed => queue.scheduler.requeue(job.key, job).err(),
             job => job,
         };
     }
     if let Some(job) = job {
-        (job.callback)(reply, fuel);
+        (job.callback)(reply, fuel_consumed);
     }
     worker
 }
@@ -232,7 +236,7 @@ impl WorkerPool {
         let worker_count = sandbox.limits().worker_count();
         let scheduler = Scheduler::new(sandbox.limits().queue);
         let workers = WorkerPool {
-            shared: Arc::new(PoolState {
+            pool_state: Arc::new(PoolState {
                 sandbox,
                 queue: Mutex::new(JobQueue { scheduler, is_closed: false }),
                 work_available: Condvar::new(),
@@ -242,49 +246,49 @@ impl WorkerPool {
             }),
         };
         for _ in 0..worker_count {
-            start_thread(&workers.shared)?;
+            start_thread(&workers.pool_state)?;
         }
         Ok(workers)
     }
 
     /// Returns the sandbox that the workers use.
     pub fn sandbox(&self) -> &Arc<Sandbox> {
-        &self.shared.sandbox
+        &self.pool_state.sandbox
     }
 
     /// Returns the number of queued requests.
     #[cfg(test)]
     pub fn queue_depth(&self) -> u64 {
-        self.shared.queue().scheduler.queued_count() as u64
+        self.pool_state.lock_queue().scheduler.queued_count() as u64
     }
 
     /// Returns the number of running calls that have exceeded their time slice.
-    pub fn slow_calls(&self) -> u64 {
-        self.shared.queue().scheduler.slow_calls() as u64
+    pub fn slow_call_count(&self) -> u64 {
+        self.pool_state.lock_queue().scheduler.slow_call_count() as u64
     }
 
     /// Returns the number of requests rejected because of overload.
     pub fn rejected_count(&self) -> u64 {
-        self.shared.rejected_count.load(Ordering::Relaxed)
+        self.pool_state.rejected_count.load(Ordering::Relaxed)
     }
 
     /// Shuts the pool down: rejects queued requests, aborts slow calls, lets fast calls finish and
     /// joins the threads. Later requests get `Overloaded`.
     pub fn close(&self) {
         let queued_jobs = {
-            let mut queue = self.shared.queue();
+            let mut queue = self.pool_state.lock_queue();
             queue.is_closed = true;
             queue.scheduler.drain()
         };
-        self.shared.work_available.notify_all();
+        self.pool_state.work_available.notify_all();
         for job in queued_jobs {
             (job.callback)(ModuleResponse::Overloaded, 0);
         }
         let current_thread = thread::current().id();
         loop {
-            // Repeat, because a call that is being demoted concurrently may have spawned another
-            // thread.
-            let threads = std::mem::take(&mut *self.shared.threads());
+            // Join threads until none are left: a long-running call may spawn a replacement worker
+            // during shutdown.
+            let threads = std::mem::take(&mut *self.pool_state.lock_threads());
             if threads.is_empty() {
                 return;
             }
@@ -301,16 +305,20 @@ impl WorkerPool {
 
 impl ModuleRunner for WorkerPool {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        let mut queue = self.shared.queue();
+        let mut queue = self.pool_state.lock_queue();
         let key = (request.digest, single_flight::hash_item(&request));
-        let job =
-            Job { key, request, callback, enqueued_at_ms: self.shared.clock.now().monotonic_ms };
+        let job = Job {
+            key,
+            request,
+            callback,
+            enqueued_at_ms: self.pool_state.clock.now().monotonic_ms,
+        };
         let rejected_job =
             if queue.is_closed { Some(job) } else { queue.scheduler.push(key, job).err() };
         drop(queue);
         match rejected_job {
-            Some(job) => self.shared.reject(job.callback),
-            None => self.shared.work_available.notify_one(),
+            Some(job) => self.pool_state.reject(job.callback),
+            None => self.pool_state.work_available.notify_one(),
         }
     }
 }
@@ -335,13 +343,13 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
             ModuleResponse::Rejected(rejection.to_string())
         }
         Ok(Err(CallError::OutputTooLarge { limit_bytes })) if has_large_input(request) => {
-            let text = format!(
+            let message = format!(
                 "the item would have more than {limit_bytes} bytes, the table's limit \
                  (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
             );
             match request.operation {
-                Some(_) => bad_operation(text, false),
-                None => ModuleResponse::Rejected(text),
+                Some(_) => bad_operation_response(message, false),
+                None => ModuleResponse::Rejected(message),
             }
         }
         Ok(Err(failure)) => ModuleResponse::Failed(failure.to_string()),
@@ -349,7 +357,7 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
             ModuleResponse::Failed("the sandbox itself failed; see this node's log".to_owned())
         }
     };
-    if request.is_substitute {
+    if request.is_fallback_module {
         // Skip the statistics for a fallback module version: failing on a state written by another
         // module version is not the fallback's fault.
         return reply;
@@ -369,19 +377,19 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     reply
 }
 
-fn bad_operation(reason: String, is_malformed: bool) -> ModuleResponse {
+fn bad_operation_response(reason: String, is_malformed: bool) -> ModuleResponse {
     ModuleResponse::BadOperation { reason, is_always_invalid: is_malformed }
 }
 
-/// Returns true if the input is at least half the output limit, in which case oversized output is
-/// not the module's fault.
+/// Returns true if the request's input is at least half the output size limit. Oversized output is
+/// then attributed to the item's size and not counted as a module failure.
 fn has_large_input(request: &ModuleRequest) -> bool {
     let values = request.siblings.iter();
     let values = values.filter_map(|sibling| sibling.version.value.as_ref());
     let operation = request.operation.as_ref();
-    let bytes: usize = values.map(Bytes::len).sum::<usize>()
+    let input_bytes: usize = values.map(Bytes::len).sum::<usize>()
         + operation.map_or(0, |operation| operation.body.len());
-    bytes as u64 >= request.max_output_bytes / 2
+    input_bytes as u64 >= request.max_output_bytes / 2
 }
 
 /// Checks that this module version could have written a data type's state: merging the state alone
@@ -390,15 +398,16 @@ fn has_large_input(request: &ModuleRequest) -> bool {
 fn check_state_round_trips(
     sandbox: &Sandbox,
     module: &LoadedModule,
-    call: &CallContext<'_>,
+    call_context: &CallContext<'_>,
     sibling: &ModuleSibling,
 ) -> Result<(), CallError> {
     let Some(state) = &sibling.version.value else {
         return Ok(());
     };
-    match sandbox.fold(module, call, std::slice::from_ref(sibling))? {
-        MergeOutcome::Merged(merged)
-            if merged == state[..] || sandbox.values_equal(module, &merged, state)? =>
+    match sandbox.fold(module, call_context, std::slice::from_ref(sibling))? {
+        MergeOutcome::Merged(merged_state)
+            if merged_state == state[..]
+                || sandbox.values_equal(module, &merged_state, state)? =>
         {
             Ok(())
         }
@@ -412,21 +421,21 @@ fn execute_request(
     module: &LoadedModule,
     request: &ModuleRequest,
 ) -> Result<ModuleResponse, CallError> {
-    let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
-    if request.is_substitute && module.kind().takes_operations() {
+    let call_context = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+    if request.is_fallback_module && module.kind().takes_operations() {
         for sibling in &request.siblings {
-            check_state_round_trips(sandbox, module, &call, sibling)?;
+            check_state_round_trips(sandbox, module, &call_context, sibling)?;
         }
     }
     let mut state: Option<Bytes> = match &request.siblings[..] {
         [] => None,
         [only_sibling] if request.validate_only => {
-            sandbox.fold(module, &call, std::slice::from_ref(only_sibling))?;
+            sandbox.fold(module, &call_context, std::slice::from_ref(only_sibling))?;
             None
         }
         // A single sibling needs no merge.
         [only_sibling] => only_sibling.version.value.clone(),
-        siblings => match sandbox.fold(module, &call, siblings)? {
+        siblings => match sandbox.fold(module, &call_context, siblings)? {
             MergeOutcome::Merged(value) => Some(value.into()),
             MergeOutcome::Deleted => None,
             MergeOutcome::Unresolved => return Ok(ModuleResponse::Unresolved),
@@ -434,23 +443,26 @@ fn execute_request(
     };
     if let Some(operation) = &request.operation {
         if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
-            return Ok(bad_operation(reason.to_owned(), true));
+            return Ok(bad_operation_response(reason.to_owned(), true));
         }
-        match sandbox.apply(module, &call, state.as_deref(), operation) {
+        match sandbox.apply(module, &call_context, state.as_deref(), operation) {
             Ok(new_state) => state = Some(new_state),
             Err(CallError::Rejected(reason)) => {
                 // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
                     sandbox.render(module, state, request.max_output_bytes)?;
                 }
-                // Skip validation for edits: only strict tables distinguish malformed operations,
-                // and they do not support edits.
+                // Check whether the rejected operation is malformed, unless it is an edit. Only
+                // strict tables use the result, and strict tables do not support edits.
                 let validation_error = match operation.edit_base {
                     Some(_) => None,
                     None => sandbox.validate_operation(module, &operation.body)?,
                 };
                 let is_malformed = validation_error.is_some();
-                return Ok(bad_operation(validation_error.unwrap_or(reason), is_malformed));
+                return Ok(bad_operation_response(
+                    validation_error.unwrap_or(reason),
+                    is_malformed,
+                ));
             }
             Err(failure) => return Err(failure),
         }

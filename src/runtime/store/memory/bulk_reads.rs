@@ -111,9 +111,9 @@ impl StoreSnapshot {
         if scan.reverse {
             matching_rows.reverse();
         }
-        let (mut rows, mut live_count, mut bytes, mut done) = (Vec::new(), 0, 0, true);
+        let (mut rows, mut live_count, mut total_bytes, mut done) = (Vec::new(), 0, 0, true);
         for (key, stored_row) in matching_rows {
-            if scan.is_limit_reached(rows.len(), live_count, bytes) {
+            if scan.is_limit_reached(rows.len(), live_count, total_bytes) {
                 done = false;
                 break;
             }
@@ -129,7 +129,7 @@ impl StoreSnapshot {
                 continue;
             };
             let set = &stored_row.row.set;
-            bytes += value_bytes(set);
+            total_bytes += value_bytes(set);
             live_count += usize::from(!set.is_absent());
             rows.push(scan::ScanRow {
                 key: key.clone(),
@@ -154,19 +154,19 @@ impl StoreSnapshot {
         corrupt_count: &mut u64,
     ) -> StoreReply {
         let mut rows = Vec::new();
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         for key in keys {
-            if bytes > max_bytes {
+            if total_bytes > max_bytes {
                 return StoreReply::Rows { rows, done: false };
             }
-            let item = (partition, key);
-            let Some(stored_row) = self.rows.get(&item) else {
+            let row_key = (partition, key);
+            let Some(stored_row) = self.rows.get(&row_key) else {
                 continue;
             };
             match stored_row.if_readable() {
                 Some(stored_row) => {
-                    bytes += value_bytes(&stored_row.row.set);
-                    rows.push((item.1, stored_row.row.set.clone()));
+                    total_bytes += value_bytes(&stored_row.row.set);
+                    rows.push((row_key.1, stored_row.row.set.clone()));
                 }
                 None => *corrupt_count += 1,
             }

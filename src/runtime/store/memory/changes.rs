@@ -12,7 +12,7 @@ use kinfold_protocol::changes::{
 use kinfold_protocol::effect::StoreReply;
 use kinfold_protocol::trees::ReplicationFactor;
 
-use super::{FILE_COUNT, StoreSnapshot, file_of};
+use super::{FILE_COUNT, StoreSnapshot, file_for_partition};
 use crate::{RETENTION_PERIODS, SYNC_POINTS_PER_PERIOD};
 
 type FileSequences = [u64; FILE_COUNT as usize];
@@ -24,12 +24,12 @@ type SyncPoints = BTreeMap<(Partition, ReplicationFactor, u64, u64), (u64, u64)>
 /// The change log of an in-memory store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MemoryChangeLog {
-    /// The last sequence number assigned in each file.
+    /// The last change log sequence number assigned in each simulated database file.
     last_sequences: FileSequences,
     /// The retention periods of each table that has a change feed, oldest first. Each entry holds
     /// the period's start time and every file's last sequence number at that time. All changes
     /// since the oldest period started are retained.
-    periods: BTreeMap<TableId, VecDeque<(u64, FileSequences)>>,
+    retention_periods: BTreeMap<TableId, VecDeque<(u64, FileSequences)>>,
     entries: BTreeMap<(TableId, u32, u64), (Partition, ItemKey, StateHash)>,
     sync_points: SyncPoints,
 }
@@ -40,73 +40,81 @@ impl MemoryChangeLog {
         &mut self,
         partition: Partition,
         key: &ItemKey,
-        state: StateHash,
-        set: &SiblingSet,
+        state_hash: StateHash,
+        sibling_set: &SiblingSet,
     ) -> Option<ChangeLogEntry> {
-        if !self.periods.contains_key(&key.table()) {
+        if !self.retention_periods.contains_key(&key.table()) {
             return None;
         }
-        let file = file_of(partition);
+        let file = file_for_partition(partition);
         let last_sequence = &mut self.last_sequences[file as usize];
         *last_sequence += 1;
         let sequence = *last_sequence;
         let entry_key = (key.table(), file, sequence);
-        self.entries.insert(entry_key, (partition, key.clone(), state));
-        let expiry = set.expiry();
+        self.entries.insert(entry_key, (partition, key.clone(), state_hash));
+        let expiry = sibling_set.expiry();
         Some(ChangeLogEntry { sequence, expiry })
     }
 
-    /// Replaces the log of one simulated file with its contents in `other`.
+    /// Replaces the change log of one simulated database file with that file's log in `other`.
     pub fn restore_file(&mut self, file: u32, other: &MemoryChangeLog) {
         self.last_sequences[file as usize] = other.last_sequences[file as usize];
         self.entries.retain(|(_, id, _), _| *id != file);
         let restored_entries = other.entries.iter().filter(|((_, id, _), _)| *id == file);
         self.entries.extend(restored_entries.map(|(id, change)| (*id, change.clone())));
-        self.sync_points.retain(|(id, ..), _| file_of(*id) != file);
+        self.sync_points.retain(|(id, ..), _| file_for_partition(*id) != file);
         let restored_entries =
-            other.sync_points.iter().filter(|((id, ..), _)| file_of(*id) == file);
+            other.sync_points.iter().filter(|((id, ..), _)| file_for_partition(*id) == file);
         self.sync_points.extend(restored_entries.map(|(id, sync_point)| (*id, *sync_point)));
         if file == 0 {
-            self.periods = other.periods.clone();
+            self.retention_periods = other.retention_periods.clone();
         }
     }
 
     pub fn apply_retention(
         &mut self,
         retention: &ChangeRetention,
-        is_empty: bool,
+        is_store_empty: bool,
     ) -> ChangeLogPosition {
-        let is_logged = |table: &TableId| retention.tables.iter().any(|(id, _)| id == table);
-        self.periods.retain(|table, _| is_logged(table));
-        self.entries.retain(|(table, ..), _| is_logged(table));
+        let has_change_feed =
+            |table: &TableId| retention.retention_us_by_table.iter().any(|(id, _)| id == table);
+        self.retention_periods.retain(|table, _| has_change_feed(table));
+        self.entries.retain(|(table, ..), _| has_change_feed(table));
         // A store that never held a row has missed no changes, so its log is complete from time 0.
-        let is_fresh = is_empty && self.last_sequences == FileSequences::default();
-        let started_us = if is_fresh { 0 } else { retention.now_us };
+        let is_new_store = is_store_empty && self.last_sequences == FileSequences::default();
+        let started_us = if is_new_store { 0 } else { retention.now_us };
         if retention.advances_sequence {
-            // Advance every file's sequence number to at least the highest one recorded in a
-            // retention period. The periods are all stored in file 0, so after a power loss they
-            // may be ahead of the other files.
-            let periods =
-                self.periods.values().flatten().flat_map(|(_, last_sequences)| *last_sequences);
+            // Raise every file's sequence number to at least the highest one in the retention
+            // records. Those records are stored in database file 0, so after a power loss they may
+            // be ahead of the other files.
+            let periods = self
+                .retention_periods
+                .values()
+                .flatten()
+                .flat_map(|(_, last_sequences)| *last_sequences);
             let min_sequence = periods.fold(retention.now_us, u64::max);
             self.last_sequences =
                 self.last_sequences.map(|last_sequence| last_sequence.max(min_sequence));
         }
-        for &(table, retention_us) in &retention.tables {
-            if !self.periods.contains_key(&table) {
+        for &(table, retention_us) in &retention.retention_us_by_table {
+            if !self.retention_periods.contains_key(&table) {
                 // Skip a sequence number, so that cursors from before the change feed was
                 // re-enabled are detected as too old.
                 self.last_sequences.iter_mut().for_each(|last_sequence| *last_sequence += 1);
                 let initial_periods = VecDeque::from([(started_us, self.last_sequences)]);
-                self.periods.insert(table, initial_periods);
+                self.retention_periods.insert(table, initial_periods);
             }
-            let periods = self.periods.entry(table).or_default();
-            let (last_us, mut last_sequences) = periods.back().copied().unwrap_or_default();
-            if retention.now_us >= last_us.saturating_add(retention_us / RETENTION_PERIODS) {
+            let periods = self.retention_periods.entry(table).or_default();
+            let (last_period_start_us, mut last_sequences) =
+                periods.back().copied().unwrap_or_default();
+            if retention.now_us
+                >= last_period_start_us.saturating_add(retention_us / RETENTION_PERIODS)
+            {
                 for (file, last_sequence) in (0..).zip(&mut last_sequences) {
-                    let changes = (table, file, 0)..=(table, file, u64::MAX);
-                    let last = self.entries.range(changes).next_back();
-                    *last_sequence = last.map_or(*last_sequence, |((.., sequence), _)| *sequence);
+                    let entry_range = (table, file, 0)..=(table, file, u64::MAX);
+                    let last_entry = self.entries.range(entry_range).next_back();
+                    *last_sequence =
+                        last_entry.map_or(*last_sequence, |((.., sequence), _)| *sequence);
                 }
                 periods.push_back((retention.now_us, last_sequences));
             }
@@ -127,56 +135,59 @@ impl MemoryChangeLog {
     pub fn record_sync_points(
         &mut self,
         peer_log_id: u64,
-        period: u64,
+        period_index: u64,
         sync_points: Vec<LogSyncPoint>,
     ) {
         for sync_points in sync_points {
             let entry_key = |peer_sequence| {
                 (sync_points.partition, sync_points.class, peer_log_id, peer_sequence)
             };
-            self.sync_points
-                .insert(entry_key(sync_points.peer_sequence), (sync_points.local_sequence, period));
+            self.sync_points.insert(
+                entry_key(sync_points.peer_sequence),
+                (sync_points.local_sequence, period_index),
+            );
             let peer_log_points = self.sync_points.range(entry_key(0)..=entry_key(u64::MAX));
             let period_points = peer_log_points
                 .rev()
-                .filter(|(_, (_, recorded_period))| *recorded_period == period);
+                .filter(|(_, (_, recorded_period_index))| *recorded_period_index == period_index);
             let excess_keys =
                 period_points.skip(SYNC_POINTS_PER_PERIOD).map(|(entry_key, _)| *entry_key);
             for entry_key in excess_keys.collect::<Vec<_>>() {
                 self.sync_points.remove(&entry_key);
             }
         }
-        self.sync_points.retain(|_, (_, recorded_period)| {
-            recorded_period.saturating_add(RETENTION_PERIODS + 1) >= period
+        self.sync_points.retain(|_, (_, recorded_period_index)| {
+            recorded_period_index.saturating_add(RETENTION_PERIODS + 1) >= period_index
         });
     }
 
-    /// Returns the sequence number in each file after which a reader resumes, or `None` if some
-    /// changes after its cursor are not retained.
+    /// Returns, for each database file, the sequence number after which a change feed consumer
+    /// resumes. Returns `None` if changes that the consumer needs are not retained.
     fn start_sequences(
         &self,
         request: &ChangeLogRead,
         replication_factor: ReplicationFactor,
         local_log_id: u64,
     ) -> Option<FileSequences> {
-        let (since_us, pruned_through) = self.periods.get(&request.table)?.front()?;
+        let (retained_since_us, pruned_through) =
+            self.retention_periods.get(&request.table)?.front()?;
         let position = match &request.start {
             ChangeLogStart::Now => return Some(self.last_sequences),
             ChangeLogStart::Start => return Some(*pruned_through),
             ChangeLogStart::After(position) => position,
         };
-        let mut start = self.last_sequences;
+        let mut resume_sequences = self.last_sequences;
         for partition in request.partitions.iter() {
-            let file = file_of(partition) as usize;
+            let file = file_for_partition(partition) as usize;
             let sequence = if position.log_id == local_log_id {
                 position.sequence_for(partition)
             } else {
-                let sync_key =
+                let sync_point_key =
                     |peer_sequence| (partition, replication_factor, position.log_id, peer_sequence);
-                let last_key = sync_key(position.sequence_for(partition));
-                let sync_point = self.sync_points.range(sync_key(0)..=last_key).next_back();
+                let last_key = sync_point_key(position.sequence_for(partition));
+                let sync_point = self.sync_points.range(sync_point_key(0)..=last_key).next_back();
                 let has_full_history =
-                    *since_us <= request.subscribed_at_us && request.is_within_retention;
+                    *retained_since_us <= request.subscribed_at_us && request.is_within_retention;
                 let log_start = has_full_history.then_some(pruned_through[file]);
                 let sync_point = sync_point.map(|(_, (local_sequence, _))| *local_sequence);
                 sync_point
@@ -186,9 +197,9 @@ impl MemoryChangeLog {
             if sequence < pruned_through[file] {
                 return None;
             }
-            start[file] = start[file].min(sequence);
+            resume_sequences[file] = resume_sequences[file].min(sequence);
         }
-        Some(start)
+        Some(resume_sequences)
     }
 }
 
@@ -201,13 +212,13 @@ impl StoreSnapshot {
         corruption_count: &mut u64,
     ) -> StoreReply {
         let log_id = self.incarnation;
-        let changes = &self.changes;
+        let change_log = &self.change_log;
         let Some(mut cursor_sequences) =
-            changes.start_sequences(request, replication_factor, log_id)
+            change_log.start_sequences(request, replication_factor, log_id)
         else {
             return StoreReply::Changes(None);
         };
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (mut rows, mut total_bytes) = (Vec::new(), 0);
         let position = |cursor_sequences: FileSequences| ChangeLogPosition {
             log_id,
             sequences: cursor_sequences.to_vec(),
@@ -216,10 +227,10 @@ impl StoreSnapshot {
             let cursor = &mut cursor_sequences[file as usize];
             let first_key = (request.table, file, *cursor + 1);
             let last_key = (request.table, file, u64::MAX);
-            for ((.., sequence), (partition, key, state)) in
-                changes.entries.range(first_key..=last_key)
+            for ((.., sequence), (partition, key, state_hash)) in
+                change_log.entries.range(first_key..=last_key)
             {
-                if rows.len() >= request.limit as usize || bytes >= max_bytes {
+                if rows.len() >= request.limit as usize || total_bytes >= max_bytes {
                     let position = position(cursor_sequences);
                     let done = false;
                     return StoreReply::Changes(Some(ChangeBatch { rows, position, done }));
@@ -229,20 +240,20 @@ impl StoreSnapshot {
                     continue;
                 }
                 let entry = self.rows.get(&(*partition, key.clone()));
-                let (state, set) = match entry {
+                let (state_hash, set) = match entry {
                     None => (StateHash::EMPTY, SiblingSet::new()),
                     Some(entry) if entry.is_corrupt => {
                         *corruption_count += 1;
                         continue;
                     }
                     // Skip a superseded change: a later log entry reports the item's current state.
-                    Some(entry) if entry.state_hash != *state => continue,
+                    Some(entry) if entry.state_hash != *state_hash => continue,
                     Some(entry) => (entry.state_hash, entry.row.set.clone()),
                 };
-                bytes += set.max_encoded_bytes();
-                rows.push(ChangedRow { key: key.clone(), state, set });
+                total_bytes += set.max_encoded_bytes();
+                rows.push(ChangedRow { key: key.clone(), state: state_hash, set });
             }
-            *cursor = (*cursor).max(changes.last_sequences[file as usize]);
+            *cursor = (*cursor).max(change_log.last_sequences[file as usize]);
             if is_planted(PlantedBug::CursorAheadOfCommit) {
                 *cursor += 8;
             }

@@ -10,7 +10,7 @@ use kinfold_causality::id::Partition;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_protocol::effect::StoreReply;
 
-use super::{StoreSnapshot, StoredRow, file_of};
+use super::{StoreSnapshot, StoredRow, file_for_partition};
 
 /// Evicted idempotency keys, grouped by the generation (time bucket) in which they were evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,22 +22,23 @@ pub(super) struct EvictedIdempotencyKeys {
 
 impl EvictedIdempotencyKeys {
     /// Returns the retained records for the given idempotency keys.
-    pub fn find(&self, partition: Partition, keys: &[u64]) -> Vec<EvictedKey> {
-        if keys.is_empty() {
+    pub fn find(&self, partition: Partition, key_hashes: &[u64]) -> Vec<EvictedKey> {
+        if key_hashes.is_empty() {
             return Vec::new();
         }
         let generations = self.generation.saturating_sub(RETENTION_PERIODS)..=self.generation;
         let matching_entries = generations.flat_map(|generation| {
-            keys.iter().flat_map(move |key| {
+            key_hashes.iter().flat_map(move |key| {
                 let key_range =
                     (generation, partition, *key, 0)..=(generation, partition, *key, u64::MAX);
                 self.written_at_us.range(key_range)
             })
         });
-        let evicted_keys = matching_entries.map(|((.., key, request), written_at_us)| EvictedKey {
-            idempotency: IdempotencyRecord::from_hashes(*key, *request),
-            written_at_us: *written_at_us,
-        });
+        let evicted_keys =
+            matching_entries.map(|((.., key, request_hash), written_at_us)| EvictedKey {
+                idempotency: IdempotencyRecord::from_hashes(*key, *request_hash),
+                written_at_us: *written_at_us,
+            });
         evicted_keys.collect()
     }
 
@@ -64,7 +65,7 @@ impl EvictedIdempotencyKeys {
     /// Replaces the evicted idempotency keys of one simulated file with that file's keys in
     /// `other`.
     pub fn restore_file(&mut self, file: u32, other: &EvictedIdempotencyKeys) {
-        let is_in_file = |partition: Partition| file_of(partition) == file;
+        let is_in_file = |partition: Partition| file_for_partition(partition) == file;
         self.written_at_us.retain(|(_, id, ..), _| !is_in_file(*id));
         let restored_entries = other.written_at_us.iter();
         let restored_entries = restored_entries.filter(|((_, id, ..), _)| is_in_file(*id));
@@ -73,8 +74,8 @@ impl EvictedIdempotencyKeys {
 }
 
 impl StoreSnapshot {
-    /// Reads a row for a write attempt, together with any evicted record of the write's idempotency
-    /// key.
+    /// Reads a row to deduplicate a write. Also looks up the write's idempotency key among the keys
+    /// evicted from the row.
     pub(super) fn read_with_evicted_keys(
         &self,
         partition: Partition,

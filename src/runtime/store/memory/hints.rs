@@ -6,7 +6,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::effect::{Hint, HintId, LeafChange};
 
-use super::{StoreSnapshot, check_readable, file_of};
+use super::{StoreSnapshot, check_readable, file_for_partition};
 
 impl StoreSnapshot {
     pub(super) fn drop_hint(
@@ -30,7 +30,7 @@ impl StoreSnapshot {
         self.remove_if_unchanged(&row_key, expected_hash, corruption_count).0
     }
 
-    pub(super) fn drop_hints_of(&mut self, (partition, key): &(Partition, ItemKey)) {
+    pub(super) fn drop_item_hints(&mut self, (partition, key): &(Partition, ItemKey)) {
         let first_key = (*partition, key.clone(), NodeId(0));
         let last_key = (*partition, key.clone(), NodeId(u64::MAX));
         for (_, sequence) in self.hint_sequences.extract_if(first_key..=last_key, |_, _| true) {
@@ -38,8 +38,13 @@ impl StoreSnapshot {
         }
     }
 
-    pub(super) fn add_hints(&mut self, partition: Partition, key: &ItemKey, hints: &[NodeId]) {
-        for &target in hints {
+    pub(super) fn add_hints(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+        target_nodes: &[NodeId],
+    ) {
+        for &target in target_nodes {
             self.last_hint_sequence += 1;
             let sequence = self.last_hint_sequence;
             let hint_key = (partition, key.clone(), target);
@@ -53,7 +58,7 @@ impl StoreSnapshot {
     /// Removes a hint. Returns whether it existed.
     pub(super) fn remove_hint(&mut self, id: HintId, partition: Partition, key: &ItemKey) -> bool {
         let stored_hint = self.hints.get(&id.sequence);
-        let is_same_file = id.file == file_of(partition);
+        let is_same_file = id.file == file_for_partition(partition);
         let stored_hint =
             stored_hint.filter(|hint| hint.1 == partition && hint.2 == *key && is_same_file);
         let Some(&(target, ..)) = stored_hint else {
@@ -66,15 +71,15 @@ impl StoreSnapshot {
 
     pub(super) fn has_hints(&self, (partition, key): &(Partition, ItemKey)) -> bool {
         let first_key = (*partition, key.clone(), NodeId(0));
-        let next = self.hint_sequences.range(first_key..).next();
-        next.is_some_and(|((hint_partition, hinted_key, _), _)| {
+        let next_hint = self.hint_sequences.range(first_key..).next();
+        next_hint.is_some_and(|((hint_partition, hinted_key, _), _)| {
             (hint_partition, hinted_key) == (partition, key)
         })
     }
 
     /// Returns up to `limit` hints for `target`. Hints for corrupt rows are skipped but not
     /// deleted.
-    pub(super) fn hints_for(
+    pub(super) fn hints_for_target(
         &self,
         target: NodeId,
         limit: usize,
@@ -85,7 +90,7 @@ impl StoreSnapshot {
             let entry = self.rows.get(&(*partition, key.clone()));
             let row = check_readable(entry, key, corruption_count).ok()?;
             Some(Hint {
-                id: HintId { file: file_of(*partition), sequence },
+                id: HintId { file: file_for_partition(*partition), sequence },
                 partition: *partition,
                 key: key.clone(),
                 row: row.map(|entry| entry.row.clone()),

@@ -28,7 +28,7 @@ pub struct StrictMemoryStore {
 /// The Raft state, log, items, deduplication table and change records of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct GroupStorage {
-    group: GroupRecord,
+    group_record: GroupRecord,
     /// Index of the first entry in `log`, or of the next entry to append if `log` is empty.
     first_index: Index,
     log: VecDeque<Arc<Entry>>,
@@ -46,7 +46,7 @@ impl GroupStorage {
 
     /// Installs a snapshot chunk received from another member of the Raft group.
     fn install_snapshot_chunk(&mut self, snapshot_chunk: &SnapshotUpdate) {
-        self.group.install_snapshot_chunk(snapshot_chunk);
+        self.group_record.install_snapshot_chunk(snapshot_chunk);
         if let Some((state, keep_log)) = &snapshot_chunk.state {
             let applied_index = state.applied.0;
             self.log.retain(|entry| *keep_log && entry.index > applied_index);
@@ -67,62 +67,63 @@ impl GroupStorage {
             .extend(dedup_records.map(|dedup_record| (dedup_record.request_id, dedup_record)));
     }
 
-    /// Reads one snapshot page of items or deduplicated responses, starting at `from`.
+    /// Reads one page of a Raft snapshot (items or deduplication records), starting at `cursor`.
     fn read_snapshot_page(
         &self,
-        from: &SnapshotCursor,
+        cursor: &SnapshotCursor,
         max_bytes: usize,
     ) -> Result<SnapshotPage, StoreError> {
         let mut page = SnapshotPage {
-            state: self.group.state.clone(),
+            state: self.group_record.state.clone(),
             items: Vec::new(),
             dedup_records: Vec::new(),
             change_records: Vec::new(),
             next: None,
-            catch_up_index: self.group.state.applied.0,
+            catch_up_index: self.group_record.state.applied.0,
         };
-        let mut bytes = 0;
-        match from {
+        let mut page_bytes = 0;
+        match cursor {
             SnapshotCursor::Items { after } => {
                 let start = after.clone().map_or(Bound::Unbounded, Bound::Excluded);
                 let mut items = self.items.range((start, Bound::Unbounded)).peekable();
-                while let Some((key, item)) = items.next_if(|_| bytes < max_bytes) {
+                while let Some((key, item)) = items.next_if(|_| page_bytes < max_bytes) {
                     if self.corrupt_keys.contains(key) {
                         return Err(super::corruption_error(key));
                     }
-                    bytes += key.as_bytes().len() + item.value.len();
+                    page_bytes += key.as_bytes().len() + item.value.len();
                     page.items.push((key.clone(), item.clone()));
                 }
-                let last = page.items.last().map(|(key, _)| key.clone());
+                let last_position = page.items.last().map(|(key, _)| key.clone());
                 page.next = Some(match items.peek() {
-                    Some(_) => SnapshotCursor::Items { after: last },
+                    Some(_) => SnapshotCursor::Items { after: last_position },
                     None => SnapshotCursor::DedupRecords { after: 0 },
                 });
             }
             SnapshotCursor::StateOnly => {}
             SnapshotCursor::DedupRecords { after } => {
-                // A position is the request id plus 1, so that position 0 precedes every request
-                // id.
-                let position = |request_id: &StrictRequestId| {
+                // Use the request id plus 1 as the pagination cursor, so that cursor 0 precedes
+                // every request id.
+                let cursor_for_request = |request_id: &StrictRequestId| {
                     u128::from_be_bytes(request_id.0).saturating_add(1)
                 };
                 let remaining_records =
                     self.dedup_records.range(StrictRequestId(after.to_be_bytes())..);
                 let mut remaining_records = remaining_records
-                    .filter(|(request_id, _)| position(request_id) > *after)
+                    .filter(|(request_id, _)| cursor_for_request(request_id) > *after)
                     .peekable();
-                while let Some((_, dedup_record)) = remaining_records.next_if(|_| bytes < max_bytes)
+                while let Some((_, dedup_record)) =
+                    remaining_records.next_if(|_| page_bytes < max_bytes)
                 {
-                    bytes += size_of::<DedupRecord>();
+                    page_bytes += size_of::<DedupRecord>();
                     page.dedup_records.push(dedup_record.clone());
                 }
-                let last = page
+                let last_position = page
                     .dedup_records
                     .last()
-                    .map(|dedup_record| position(&dedup_record.request_id));
+                    .map(|dedup_record| cursor_for_request(&dedup_record.request_id));
                 page.next = remaining_records
                     .peek()
-                    .and(last)
+                    .and(last_position)
                     .map(|after| SnapshotCursor::DedupRecords { after });
                 if page.next.is_none() {
                     page.change_records = self.change_records.to_vec();
@@ -132,14 +133,14 @@ impl GroupStorage {
         Ok(page)
     }
 
-    fn read_log_entries(&self, from: Index, max_bytes: usize) -> StrictStoreReply {
-        let skip_count = from.checked_sub(self.first_index);
+    fn read_log_entries(&self, from_index: Index, max_bytes: usize) -> StrictStoreReply {
+        let skip_count = from_index.checked_sub(self.first_index);
         let skip_count = skip_count.map_or(usize::MAX, |skip_count| skip_count as usize);
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let entries = self.log.iter().skip(skip_count).take_while(|entry| {
-            let is_first = bytes == 0;
-            bytes += entry_size_bytes(entry);
-            is_first || bytes <= max_bytes
+            let is_first = total_bytes == 0;
+            total_bytes += entry_size_bytes(entry);
+            is_first || total_bytes <= max_bytes
         });
         StrictStoreReply::Entries(entries.map(|entry| Entry::clone(entry)).collect())
     }
@@ -163,22 +164,23 @@ impl GroupStorage {
         cursor: (TableId, Option<Version>),
         limits: (u32, u32),
     ) -> StrictStoreReply {
-        let applied_version = Version(self.group.state.applied.0 + self.group.state.version_offset);
-        let feed_state = (&self.group.state.tracked_tables, applied_version);
+        let applied_version =
+            Version(self.group_record.state.applied.0 + self.group_record.state.version_offset);
+        let feed_state = (&self.group_record.state.tracked_tables, applied_version);
         StrictStoreReply::Changes(self.change_records.read(&self.items, feed_state, cursor, limits))
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<(), StoreError> {
-        self.group.validate_commit(commit, self.last_index())?;
+        self.group_record.validate_commit(commit, self.last_index())?;
         if let Some(snapshot_chunk) = &commit.snapshot_update {
             self.install_snapshot_chunk(snapshot_chunk);
         }
         if let Some(hard_state) = commit.hard_state {
-            self.group.hard_state = hard_state;
+            self.group_record.hard_state = hard_state;
         }
-        if let Some(first_entry) = commit.append.first() {
+        if let Some(first_entry) = commit.entries_to_append.first() {
             self.log.truncate((first_entry.index - self.first_index) as usize);
-            self.log.extend(commit.append.iter().cloned());
+            self.log.extend(commit.entries_to_append.iter().cloned());
         }
         let mut rows = GroupRows {
             items: &mut self.items,
@@ -186,13 +188,13 @@ impl GroupStorage {
             corrupt_keys: &mut self.corrupt_keys,
             change_records: &mut self.change_records,
         };
-        for entry in &commit.apply {
-            let applied_entry = self.group.apply(entry);
-            rows.store(applied_entry, &self.group.state.tracked_tables);
+        for entry in &commit.entries_to_apply {
+            let applied_entry = self.group_record.apply(entry);
+            rows.store_effect(applied_entry, &self.group_record.state.tracked_tables);
         }
-        let dedup_cutoff_us = self.group.state.dedup_horizon_us;
+        let dedup_cutoff_us = self.group_record.state.dedup_horizon_us;
         self.dedup_records.retain(|_, dedup_record| dedup_record.sent_us >= dedup_cutoff_us);
-        let compact_before = commit.compact_before.min(self.group.state.applied.0 + 1);
+        let compact_before = commit.compact_before.min(self.group_record.state.applied.0 + 1);
         while self.first_index < compact_before && self.log.pop_front().is_some() {
             self.first_index += 1;
         }
@@ -215,10 +217,10 @@ impl StrictMemoryStore {
     /// Raft groups.
     pub fn stored_node(&self) -> StoredNode {
         let groups = self.groups.iter().map(|(partition, storage)| {
-            let applied_index = storage.group.state.applied.0;
+            let applied_index = storage.group_record.state.applied.0;
             let unapplied_entries = storage.log.iter().filter(|entry| entry.index > applied_index);
             let unapplied_entries = unapplied_entries.map(|entry| Entry::clone(entry)).collect();
-            storage.group.to_stored_group(*partition, storage.first_index, unapplied_entries)
+            storage.group_record.to_stored_group(*partition, storage.first_index, unapplied_entries)
         });
         StoredNode {
             store_id: self.store_id,
@@ -252,7 +254,7 @@ impl StrictMemoryStore {
                 self.bootstrap_record = Some(bootstrap_record);
                 for (partition, members) in groups {
                     self.groups.entry(partition).or_insert_with(|| GroupStorage {
-                        group: GroupRecord::bootstrap(members, version_offset),
+                        group_record: GroupRecord::bootstrap(members, version_offset),
                         first_index: 1,
                         ..GroupStorage::default()
                     });

@@ -15,31 +15,32 @@ use super::read_path::reader::{BulkRead, ReadQuery, RowProjection};
 use super::strict::writes::StrictWrite;
 use super::write_path::write_op::WriteOp;
 use super::write_path::writer::OrderedRead;
-use super::{Responder, SharedState, SqliteStore, file_for_partition};
+use super::{Responder, SharedStoreState, SqliteStore, file_for_partition};
 use crate::ReplyCallback;
 
 /// Collects the per-file results of a write that was sent to every database file.
 struct FanOutState {
-    pending_files: usize,
-    /// The count returned by each database file's writer.
-    counts: Vec<u64>,
+    pending_file_count: usize,
+    /// The numeric result of the write on each database file, such as its last change log sequence
+    /// number.
+    results_per_file: Vec<u64>,
     error: Option<StoreError>,
     responder: Option<Responder>,
 }
 
 impl SqliteStore {
-    /// Sends one write to each database file. Once all have finished, responds with `build_reply`
-    /// applied to their counts, or with an error if any failed.
+    /// Sends one write to each database file and waits for all of them asynchronously. Responds
+    /// with the per-file results combined by `build_reply`, or with an error if any write failed.
     fn write_to_all_files(
         &self,
         write_ops: impl Iterator<Item = WriteOp>,
         callback: ReplyCallback,
-        build_reply: fn(&SharedState, Vec<u64>) -> StoreReply,
+        build_reply: fn(&SharedStoreState, Vec<u64>) -> StoreReply,
     ) {
         let file_count = self.write_queues.len();
         let fan_out = Arc::new(Mutex::new(FanOutState {
-            pending_files: file_count,
-            counts: vec![0; file_count],
+            pending_file_count: file_count,
+            results_per_file: vec![0; file_count],
             error: None,
             responder: Some(Responder(Some(callback))),
         }));
@@ -47,16 +48,16 @@ impl SqliteStore {
             let (fan_out, shared) = (fan_out.clone(), self.shared.clone());
             let callback = move |result: StoreResult| {
                 let mut fan_out = fan_out.lock().unwrap_or_else(PoisonError::into_inner);
-                fan_out.pending_files -= 1;
+                fan_out.pending_file_count -= 1;
                 match result {
-                    Ok(StoreReply::Count(count)) => fan_out.counts[file as usize] = count,
+                    Ok(StoreReply::Count(count)) => fan_out.results_per_file[file as usize] = count,
                     Ok(_) => {}
                     Err(error) => fan_out.error = Some(error),
                 }
-                if fan_out.pending_files > 0 {
+                if fan_out.pending_file_count > 0 {
                     return;
                 }
-                let counts = std::mem::take(&mut fan_out.counts);
+                let counts = std::mem::take(&mut fan_out.results_per_file);
                 let result = fan_out.error.take().map_or(Ok(counts), Err);
                 let responder = fan_out.responder.take();
                 drop(fan_out);
@@ -72,7 +73,7 @@ impl SqliteStore {
     pub(super) fn dispatch(&self, request: StoreRequest, callback: ReplyCallback) {
         let file_count = self.write_queues.len();
         match request {
-            StoreRequest::Strict(request) => self.strict.submit(request, callback),
+            StoreRequest::Strict(request) => self.strict_store.submit(request, callback),
             StoreRequest::Read { partition, key } => self.enqueue_read(ReadQuery::Read {
                 partition,
                 key,
@@ -114,7 +115,7 @@ impl SqliteStore {
                 // Always fsync metadata if the node has strict tables. With stale metadata after a
                 // power loss, the node would appear restored from a backup and would discard its
                 // strict-table data.
-                let force_fsync = self.strict.get().is_some();
+                let force_fsync = self.strict_store.get().is_some();
                 self.enqueue_write(0, WriteOp::PutMeta { name, bytes, force_fsync }, callback);
             }
             StoreRequest::ScanLeaves { partition, after, limit } => {
@@ -146,11 +147,12 @@ impl SqliteStore {
                     responder: Responder(Some(callback)),
                 }),
             StoreRequest::SetChangeRetention(retention) => {
-                if let Some(strict) = self.strict.get() {
-                    let expire_changes =
+                if let Some(strict_store) = self.strict_store.get() {
+                    let expire_changes_op =
                         WriteOp::Strict(StrictWrite::ExpireChangeRecords(retention.clone()));
-                    // Errors are ignored, because the next retention request repeats this cleanup.
-                    strict.enqueue_write(0, expire_changes, Box::new(|_| {}));
+                    // Expire the strict tables' change records and ignore errors: the next
+                    // retention request repeats this cleanup.
+                    strict_store.enqueue_write(0, expire_changes_op, Box::new(|_| {}));
                 }
                 let writes =
                     (0..file_count).map(|_| WriteOp::SetChangeRetention(retention.clone()));
@@ -161,7 +163,7 @@ impl SqliteStore {
                     })
                 });
             }
-            StoreRequest::RecordSyncPoints { peer_log_id, period, sync_points } => {
+            StoreRequest::RecordSyncPoints { peer_log_id, period_index, sync_points } => {
                 let writes = (0..file_count as u32).map(|file| {
                     let sync_point = sync_points.iter().copied();
                     let file_sync_points = sync_point.filter(|sync_point| {
@@ -169,7 +171,7 @@ impl SqliteStore {
                     });
                     WriteOp::RecordSyncPoints {
                         peer_log_id,
-                        period,
+                        period: period_index,
                         sync_points: file_sync_points.collect(),
                     }
                 });

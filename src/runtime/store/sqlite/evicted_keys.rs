@@ -64,20 +64,20 @@ pub fn current_generation(connection: &Connection) -> rusqlite::Result<u64> {
 pub fn find_keys(
     statement: &mut rusqlite::Statement<'_>,
     generation: u64,
-    keys: &[u64],
+    key_hashes: &[u64],
 ) -> rusqlite::Result<Vec<EvictedKey>> {
-    let mut matches = Vec::new();
-    for key in keys {
+    let mut found_keys = Vec::new();
+    for key in key_hashes {
         let mut rows = statement.query((generation.cast_signed(), key.cast_signed()))?;
         while let Some(row) = rows.next()? {
             let get_u64 = |column| row.get::<_, i64>(column).map(i64::cast_unsigned);
-            matches.push(EvictedKey {
+            found_keys.push(EvictedKey {
                 idempotency: IdempotencyRecord::from_hashes(get_u64(0)?, get_u64(1)?),
                 written_at_us: get_u64(2)?,
             });
         }
     }
-    Ok(matches)
+    Ok(found_keys)
 }
 
 /// The writer thread's cached state of the table of evicted idempotency keys.
@@ -124,18 +124,23 @@ fn cached_state(writer: &mut WriterState<'_>) -> rusqlite::Result<EvictedKeysSta
 }
 
 /// Looks up evicted idempotency keys on the writer's connection.
-pub fn look_up_keys(
+pub fn look_up_evicted_keys(
     writer: &mut WriterState<'_>,
-    keys: &[u64],
+    key_hashes: &[u64],
 ) -> rusqlite::Result<Vec<EvictedKey>> {
     match cached_state(writer)?.generation {
         0 => Ok(Vec::new()),
-        generation => find_keys(writer.statements.select_evicted_key.get()?, generation, keys),
+        generation => {
+            find_keys(writer.statements.select_evicted_key.get()?, generation, key_hashes)
+        }
     }
 }
 
 /// Stores the idempotency keys that a write evicted from an item's causal context.
-pub fn insert_keys(writer: &mut WriterState<'_>, keys: &[EvictedKey]) -> rusqlite::Result<()> {
+pub fn insert_evicted_keys(
+    writer: &mut WriterState<'_>,
+    keys: &[EvictedKey],
+) -> rusqlite::Result<()> {
     let connection = writer.statements.connection;
     let mut state = cached_state(writer)?;
     if state.generation == 0 {
@@ -174,14 +179,17 @@ pub fn expire_keys(writer: &mut WriterState<'_>, rotate: bool) -> rusqlite::Resu
         state.start_generation(connection)?;
         writer.evicted_keys = Some(state);
     }
-    let oldest_retained = state.generation.saturating_sub(RETENTION_PERIODS).cast_signed();
+    let oldest_retained_generation =
+        state.generation.saturating_sub(RETENTION_PERIODS).cast_signed();
     let batch_end: Option<(i64, i64)> = connection
         .prepare_cached(
             "SELECT turn, key FROM older_keys WHERE turn < ?1 ORDER BY turn, key LIMIT 1 OFFSET ?2",
         )?
-        .query_row((oldest_retained, EXPIRY_BATCH_SIZE), |row| Ok((row.get(0)?, row.get(1)?)))
+        .query_row((oldest_retained_generation, EXPIRY_BATCH_SIZE), |row| {
+            Ok((row.get(0)?, row.get(1)?))
+        })
         .optional()?;
-    let (generation, key) = batch_end.unwrap_or((oldest_retained - 1, i64::MAX));
+    let (generation, key) = batch_end.unwrap_or((oldest_retained_generation - 1, i64::MAX));
     connection
         .prepare_cached("DELETE FROM older_keys WHERE (turn, key) <= (?1, ?2)")?
         .execute((generation, key))?;

@@ -101,7 +101,7 @@ impl LargeRowTracker {
 }
 
 impl TableLargeRows {
-    /// Updates the maximum after a row of `old_bytes` shrank or was deleted.
+    /// Updates the table's maximum row size after a row of size `old_bytes` shrank or was deleted.
     fn recompute_max(&mut self, old_bytes: u64) {
         if old_bytes == self.max_bytes {
             self.max_bytes = self.bytes_by_key.values().copied().max().unwrap_or_default();

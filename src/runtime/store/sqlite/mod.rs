@@ -44,8 +44,8 @@ use self::files::corruption::CorruptionTracker;
 pub use self::files::disk_full_marker::has_disk_full_marker;
 use self::files::file::{self, Database};
 pub use self::files::open::{
-    Durability, MAX_FILES, MAX_QUEUED_CHANGE_BYTES, MAX_QUEUED_CHANGES, MAX_QUEUED_READS,
-    OnFailedCommit, OpenError, StoreOptions,
+    Durability, FailedCommitCallback, MAX_FILES, MAX_QUEUED_READS, MAX_QUEUED_WRITE_BYTES,
+    MAX_QUEUED_WRITES, OpenError, StoreOptions,
 };
 use self::files::open::{
     OpenedFiles, REBUILT_PROPERTY, lock_data_dir, open_files, record_clean_shutdown, record_startup,
@@ -105,18 +105,18 @@ fn closed_error() -> StoreError {
 }
 
 /// State shared by the store's reader and writer threads.
-pub(crate) struct SharedState {
+pub(crate) struct SharedStoreState {
     /// Number of database files.
     file_count: u32,
     incarnation: AtomicU64,
-    commits: AtomicU64,
+    commit_count: AtomicU64,
     committed_changes: AtomicU64,
-    corrupt_rows: AtomicU64,
-    batch_sizes: [AtomicU64; 11],
-    commit_times: CommitLatencyHistogram,
-    on_failed_commit: Option<OnFailedCommit>,
-    corruption: CorruptionTracker,
-    state_hashes: StateHashCache,
+    corrupt_row_count: AtomicU64,
+    batch_size_histogram: [AtomicU64; 11],
+    commit_latencies: CommitLatencyHistogram,
+    on_failed_commit: Option<FailedCommitCallback>,
+    corruption_tracker: CorruptionTracker,
+    state_hash_cache: StateHashCache,
     large_rows: LargeRowTracker,
     disk_space: DiskSpaceMonitor,
     /// Per database file: the recently inserted rows that are not in the on-disk key index yet.
@@ -135,21 +135,21 @@ pub(crate) struct SharedState {
     dir_lock: Mutex<Option<File>>,
 }
 
-impl SharedState {
+impl SharedStoreState {
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn record_commit(&self, changes: usize) {
-        let changes = changes as u64;
-        self.commits.fetch_add(1, Ordering::Relaxed);
-        self.committed_changes.fetch_add(changes, Ordering::Relaxed);
-        let bucket = changes.next_power_of_two().trailing_zeros() as usize;
-        self.batch_sizes[bucket.min(10)].fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_commit(&self, write_count: usize) {
+        let write_count = write_count as u64;
+        self.commit_count.fetch_add(1, Ordering::Relaxed);
+        self.committed_changes.fetch_add(write_count, Ordering::Relaxed);
+        let bucket = write_count.next_power_of_two().trailing_zeros() as usize;
+        self.batch_size_histogram[bucket.min(10)].fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn count_corrupt_row(&self) {
-        self.corrupt_rows.fetch_add(1, Ordering::Relaxed);
+        self.corrupt_row_count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn report_failed_commit(&self, error: &StoreError) {
@@ -174,16 +174,16 @@ struct StoreThreads {
 /// A [`Store`] backed by SQLite database files.
 pub struct SqliteStore {
     data_dir: PathBuf,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedStoreState>,
     /// One write queue per database file.
     write_queues: Vec<Arc<Queue<WriterJob>>>,
     read_queue: Arc<Queue<ReadQuery>>,
     /// Queue of background multi-row reads, served by a dedicated thread.
     bulk_read_queue: Arc<Queue<ReadQuery>>,
     inline_readers: Arc<InlineReaders>,
-    /// The separate `SqliteStore` that holds strict tables, created on first use. Unused when
-    /// `self` is that store.
-    strict: LazyStrictStore,
+    /// The separate `SqliteStore` that holds strict tables, created on first use. Only the main
+    /// store uses this field.
+    strict_store: LazyStrictStore,
     threads: Mutex<Option<StoreThreads>>,
 }
 
@@ -195,19 +195,20 @@ impl SqliteStore {
 
     fn open_with_kind(options: StoreOptions, kind: StoreKind) -> Result<Arc<Self>, OpenError> {
         let dir = &options.data_dir;
-        let lock = lock_data_dir(dir)?;
+        let dir_lock = lock_data_dir(dir)?;
         let OpenedFiles { files: databases, needs_rebuild } = open_files(&options)?;
         if needs_rebuild {
             tracing::warn!(
                 "the store has lost items and is incomplete until it is rebuilt from peers"
             );
         }
-        let first_path = file::path(dir, 0);
+        let first_file_path = file::path(dir, 0);
         let incarnation = record_startup(&databases[0].0, &options)
-            .map_err(|source| OpenError::sqlite_error(&first_path, source))?;
+            .map_err(|source| OpenError::sqlite_error(&first_file_path, source))?;
         let file_count = databases.len() as u32;
         let dedup_table = DedupTable::default();
-        let strict = strict::open_or_prepare(&databases[0].0, &dedup_table, &options, kind)?;
+        let strict_store =
+            strict::init_strict_storage(&databases[0].0, &dedup_table, &options, kind)?;
         let mut connections = Vec::new();
         let mut unindexed_rows = Vec::new();
         let mut last_change_sequences = Vec::new();
@@ -221,17 +222,17 @@ impl SqliteStore {
             unindexed_rows.push(index_state.unindexed_rows);
             last_change_sequences.push(AtomicU64::new(last_change_sequence));
         }
-        let shared = Arc::new(SharedState {
+        let shared = Arc::new(SharedStoreState {
             file_count,
             incarnation: AtomicU64::new(incarnation),
-            commits: AtomicU64::new(0),
+            commit_count: AtomicU64::new(0),
             committed_changes: AtomicU64::new(0),
-            corrupt_rows: AtomicU64::new(0),
-            batch_sizes: Default::default(),
-            commit_times: CommitLatencyHistogram::default(),
+            corrupt_row_count: AtomicU64::new(0),
+            batch_size_histogram: Default::default(),
+            commit_latencies: CommitLatencyHistogram::default(),
             on_failed_commit: options.on_failed_commit.clone(),
-            corruption: CorruptionTracker::new(dir, file_count as usize),
-            state_hashes: StateHashCache::default(),
+            corruption_tracker: CorruptionTracker::new(dir, file_count as usize),
+            state_hash_cache: StateHashCache::default(),
             large_rows: LargeRowTracker::default(),
             disk_space: DiskSpaceMonitor::new(dir),
             unindexed_rows,
@@ -240,13 +241,13 @@ impl SqliteStore {
             free_bytes: (0..file_count).map(|_| AtomicU64::new(0)).collect(),
             needs_rebuild: AtomicBool::new(needs_rebuild),
             dedup_table,
-            dir_lock: Mutex::new(Some(lock)),
+            dir_lock: Mutex::new(Some(dir_lock)),
         });
         let read_queue = Arc::new(Queue::new(options.max_queued_reads, usize::MAX));
         let bulk_read_queue = Arc::new(Queue::new(MAX_QUEUED_BULK_READS, usize::MAX));
         let mut readers = Vec::new();
         for reader_index in 0..=READER_THREADS {
-            let (queue, max_batch) = match reader_index {
+            let (queue, max_batch_size) = match reader_index {
                 READER_THREADS => (&bulk_read_queue, 1),
                 _ => (&read_queue, reader::MAX_READ_BATCH_SIZE),
             };
@@ -256,7 +257,7 @@ impl SqliteStore {
                     .collect::<Result<_, _>>()?,
                 queue: queue.clone(),
                 shared: shared.clone(),
-                max_batch,
+                max_batch_size,
             });
         }
         let inline_readers = Arc::new(InlineReaders::open(dir, file_count, shared.clone())?);
@@ -265,23 +266,23 @@ impl SqliteStore {
             Box::new(move |file| checkpoint_readers.release_stale_snapshots(file));
         let (checkpointer, checkpoints) = Checkpointer::open(dir, file_count, release_snapshots)?;
         let mut writers = Vec::new();
-        for (((connection, next_row_id, last_change_sequence), checkpoints), file) in
+        for (((connection, next_row_id, last_change_sequence), checkpoint_handle), file_index) in
             connections.into_iter().zip(checkpoints).zip(0..)
         {
             file::set_durability(&connection, options.durability)
-                .map_err(|source| OpenError::sqlite_error(&file::path(dir, file), source))?;
+                .map_err(|source| OpenError::sqlite_error(&file::path(dir, file_index), source))?;
             let writer_context = WriterContext {
-                file,
+                file_index,
                 durability: options.durability,
                 queue: Arc::new(Queue::new(
-                    options.max_queued_changes,
-                    options.max_queued_change_bytes,
+                    options.max_queued_writes,
+                    options.max_queued_write_bytes,
                 )),
                 shared: shared.clone(),
                 next_row_id,
                 last_change_sequence,
                 inline_readers: inline_readers.clone(),
-                checkpoints,
+                checkpoint_handle,
             };
             writers.push((writer_context, connection));
         }
@@ -289,7 +290,7 @@ impl SqliteStore {
             writers.iter().map(|(writer_context, _)| writer_context.queue.clone()).collect();
         let store = Arc::new(SqliteStore {
             data_dir: dir.clone(),
-            strict: LazyStrictStore::new(&options, write_queues[0].clone(), strict),
+            strict_store: LazyStrictStore::new(&options, write_queues[0].clone(), strict_store),
             shared,
             write_queues,
             read_queue,
@@ -307,7 +308,7 @@ impl SqliteStore {
     }
 
     /// Spawns the reader, writer and checkpoint threads. If a spawn fails, dropping the store stops
-    /// the others.
+    /// the threads already started.
     fn spawn_threads(
         &self,
         readers: Vec<ReaderThread>,
@@ -317,8 +318,8 @@ impl SqliteStore {
         let io_error = |source| OpenError::io(&self.data_dir, source);
         let mut threads = self.threads();
         let threads = threads.as_mut().expect("a new store is not closed");
-        for (reader, number) in readers.into_iter().zip(0..) {
-            let thread = thread::Builder::new().name(format!("store-read-{number}"));
+        for (reader, reader_index) in readers.into_iter().zip(0..) {
+            let thread = thread::Builder::new().name(format!("store-read-{reader_index}"));
             let thread = thread.spawn(|| {
                 let _panic_guard = QueuePanicGuard(reader.queue.clone());
                 reader.run();
@@ -327,7 +328,7 @@ impl SqliteStore {
         }
         for (writer_context, connection) in writers {
             let thread =
-                thread::Builder::new().name(format!("store-write-{}", writer_context.file));
+                thread::Builder::new().name(format!("store-write-{}", writer_context.file_index));
             let thread = thread.spawn(move || {
                 let _panic_guard = QueuePanicGuard(writer_context.queue.clone());
                 let is_healthy = Writer::new(writer_context, &connection).run();
@@ -384,8 +385,12 @@ impl SqliteStore {
         reply.map(drop)
     }
 
-    fn enqueue_write(&self, file: u32, change: WriteOp, callback: ReplyCallback) {
-        self.enqueue_writer_job(file, WriterRequest::Write(change), Responder(Some(callback)));
+    fn enqueue_write(&self, file_index: u32, write_op: WriteOp, callback: ReplyCallback) {
+        self.enqueue_writer_job(
+            file_index,
+            WriterRequest::Write(write_op),
+            Responder(Some(callback)),
+        );
     }
 
     fn enqueue_ordered_read(
@@ -402,9 +407,11 @@ impl SqliteStore {
         );
     }
 
-    fn enqueue_writer_job(&self, file: u32, request: WriterRequest, responder: Responder) {
-        let bytes = request.size_bytes();
-        match self.write_queues[file as usize].push(WriterJob { request, responder }, bytes) {
+    fn enqueue_writer_job(&self, file_index: u32, request: WriterRequest, responder: Responder) {
+        let size_bytes = request.size_bytes();
+        match self.write_queues[file_index as usize]
+            .push(WriterJob { request, responder }, size_bytes)
+        {
             Ok(()) => {}
             Err(PushError::Full(job)) => job.responder.send(Err(StoreError::Overloaded)),
             Err(PushError::Closed(job)) => job.responder.send(Err(closed_error())),
@@ -458,7 +465,7 @@ impl SqliteStore {
         }
     }
 
-    /// Queues the deletion of delivered hints. Fails unless they are all in the same database file.
+    /// Queues the deletion of delivered hints. Fails if the hints span several database files.
     fn drop_hints(&self, mut hints: Vec<DeliveredHint>, callback: ReplyCallback) {
         // Ignore invalid hint ids: a hint is always stored in the same file as its item.
         let file_count = self.write_queues.len();
@@ -479,7 +486,7 @@ impl SqliteStore {
     /// With `clean`, also truncates every WAL and records a clean shutdown. When called on one of
     /// the store's own threads, which cannot join itself, it only signals the threads to stop.
     fn shut_down(&self, clean: bool) {
-        self.strict.shut_down(clean);
+        self.strict_store.shut_down(clean);
         let Some(threads) = self.threads().take() else {
             return;
         };
@@ -542,7 +549,7 @@ impl Store for SqliteStore {
         let (partition, key, projection) = match request {
             StoreRequest::Strict(StrictStoreRequest::Read { group, key, request_id }) => {
                 let item = (*group, key);
-                return self.strict.get()?.inline_readers.read_strict(item, *request_id);
+                return self.strict_store.get()?.inline_readers.read_strict(item, *request_id);
             }
             StoreRequest::Read { partition, key } => (*partition, key, RowProjection::Full),
             StoreRequest::ReadStateHash { partition, key } => {
@@ -559,12 +566,12 @@ impl Store for SqliteStore {
     }
 
     fn large_row_bytes(&self, key: &ItemKey) -> u64 {
-        let strict_row_bytes = self.strict.get().map(|store| store.large_row_bytes(key));
+        let strict_row_bytes = self.strict_store.get().map(|store| store.large_row_bytes(key));
         self.shared.large_rows.large_row_bytes(key).max(strict_row_bytes.unwrap_or_default())
     }
 
     fn largest_row_bytes(&self, table: TableId) -> u64 {
-        let strict_row_bytes = self.strict.get().map(|store| store.largest_row_bytes(table));
+        let strict_row_bytes = self.strict_store.get().map(|store| store.largest_row_bytes(table));
         self.shared.large_rows.max_large_row_bytes(table).max(strict_row_bytes.unwrap_or_default())
     }
 
@@ -580,12 +587,12 @@ impl Store for SqliteStore {
 
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let (responder, receiver) = mpsc::sync_channel(1);
-        self.enqueue_read(ReadQuery::Meta { name: name.to_owned(), responder });
+        self.enqueue_read(ReadQuery::Meta { request_id: name.to_owned(), responder });
         receiver.recv().unwrap_or_else(|_| Err(closed_error()))
     }
 
     fn load_strict_state(&self) -> Result<StoredNode, StoreError> {
-        self.strict.stored_node()
+        self.strict_store.stored_node()
     }
 
     fn stats(&self) -> StoreStats {

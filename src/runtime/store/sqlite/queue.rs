@@ -18,7 +18,7 @@ pub struct Queue<T> {
 
 struct QueueState<T> {
     items: VecDeque<(T, usize)>,
-    bytes: usize,
+    queued_bytes: usize,
     /// Number of blocked consumers. If it is zero, a push skips the wake-up system call.
     waiting_consumers: usize,
     is_closed: bool,
@@ -36,7 +36,7 @@ impl<T> Queue<T> {
         Queue {
             inner: Mutex::new(QueueState {
                 items: VecDeque::new(),
-                bytes: 0,
+                queued_bytes: 0,
                 waiting_consumers: 0,
                 is_closed: false,
             }),
@@ -46,22 +46,22 @@ impl<T> Queue<T> {
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, QueueState<T>> {
+    fn lock_state(&self) -> MutexGuard<'_, QueueState<T>> {
         self.inner.lock().expect("no code panics under this lock")
     }
 
     /// Enqueues an item whose approximate size is `bytes`. Fails if the queue is full or closed.
     pub fn push(&self, item: T, bytes: usize) -> Result<(), PushError<T>> {
-        let mut inner = self.inner();
+        let mut inner = self.lock_state();
         if inner.is_closed {
             return Err(PushError::Closed(item));
         }
         let exceeds_item_limit = inner.items.len() >= self.max_items;
-        let exceeds_byte_limit = inner.bytes.saturating_add(bytes) > self.max_bytes;
+        let exceeds_byte_limit = inner.queued_bytes.saturating_add(bytes) > self.max_bytes;
         if exceeds_item_limit || (exceeds_byte_limit && !inner.items.is_empty()) {
             return Err(PushError::Full(item));
         }
-        inner.bytes += bytes;
+        inner.queued_bytes += bytes;
         inner.items.push_back((item, bytes));
         let has_waiters = inner.waiting_consumers > 0;
         drop(inner);
@@ -74,7 +74,7 @@ impl<T> Queue<T> {
     /// Blocks until the queue is non-empty, then appends up to `max_count` items to `batch`.
     /// Returns false if the queue is closed and empty.
     pub fn pop_batch(&self, max_count: usize, batch: &mut VecDeque<T>) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.lock_state();
         while inner.items.is_empty() {
             if inner.is_closed {
                 return false;
@@ -89,7 +89,7 @@ impl<T> Queue<T> {
             bytes += size;
             item
         }));
-        inner.bytes -= bytes;
+        inner.queued_bytes -= bytes;
         true
     }
 
@@ -101,7 +101,7 @@ impl<T> Queue<T> {
         max_count: usize,
         batch: &mut VecDeque<T>,
     ) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.lock_state();
         if inner.items.is_empty() && !inner.is_closed {
             inner.waiting_consumers += 1;
             let wait_result = self.not_empty.wait_timeout(inner, timeout);
@@ -115,20 +115,20 @@ impl<T> Queue<T> {
 
     /// Returns the number of queued items.
     pub fn len(&self) -> usize {
-        self.inner().items.len()
+        self.lock_state().items.len()
     }
 
     /// Rejects further pushes. Items that are already queued are still delivered.
     pub fn close(&self) {
-        self.inner().is_closed = true;
+        self.lock_state().is_closed = true;
         self.not_empty.notify_all();
     }
 
     /// Closes the queue and returns the queued items. Used when the consumer thread has failed.
     pub fn close_and_drain(&self) -> VecDeque<(T, usize)> {
-        let mut inner = self.inner();
+        let mut inner = self.lock_state();
         inner.is_closed = true;
-        inner.bytes = 0;
+        inner.queued_bytes = 0;
         std::mem::take(&mut inner.items)
     }
 }

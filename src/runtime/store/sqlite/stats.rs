@@ -13,11 +13,15 @@ impl SqliteStore {
         let mut stats = StoreStats {
             write_queue_depth: self.write_queues.iter().map(|queue| queue.len() as u64).sum(),
             read_queue_depth: (self.read_queue.len() + self.bulk_read_queue.len()) as u64,
-            commits: shared.commits.load(Ordering::Relaxed),
-            changes: shared.committed_changes.load(Ordering::Relaxed),
-            corrupt_rows: shared.corrupt_rows.load(Ordering::Relaxed),
+            commits: shared.commit_count.load(Ordering::Relaxed),
+            committed_writes: shared.committed_changes.load(Ordering::Relaxed),
+            corrupt_rows: shared.corrupt_row_count.load(Ordering::Relaxed),
             unindexed_rows: shared.unindexed_rows.iter().map(|rows| rows.count() as u64).sum(),
-            reusable_bytes: shared.free_bytes.iter().map(|free| free.load(Ordering::Relaxed)).sum(),
+            reusable_bytes: shared
+                .free_bytes
+                .iter()
+                .map(|free_bytes| free_bytes.load(Ordering::Relaxed))
+                .sum(),
             wal_bytes: (0..shared.file_count)
                 .map(|file_index| file::wal_path(&self.data_dir, file_index))
                 // Count a missing WAL file as 0 bytes: the WAL files are removed when the store is
@@ -30,15 +34,17 @@ impl SqliteStore {
                 .sum(),
             ..StoreStats::default()
         };
-        shared.commit_times.export(&mut stats);
-        if let Ok(disk) = rustix::fs::statvfs(&self.data_dir) {
-            stats.disk_free_bytes = disk.f_bavail * disk.f_frsize;
-            stats.disk_size_bytes = disk.f_blocks * disk.f_frsize;
+        shared.commit_latencies.export(&mut stats);
+        if let Ok(disk_stats) = rustix::fs::statvfs(&self.data_dir) {
+            stats.disk_free_bytes = disk_stats.f_bavail * disk_stats.f_frsize;
+            stats.disk_size_bytes = disk_stats.f_blocks * disk_stats.f_frsize;
         }
-        for (bucket, count) in stats.batch_size_histogram.iter_mut().zip(&shared.batch_sizes) {
+        for (bucket, count) in
+            stats.batch_size_histogram.iter_mut().zip(&shared.batch_size_histogram)
+        {
             *bucket = count.load(Ordering::Relaxed);
         }
-        if let Some(strict_store) = self.strict.get() {
+        if let Some(strict_store) = self.strict_store.get() {
             add_stats(&mut stats, &strict_store.collect_stats());
         }
         stats
@@ -51,7 +57,7 @@ fn add_stats(stats: &mut StoreStats, other: &StoreStats) {
         write_queue_depth,
         read_queue_depth,
         commits,
-        changes,
+        committed_writes,
         batch_size_histogram,
         commit_latency_histogram,
         total_commit_us,
@@ -66,14 +72,16 @@ fn add_stats(stats: &mut StoreStats, other: &StoreStats) {
     *write_queue_depth += other.write_queue_depth;
     *read_queue_depth += other.read_queue_depth;
     *commits += other.commits;
-    *changes += other.changes;
+    *committed_writes += other.committed_writes;
     *total_commit_us += other.total_commit_us;
     *file_bytes += other.file_bytes;
     *reusable_bytes += other.reusable_bytes;
     *corrupt_rows += other.corrupt_rows;
     *unindexed_rows += other.unindexed_rows;
     *wal_bytes += other.wal_bytes;
-    let sizes = batch_size_histogram.iter_mut().zip(&other.batch_size_histogram);
-    let times = commit_latency_histogram.iter_mut().zip(&other.commit_latency_histogram);
-    sizes.chain(times).for_each(|(count, other_count)| *count += other_count);
+    let batch_size_buckets = batch_size_histogram.iter_mut().zip(&other.batch_size_histogram);
+    let latency_buckets = commit_latency_histogram.iter_mut().zip(&other.commit_latency_histogram);
+    batch_size_buckets
+        .chain(latency_buckets)
+        .for_each(|(count, other_count)| *count += other_count);
 }

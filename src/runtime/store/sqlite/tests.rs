@@ -20,11 +20,11 @@ mod key_index;
 mod strict;
 mod wal_writes;
 
-fn dir() -> TempDir {
+fn new_temp_dir() -> TempDir {
     TempDir::new().expect("a directory")
 }
 
-fn options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> StoreOptions {
+fn store_options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> StoreOptions {
     StoreOptions {
         file_count: Some(file_count),
         // Allow only three unindexed rows, so that nearly every write makes the store add rows to
@@ -34,8 +34,8 @@ fn options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> StoreOptions 
     }
 }
 
-fn open(dir: &TempDir, file_count: u32) -> Arc<SqliteStore> {
-    SqliteStore::open(options(dir.path(), file_count, 7)).expect("opens")
+fn open_store(dir: &TempDir, file_count: u32) -> Arc<SqliteStore> {
+    SqliteStore::open(store_options(dir.path(), file_count, 7)).expect("opens")
 }
 
 /// Opens a separate connection to a database file, as an external tool would.
@@ -54,25 +54,26 @@ fn external_connection_at(dir: &Path, file: u32) -> Connection {
 impl SqliteStore {
     /// Returns the nested store for strict tables. Panics if there is none.
     pub fn strict_store(&self) -> &SqliteStore {
-        self.strict.wait_until_created().expect("the strict store exists")
+        self.strict_store.wait_until_created().expect("the strict store exists")
     }
 
     /// Flips one bit in the middle of a stored row.
     pub fn flip_row_bit(&self, partition: Partition, key: &ItemKey) {
         let file = file_for_partition(partition, self.write_queues.len());
         let connection = external_connection_at(&self.data_dir, file);
-        let item = (partition.0, key.as_bytes());
-        let select = "SELECT row FROM items WHERE partition = ?1 AND key = ?2";
-        let mut bytes: Vec<u8> =
-            connection.query_row(select, item, |row| row.get(0)).expect("the row is there");
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        let update = "UPDATE items SET row = ?3 WHERE partition = ?1 AND key = ?2";
-        let updated_row_count = connection.execute(update, (item.0, item.1, bytes));
+        let key_params = (partition.0, key.as_bytes());
+        let select_sql = "SELECT row FROM items WHERE partition = ?1 AND key = ?2";
+        let mut bytes: Vec<u8> = connection
+            .query_row(select_sql, key_params, |row| row.get(0))
+            .expect("the row is there");
+        let middle_offset = bytes.len() / 2;
+        bytes[middle_offset] ^= 1;
+        let update_sql = "UPDATE items SET row = ?3 WHERE partition = ?1 AND key = ?2";
+        let updated_row_count = connection.execute(update_sql, (key_params.0, key_params.1, bytes));
         assert_eq!(updated_row_count, Ok(1));
         // Invalidate the cached hash and the open snapshots, so that the next read sees the
         // corruption.
-        self.shared.state_hashes.set(partition, key, None);
+        self.shared.state_hash_cache.set(partition, key, None);
         self.inline_readers.suspend_snapshot_reuse(file);
         self.inline_readers.advance_epoch(file);
     }
@@ -89,7 +90,8 @@ fn submit_async(
     receiver
 }
 
-/// Takes the write lock of file 0, which blocks its writer until the connection is dropped.
+/// Takes the SQLite write lock of the first database file, which blocks that file's writer thread
+/// until the returned connection is dropped.
 fn acquire_write_lock(dir: &TempDir) -> Connection {
     let connection = external_connection(dir, 0);
     connection.execute_batch("BEGIN IMMEDIATE").expect("locks");
@@ -106,8 +108,8 @@ fn wait_until_dequeued(store: &SqliteStore) {
 
 #[test]
 fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     put(&*store, 0, "a", "one");
     put(&*store, 0, "b", "two");
     store.flip_row_bit(Partition(0), &key("a"));
@@ -116,13 +118,13 @@ fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
     assert!(matches!(store.scan(Partition(0)), Err(StoreError::Corrupt(_))));
     // A write to the corrupt row fails without failing the other writes in its batch.
     let write_lock = acquire_write_lock(&dir);
-    let first = submit_async(&store, update(0, "c", blind_write("three", 1), vec![]));
+    let first_reply = submit_async(&store, update(0, "c", blind_write("three", 1), vec![]));
     wait_until_dequeued(&store);
     let corrupt_row_reply =
         submit_async(&store, update(0, "a", blind_write("x", 1), vec![NodeId(2)]));
     let intact_row_reply = submit_async(&store, update(0, "b", blind_write("four", 1), vec![]));
     drop(write_lock);
-    assert!(first.recv().expect("a reply").is_ok());
+    assert!(first_reply.recv().expect("a reply").is_ok());
     let rejected_result = corrupt_row_reply.recv().expect("a reply");
     assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))));
     assert!(intact_row_reply.recv().expect("a reply").is_ok());
@@ -133,27 +135,27 @@ fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
 
 #[test]
 fn sqlite_error_fails_only_the_affected_write() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     // Simulate a corrupt page with a trigger that fails the insert and leaves the transaction
     // partly applied.
-    let name = key("bad");
-    let name = name.as_bytes().iter().map(|byte| format!("{byte:02x}"));
+    let failing_key = key("bad");
+    let failing_key = failing_key.as_bytes().iter().map(|byte| format!("{byte:02x}"));
     let trigger_sql = format!(
         "CREATE TRIGGER spoil AFTER INSERT ON items WHEN NEW.key = x'{}'
          BEGIN SELECT RAISE(FAIL, 'spoiled'); END",
-        name.collect::<String>()
+        failing_key.collect::<String>()
     );
     external_connection(&dir, 0).execute_batch(&trigger_sql).expect("create trigger");
     let write_lock = acquire_write_lock(&dir);
-    let first = submit_async(&store, update(0, "a", blind_write("1", 1), vec![]));
+    let first_write = submit_async(&store, update(0, "a", blind_write("1", 1), vec![]));
     wait_until_dequeued(&store);
     let target = NodeId(2);
     let earlier_write = submit_async(&store, update(0, "a", blind_write("2", 1), vec![]));
     let failing_write = submit_async(&store, update(0, "bad", blind_write("x", 1), vec![target]));
     let later_write = submit_async(&store, update(0, "b", blind_write("3", 1), vec![target]));
     drop(write_lock);
-    for successful_write in [first, earlier_write, later_write] {
+    for successful_write in [first_write, earlier_write, later_write] {
         assert!(successful_write.recv().expect("a reply").is_ok());
     }
     let rejected_result = failing_write.recv().expect("a reply");
@@ -167,11 +169,11 @@ fn sqlite_error_fails_only_the_affected_write() {
 
 #[test]
 fn hints_are_listed_round_robin_across_files() {
-    let dir = dir();
-    let store = open(&dir, 3);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 3);
     let target = NodeId(2);
     for number in 0..12u32 {
-        // Put most of the items in file 0.
+        // Choose partitions so that most items land in the first database file.
         let partition = if number.is_multiple_of(4) { number / 4 % 3 } else { 0 };
         let name = format!("item {number}");
         execute(&*store, update(partition, &name, blind_write("x", 1), vec![target]))
@@ -211,35 +213,35 @@ fn hints_are_listed_round_robin_across_files() {
 
 #[test]
 fn full_write_queue_rejects_immediately() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store =
-        SqliteStore::open(StoreOptions { max_queued_changes: 2, ..options(dir.path(), 1, 7) })
+        SqliteStore::open(StoreOptions { max_queued_writes: 2, ..store_options(dir.path(), 1, 7) })
             .expect("opens");
     let write_lock = acquire_write_lock(&dir);
-    let first = submit_async(&store, update(0, "a", blind_write("1", 1), vec![]));
+    let first_write = submit_async(&store, update(0, "a", blind_write("1", 1), vec![]));
     wait_until_dequeued(&store);
-    let second = submit_async(&store, update(0, "a", blind_write("2", 1), vec![]));
-    let third = submit_async(&store, update(0, "a", blind_write("3", 1), vec![]));
-    let fourth = execute(&*store, update(0, "a", blind_write("4", 1), vec![]));
-    assert_eq!(fourth, Err(StoreError::Overloaded));
+    let second_write = submit_async(&store, update(0, "a", blind_write("2", 1), vec![]));
+    let third_write = submit_async(&store, update(0, "a", blind_write("3", 1), vec![]));
+    let fourth_result = execute(&*store, update(0, "a", blind_write("4", 1), vec![]));
+    assert_eq!(fourth_result, Err(StoreError::Overloaded));
     assert_eq!(store.stats().write_queue_depth, 2);
     assert_eq!(read(&*store, 0, "a"), Ok(None), "reads still work");
     drop(write_lock);
-    for pending in [first, second, third] {
-        assert!(pending.recv().expect("a reply").is_ok());
+    for pending_write in [first_write, second_write, third_write] {
+        assert!(pending_write.recv().expect("a reply").is_ok());
     }
     assert_eq!(values(&*store, 0, "a"), ["1", "2", "3"]);
     let stats = store.stats();
-    assert_eq!((stats.commits, stats.changes), (2, 3));
+    assert_eq!((stats.commits, stats.committed_writes), (2, 3));
     assert_eq!(stats.batch_size_histogram[..3], [1, 1, 0], "batches of one and two");
 }
 
 #[test]
 fn full_disk_rejects_writes_and_serves_reads() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = SqliteStore::open(StoreOptions {
         max_file_bytes: Some(256 * 1024),
-        ..options(dir.path(), 1, 7)
+        ..store_options(dir.path(), 1, 7)
     })
     .expect("opens");
     let value = "x".repeat(8 * 1024);
@@ -255,22 +257,22 @@ fn full_disk_rejects_writes_and_serves_reads() {
     // The rejected write stored no hint, and the same write succeeds once disk space is freed.
     let listed_hints = list_hints(&*store, NodeId(2), 999);
     assert!(listed_hints.iter().all(|hint| hint.row.is_some()));
-    let all = listed_hints
+    let all_hints = listed_hints
         .into_iter()
         .map(|hint| {
             let row = hint.row.expect("was asserted");
             (hint.id, hint.partition, hint.key, Some(row.set.hash()))
         })
         .collect();
-    let dropped = execute(&*store, StoreRequest::DropHints { hints: all });
-    assert!(matches!(dropped, Ok(StoreReply::RowsDeleted(_))));
+    let drop_result = execute(&*store, StoreRequest::DropHints { hints: all_hints });
+    assert!(matches!(drop_result, Ok(StoreReply::RowsDeleted(_))));
     assert!(matches!(put(&*store, 0, &name, &value), MutationOutcome::Written(_)));
 }
 
 #[test]
 fn data_survives_clean_shutdown() {
-    let dir = dir();
-    let store = open(&dir, 3);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 3);
     for number in 0..20u32 {
         put(&*store, number, &format!("item {number}"), "one");
     }
@@ -302,10 +304,10 @@ fn data_survives_clean_shutdown() {
 fn unclean_shutdown_without_fsync_renews_incarnation() {
     let incarnation_after_reopen =
         |initial_durability: Durability, clean_shutdown: bool, reopen_durability: Durability| {
-            let dir = dir();
+            let dir = new_temp_dir();
             let options_with = |durability, fresh_incarnation| StoreOptions {
                 durability,
-                ..options(dir.path(), 2, fresh_incarnation)
+                ..store_options(dir.path(), 2, fresh_incarnation)
             };
             let store = SqliteStore::open(options_with(initial_durability, 7)).expect("opens");
             put(&*store, 1, "a", "one");
@@ -327,10 +329,10 @@ fn unclean_shutdown_without_fsync_renews_incarnation() {
 }
 
 /// Copies the store's files, including the WALs, as a crash would leave them.
-fn crash_image(from: &TempDir) -> TempDir {
-    let to = dir();
-    copy_files(from.path(), to.path());
-    to
+fn crash_image(source_dir: &TempDir) -> TempDir {
+    let image_dir = new_temp_dir();
+    copy_files(source_dir.path(), image_dir.path());
+    image_dir
 }
 
 /// Copies the files of one directory, except for subdirectories and WAL indexes.
@@ -347,8 +349,8 @@ fn copy_files(from: &Path, to: &Path) {
 
 #[test]
 fn acknowledged_writes_survive_crash() {
-    let dir = dir();
-    let store = open(&dir, 2);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 2);
     // Write enough data to trigger WAL checkpoints.
     let value = "x".repeat(128 * 1024);
     let (sender, receiver) = mpsc::channel();
@@ -377,9 +379,10 @@ fn acknowledged_writes_survive_crash() {
             connection.execute_batch("BEGIN IMMEDIATE").expect("locks");
         }
         last_acked_item = receiver.try_iter().last().unwrap_or(last_acked_item);
-        let image = crash_image(&dir);
+        let crash_image_dir = crash_image(&dir);
         drop(write_lock);
-        let recovered_store = SqliteStore::open(options(image.path(), 2, 8)).expect("opens");
+        let recovered_store =
+            SqliteStore::open(store_options(crash_image_dir.path(), 2, 8)).expect("opens");
         assert_eq!(recovered_store.incarnation(), 7);
         for number in 0..=last_acked_item {
             let name = format!("item {number}");
@@ -394,35 +397,35 @@ fn acknowledged_writes_survive_crash() {
 
 #[test]
 fn data_directory_is_locked_exclusively() {
-    let dir = dir();
-    let store = open(&dir, 1);
-    let second = SqliteStore::open(options(dir.path(), 1, 7));
-    assert!(matches!(second, Err(OpenError::InUse { .. })));
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
+    let second_open_result = SqliteStore::open(store_options(dir.path(), 1, 7));
+    assert!(matches!(second_open_result, Err(OpenError::InUse { .. })));
     store.close();
-    assert!(SqliteStore::open(options(dir.path(), 1, 7)).is_ok());
+    assert!(SqliteStore::open(store_options(dir.path(), 1, 7)).is_ok());
     // Dropping a store without closing it also releases the directory lock.
-    assert!(SqliteStore::open(options(dir.path(), 1, 7)).is_ok());
+    assert!(SqliteStore::open(store_options(dir.path(), 1, 7)).is_ok());
 }
 
 #[test]
 fn open_rejects_missing_mismatched_and_newer_files() {
     let open_error = |inject_fault: &dyn Fn(&TempDir)| {
-        let dir = dir();
-        let store = open(&dir, 2);
+        let dir = new_temp_dir();
+        let store = open_store(&dir, 2);
         put(&*store, 1, "a", "one");
         store.close();
         drop(store);
         inject_fault(&dir);
-        SqliteStore::open(options(dir.path(), 2, 8)).err()
+        SqliteStore::open(store_options(dir.path(), 2, 8)).err()
     };
     let file = |dir: &TempDir, file| file::path(dir.path(), file);
-    for number in 0..2 {
+    for file_index in 0..2 {
         let missing_file_error = open_error(&|dir| {
-            std::fs::remove_file(file(dir, number)).expect("removes");
+            std::fs::remove_file(file(dir, file_index)).expect("removes");
         });
         assert!(matches!(missing_file_error, Some(OpenError::MissingFile { .. })));
         let newer_schema_error = open_error(&|dir| {
-            let connection = external_connection(dir, number);
+            let connection = external_connection(dir, file_index);
             connection.execute_batch("PRAGMA user_version = 5").expect("sets");
         });
         assert!(
@@ -431,8 +434,8 @@ fn open_rejects_missing_mismatched_and_newer_files() {
         );
     }
     let wrong_store_error = open_error(&|dir| {
-        let other = dir_with_store();
-        std::fs::copy(file(&other, 1), file(dir, 1)).expect("copies");
+        let other_store_dir = dir_with_store();
+        std::fs::copy(file(&other_store_dir, 1), file(dir, 1)).expect("copies");
     });
     assert!(matches!(wrong_store_error, Some(OpenError::WrongStore { .. })));
     let foreign_database_error = open_error(&|dir| {
@@ -441,40 +444,40 @@ fn open_rejects_missing_mismatched_and_newer_files() {
         connection.execute_batch("CREATE TABLE t(a)").expect("makes");
     });
     assert!(matches!(foreign_database_error, Some(OpenError::NotKinfoldDatabase { .. })));
-    let dir = dir();
-    let zero_files = SqliteStore::open(options(dir.path(), 0, 7));
-    assert!(matches!(zero_files, Err(OpenError::InvalidFileCount(0))));
+    let dir = new_temp_dir();
+    let zero_files_result = SqliteStore::open(store_options(dir.path(), 0, 7));
+    assert!(matches!(zero_files_result, Err(OpenError::InvalidFileCount(0))));
 }
 
 fn dir_with_store() -> TempDir {
-    let dir = dir();
-    let store = SqliteStore::open(options(dir.path(), 2, 1234)).expect("opens");
+    let dir = new_temp_dir();
+    let store = SqliteStore::open(store_options(dir.path(), 2, 1234)).expect("opens");
     store.close();
     dir
 }
 
 #[test]
 fn interrupted_store_creation_is_completed() {
-    let dir = dir();
-    let store = open(&dir, 3);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 3);
     store.close();
     drop(store);
     std::fs::remove_file(file::path(dir.path(), 2)).expect("removes");
     file::set_property(&external_connection(&dir, 0), "state", 0).expect("sets");
-    let store = open(&dir, 3);
+    let store = open_store(&dir, 3);
     put(&*store, 2, "a", "one");
     assert_eq!(values(&*store, 2, "a"), ["one"]);
 }
 
 #[test]
 fn commit_failure_makes_file_read_only_and_invokes_callback() {
-    let dir = dir();
-    let (failure_sender, failures) = mpsc::channel();
+    let dir = new_temp_dir();
+    let (failure_sender, failure_receiver) = mpsc::channel();
     let store = SqliteStore::open(StoreOptions {
         on_failed_commit: Some(Arc::new(move |error| {
             failure_sender.send(error.clone()).expect("the test waits");
         })),
-        ..options(dir.path(), 1, 7)
+        ..store_options(dir.path(), 1, 7)
     })
     .expect("opens");
     put(&*store, 0, "a", "one");
@@ -493,7 +496,7 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
     let queue = Arc::new(Queue::new(9, usize::MAX));
     for name in ["b", "c"] {
         let sender = sender.clone();
-        let change = WriteOp::Update {
+        let write_op = WriteOp::Update {
             partition: Partition(0),
             key: key(name),
             mutation: blind_write("x", 1),
@@ -501,24 +504,24 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
         };
         let on_reply = move |reply| sender.send(reply).expect("the test waits");
         let responder = Responder(Some(Box::new(on_reply)));
-        let request = WriterRequest::Write(change);
+        let request = WriterRequest::Write(write_op);
         assert!(queue.push(WriterJob { request, responder }, 0).is_ok());
     }
     queue.close();
     let open_result = Checkpointer::open(dir.path(), 1, Box::new(|_| {}));
     let checkpoints = open_result.expect("opens").1.pop();
     let ctx = WriterContext {
-        file: 0,
+        file_index: 0,
         durability: Durability::Commit,
         queue,
         next_row_id: 1,
         last_change_sequence: 0,
         shared: store.shared.clone(),
         inline_readers: store.inline_readers.clone(),
-        checkpoints: checkpoints.expect("one handle per file"),
+        checkpoint_handle: checkpoints.expect("one handle per file"),
     };
     assert!(!Writer::new(ctx, &connection).run(), "the writer reports a fatal error");
-    assert!(matches!(failures.try_recv(), Ok(StoreError::Io(_))));
+    assert!(matches!(failure_receiver.try_recv(), Ok(StoreError::Io(_))));
     for _ in 0..2 {
         let reply = receiver.recv().expect("a reply");
         assert!(matches!(reply, Err(StoreError::Io(_))), "{reply:?}");
@@ -528,8 +531,8 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
 
 #[test]
 fn store_can_be_dropped_on_its_own_thread() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     let write_lock = acquire_write_lock(&dir);
     let (sender, receiver) = mpsc::channel();
     let last_reference = store.clone();

@@ -50,8 +50,8 @@ const OVERSHOOT_DIVISOR: usize = 256;
 /// keys share index pages.
 const MIN_PARTITION_BATCH_ROWS: usize = 512;
 
-/// How many times the indexing watermark (the row id below which all rows are indexed) is persisted
-/// while `max_rows` rows are indexed. More updates shorten crash recovery.
+/// Number of times to persist indexing progress per `max_rows` rows added to the on-disk key index.
+/// Persisting more often shortens crash recovery.
 const WATERMARK_UPDATES_PER_CYCLE: usize = 4;
 
 /// Limit on the number of rows that are not in the on-disk key index yet.
@@ -65,7 +65,8 @@ impl UnindexedLimits {
         (self.max_rows / OVERSHOOT_DIVISOR).max(1)
     }
 
-    /// Returns the number of rows to index between updates of the persisted watermark.
+    /// Returns how many rows to add to the on-disk key index before persisting the indexing
+    /// progress again.
     pub fn rows_per_watermark_update(self) -> usize {
         (self.max_rows / WATERMARK_UPDATES_PER_CYCLE).max(1)
     }
@@ -76,27 +77,27 @@ impl UnindexedLimits {
 pub struct UnindexedRow {
     pub partition: Partition,
     pub key: ItemKey,
-    pub id: i64,
+    pub row_id: i64,
     /// The row's size when it was inserted.
-    pub bytes: u32,
+    pub size_bytes: u32,
 }
 
 #[derive(Clone, Copy)]
 struct RowPointer {
-    id: i64,
-    bytes: u32,
+    row_id: i64,
+    size_bytes: u32,
 }
 
 /// The partition and key after which deferred indexing resumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IndexingCursor {
     partition: Partition,
-    after: Option<ItemKey>,
+    after_key: Option<ItemKey>,
 }
 
 impl Default for IndexingCursor {
     fn default() -> Self {
-        IndexingCursor { partition: Partition(0), after: None }
+        IndexingCursor { partition: Partition(0), after_key: None }
     }
 }
 
@@ -118,8 +119,8 @@ fn rows_in_range<'a>(
 #[derive(Default)]
 struct UnindexedMap {
     by_partition: BTreeMap<Partition, PartitionRows>,
-    count: usize,
-    bytes: usize,
+    row_count: usize,
+    total_bytes: usize,
 }
 
 impl UnindexedMap {
@@ -128,8 +129,8 @@ impl UnindexedMap {
             return;
         };
         if let Some(pointer) = rows.remove(key) {
-            self.count -= 1;
-            self.bytes -= pointer.bytes as usize;
+            self.row_count -= 1;
+            self.total_bytes -= pointer.size_bytes as usize;
         }
         if rows.is_empty() {
             self.by_partition.remove(&partition);
@@ -137,13 +138,13 @@ impl UnindexedMap {
     }
 
     fn add(&mut self, entry: UnindexedRow) {
-        let pointer = RowPointer { id: entry.id, bytes: entry.bytes };
+        let pointer = RowPointer { row_id: entry.row_id, size_bytes: entry.size_bytes };
         let rows = self.by_partition.entry(entry.partition).or_default();
-        self.count += 1;
-        self.bytes += entry.bytes as usize;
+        self.row_count += 1;
+        self.total_bytes += entry.size_bytes as usize;
         if let Some(replaced_row) = rows.insert(entry.key, pointer) {
-            self.count -= 1;
-            self.bytes -= replaced_row.bytes as usize;
+            self.row_count -= 1;
+            self.total_bytes -= replaced_row.size_bytes as usize;
         }
     }
 }
@@ -159,7 +160,7 @@ pub struct UnindexedRows {
     eviction_count: AtomicU64,
     /// Bloom filter of the on-disk key index. An item key is added to the filter before the key is
     /// evicted from `rows`.
-    filter: RwLock<BloomFilter>,
+    bloom_filter: RwLock<BloomFilter>,
 }
 
 impl UnindexedRows {
@@ -169,19 +170,19 @@ impl UnindexedRows {
             limits,
             rows: RwLock::default(),
             eviction_count: AtomicU64::new(0),
-            filter: RwLock::default(),
+            bloom_filter: RwLock::default(),
         }
     }
 
     /// Locks the key index's Bloom filter for modification by the writer thread.
-    pub fn filter(&self) -> RwLockWriteGuard<'_, BloomFilter> {
-        self.filter.write().unwrap_or_else(PoisonError::into_inner)
+    pub fn lock_bloom_filter(&self) -> RwLockWriteGuard<'_, BloomFilter> {
+        self.bloom_filter.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns true if the Bloom filter proves that the key is not in the on-disk index. Check
     /// [`UnindexedRows::row_id`] first. Returns false instead of blocking if the filter is locked.
     pub fn is_absent_from_index(&self, partition: Partition, key: &ItemKey) -> bool {
-        let filter = self.filter.try_read();
+        let filter = self.bloom_filter.try_read();
         filter.is_ok_and(|filter| filter.excludes(partition, key.as_bytes()))
     }
 
@@ -200,15 +201,15 @@ impl UnindexedRows {
 
     /// Returns the number of unindexed rows.
     pub fn count(&self) -> usize {
-        self.read().count
+        self.read().row_count
     }
 
-    /// Returns the key's row id, or `None` unless the row is unindexed. The caller must open or
-    /// validate its snapshot after this call.
+    /// Returns the item's row id if the row is waiting to be added to the on-disk key index, and
+    /// `None` otherwise. The caller must open or validate its read snapshot after this call.
     pub fn row_id(&self, partition: Partition, key: &ItemKey) -> Option<i64> {
         let rows = self.read();
         let pointer = rows.by_partition.get(&partition)?.get(key)?;
-        Some(pointer.id)
+        Some(pointer.row_id)
     }
 
     /// Returns the keys and ids of up to `limit` unindexed rows in `range`, in ascending or
@@ -224,7 +225,7 @@ impl UnindexedRows {
         let Some(rows) = rows.by_partition.get(&partition) else {
             return Vec::new();
         };
-        let rows = rows_in_range(rows, range).map(|(key, pointer)| (key.clone(), pointer.id));
+        let rows = rows_in_range(rows, range).map(|(key, pointer)| (key.clone(), pointer.row_id));
         if reverse { rows.rev().take(limit).collect() } else { rows.take(limit).collect() }
     }
 
@@ -243,15 +244,17 @@ impl UnindexedRows {
     ) -> Option<(Vec<UnindexedRow>, IndexingCursor)> {
         let rows = self.read();
         let max_rows = self.limits.max_rows;
-        let (excess_rows, excess_bytes) =
-            (rows.count.saturating_sub(max_rows), rows.bytes.saturating_sub(MAX_UNINDEXED_BYTES));
+        let (excess_rows, excess_bytes) = (
+            rows.row_count.saturating_sub(max_rows),
+            rows.total_bytes.saturating_sub(MAX_UNINDEXED_BYTES),
+        );
         if excess_rows < self.limits.min_excess_rows()
             && excess_bytes <= MAX_UNINDEXED_BYTES / OVERSHOOT_DIVISOR
         {
             return None;
         }
         // Convert the excess bytes to a row count using the average row size.
-        let average_bytes = rows.bytes.div_ceil(rows.count).max(1);
+        let average_bytes = rows.total_bytes.div_ceil(rows.row_count).max(1);
         let target_count = excess_rows.max(excess_bytes.div_ceil(average_bytes));
         let mut entries = Vec::new();
         let mut next_cursor = cursor.clone();
@@ -259,7 +262,7 @@ impl UnindexedRows {
         let partitions_before_cursor = rows.by_partition.range(..cursor.partition);
         for (partition, partition_rows) in partitions_from_cursor.chain(partitions_before_cursor) {
             let partition = *partition;
-            let after = match &cursor.after {
+            let after = match &cursor.after_key {
                 Some(after) if partition == cursor.partition => Some(after),
                 _ => None,
             };
@@ -268,19 +271,19 @@ impl UnindexedRows {
             let selected_rows: Vec<(&ItemKey, RowPointer)> =
                 rows_in_range(partition_rows, &remaining_range).take(limit).collect();
             next_cursor = match selected_rows.last() {
-                Some((last, _)) if selected_rows.len() == limit => {
-                    IndexingCursor { partition, after: Some((*last).clone()) }
+                Some((last_key, _)) if selected_rows.len() == limit => {
+                    IndexingCursor { partition, after_key: Some((*last_key).clone()) }
                 }
                 _ => IndexingCursor {
                     partition: Partition(partition.0.wrapping_add(1)),
-                    after: None,
+                    after_key: None,
                 },
             };
             entries.extend(selected_rows.into_iter().map(|(key, pointer)| UnindexedRow {
                 partition,
                 key: key.clone(),
-                id: pointer.id,
-                bytes: pointer.bytes,
+                row_id: pointer.row_id,
+                size_bytes: pointer.size_bytes,
             }));
             if entries.len() >= target_count {
                 break;
@@ -292,10 +295,10 @@ impl UnindexedRows {
     /// Returns the lowest id among the unindexed rows not in `excluded`, or `None` if there are
     /// none.
     pub fn min_row_id(&self, excluded: &[UnindexedRow]) -> Option<i64> {
-        let excluded: BTreeSet<i64> = excluded.iter().map(|entry| entry.id).collect();
+        let excluded: BTreeSet<i64> = excluded.iter().map(|entry| entry.row_id).collect();
         let rows = self.read();
         let ids = rows.by_partition.values().flat_map(BTreeMap::values);
-        ids.map(|pointer| pointer.id).filter(|id| !excluded.contains(id)).min()
+        ids.map(|pointer| pointer.row_id).filter(|id| !excluded.contains(id)).min()
     }
 
     /// Adds newly inserted rows to the in-memory index.
@@ -344,43 +347,45 @@ pub enum FileCorruption {
     IntegrityCheck(String),
 }
 
-/// Recovers the unindexed rows by scanning the table from the watermark. The inner error describes
-/// corruption that makes the file unusable.
+/// Rebuilds the in-memory index of rows missing from the on-disk key index, by scanning the rows
+/// added since indexing progress was last persisted. The inner error describes corruption that
+/// makes the file unusable.
 pub fn load(
     connection: &Connection,
     limits: UnindexedLimits,
 ) -> rusqlite::Result<Result<RecoveredIndexState, FileCorruption>> {
-    let indexed_below = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
+    let indexing_watermark = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
     let max_id: Option<i64> =
         connection.query_row("SELECT max(id) FROM items", [], |row| row.get(0))?;
-    let indexed_below = indexed_below.cast_signed();
-    let next_row_id = max_id.map_or(indexed_below, |max_id| indexed_below.max(max_id + 1));
+    let indexing_watermark = indexing_watermark.cast_signed();
+    let next_row_id =
+        max_id.map_or(indexing_watermark, |max_id| indexing_watermark.max(max_id + 1));
     let unindexed_rows = UnindexedRows::new(limits);
     let mut select = connection.prepare(
         "SELECT i.id, i.partition, i.key, length(i.row), p.id
          FROM items i LEFT JOIN places p ON p.partition = i.partition AND p.key = i.key
          WHERE i.id >= ?1 ORDER BY i.id",
     )?;
-    let mut sql_rows = select.query([indexed_below])?;
+    let mut sql_rows = select.query([indexing_watermark])?;
     let mut rows = unindexed_rows.write();
     while let Some(columns) = sql_rows.next()? {
-        let id = columns.get(0)?;
+        let row_id = columns.get(0)?;
         let indexed_id: Option<i64> = columns.get(4)?;
-        // Skip rows that are already indexed. If a corrupt index points to an older row with the
-        // same item key, treat this row as unindexed, so that reads keep returning it.
-        if indexed_id.is_some_and(|indexed_id| indexed_id >= id) {
+        // Skip rows that are already indexed. A row does not count as indexed if a corrupt index
+        // points to an older row of the same item, so reads keep returning the newest row.
+        if indexed_id.is_some_and(|indexed_id| indexed_id >= row_id) {
             continue;
         }
         let partition = u32::try_from(columns.get::<_, i64>(1)?).ok().map(Partition);
         let key = ItemKey::decode(columns.get_ref(2)?.as_blob()?);
         let (Some(partition), Some(key)) = (partition, key) else {
-            return Ok(Err(FileCorruption::InvalidKey { id }));
+            return Ok(Err(FileCorruption::InvalidKey { id: row_id }));
         };
         rows.add(UnindexedRow {
             partition,
             key,
-            id,
-            bytes: u32::try_from(columns.get::<_, i64>(3)?).unwrap_or(u32::MAX),
+            row_id,
+            size_bytes: u32::try_from(columns.get::<_, i64>(3)?).unwrap_or(u32::MAX),
         });
     }
     drop(rows);
@@ -393,45 +398,49 @@ mod tests {
 
     use super::*;
 
-    fn entry(partition: u32, key_number: u32, bytes: u32) -> UnindexedRow {
+    fn unindexed_row(partition: u32, key_number: u32, size_bytes: u32) -> UnindexedRow {
         UnindexedRow {
             partition: Partition(partition),
             key: ItemKey::new(TableId(1), format!("{key_number:04}").as_bytes(), None),
-            id: i64::from(partition * 10_000 + key_number),
-            bytes,
+            row_id: i64::from(partition * 10_000 + key_number),
+            size_bytes,
         }
     }
 
-    fn items(entries: &[UnindexedRow]) -> impl Iterator<Item = (Partition, &ItemKey)> {
+    fn row_keys(entries: &[UnindexedRow]) -> impl Iterator<Item = (Partition, &ItemKey)> {
         entries.iter().map(|entry| (entry.partition, &entry.key))
     }
 
-    fn ids(entries: &[UnindexedRow]) -> Vec<i64> {
-        entries.iter().map(|entry| entry.id).collect()
+    fn row_ids(entries: &[UnindexedRow]) -> Vec<i64> {
+        entries.iter().map(|entry| entry.row_id).collect()
     }
 
     #[test]
     fn excess_rows_are_indexed_in_key_order_with_wraparound() {
         let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 3 });
-        unindexed_rows.add(vec![entry(2, 1, 9), entry(0, 5, 9), entry(0, 3, 9)]);
+        unindexed_rows.add(vec![
+            unindexed_row(2, 1, 9),
+            unindexed_row(0, 5, 9),
+            unindexed_row(0, 3, 9),
+        ]);
         assert_eq!(unindexed_rows.next_batch(&IndexingCursor::default()), None);
-        unindexed_rows.add(vec![entry(1, 7, 9), entry(2, 0, 9)]);
+        unindexed_rows.add(vec![unindexed_row(1, 7, 9), unindexed_row(2, 0, 9)]);
         // All rows of a small partition are indexed in one batch.
         let (batch, cursor) =
             unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
-        assert_eq!(ids(&batch), [3, 5]);
-        unindexed_rows.add(vec![entry(0, 4, 9)]);
+        assert_eq!(row_ids(&batch), [3, 5]);
+        unindexed_rows.add(vec![unindexed_row(0, 4, 9)]);
         let (batch, cursor) = unindexed_rows.next_batch(&cursor).expect("too many");
-        assert_eq!(ids(&batch), [10_007, 20_000, 20_001]);
-        unindexed_rows.add(vec![entry(2, 4, 9)]);
+        assert_eq!(row_ids(&batch), [10_007, 20_000, 20_001]);
+        unindexed_rows.add(vec![unindexed_row(2, 4, 9)]);
         let (wrapped_batch, _) = unindexed_rows.next_batch(&cursor).expect("too many");
-        assert_eq!(ids(&wrapped_batch), [3, 4, 5, 10_007]);
+        assert_eq!(row_ids(&wrapped_batch), [3, 4, 5, 10_007]);
         assert_eq!(unindexed_rows.min_row_id(&[]), Some(3));
         assert_eq!(unindexed_rows.min_row_id(&wrapped_batch), Some(20_000));
-        unindexed_rows.evict(items(&wrapped_batch));
+        unindexed_rows.evict(row_keys(&wrapped_batch));
         assert_eq!(unindexed_rows.next_batch(&cursor), None);
-        assert_eq!(unindexed_rows.row_id(Partition(0), &entry(0, 3, 0).key), None);
-        let row_id = unindexed_rows.row_id(Partition(2), &entry(2, 1, 0).key);
+        assert_eq!(unindexed_rows.row_id(Partition(0), &unindexed_row(0, 3, 0).key), None);
+        let row_id = unindexed_rows.row_id(Partition(2), &unindexed_row(2, 1, 0).key);
         assert_eq!(row_id, Some(20_001));
     }
 
@@ -439,7 +448,8 @@ mod tests {
     fn large_partition_is_indexed_in_batches_without_skipping_rows() {
         let row_count = 4 * MIN_PARTITION_BATCH_ROWS as u32;
         let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 0 });
-        unindexed_rows.add((0..row_count).map(|key_number| entry(3, 2 * key_number, 1)).collect());
+        unindexed_rows
+            .add((0..row_count).map(|key_number| unindexed_row(3, 2 * key_number, 1)).collect());
         let (first_batch, _) =
             unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
         assert_eq!(first_batch.len(), row_count as usize, "all excess rows are selected");
@@ -452,10 +462,10 @@ mod tests {
         for round in 0..3 {
             let (batch, next_cursor) = unindexed_rows.next_batch(&cursor).expect("too many");
             assert_eq!(batch.len(), MIN_PARTITION_BATCH_ROWS);
-            unindexed_rows.evict(items(&batch));
-            indexed_ids.extend(ids(&batch));
+            unindexed_rows.evict(row_keys(&batch));
+            indexed_ids.extend(row_ids(&batch));
             let new_rows = (0..MIN_PARTITION_BATCH_ROWS as u32)
-                .map(|key_number| entry(3, 8 * key_number + 1 + 2 * round, 1));
+                .map(|key_number| unindexed_row(3, 8 * key_number + 1 + 2 * round, 1));
             unindexed_rows.add(new_rows.collect());
             cursor = next_cursor;
         }
@@ -469,9 +479,9 @@ mod tests {
         let max_rows = 2 * OVERSHOOT_DIVISOR;
         let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows });
         unindexed_rows
-            .add((0..=max_rows as u32).map(|key_number| entry(key_number, 0, 1)).collect());
+            .add((0..=max_rows as u32).map(|key_number| unindexed_row(key_number, 0, 1)).collect());
         assert_eq!(unindexed_rows.next_batch(&IndexingCursor::default()), None);
-        unindexed_rows.add(vec![entry(max_rows as u32 + 1, 0, 1)]);
+        unindexed_rows.add(vec![unindexed_row(max_rows as u32 + 1, 0, 1)]);
         let (batch, _) = unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
         assert_eq!(batch.len(), 2);
     }
@@ -481,34 +491,35 @@ mod tests {
         let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: MAX_UNINDEXED_ROWS });
         let large_row_bytes = MAX_UNINDEXED_BYTES as u32 / 4;
         unindexed_rows
-            .add((0..4).map(|key_number| entry(key_number, 0, large_row_bytes)).collect());
+            .add((0..4).map(|key_number| unindexed_row(key_number, 0, large_row_bytes)).collect());
         assert_eq!(unindexed_rows.next_batch(&IndexingCursor::default()), None);
-        unindexed_rows.add(vec![entry(4, 0, large_row_bytes), entry(5, 0, large_row_bytes)]);
+        unindexed_rows
+            .add(vec![unindexed_row(4, 0, large_row_bytes), unindexed_row(5, 0, large_row_bytes)]);
         let (batch, cursor) =
             unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
-        assert_eq!(ids(&batch), [0, 10_000]);
-        unindexed_rows.evict(items(&batch));
+        assert_eq!(row_ids(&batch), [0, 10_000]);
+        unindexed_rows.evict(row_keys(&batch));
         assert_eq!(unindexed_rows.next_batch(&cursor), None);
     }
 
     #[test]
     fn reinserted_row_is_counted_once() {
         let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 1 });
-        unindexed_rows.add(vec![entry(0, 1, 10)]);
-        let reinserted_row = UnindexedRow { id: 77, ..entry(0, 1, 20) };
+        unindexed_rows.add(vec![unindexed_row(0, 1, 10)]);
+        let reinserted_row = UnindexedRow { row_id: 77, ..unindexed_row(0, 1, 20) };
         unindexed_rows.add(vec![reinserted_row]);
-        assert_eq!(unindexed_rows.row_id(Partition(0), &entry(0, 1, 0).key), Some(77));
+        assert_eq!(unindexed_rows.row_id(Partition(0), &unindexed_row(0, 1, 0).key), Some(77));
         let rows = unindexed_rows.read();
-        assert_eq!((rows.count, rows.bytes), (1, 20));
+        assert_eq!((rows.row_count, rows.total_bytes), (1, 20));
     }
 
     #[test]
     fn scan_returns_partition_rows_in_key_order() {
         let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 99 });
-        unindexed_rows.add([4, 1, 3, 2].map(|key_number| entry(5, key_number, 1)).into());
-        unindexed_rows.add(vec![entry(4, 9, 1), entry(6, 0, 1)]);
+        unindexed_rows.add([4, 1, 3, 2].map(|key_number| unindexed_row(5, key_number, 1)).into());
+        unindexed_rows.add(vec![unindexed_row(4, 9, 1), unindexed_row(6, 0, 1)]);
         let scan = |after: Option<u32>, reverse, limit| -> Vec<i64> {
-            let after = after.map(|key_number| entry(5, key_number, 0).key);
+            let after = after.map(|key_number| unindexed_row(5, key_number, 0).key);
             let range = KeyRange::after(after.as_ref());
             let rows = unindexed_rows.scan(Partition(5), &range, reverse, limit);
             rows.into_iter().map(|(_, id)| id - 50_000).collect()

@@ -59,7 +59,8 @@ pub fn proptest_config(cases: u32) -> ProptestConfig {
     }
 }
 
-/// Defines a property test twice: `NAME::quick`, and `NAME::full` with more cases in the full tier.
+/// Defines a property test twice: `NAME::quick` runs by default, and `NAME::full` has more cases
+/// and runs only in the full test suite.
 macro_rules! tiered_proptest {
     (quick: $quick:expr, full: $full:expr, $(#[$doc:meta])* fn $name:ident $($rest:tt)*) => {
         $(#[$doc])*
@@ -195,8 +196,8 @@ pub fn read(
 ) -> Result<Option<Row>, StoreError> {
     let request = StoreRequest::Read { partition: Partition(partition), key: key(name) };
     execute(store, request).map(|reply| match reply {
-        StoreReply::Row(row) => row.map(|(row, state)| {
-            assert_eq!(row.set.hash(), state, "a row comes with its state's hash");
+        StoreReply::Row(row) => row.map(|(row, state_hash)| {
+            assert_eq!(row.set.hash(), state_hash, "a row comes with its state's hash");
             row
         }),
         other => panic!("not the reply to a read: {other:?}"),
@@ -226,7 +227,7 @@ fn drop_hint(
 ) -> Vec<LeafChange> {
     let hints = vec![(hint.id, hint.partition, hint.key.clone(), delete_row_if_hash)];
     match execute(store, StoreRequest::DropHints { hints }) {
-        Ok(StoreReply::RowsDeleted(removed)) => removed,
+        Ok(StoreReply::RowsDeleted(leaf_changes)) => leaf_changes,
         other => panic!("unexpected reply: {other:?}"),
     }
 }
@@ -254,27 +255,29 @@ fn reads_return_written_values(store: &impl TestStore) {
     assert_eq!(values(store, 0, "a"), ["one"]);
     assert_eq!(read(store, 0, "b"), Ok(None));
     assert_eq!(read(store, 1, "a"), Ok(None), "partitions are isolated");
-    let current = read(store, 0, "a").expect("reads").expect("is there");
-    let overwrite = write_with_context(current.set.context().clone(), "two", 6);
+    let current_row = read(store, 0, "a").expect("reads").expect("is there");
+    let overwrite = write_with_context(current_row.set.context().clone(), "two", 6);
     let outcome = update_outcome(execute(store, update(0, "a", overwrite, vec![])));
     assert!(matches!(outcome, MutationOutcome::Written(_)));
     assert_eq!(values(store, 0, "a"), ["two"]);
 }
 
 fn concurrent_writes_get_unique_dots(store: &impl TestStore) {
-    const THREADS: u64 = 8;
-    const WRITES: u64 = 25;
+    const THREAD_COUNT: u64 = 8;
+    const WRITES_PER_THREAD: u64 = 25;
     let (sender, receiver) = mpsc::channel();
     std::thread::scope(|scope| {
-        for thread in 0..THREADS {
+        for thread in 0..THREAD_COUNT {
             let sender = sender.clone();
             scope.spawn(move || {
-                for number in 0..WRITES {
+                for number in 0..WRITES_PER_THREAD {
                     let sender = sender.clone();
-                    let change =
-                        blind_write(&format!("{thread}/{number}"), thread * WRITES + number);
+                    let mutation = blind_write(
+                        &format!("{thread}/{number}"),
+                        thread * WRITES_PER_THREAD + number,
+                    );
                     store.submit(
-                        update(0, "a", change, vec![]),
+                        update(0, "a", mutation, vec![]),
                         Box::new(move |reply| {
                             sender.send(update_outcome(reply)).expect("the test waits")
                         }),
@@ -292,7 +295,7 @@ fn concurrent_writes_get_unique_dots(store: &impl TestStore) {
         })
         .collect();
     let distinct_dots: BTreeSet<Dot> = dots.iter().copied().collect();
-    assert_eq!(dots.len() as u64, THREADS * WRITES);
+    assert_eq!(dots.len() as u64, THREAD_COUNT * WRITES_PER_THREAD);
     assert_eq!(distinct_dots.len(), dots.len());
     let actors: BTreeSet<Actor> = dots.iter().map(|dot| dot.actor).collect();
     assert_eq!(actors.len(), 1, "the item keeps its epoch");
@@ -339,15 +342,15 @@ fn replace_with_stale_hash_is_rejected(store: &impl TestStore) {
 }
 
 fn replica_sync_is_idempotent(store: &impl TestStore) {
-    let sync = || Mutation::Sync { set: peer_delta(1, "theirs"), max_actors: 20 };
-    let outcome = |changed| MutationOutcome::Synced { changed };
-    let first = execute(store, update(0, "a", sync(), vec![]));
-    assert_eq!(update_outcome(first), outcome(true));
-    let before = read(store, 0, "a");
+    let sync_mutation = || Mutation::Sync { set: peer_delta(1, "theirs"), max_actors: 20 };
+    let synced_outcome = |changed| MutationOutcome::Synced { changed };
+    let first_reply = execute(store, update(0, "a", sync_mutation(), vec![]));
+    assert_eq!(update_outcome(first_reply), synced_outcome(true));
+    let row_before = read(store, 0, "a");
     let target = NodeId(2);
-    let second = execute(store, update(0, "a", sync(), vec![target]));
-    assert_eq!(update_outcome(second), outcome(false));
-    assert_eq!(read(store, 0, "a"), before);
+    let second_reply = execute(store, update(0, "a", sync_mutation(), vec![target]));
+    assert_eq!(update_outcome(second_reply), synced_outcome(false));
+    assert_eq!(read(store, 0, "a"), row_before);
     assert_eq!(list_hints(store, target, 9).len(), 1, "the hint is still stored");
 }
 
@@ -386,8 +389,8 @@ fn malformed_sibling_set_is_rejected(store: &impl TestStore) {
     let set: SiblingSet = postcard::from_bytes(&bytes).expect("decodes");
     assert!(!set.is_well_formed());
     let sync = Mutation::Sync { set, max_actors: 20 };
-    let rejected = execute(store, update(0, "a", sync, vec![NodeId(2)]));
-    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+    let sync_result = execute(store, update(0, "a", sync, vec![NodeId(2)]));
+    assert!(matches!(sync_result, Err(StoreError::Corrupt(_))), "{sync_result:?}");
     assert_eq!(values(store, 0, "a"), ["one"]);
     assert_eq!(list_hints(store, NodeId(2), 9), []);
 }
@@ -407,7 +410,7 @@ fn metadata_and_incarnation_are_stored(store: &impl TestStore) {
 
 fn rows_are_ordered_by_table_and_key(store: &impl TestStore) {
     type KeyParts<'a> = (u64, &'a [u8], Option<&'a [u8]>);
-    let mut names: Vec<KeyParts<'_>> = vec![
+    let mut key_parts: Vec<KeyParts<'_>> = vec![
         (1, b"a", None),
         (1, b"a", Some(b"\0")),
         (1, b"a", Some(b"b")),
@@ -418,14 +421,14 @@ fn rows_are_ordered_by_table_and_key(store: &impl TestStore) {
         (2, b"\xff\xff", None),
         (1 << 63, b"a", None),
     ];
-    let keys = |names: &[KeyParts<'_>]| -> Vec<ItemKey> {
-        let names = names.iter();
-        names.map(|(table, pk, sk)| ItemKey::new(TableId(*table), pk, *sk)).collect()
+    let to_item_keys = |key_parts: &[KeyParts<'_>]| -> Vec<ItemKey> {
+        let key_parts = key_parts.iter();
+        key_parts.map(|(table, pk, sk)| ItemKey::new(TableId(*table), pk, *sk)).collect()
     };
-    let sorted_keys = keys(&names);
-    names.reverse();
-    names.swap(1, 5);
-    for key in keys(&names) {
+    let sorted_keys = to_item_keys(&key_parts);
+    key_parts.reverse();
+    key_parts.swap(1, 5);
+    for key in to_item_keys(&key_parts) {
         let request = StoreRequest::Update {
             partition: Partition(3),
             key,
@@ -435,9 +438,9 @@ fn rows_are_ordered_by_table_and_key(store: &impl TestStore) {
         execute(store, request).expect("writes");
     }
     put(store, 2, "elsewhere", "x");
-    let actual: Vec<ItemKey> =
+    let stored_keys: Vec<ItemKey> =
         store.partition_rows(Partition(3)).into_iter().map(|(key, _)| key).collect();
-    assert_eq!(actual, sorted_keys);
+    assert_eq!(stored_keys, sorted_keys);
 }
 
 fn closed_store_rejects_requests(store: &impl TestStore) {
@@ -445,8 +448,8 @@ fn closed_store_rejects_requests(store: &impl TestStore) {
     store.close();
     store.close();
     assert!(matches!(read(store, 0, "a"), Err(StoreError::Io(_))));
-    let rejected = execute(store, update(0, "a", blind_write("two", 1), vec![]));
-    assert!(matches!(rejected, Err(StoreError::Io(_))));
+    let write_result = execute(store, update(0, "a", blind_write("two", 1), vec![]));
+    assert!(matches!(write_result, Err(StoreError::Io(_))));
 }
 
 fn check_reentrant_submit(store: Arc<impl TestStore>) {
@@ -574,19 +577,19 @@ fn full_memory_store_rejects_writes_and_serves_reads() {
     let (store, _) = memory_store();
     put(&*store, 0, "a", "one");
     let snapshot = store.snapshot();
-    store.set_full(true);
-    let rejected = [
+    store.set_disk_full(true);
+    let write_requests = [
         update(0, "a", blind_write("two", 1), vec![NodeId(2)]),
         StoreRequest::DropHints { hints: vec![] },
         StoreRequest::PutMeta { name: "record", bytes: Bytes::new() },
     ];
-    for request in rejected {
+    for request in write_requests {
         assert_eq!(execute(&*store, request), Err(StoreError::Full));
     }
     assert_eq!(store.renew_incarnation(9), Err(StoreError::Full));
     assert_eq!(store.snapshot(), snapshot);
     assert_eq!(values(&*store, 0, "a"), ["one"]);
-    store.set_full(false);
+    store.set_disk_full(false);
     put(&*store, 0, "a", "two");
     assert_eq!(values(&*store, 0, "a"), ["one", "two"]);
 }

@@ -71,18 +71,20 @@ fn accept_upgrade<B>(
         &shared.supported_versions(),
         &handshake_request,
     )?;
-    let permit = shared.incoming_permits.clone().try_acquire_owned();
+    let permit = shared.incoming_connection_permits.clone().try_acquire_owned();
     let permit = permit.map_err(|_| HandshakeError::TooManyPeers)?;
-    let connection = request.extensions().get::<Arc<ConnectionAuth>>();
-    let auth_state =
-        shared.identity.peer_auth.auth_state(connection.map(|connection| &**connection));
+    let connection_auth = request.extensions().get::<Arc<ConnectionAuth>>();
+    let auth_state = shared
+        .identity
+        .peer_auth
+        .auth_state(connection_auth.map(|connection_auth| &**connection_auth));
     let upgrade = hyper::upgrade::on(request);
     info!(
         node = %handshake_request.node(), name = %handshake_request.name, address = %handshake_request.address, version,
         "accepted peer connection"
     );
     let peer = InboundPeer::register(shared.clone(), &handshake_request, permit);
-    if shared.spawn(serve(peer, handshake_request, version, auth_state, upgrade)) {
+    if shared.spawn(serve_peer_connection(peer, handshake_request, version, auth_state, upgrade)) {
         Ok(version)
     } else {
         Err(HandshakeError::ShuttingDown)
@@ -95,8 +97,8 @@ struct InboundPeer {
     shared: Arc<TransportState>,
     node: NodeId,
     connection_id: u64,
-    /// Time since this node accepted the handshake. Starts earlier than the peer's timer, which
-    /// starts when the peer reads the handshake response.
+    /// Time since this node accepted the handshake. Compared with the peer's send timestamps to
+    /// estimate message delay. Starts before the peer's timer, so the delay is not underestimated.
     since_handshake: Stopwatch,
     _permit: OwnedSemaphorePermit,
 }
@@ -145,10 +147,10 @@ impl Drop for InboundPeer {
     }
 }
 
-async fn serve(
+async fn serve_peer_connection(
     peer: InboundPeer,
     handshake_request: HandshakeRequest,
-    version: u32,
+    wire_version: u32,
     auth_state: AuthState,
     upgrade: OnUpgrade,
 ) {
@@ -167,10 +169,10 @@ async fn serve(
         shared: peer.shared.clone(),
         node,
         address: handshake_request.address,
-        cluster: handshake_request.cluster,
-        version,
+        peer_cluster: handshake_request.cluster,
+        wire_version,
         auth_state,
-        io: read_half,
+        read_half,
         received_bytes: Arc::default(),
         since_handshake: peer.since_handshake,
     };
@@ -205,11 +207,11 @@ struct MessageReader {
     /// The peer's listen address.
     address: Address,
     /// The cluster id that the peer sent in the handshake.
-    cluster: Option<ClusterId>,
+    peer_cluster: Option<ClusterId>,
     /// The negotiated wire format version.
-    version: u32,
+    wire_version: u32,
     auth_state: AuthState,
-    io: ReadHalf<TokioIo<Upgraded>>,
+    read_half: ReadHalf<TokioIo<Upgraded>>,
     /// Total bytes received on this connection.
     received_bytes: Arc<AtomicU64>,
     since_handshake: Stopwatch,
@@ -218,14 +220,14 @@ struct MessageReader {
 impl MessageReader {
     /// Reads and delivers messages until the connection closes.
     async fn run(mut self) -> Result<(), ReadError> {
-        let mut decoder = Decoder::new(self.version);
+        let mut decoder = Decoder::new(self.wire_version);
         let mut age_estimator = FrameAgeEstimator::default();
         // The peer's latest send timestamp, in milliseconds since the handshake on the peer's
         // clock.
         let mut sent_ms = None;
         let mut inputs = Vec::new();
         loop {
-            let bytes_read = self.io.read_buf(decoder.buffer()).await?;
+            let bytes_read = self.read_half.read_buf(decoder.buffer()).await?;
             if bytes_read == 0 {
                 return if decoder.is_between_frames() {
                     Ok(())
@@ -234,7 +236,8 @@ impl MessageReader {
                 };
             }
             self.received_bytes.fetch_add(bytes_read as u64, Ordering::Relaxed);
-            if let (Some(local_cluster), Some(peer_cluster)) = (self.shared.cluster(), self.cluster)
+            if let (Some(local_cluster), Some(peer_cluster)) =
+                (self.shared.cluster(), self.peer_cluster)
                 && local_cluster != peer_cluster
             {
                 return Err(ReadError::ClusterMismatch);
@@ -266,7 +269,7 @@ impl MessageReader {
                 }
             };
             if !inputs.is_empty() {
-                (self.shared.deliver)(&mut inputs);
+                (self.shared.deliver_inputs)(&mut inputs);
             }
             decode_result?;
         }
@@ -281,9 +284,9 @@ impl MessageReader {
         let FrameError::UndecodableMessage { kind, id: Some(id), .. } = error else {
             return;
         };
-        // Send no notification to a peer on release 0.1, which cannot decode `UnsupportedMessage`
-        // and never sends message types that this node lacks.
-        if self.version == format::FIRST_VERSION {
+        // Skip the notification if the peer runs kinfold 0.1. That release cannot decode
+        // `UnsupportedMessage`, and sends only message types that this node knows.
+        if self.wire_version == format::FIRST_VERSION {
             return;
         }
         let local_release = release_name(format::NEWEST);
@@ -302,7 +305,7 @@ impl MessageReader {
 /// Periodically acknowledges the received byte count until a write fails. A live peer always reads
 /// acknowledgements, so a failed write means that the peer is dead.
 async fn write_acks(
-    mut io: WriteHalf<TokioIo<Upgraded>>,
+    mut write_half: WriteHalf<TokioIo<Upgraded>>,
     received_bytes: &AtomicU64,
 ) -> std::io::Error {
     let mut ticker = interval(Duration::from_millis(ACK_INTERVAL_MS));
@@ -315,7 +318,7 @@ async fn write_acks(
             continue;
         }
         let bytes = received_bytes.to_be_bytes();
-        match write(&mut io, &bytes).await {
+        match write(&mut write_half, &bytes).await {
             Ok(()) => acked_bytes = received_bytes,
             Err((_, error)) => return error,
         }

@@ -18,26 +18,26 @@ use super::log_throttle::LogThrottle;
 #[derive(Clone, Debug)]
 pub struct PeerTls {
     authorities: Option<TrustStore>,
-    required: bool,
-    plaintext_count: Arc<AtomicU64>,
+    is_tls_required: bool,
+    plaintext_fallback_count: Arc<AtomicU64>,
     log_throttle: Arc<LogThrottle>,
 }
 
 impl PeerTls {
     /// Creates settings that verify peer certificates against `authorities`, or against the
     /// system's CAs if `None`.
-    pub fn new(authorities: Option<TrustStore>, required: bool) -> Self {
+    pub fn new(authorities: Option<TrustStore>, is_tls_required: bool) -> Self {
         PeerTls {
             authorities,
-            required,
-            plaintext_count: Arc::default(),
+            is_tls_required,
+            plaintext_fallback_count: Arc::default(),
             log_throttle: Arc::default(),
         }
     }
 
     /// Returns the number of peer connections that fell back to plaintext.
-    pub fn plaintext_count(&self) -> u64 {
-        self.plaintext_count.load(Ordering::Relaxed)
+    pub fn plaintext_fallback_count(&self) -> u64 {
+        self.plaintext_fallback_count.load(Ordering::Relaxed)
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn connect_to_peer(
         if is_unreachable {
             return Err(error);
         }
-        if tls.required {
+        if tls.is_tls_required {
             if tls.log_throttle.should_log(&format!("{address} {error}")) {
                 warn!(
                     address, %error,
@@ -77,7 +77,7 @@ pub(super) async fn connect_to_peer(
             }
             return Err(error);
         }
-        if tls.plaintext_count.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
+        if tls.plaintext_fallback_count.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
             warn!(
                 address, %error,
                 "TLS handshake with peer failed, falling back to plaintext; set required = true under [tls] to prevent this"

@@ -40,11 +40,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 /// A write buffer that has grown beyond this capacity is freed after the write.
 const MAX_RETAINED_BUFFER_BYTES: usize = 2 * WRITE_BATCH_BYTES;
-/// A batch's message vector is freed after the write if its capacity exceeds this.
+/// Maximum capacity, in messages, that a write batch's vector keeps between writes. A larger vector
+/// is freed.
 const MAX_RETAINED_MESSAGE_SLOTS: usize = 1024;
 /// Maximum body size read from a handshake rejection.
 const MAX_REJECTION_BYTES: usize = 4096;
-/// Size of the read buffer for a peer's acknowledgements: about a minute's worth at 8 bytes each.
+/// Size of the read buffer for the 8-byte messages with which a peer acknowledges received bytes.
+/// Holds about a minute's worth.
 const ACK_BUFFER_BYTES: usize = 1024;
 
 /// An error while connecting to a peer.
@@ -80,7 +82,7 @@ struct Connection {
     io: TokioIo<Upgraded>,
     peer: NodeId,
     /// The negotiated wire format version.
-    version: u32,
+    wire_version: u32,
     /// The cluster id that this node sent in the handshake.
     cluster_at_handshake: Option<ClusterId>,
     /// The cluster secrets that this node held at the time of the handshake.
@@ -105,8 +107,8 @@ enum CloseReason {
     Shutdown,
 }
 
-/// Runs a link's loop of connecting, writing and backing off. Returns on shutdown, or if the queue
-/// is empty after a backoff.
+/// Runs the outbound connection to one peer: connects, writes queued messages, and backs off after
+/// a failure. Returns on shutdown, or if the send queue is empty after a backoff.
 pub(super) async fn run(shared: Arc<TransportState>, link: Arc<Link>) {
     loop {
         let dial_result = tokio::select! {
@@ -157,15 +159,14 @@ async fn back_off(shared: &TransportState, link: &Link) {
     loop {
         report_all_undelivered(shared, link);
         tokio::select! {
-            // Poll `peer_connected` first: a peer that has just connected is about to get
-            // responses, so the task must reconnect instead of reporting those responses as
-            // undelivered.
+            // Check first whether the peer has connected to this node. If so, end the backoff and
+            // reconnect, so that responses to the peer are sent instead of reported as undelivered.
             biased;
             () = &mut peer_connected => return,
             () = &mut backoff_timer => return,
             () = shared.wait_for_close() => return,
-            // Yield, so that messages that other tasks are about to queue are failed in the same
-            // batch.
+            // Yield to let other tasks queue more messages, which are then reported as undelivered
+            // in one batch.
             () = link.wait_for_message() => tokio::task::yield_now().await,
         }
     }
@@ -182,7 +183,8 @@ async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, 
         address,
     )
     .ok_or(DialError::BadAddress)?;
-    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection_driver) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let upgrade = async move {
         let auth = &shared.identity.peer_auth;
         let response =
@@ -198,16 +200,16 @@ async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, 
         )?;
         Ok((peer_info, hyper::upgrade::on(response).await?))
     };
-    let (upgrade_result, driver_result) = tokio::join!(upgrade, driver.with_upgrades());
-    let (peer_info, upgraded) = upgrade_result?;
+    let (upgrade_result, driver_result) = tokio::join!(upgrade, connection_driver.with_upgrades());
+    let (peer_info, upgraded_connection) = upgrade_result?;
     driver_result?;
     let since_handshake = peer_info.supports_timestamps.then(Stopwatch::start);
     let peer = NodeId::from_name(&peer_info.name);
-    info!(%address, %peer, name = %peer_info.name, version = peer_info.version, "connected to a peer");
+    info!(%address, %peer, name = %peer_info.name, version = peer_info.wire_version, "connected to a peer");
     Ok(Connection {
-        io: TokioIo::new(upgraded),
+        io: TokioIo::new(upgraded_connection),
         peer,
-        version: peer_info.version,
+        wire_version: peer_info.wire_version,
         cluster_at_handshake,
         auth_state,
         since_handshake,
@@ -221,17 +223,17 @@ async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, 
 async fn read_rejection(response: hyper::Response<Incoming>) -> DialError {
     let status = response.status();
     let body = Limited::new(response.into_body(), MAX_REJECTION_BYTES);
-    let text = match body.collect().await {
+    let body_bytes = match body.collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => {
             return DialError::Rejected { status, detail: error.to_string() };
         }
     };
-    let problem: Option<serde_json::Value> = serde_json::from_slice(&text).ok();
+    let problem: Option<serde_json::Value> = serde_json::from_slice(&body_bytes).ok();
     let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str());
     DialError::Rejected {
         status,
-        detail: detail.map_or_else(|| text.escape_ascii().to_string(), str::to_owned),
+        detail: detail.map_or_else(|| body_bytes.escape_ascii().to_string(), str::to_owned),
     }
 }
 
@@ -253,7 +255,7 @@ async fn run_connection(
     };
     if !all_delivered {
         let peer = connection.peer;
-        (shared.deliver)(&mut vec![Input::Disconnected { peer }]);
+        (shared.deliver_inputs)(&mut vec![Input::Disconnected { peer }]);
     }
     close_reason.unwrap_or(CloseReason::Broken)
 }
@@ -269,13 +271,14 @@ async fn write_loop(
     let mut shutdown_signal = std::pin::pin!(shared.wait_for_close());
     let mut stall_check = interval(Duration::from_millis(STALL_TIMEOUT_MS));
     stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Bytes written and bytes acknowledged as of the last stall check.
+    // The bytes written to the peer, and the bytes it had acknowledged, at the previous check for a
+    // stalled connection.
     let mut last_check = (0, 0);
     let mut checks_without_timestamp = 0;
     loop {
         let min_version = shared.identity.min_format_version.load(Ordering::Relaxed);
         if connection.cluster_at_handshake != shared.cluster()
-            || connection.version < min_version
+            || connection.wire_version < min_version
             || connection.auth_state.is_outdated(&shared.identity.peer_auth)
         {
             return Ok(CloseReason::StaleHandshake);
@@ -397,7 +400,7 @@ async fn write_batch(
             }
             _ => {}
         }
-        match frame::encode(&queued_message.message, connection.version, &mut batch.frames) {
+        match frame::encode(&queued_message.message, connection.wire_version, &mut batch.frames) {
             Ok(()) => {
                 batch.frame_end_offsets.push(batch.frames.len());
                 index += 1;
@@ -411,8 +414,10 @@ async fn write_batch(
     if let Err((written_bytes, error)) = write(&mut connection.io, &batch.frames).await {
         // Report every message whose frame was not fully written as undelivered. This is safe,
         // because the peer cannot process a partial frame.
-        for (queued_message, end) in batch.messages.drain(..).zip(&batch.frame_end_offsets) {
-            if *end > written_bytes {
+        for (queued_message, frame_end_offset) in
+            batch.messages.drain(..).zip(&batch.frame_end_offsets)
+        {
+            if *frame_end_offset > written_bytes {
                 shared.report_undelivered(queued_message);
             }
         }
@@ -428,7 +433,7 @@ fn log_encode_error(link: &Link, connection: &Connection, error: &FrameError) {
     let (address, peer) = (link.address(), connection.peer);
     match error {
         FrameError::TooNew(_) => warn!(
-            %address, %peer, version = connection.version, %error,
+            %address, %peer, version = connection.wire_version, %error,
             "peer's release does not support this message; upgrade the peer"
         ),
         _ => warn!(%address, %peer, %error, "failed to encode peer message"),
@@ -458,8 +463,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Shuts down the write half and drains the read half, because closing a socket with unread
-    /// acknowledgements would reset it and lose data. Returns true if the peer read everything.
+    /// Closes the connection without losing sent data: shuts down the write half, then reads until
+    /// EOF, because closing a socket with unread input would reset the connection. Returns true if
+    /// the peer read everything.
     async fn close_gracefully(&mut self) -> bool {
         let drain = async {
             self.io.shutdown().await?;

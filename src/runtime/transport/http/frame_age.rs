@@ -29,7 +29,7 @@ const DRIFT_ADJUST_INTERVAL_MS: u64 = 1_000;
 pub(super) struct FrameAgeEstimator {
     /// Lower bound on how far the local timer is ahead of the sender's, in microseconds.
     min_offset_us: i64,
-    /// Local time of the last drift adjustment.
+    /// Local time at which the clock offset estimate was last adjusted for drift.
     drift_adjusted_at_ms: u64,
 }
 
@@ -59,7 +59,8 @@ mod tests {
     #[test]
     fn frame_age_reflects_transit_delay() {
         let mut estimator = FrameAgeEstimator::default();
-        // The handshake response took 3 ms, and each frame takes 2 ms.
+        // Expect an estimated age of 5 ms: 2 ms of transit time per frame, plus the 3 ms latency of
+        // the handshake response.
         assert_eq!(estimator.age_ms(100, 105), 5);
         assert_eq!(estimator.age_ms(200, 205), 5);
         assert!((11_990..=12_003).contains(&estimator.age_ms(300, 12_303)));

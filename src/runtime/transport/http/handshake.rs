@@ -43,7 +43,7 @@ pub(super) const CLUSTER_HEADER: &str = "kinfold-cluster";
 pub(super) const VERSION_HEADER: &str = "kinfold-wire-version";
 const VERSIONS_HEADER: &str = "kinfold-wire-versions";
 const NO_CLUSTER: &str = "none";
-/// The header in which the acceptor advertises optional protocol features.
+/// The header in which the node that accepts a connection advertises optional protocol features.
 const CAPABILITIES_HEADER: &str = "kinfold-reads";
 const TIMESTAMPS_CAPABILITY: HeaderValue = HeaderValue::from_static("stamps");
 
@@ -87,12 +87,16 @@ pub enum HandshakeError {
 }
 
 /// Returns advice on which node to upgrade when two nodes have no wire version in common.
-fn upgrade_advice(peer: &str, remote: &[u32], local: &[u32]) -> String {
-    match (remote.iter().max(), local.iter().min()) {
-        (Some(newest), Some(oldest)) if newest < oldest => format!(
-            "the cluster uses features of kinfold {}: upgrade node {peer}",
-            release_name(*oldest)
-        ),
+fn upgrade_advice(peer: &str, peer_versions: &[u32], local_versions: &[u32]) -> String {
+    match (peer_versions.iter().max(), local_versions.iter().min()) {
+        (Some(newest_peer_version), Some(oldest_local_version))
+            if newest_peer_version < oldest_local_version =>
+        {
+            format!(
+                "the cluster uses features of kinfold {}: upgrade node {peer}",
+                release_name(*oldest_local_version)
+            )
+        }
         _ => "the cluster uses features of a newer release: upgrade this node".to_owned(),
     }
 }
@@ -141,13 +145,13 @@ pub(super) fn problem(status: StatusCode, code: &str, detail: &str) -> Response<
     response
 }
 
-/// The dialer's identity and supported wire versions.
+/// The connecting node's identity and supported wire format versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct HandshakeRequest {
     pub name: Arc<str>,
     pub address: Address,
     pub cluster: Option<ClusterId>,
-    pub versions: Vec<u32>,
+    pub wire_versions: Vec<u32>,
 }
 
 impl HandshakeRequest {
@@ -156,13 +160,13 @@ impl HandshakeRequest {
     }
 }
 
-/// The acceptor's identity and the negotiated wire version.
+/// The accepting node's identity and the negotiated wire format version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct HandshakeResponse {
     pub name: Arc<str>,
     pub cluster: Option<ClusterId>,
-    pub version: u32,
-    /// Whether the acceptor can decode frame timestamps.
+    pub wire_version: u32,
+    /// Whether the accepting node can decode the send timestamps that precede message frames.
     pub supports_timestamps: bool,
 }
 
@@ -244,19 +248,19 @@ pub(super) fn parse_request(headers: &HeaderMap) -> Result<HandshakeRequest, Han
     if !has_upgrade_headers(headers) {
         return Err(HandshakeError::NotAnUpgrade);
     }
-    let versions: Vec<u32> = required_header(headers, VERSIONS_HEADER)?
+    let wire_versions: Vec<u32> = required_header(headers, VERSIONS_HEADER)?
         .split(',')
         .map(|version| version.trim().parse())
         .collect::<Result<_, _>>()
         .map_err(|_| HandshakeError::BadHeader(VERSIONS_HEADER))?;
-    if versions.len() > MAX_VERSIONS {
+    if wire_versions.len() > MAX_VERSIONS {
         return Err(HandshakeError::BadHeader(VERSIONS_HEADER));
     }
     Ok(HandshakeRequest {
         name: decode_header(headers, NODE_HEADER)?,
         address: decode_header(headers, ADDRESS_HEADER)?,
         cluster: parse_cluster_header(headers)?,
-        versions,
+        wire_versions,
     })
 }
 
@@ -264,18 +268,20 @@ pub(super) fn parse_request(headers: &HeaderMap) -> Result<HandshakeRequest, Han
 pub(super) fn check_peer(
     identity: &TransportIdentity,
     name: &Arc<str>,
-    remote: Option<ClusterId>,
+    peer_cluster: Option<ClusterId>,
 ) -> Result<(), HandshakeError> {
     if NodeId::from_name(name) == identity.node {
         return Err(HandshakeError::DuplicateNodeName(name.clone()));
     }
-    match (identity.cluster(), remote) {
-        (Some(local), Some(remote)) if local != remote => Err(HandshakeError::ClusterMismatch {
-            peer: name.clone(),
-            remote,
-            node: identity.name.clone(),
-            local,
-        }),
+    match (identity.cluster(), peer_cluster) {
+        (Some(local_cluster), Some(peer_cluster)) if local_cluster != peer_cluster => {
+            Err(HandshakeError::ClusterMismatch {
+                peer: name.clone(),
+                remote: peer_cluster,
+                node: identity.name.clone(),
+                local: local_cluster,
+            })
+        }
         _ => Ok(()),
     }
 }
@@ -288,10 +294,10 @@ pub(super) fn negotiate_version(
 ) -> Result<u32, HandshakeError> {
     check_peer(identity, &handshake_request.name, handshake_request.cluster)?;
     let highest_common_version =
-        handshake_request.versions.iter().filter(|v| versions.contains(v)).max();
+        handshake_request.wire_versions.iter().filter(|v| versions.contains(v)).max();
     highest_common_version.copied().ok_or_else(|| HandshakeError::NoCommonVersion {
         peer: handshake_request.name.clone(),
-        remote: handshake_request.versions.clone(),
+        remote: handshake_request.wire_versions.clone(),
         local: versions.to_vec(),
     })
 }
@@ -355,22 +361,22 @@ pub(super) fn parse_response(
     if !has_upgrade_headers(headers) {
         return Err(HandshakeError::BadHeader("upgrade"));
     }
-    let version = required_header(headers, VERSION_HEADER)?
+    let wire_version = required_header(headers, VERSION_HEADER)?
         .parse()
         .map_err(|_| HandshakeError::BadHeader(VERSION_HEADER))?;
     let response = HandshakeResponse {
         name: decode_header(headers, NODE_HEADER)?,
         cluster: parse_cluster_header(headers)?,
-        version,
+        wire_version,
         supports_timestamps: headers.get(CAPABILITIES_HEADER) == Some(&TIMESTAMPS_CAPABILITY),
     };
     check_peer(identity, &response.name, response.cluster)?;
-    if versions.contains(&version) {
+    if versions.contains(&wire_version) {
         Ok(response)
     } else {
         Err(HandshakeError::NoCommonVersion {
             peer: response.name,
-            remote: vec![version],
+            remote: vec![wire_version],
             local: versions.to_vec(),
         })
     }
@@ -407,7 +413,7 @@ mod tests {
         let response =
             parse_response(&a, &[1, 2, 3], upgrade_response(&b, 3).headers()).expect("reads");
         assert_eq!((&*response.name, response.cluster), ("b", None));
-        assert_eq!(response.version, 3);
+        assert_eq!(response.wire_version, 3);
         assert!(response.supports_timestamps);
     }
 
@@ -452,8 +458,8 @@ mod tests {
                 if let Some(value) = value {
                     headers.insert(name, HeaderValue::from_static(value));
                 }
-                let plain_text = matches!(name, NODE_HEADER | ADDRESS_HEADER);
-                if !(plain_text && value.is_some_and(|value| value.starts_with('+'))) {
+                let is_free_text_header = matches!(name, NODE_HEADER | ADDRESS_HEADER);
+                if !(is_free_text_header && value.is_some_and(|value| value.starts_with('+'))) {
                     assert_eq!(parse_request(&headers), Err(HandshakeError::BadHeader(name)));
                 }
             }

@@ -21,7 +21,7 @@ pub(super) struct QueuedMessage {
     pub to: Option<NodeId>,
     pub message: Message,
     /// The size of the encoded frame.
-    pub bytes: usize,
+    pub frame_bytes: usize,
     /// Measures the time spent in the queue. Set only if the message carries a client timeout.
     pub queue_timer: Option<Stopwatch>,
 }
@@ -35,15 +35,15 @@ pub(super) enum EnqueueResult {
 }
 
 #[derive(Default)]
-struct Queue {
+struct SendQueue {
     messages: VecDeque<QueuedMessage>,
-    bytes: usize,
-    closed: bool,
+    queued_bytes: usize,
+    is_closed: bool,
 }
 
 pub(super) struct Link {
     address: Address,
-    queue: Mutex<Queue>,
+    queue: Mutex<SendQueue>,
     non_empty_signal: Notify,
     /// Notified when the peer at `address` opens a connection to this node.
     peer_connected: Notify,
@@ -66,26 +66,26 @@ impl Link {
     /// Returns the number of queued messages and their total size in bytes.
     pub fn queue_size(&self) -> (usize, usize) {
         let queue = lock(&self.queue);
-        (queue.messages.len(), queue.bytes)
+        (queue.messages.len(), queue.queued_bytes)
     }
 
     pub fn enqueue(&self, queued_message: QueuedMessage) -> EnqueueResult {
         let mut queue = lock(&self.queue);
-        if queue.closed {
+        if queue.is_closed {
             return EnqueueResult::Closed(queued_message);
         }
         if queue.messages.len() >= MAX_QUEUED_MESSAGES
-            || queue.bytes + queued_message.bytes > MAX_QUEUED_BYTES
+            || queue.queued_bytes + queued_message.frame_bytes > MAX_QUEUED_BYTES
         {
             return EnqueueResult::Full(queued_message);
         }
-        queue.bytes += queued_message.bytes;
+        queue.queued_bytes += queued_message.frame_bytes;
         queue.messages.push_back(queued_message);
-        let is_first = queue.messages.len() == 1;
+        let was_empty = queue.messages.len() == 1;
         drop(queue);
         // Wake the writer task only for the first message: if the queue was not empty, the task has
         // already been woken.
-        if is_first {
+        if was_empty {
             self.non_empty_signal.notify_one();
         }
         EnqueueResult::Queued
@@ -100,10 +100,10 @@ impl Link {
             let Some(queued_message) = queue.messages.pop_front() else {
                 break;
             };
-            dequeued_bytes += queued_message.bytes;
+            dequeued_bytes += queued_message.frame_bytes;
             batch.push(queued_message);
         }
-        queue.bytes -= dequeued_bytes;
+        queue.queued_bytes -= dequeued_bytes;
     }
 
     /// Waits until the queue has become non-empty since the last call. May wake spuriously.
@@ -127,7 +127,7 @@ impl Link {
     /// Closes the queue permanently if it is empty. Returns whether it is now closed.
     pub fn close_if_empty(&self) -> bool {
         let mut queue = lock(&self.queue);
-        queue.closed = queue.messages.is_empty();
-        queue.closed
+        queue.is_closed = queue.messages.is_empty();
+        queue.is_closed
     }
 }

@@ -37,7 +37,8 @@ use super::log_throttle::LogThrottle;
 
 const NONCE_HEADER: HeaderName = HeaderName::from_static("kinfold-nonce");
 const PROOF_HEADER: HeaderName = HeaderName::from_static("kinfold-proof");
-/// The value of the proof header when the dialer has no secret in common with the acceptor.
+/// The value of the HMAC proof header when the connecting node shares no cluster secret with the
+/// accepting node.
 const NO_PROOF: &str = "none";
 /// Maximum body size read from an authentication challenge.
 const MAX_CHALLENGE_BYTES: usize = 4096;
@@ -60,8 +61,9 @@ pub struct PeerAuthenticator {
 pub struct ConnectionAuth {
     /// The TLS channel binding; `None` on a plaintext connection.
     channel_binding: Option<ChannelBinding>,
-    /// The nonce and identity headers of the last challenge. The nonce is single-use. The headers
-    /// are saved because this node may join a cluster before the proof arrives.
+    /// The single-use nonce and this node's identity headers from the last authentication
+    /// challenge. The headers are saved because this node's cluster id may change before the peer
+    /// responds.
     pending_challenge: Mutex<Option<(Nonce, HeaderMap)>>,
     /// The secrets with which the peer authenticated.
     verified_secrets: Mutex<Option<Secrets>>,
@@ -108,12 +110,12 @@ fn random_nonce() -> Nonce {
     SeededRng::from_system().bytes()
 }
 
-fn header(headers: &HeaderMap, name: impl hyper::header::AsHeaderName) -> &[u8] {
+fn header_bytes(headers: &HeaderMap, name: impl hyper::header::AsHeaderName) -> &[u8] {
     headers.get(name).map_or(b"", HeaderValue::as_bytes)
 }
 
 fn parse_nonce(headers: &HeaderMap) -> Option<Nonce> {
-    let decoded = HEXLOWER.decode(header(headers, NONCE_HEADER)).ok()?;
+    let decoded = HEXLOWER.decode(header_bytes(headers, NONCE_HEADER)).ok()?;
     decoded.try_into().ok()
 }
 
@@ -123,9 +125,9 @@ fn hex_header_value(bytes: &[u8]) -> HeaderValue {
 
 /// The handshake data covered by the HMAC. Both sides know it once the challenge has been sent.
 struct HandshakeTranscript<'a> {
-    /// The headers of the dialer's request.
+    /// The headers of the connecting node's request.
     request_headers: &'a HeaderMap,
-    /// The headers of the acceptor's challenge.
+    /// The headers of the accepting node's authentication challenge.
     response_headers: &'a HeaderMap,
     nonces: [Nonce; 2],
     channel_binding: Option<ChannelBinding>,
@@ -140,11 +142,11 @@ impl HandshakeTranscript<'_> {
             role,
             &self.nonces[0],
             &self.nonces[1],
-            header(self.request_headers, NODE_HEADER),
-            header(self.response_headers, NODE_HEADER),
-            header(self.request_headers, CLUSTER_HEADER),
-            header(self.response_headers, CLUSTER_HEADER),
-            header(self.response_headers, VERSION_HEADER),
+            header_bytes(self.request_headers, NODE_HEADER),
+            header_bytes(self.response_headers, NODE_HEADER),
+            header_bytes(self.request_headers, CLUSTER_HEADER),
+            header_bytes(self.response_headers, CLUSTER_HEADER),
+            header_bytes(self.response_headers, VERSION_HEADER),
             channel_binding,
         ])
     }
@@ -176,12 +178,12 @@ impl AuthState {
         let (true, Some(secrets)) = (self.is_outdated(auth), &auth.secrets) else {
             return true;
         };
-        let current = secrets.get();
+        let current_secrets = secrets.get();
         let verified_secrets = self.verified_secrets.as_ref();
         let is_valid = auth.mode != AuthMode::Enforce
             || verified_secrets
-                .is_none_or(|verified_secrets| current.contains_all(verified_secrets));
-        self.local_secrets = Some(current);
+                .is_none_or(|verified_secrets| current_secrets.contains_all(verified_secrets));
+        self.local_secrets = Some(current_secrets);
         is_valid
     }
 }
@@ -245,10 +247,11 @@ impl PeerAuthenticator {
             }
             Box::new(error.to_response())
         };
-        let peer =
-            || format!("node {}", String::from_utf8_lossy(header(request_headers, NODE_HEADER)));
+        let describe_peer = || {
+            format!("node {}", String::from_utf8_lossy(header_bytes(request_headers, NODE_HEADER)))
+        };
         let handle_missing_proof =
-            || self.handle_auth_failure(PeerAuthError::Unauthenticated { peer: peer() });
+            || self.handle_auth_failure(PeerAuthError::Unauthenticated { peer: describe_peer() });
         let (Some(connection), Some(peer_nonce)) = (connection, parse_nonce(request_headers))
         else {
             return handle_missing_proof().map_err(reject);
@@ -286,7 +289,7 @@ impl PeerAuthenticator {
             });
         match verified_secrets {
             None => self
-                .handle_auth_failure(PeerAuthError::SecretMismatch { peer: peer() })
+                .handle_auth_failure(PeerAuthError::SecretMismatch { peer: describe_peer() })
                 .map_err(reject),
             verified_secrets => {
                 *connection.verified_secrets.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -347,37 +350,38 @@ pub(super) async fn send_authenticated(
     };
     let local_nonce = random_nonce();
     request.headers_mut().insert(NONCE_HEADER, hex_header_value(&local_nonce));
-    let mut retry = Request::new(Empty::new());
-    *retry.uri_mut() = request.uri().clone();
-    *retry.headers_mut() = request.headers().clone();
+    let mut retry_request = Request::new(Empty::new());
+    *retry_request.uri_mut() = request.uri().clone();
+    *retry_request.headers_mut() = request.headers().clone();
     let response = sender.send_request(request).await?;
-    let peer = || format!("the node at {address}");
+    let describe_peer = || format!("the node at {address}");
     let peer_nonce =
         parse_nonce(response.headers()).filter(|_| response.headers().contains_key(PROOF_HEADER));
     let Some(peer_nonce) = peer_nonce.filter(|_| response.status() == StatusCode::UNAUTHORIZED)
     else {
-        // The peer sent no challenge. Return an error response unchanged, but count a success
-        // response as an authentication failure, because it could come from an impostor.
-        let is_granted =
+        // Handle a response without an authentication challenge. Pass an error response through.
+        // Count a success response as an authentication failure, because it could come from an
+        // impostor.
+        let is_success =
             response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        if is_granted {
-            auth.handle_auth_failure(PeerAuthError::Unauthenticated { peer: peer() })?;
+        if is_success {
+            auth.handle_auth_failure(PeerAuthError::Unauthenticated { peer: describe_peer() })?;
         }
         return Ok(response);
     };
     let secrets = secrets.get();
     let proof = {
         let transcript = HandshakeTranscript {
-            request_headers: retry.headers(),
+            request_headers: retry_request.headers(),
             response_headers: response.headers(),
             nonces: [local_nonce, peer_nonce],
             channel_binding,
         };
-        let proofs = header(response.headers(), PROOF_HEADER).split(|byte| *byte == b',');
+        let proofs = header_bytes(response.headers(), PROOF_HEADER).split(|byte| *byte == b',');
         let proofs = proofs.take(MAX_SECRETS).filter_map(|proof| HEXLOWER.decode(proof).ok());
         let proofs: Vec<Vec<u8>> = proofs.collect();
-        // Prefer this node's first secret, so that during rotation no connection still uses the old
-        // secret when it is removed.
+        // Authenticate with the first of this node's secrets that the peer also holds. During
+        // secret rotation, connections thus stop using the old secret before it is removed.
         let common_secret = transcript
             .with_hmac_input(ACCEPTOR_ROLE, |parts| secrets.find_signing_secret(parts, &proofs));
         common_secret
@@ -386,7 +390,7 @@ pub(super) async fn send_authenticated(
     let proof = match proof {
         Some(proof) => hex_header_value(&proof),
         None => {
-            auth.handle_auth_failure(PeerAuthError::SecretMismatch { peer: peer() })?;
+            auth.handle_auth_failure(PeerAuthError::SecretMismatch { peer: describe_peer() })?;
             HeaderValue::from_static(NO_PROOF)
         }
     };
@@ -395,16 +399,21 @@ pub(super) async fn send_authenticated(
     let body = Limited::new(response.into_body(), MAX_CHALLENGE_BYTES);
     let _text = body.collect().await;
     sender.ready().await?;
-    retry.headers_mut().insert(PROOF_HEADER, proof);
-    let response = sender.send_request(retry).await?;
+    retry_request.headers_mut().insert(PROOF_HEADER, proof);
+    let response = sender.send_request(retry_request).await?;
     // The final response must carry the same identity that the peer authenticated with.
-    let is_unchanged = |name| {
-        let current = response.headers().get(name);
-        current.is_none_or(|current| current.as_bytes() == header(&challenge_headers, name))
+    let matches_challenge_header = |name| {
+        let header_value = response.headers().get(name);
+        header_value.is_none_or(|header_value| {
+            header_value.as_bytes() == header_bytes(&challenge_headers, name)
+        })
     };
-    if is_unchanged(NODE_HEADER) && is_unchanged(CLUSTER_HEADER) && is_unchanged(VERSION_HEADER) {
+    if matches_challenge_header(NODE_HEADER)
+        && matches_challenge_header(CLUSTER_HEADER)
+        && matches_challenge_header(VERSION_HEADER)
+    {
         Ok(response)
     } else {
-        Err(PeerAuthError::Unauthenticated { peer: peer() }.into())
+        Err(PeerAuthError::Unauthenticated { peer: describe_peer() }.into())
     }
 }

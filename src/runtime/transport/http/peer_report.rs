@@ -30,19 +30,20 @@ const QUERY_HEADER: &str = "kinfold-asks";
 /// Maximum response size. A member list takes about 300 bytes per member.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Returns the node name for which a peer report is requested, or `None` for any other request.
+/// If the request is a startup query for a node's membership record, returns that node's name.
+/// Returns `None` for any other request.
 pub fn queried_node_name(headers: &HeaderMap) -> Option<String> {
     headers.get(QUERY_HEADER)?;
-    let offer = handshake::parse_request(headers).ok()?;
-    Some(offer.name.to_string())
+    let handshake_request = handshake::parse_request(headers).ok()?;
+    Some(handshake_request.name.to_string())
 }
 
-/// Builds the JSON response that carries a peer report.
+/// Builds the JSON response that tells a starting node what this peer knows about its membership.
 pub fn peer_report_response(report: &PeerReport) -> Response<Full<Bytes>> {
-    let text = serde_json::to_vec(report).expect("a peer report is serializable");
-    let mut response = Response::new(Full::from(text));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
+    let json_body = serde_json::to_vec(report).expect("a peer report is serializable");
+    let mut response = Response::new(Full::from(json_body));
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
 
@@ -51,7 +52,8 @@ pub fn not_ready_response() -> Response<Full<Bytes>> {
     HandshakeError::NotParticipating.to_response()
 }
 
-/// Asks the peer at `address` for its membership record of the member that has this node's name.
+/// Asks the peer at `address` whether the cluster already has a member with this node's name, and
+/// for that member's record.
 pub async fn request_peer_report(identity: &TransportIdentity, address: &Address) -> QueryOutcome {
     match timeout(QUERY_TIMEOUT, fetch_report(identity, address)).await {
         Ok(Ok(Some(report))) => QueryOutcome::Report(Box::new(report)),
@@ -80,7 +82,7 @@ async fn fetch_report(
         return Ok(None);
     };
     request.headers_mut().insert(QUERY_HEADER, HeaderValue::from_static("1"));
-    let response = send(identity, address, request).await?;
+    let response = send_http_request(identity, address, request).await?;
     let report = match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body()).ok(),
         StatusCode::SWITCHING_PROTOCOLS => {
@@ -105,7 +107,8 @@ async fn fetch_report(
     Ok(report)
 }
 
-/// Builds the default peer report for a node running release 0.1, which cannot send one.
+/// Builds a default response to the startup membership query, on behalf of a kinfold 0.1 peer,
+/// which does not support the query.
 fn legacy_report(name: &str) -> PeerReport {
     PeerReport {
         name: name.into(),
@@ -130,9 +133,9 @@ async fn fetch_legacy_member_record(
     *request.uri_mut() = Uri::from_static("/v1/cluster");
     let host = HeaderValue::from_str(address).ok()?;
     request.headers_mut().insert(HOST, host);
-    let response = send(identity, address, request).await.ok()?;
-    let view: Value = serde_json::from_slice(response.body()).ok()?;
-    let mut members = view["members"].as_array()?.iter();
+    let response = send_http_request(identity, address, request).await.ok()?;
+    let cluster_status: Value = serde_json::from_slice(response.body()).ok()?;
+    let mut members = cluster_status["members"].as_array()?.iter();
     let entry = members.find(|member| member["node"].as_str() == Some(&identity.name))?;
     Some(MemberReport {
         address: entry["address"].as_str()?.into(),
@@ -146,13 +149,13 @@ async fn fetch_legacy_member_record(
 }
 
 /// Sends one request on a new connection and reads the full response.
-async fn send(
+async fn send_http_request(
     identity: &TransportIdentity,
     address: &Address,
     request: Request<Empty<Bytes>>,
 ) -> io::Result<Response<Bytes>> {
     let stream = connect_to_peer(identity.tls.as_ref(), address, QUERY_TIMEOUT).await?;
-    let binding = stream.channel_binding();
+    let channel_binding = stream.channel_binding();
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(io::Error::other)?;
@@ -162,7 +165,7 @@ async fn send(
             &mut sender,
             request,
             address,
-            binding,
+            channel_binding,
         )
         .await
         .map_err(io::Error::other)?;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kinfold_protocol::format::samples::{module, probe, write};
+use kinfold_protocol::format::samples::{module_transfer_message, probe, write_message};
 use kinfold_protocol::format::{FIRST_VERSION, NEWEST, frame};
 use tokio::runtime::Runtime;
 
@@ -35,19 +35,19 @@ struct Inboxes {
 
 impl Inboxes {
     fn wait<T>(&self, mut check: impl FnMut(&mut BTreeMap<String, Vec<Input>>) -> Option<T>) -> T {
-        let mut found = None;
+        let mut check_result = None;
         let (inputs, _) = self
             .input_arrived
             .wait_timeout_while(
                 self.inputs.lock().expect("lock is not poisoned"),
                 TEST_TIMEOUT,
                 |inputs| {
-                    found = check(inputs);
-                    found.is_none()
+                    check_result = check(inputs);
+                    check_result.is_none()
                 },
             )
             .expect("lock is not poisoned");
-        found.unwrap_or_else(|| panic!("timed out; received so far: {inputs:?}"))
+        check_result.unwrap_or_else(|| panic!("timed out; received so far: {inputs:?}"))
     }
 }
 
@@ -62,15 +62,15 @@ struct SocketCluster {
     inboxes: Arc<Inboxes>,
     nodes: BTreeMap<String, TestNode>,
     addresses: BTreeMap<String, SocketAddr>,
-    clusters: BTreeMap<String, u64>,
+    cluster_ids: BTreeMap<String, u64>,
     authenticators: BTreeMap<String, PeerAuthenticator>,
     unresponsive_listeners: Vec<TcpListener>,
 }
 
 /// Binds to `address`, retrying because another test may briefly hold the port.
 fn bind(address: SocketAddr) -> TcpListener {
-    let attempts = TEST_TIMEOUT.as_millis() / 10;
-    for _ in 0..attempts {
+    let max_attempts = TEST_TIMEOUT.as_millis() / 10;
+    for _ in 0..max_attempts {
         match TcpListener::bind(address) {
             Ok(listener) => return listener,
             Err(_) => std::thread::sleep(Duration::from_millis(10)),
@@ -107,7 +107,7 @@ impl SocketCluster {
         self.addresses.insert(name.to_owned(), address);
         let auth = self.authenticators.get(name).cloned().unwrap_or_default();
         let identity = TransportIdentity::new(name, &address.to_string()).with_security(auth, None);
-        if let Some(cluster) = self.clusters.get(name) {
+        if let Some(cluster) = self.cluster_ids.get(name) {
             identity.join_cluster(ClusterId(*cluster));
         }
         let (inboxes, node_name) = (self.inboxes.clone(), name.to_owned());
@@ -191,7 +191,7 @@ impl TestCluster for SocketCluster {
         Address::from(address)
     }
 
-    fn max_queued(&self) -> usize {
+    fn queue_capacity(&self) -> usize {
         MAX_QUEUED_MESSAGES
     }
 }
@@ -209,7 +209,7 @@ run_on!(SocketCluster::default());
 #[test]
 fn nodes_of_different_clusters_reject_each_other() {
     let mut net = SocketCluster::default();
-    net.clusters = BTreeMap::from([("a".into(), 7), ("b".into(), 8)]);
+    net.cluster_ids = BTreeMap::from([("a".into(), 7), ("b".into(), 8)]);
     for name in ["a", "b", "joiner"] {
         net.start(name);
     }
@@ -221,8 +221,8 @@ fn nodes_of_different_clusters_reject_each_other() {
     net.send("a", "joiner", probe(3));
     let inputs = net.wait_for_inputs("joiner", &|inputs| !inputs.is_empty());
     assert!(matches!(inputs[..], [Input::Peer { .. }]));
-    // After joining A's cluster, the joiner repeats the handshake without losing a message. B,
-    // which is in another cluster, now rejects the joiner.
+    // After joining A's cluster, the new node repeats the handshake without losing a message. B,
+    // which is in another cluster, now rejects the new node.
     net.join("joiner", 7);
     net.send("joiner", "a", probe(4));
     let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
@@ -235,7 +235,7 @@ fn nodes_of_different_clusters_reject_each_other() {
 #[test]
 fn cluster_mismatch_error_names_both_clusters() {
     let mut net = SocketCluster::default();
-    net.clusters = BTreeMap::from([("b".into(), 8)]);
+    net.cluster_ids = BTreeMap::from([("b".into(), 8)]);
     net.start("b");
     let handshake_request = raw_handshake_request("a", "0000000000000007", "3");
     let text = send_raw_request(&net, "b", &handshake_request);
@@ -277,7 +277,8 @@ fn connect_raw(net: &SocketCluster, to: &str, request: &str) -> TcpStream {
     stream
 }
 
-/// Sends a raw HTTP request. Returns the response headers, plus the body if it is a rejection.
+/// Sends a raw HTTP request. Returns the response headers, plus the body if the request was
+/// rejected.
 fn send_raw_request(net: &SocketCluster, to: &str, request: &str) -> String {
     read_response(&mut connect_raw(net, to, request))
 }
@@ -299,16 +300,16 @@ fn corrupt_frame_closes_only_its_connection() {
     let mut net = SocketCluster::default();
     net.start("b");
     let mut valid_frame = BytesMut::new();
-    frame::encode(&write(b"value"), FIRST_VERSION, &mut valid_frame).expect("small");
+    frame::encode(&write_message(b"value"), FIRST_VERSION, &mut valid_frame).expect("small");
     let mut corrupt_frame = valid_frame.clone();
-    let last = corrupt_frame.len() - 1;
-    corrupt_frame[last] ^= 1;
+    let last_byte_index = corrupt_frame.len() - 1;
+    corrupt_frame[last_byte_index] ^= 1;
     for invalid_bytes in [&corrupt_frame[..], &[0xff; 100], &[0; 100]] {
         let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "3"));
-        let head = read_response(&mut stream);
-        assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
-        assert!(head.contains("kinfold-wire-version: 3\r\n"), "{head}");
-        assert!(head.contains("kinfold-node: b\r\n"), "{head}");
+        let response_head = read_response(&mut stream);
+        assert!(response_head.starts_with("HTTP/1.1 101 "), "{response_head}");
+        assert!(response_head.contains("kinfold-wire-version: 3\r\n"), "{response_head}");
+        assert!(response_head.contains("kinfold-node: b\r\n"), "{response_head}");
         let peer_info = net.transport("b").address_of(NodeId::from_name("raw"));
         assert_eq!(peer_info.as_deref(), Some("127.0.0.1:1"));
         stream.write_all(&valid_frame).expect("write succeeds");
@@ -329,8 +330,8 @@ fn corrupt_frame_closes_only_its_connection() {
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let attempts = TEST_TIMEOUT.as_millis();
-    for _ in 0..attempts {
+    let max_attempts = TEST_TIMEOUT.as_millis();
+    for _ in 0..max_attempts {
         if condition() {
             return;
         }
@@ -378,17 +379,17 @@ fn partially_written_messages_are_undelivered_on_disconnect() {
     };
     send(&net, probe(1));
     let mut stream = accept_raw(&listener, "b");
-    let mut first = [0; frame::HEADER_BYTES + 2];
-    stream.read_exact(&mut first).expect("the probe comes");
+    let mut frame_prefix = [0; frame::HEADER_BYTES + 2];
+    stream.read_exact(&mut frame_prefix).expect("the probe comes");
     // Each message exceeds both sides' socket buffers combined, so not even the first can be
     // written completely.
-    let count = 5;
-    for _ in 0..count {
-        send(&net, module(20 << 20));
+    let message_count = 5;
+    for _ in 0..message_count {
+        send(&net, module_transfer_message(20 << 20));
     }
-    stream.read_exact(&mut first).expect("a module begins");
+    stream.read_exact(&mut frame_prefix).expect("a module begins");
     drop(stream);
-    let is_module = |input: &Input| {
+    let is_undelivered_module = |input: &Input| {
         matches!(
             input,
             Input::Undelivered {
@@ -398,8 +399,8 @@ fn partially_written_messages_are_undelivered_on_disconnect() {
             }
         )
     };
-    let inputs = net.wait_for_inputs("a", &|inputs| inputs.len() > count);
-    assert_eq!(inputs.iter().filter(|input| is_module(input)).count(), count);
+    let inputs = net.wait_for_inputs("a", &|inputs| inputs.len() > message_count);
+    assert_eq!(inputs.iter().filter(|input| is_undelivered_module(input)).count(), message_count);
     let is_disconnect = |input: &&Input| matches!(input, Input::Disconnected { .. });
     assert_eq!(inputs.iter().filter(is_disconnect).count(), 1, "the disconnect is reported once");
 }
@@ -445,7 +446,8 @@ fn only_invalid_ack_closes_connection() {
         stream.read_exact(&mut frame).expect("the probe comes");
         stream.write_all(&ack.to_be_bytes()).expect("write succeeds");
         if is_valid {
-            // After a valid acknowledgement, the next message uses the same connection.
+            // After the peer acknowledges a valid byte count, the next message uses the same
+            // connection.
             net.transport("a").send(NodeId::from_name("b"), &address, probe(2));
             stream.read_exact(&mut frame).expect("the probe comes");
             assert_eq!(frame[frame::HEADER_BYTES + 1], 2);
@@ -455,8 +457,8 @@ fn only_invalid_ack_closes_connection() {
         }
         let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
         assert!(matches!(inputs[..], [Input::Disconnected { .. }]), "{inputs:?}");
-        let links = || net.nodes["a"].transport.stats().links;
-        wait_until(|| links() == 0);
+        let link_count = || net.nodes["a"].transport.stats().outgoing_links;
+        wait_until(|| link_count() == 0);
     }
 }
 
@@ -486,35 +488,35 @@ fn messages_per_second() {
     let mut net = SocketCluster::default();
     net.start("a");
     net.start("b");
-    let count = 500_000;
-    let message = write(&[7; 1024]);
+    let message_count = 500_000;
+    let message = write_message(&[7; 1024]);
     let clock = kinfold_base::clock::SystemClock::new();
-    let now = || kinfold_base::clock::Clock::now(&clock).monotonic_ms;
-    let started_ms = now();
+    let now_ms = || kinfold_base::clock::Clock::now(&clock).monotonic_ms;
+    let started_ms = now_ms();
     let address = net.address("b");
-    for _ in 0..count {
+    for _ in 0..message_count {
         // Throttle the sender, so that the queue never overflows.
         while net.nodes["a"].transport.stats().queued_messages > 8192 {
             std::thread::yield_now();
         }
         net.transport("a").send(NodeId::from_name("b"), &address, message.clone());
     }
-    let inputs = net.wait_for_inputs("b", &|inputs| inputs.len() >= count);
-    let elapsed_ms = now() - started_ms;
+    let inputs = net.wait_for_inputs("b", &|inputs| inputs.len() >= message_count);
+    let elapsed_ms = now_ms() - started_ms;
     println!("{} messages in {elapsed_ms} ms", inputs.len());
-    let mut out = BytesMut::new();
-    let started_ms = now();
-    for _ in 0..count {
-        out.clear();
-        frame::encode(&message, NEWEST, &mut out).expect("small");
+    let mut encode_buffer = BytesMut::new();
+    let started_ms = now_ms();
+    for _ in 0..message_count {
+        encode_buffer.clear();
+        frame::encode(&message, NEWEST, &mut encode_buffer).expect("small");
     }
-    let encode_end_ms = now();
-    for _ in 0..count {
-        frame::decode_one(out.chunk(), NEWEST).expect("good");
+    let encode_end_ms = now_ms();
+    for _ in 0..message_count {
+        frame::decode_one(encode_buffer.chunk(), NEWEST).expect("good");
     }
-    let decode_end_ms = now();
+    let decode_end_ms = now_ms();
     println!(
-        "{count} encoded in {} ms, decoded in {} ms",
+        "{message_count} encoded in {} ms, decoded in {} ms",
         encode_end_ms - started_ms,
         decode_end_ms - encode_end_ms
     );

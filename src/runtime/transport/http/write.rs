@@ -61,7 +61,7 @@ fn poll_write_remaining(
     while *offset < bytes.len() {
         match ready!(io.as_mut().poll_write(context, &bytes[*offset..]))? {
             0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-            written => *offset += written,
+            written_bytes => *offset += written_bytes,
         }
     }
     io.poll_flush(context)
@@ -78,12 +78,12 @@ mod tests {
         let (writer, mut reader) = tokio::io::duplex(4);
         // Like a TLS stream, `BufWriter` accepts more bytes than the underlying pipe can hold.
         let mut writer = BufWriter::with_capacity(64, writer);
-        let mut received = [0; 16];
-        let (written, read) =
-            tokio::join!(write(&mut writer, &[7; 16]), reader.read_exact(&mut received));
-        written.expect("write succeeds");
-        read.expect("read succeeds");
-        assert_eq!(received, [7; 16]);
+        let mut received_bytes = [0; 16];
+        let (write_result, read_result) =
+            tokio::join!(write(&mut writer, &[7; 16]), reader.read_exact(&mut received_bytes));
+        write_result.expect("write succeeds");
+        read_result.expect("read succeeds");
+        assert_eq!(received_bytes, [7; 16]);
         assert!(writer.buffer().is_empty(), "buffer was not flushed");
     }
 

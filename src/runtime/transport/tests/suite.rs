@@ -2,7 +2,7 @@
 
 use kinfold_causality::id::NodeId;
 use kinfold_protocol::effect::{Address, Input};
-use kinfold_protocol::format::samples::{all_message_kinds, module, probe};
+use kinfold_protocol::format::samples::{all_message_kinds, module_transfer_message, probe};
 use kinfold_protocol::message::{Message, MessageId};
 
 use crate::Transport;
@@ -25,7 +25,7 @@ pub trait TestCluster {
     /// Returns an address at which connection attempts hang and eventually fail.
     fn unresponsive_address(&mut self) -> Address;
     /// Returns the capacity of the transport's per-peer queue, in messages.
-    fn max_queued(&self) -> usize;
+    fn queue_capacity(&self) -> usize;
 }
 
 fn send(cluster: &dyn TestCluster, from: &str, to: &str, message: Message) {
@@ -62,10 +62,10 @@ pub fn messages_arrive_as_they_were_sent_and_in_order(cluster: &mut dyn TestClus
     for message in &sent {
         send(cluster, "a", "b", message.clone());
     }
-    let count = sent.len();
-    let inputs = cluster.wait_for_inputs("b", &|inputs| inputs.len() >= count);
-    let mut received = messages_from(inputs, "a");
-    for (message, sent) in received.iter_mut().zip(&sent) {
+    let message_count = sent.len();
+    let inputs = cluster.wait_for_inputs("b", &|inputs| inputs.len() >= message_count);
+    let mut received_messages = messages_from(inputs, "a");
+    for (message, sent) in received_messages.iter_mut().zip(&sent) {
         // The transport subtracts the transit time from the client's timeout.
         if let (Message::Forward { item, .. }, Some(sent_ms)) =
             (message, sent.remaining_timeout_ms())
@@ -74,7 +74,7 @@ pub fn messages_arrive_as_they_were_sent_and_in_order(cluster: &mut dyn TestClus
             item.timeout_ms = sent_ms;
         }
     }
-    assert_eq!(received, sent);
+    assert_eq!(received_messages, sent);
 }
 
 pub fn receiver_learns_sender_address_and_can_respond(cluster: &mut dyn TestCluster) {
@@ -98,13 +98,14 @@ pub fn receiver_learns_sender_address_and_can_respond(cluster: &mut dyn TestClus
 pub fn only_oversized_messages_are_undelivered(cluster: &mut dyn TestCluster) {
     cluster.start("a");
     cluster.start("b");
-    let large = module(20 << 20);
-    let too_large = module(kinfold_protocol::format::frame::MAX_FRAME_BYTES);
-    for message in [&probe(1), &large, &too_large, &probe(2)] {
+    let large_message = module_transfer_message(20 << 20);
+    let oversized_message =
+        module_transfer_message(kinfold_protocol::format::frame::MAX_FRAME_BYTES);
+    for message in [&probe(1), &large_message, &oversized_message, &probe(2)] {
         send(cluster, "a", "b", message.clone());
     }
     let inputs = cluster.wait_for_inputs("b", &|inputs| inputs.len() == 3);
-    assert_eq!(messages_from(inputs, "a"), [probe(1), large, probe(2)]);
+    assert_eq!(messages_from(inputs, "a"), [probe(1), large_message, probe(2)]);
     let inputs = cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty());
     let [
         Input::Undelivered {
@@ -124,13 +125,13 @@ pub fn messages_to_stopped_node_are_undelivered(cluster: &mut dyn TestCluster) {
     cluster.start("a");
     cluster.start("b");
     cluster.stop("b");
-    let sent: Vec<Message> = (0..20).map(probe).collect();
-    for message in &sent {
+    let sent_messages: Vec<Message> = (0..20).map(probe).collect();
+    for message in &sent_messages {
         send(cluster, "a", "b", message.clone());
     }
     let inputs = cluster.wait_for_inputs("a", &|inputs| inputs.len() >= 20);
-    let undelivered: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
-    assert_eq!(undelivered, sent);
+    let undelivered_messages: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
+    assert_eq!(undelivered_messages, sent_messages);
 }
 
 fn undelivered_to_b(input: Input) -> Message {
@@ -152,8 +153,8 @@ pub fn message_to_wrong_node_is_undelivered(cluster: &mut dyn TestCluster) {
     let inputs = cluster.wait_for_inputs("c", &|inputs| !inputs.is_empty());
     assert_eq!(messages_from(inputs, "a"), [probe(2)]);
     let inputs = cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty());
-    let undelivered: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
-    assert_eq!(undelivered, [probe(1)]);
+    let undelivered_messages: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
+    assert_eq!(undelivered_messages, [probe(1)]);
 }
 
 pub fn peer_crash_is_reported_once_and_link_reconnects(cluster: &mut dyn TestCluster) {
@@ -181,15 +182,15 @@ pub fn peer_crash_is_reported_once_and_link_reconnects(cluster: &mut dyn TestClu
 
 pub fn full_queue_reports_overloaded(cluster: &mut dyn TestCluster) {
     cluster.start("a");
-    let queue_capacity = cluster.max_queued() as u64;
+    let queue_capacity = cluster.queue_capacity() as u64;
     let address = cluster.unresponsive_address();
     for id in 0..queue_capacity + 5 {
         let transport = cluster.transport("a");
         transport.send(NodeId::from_name("b"), &address, probe(id));
     }
-    let total = queue_capacity + 5;
-    let inputs = cluster.wait_for_inputs("a", &|inputs| inputs.len() as u64 >= total);
-    let (mut overloaded, mut unreachable_ids) = (Vec::new(), Vec::new());
+    let sent_count = queue_capacity + 5;
+    let inputs = cluster.wait_for_inputs("a", &|inputs| inputs.len() as u64 >= sent_count);
+    let (mut overloaded_ids, mut unreachable_ids) = (Vec::new(), Vec::new());
     for input in inputs {
         let Input::Undelivered {
             message: Message::Probe { id }, overloaded: is_overloaded, ..
@@ -198,12 +199,12 @@ pub fn full_queue_reports_overloaded(cluster: &mut dyn TestCluster) {
             panic!("an undelivered probe was expected, not {input:?}");
         };
         if is_overloaded {
-            overloaded.push(id.0);
+            overloaded_ids.push(id.0);
         } else {
             unreachable_ids.push(id.0);
         }
     }
-    assert_eq!(overloaded, Vec::from_iter(queue_capacity..total));
+    assert_eq!(overloaded_ids, Vec::from_iter(queue_capacity..sent_count));
     assert_eq!(unreachable_ids, Vec::from_iter(0..queue_capacity));
 }
 

@@ -59,7 +59,8 @@ struct CopyStats {
 #[derive(Default)]
 struct ConflictList {
     listed_conflicts: BTreeMap<String, String>,
-    /// Number of conflicts beyond `MAX_LISTED_CONFLICTS`.
+    /// Number of unconvertible items left out of the list because it reached
+    /// `MAX_LISTED_CONFLICTS`.
     unlisted_count: u64,
 }
 
@@ -73,11 +74,11 @@ type WorkerFn<'w, P> = dyn Fn(&ClusterClient, P) -> Result<(), BackupError> + Sy
 pub struct ItemCopier<'a> {
     pub cluster_clients: Vec<ClusterClient>,
     pub source_table: &'a TableInfo,
-    partitions: u32,
+    partition_count: u32,
     clock: ClusterClock,
     target: &'a CopyTarget,
     /// Read quorum for the source table.
-    r: u32,
+    read_quorum: u32,
     stats: Arc<CopyStats>,
 }
 
@@ -92,7 +93,7 @@ enum ConversionError {
     NotAnInteger,
     #[error("the new table's data type rejects the value")]
     ValueRejected,
-    /// The reconciler did not merge the siblings, for this reason.
+    /// The reconciler failed to merge the item's siblings. Holds the error message.
     #[error("{0}")]
     MergeFailed(String),
 }
@@ -108,22 +109,22 @@ impl<'a> ItemCopier<'a> {
         clock: ClusterClock,
         source_table: &'a TableInfo,
         target: &'a CopyTarget,
-        r: u32,
+        read_quorum: u32,
     ) -> Self {
         ItemCopier {
             cluster_clients: cluster_clients.to_vec(),
             source_table,
-            partitions: cluster.partitions,
+            partition_count: cluster.partitions,
             clock,
             target,
-            r,
+            read_quorum,
             stats: Arc::default(),
         }
     }
 
-    /// Returns a copier for the cutover, during which client writes are blocked. It reads with
-    /// quorum `r` and at foreground priority.
-    pub fn for_cutover(&self, r: u32) -> ItemCopier<'a> {
+    /// Returns a copier for the cutover, during which client writes are blocked. The copier uses
+    /// the given read quorum and runs at foreground priority.
+    pub fn for_cutover(&self, read_quorum: u32) -> ItemCopier<'a> {
         ItemCopier {
             cluster_clients: self
                 .cluster_clients
@@ -131,7 +132,7 @@ impl<'a> ItemCopier<'a> {
                 .map(ClusterClient::with_foreground_priority)
                 .collect(),
             stats: self.stats.clone(),
-            r,
+            read_quorum,
             ..*self
         }
     }
@@ -141,7 +142,8 @@ impl<'a> ItemCopier<'a> {
         &self.target.run_id
     }
 
-    /// Returns the number of items in the source table and the number sent so far.
+    /// Returns the number of items in the source table and the number of items sent to the target
+    /// table so far.
     pub fn item_counts(&self) -> (u64, u64) {
         let CopyStats { item_count, sent_count, .. } = &*self.stats;
         (item_count.load(Ordering::Relaxed), sent_count.load(Ordering::Relaxed))
@@ -163,7 +165,7 @@ impl<'a> ItemCopier<'a> {
         })
     }
 
-    /// Converts a client key to an `ItemKey` with a placeholder table id.
+    /// Converts the client library's item key type to an `ItemKey` with a placeholder table id.
     pub fn item_key(key: &Key) -> ItemKey {
         ItemKey::new(TableId(0), key.partition(), key.sort())
     }
@@ -172,13 +174,13 @@ impl<'a> ItemCopier<'a> {
     pub fn copy_all(&self, on_progress: ProgressCallback<'_>) -> Result<(), BackupError> {
         self.for_each_page(
             &self.source_table.name,
-            self.r,
+            self.read_quorum,
             false,
             on_progress,
             &|cluster_client, records| {
                 let target_items = self.target_items(records);
                 self.add_item_count(target_items.len());
-                self.send(cluster_client, target_items)
+                self.write_to_target(cluster_client, target_items)
             },
         )
     }
@@ -191,26 +193,27 @@ impl<'a> ItemCopier<'a> {
         let source_key_hashes: Mutex<HashSet<u64>> = Mutex::default();
         self.for_each_page(
             &self.source_table.name,
-            self.r,
+            self.read_quorum,
             false,
             on_progress,
             &|cluster_client, records| {
-                lock(&source_key_hashes).extend(records.iter().filter_map(key_of).map(key_hash));
+                lock(&source_key_hashes)
+                    .extend(records.iter().filter_map(record_item_key).map(key_hash));
                 let target_items = self.target_items(records);
                 self.add_item_count(target_items.len());
                 let (stale_items, mismatches) =
                     self.find_mismatches(cluster_client, target_items)?;
                 total_mismatches.fetch_add(mismatches, Ordering::Relaxed);
-                self.send(cluster_client, stale_items)
+                self.write_to_target(cluster_client, stale_items)
             },
         )?;
         let source_key_hashes =
             source_key_hashes.into_inner().unwrap_or_else(PoisonError::into_inner);
         self.for_each_page(&self.target.name, 1, true, on_progress, &|cluster_client, records| {
-            let target_keys = records.iter().filter_map(key_of);
+            let target_keys = records.iter().filter_map(record_item_key);
             let deletions = target_keys.filter(|key| !source_key_hashes.contains(&key_hash(key)));
             let deletions = deletions.map(|key| (key.clone(), SiblingSet::new()));
-            self.send(cluster_client, deletions.collect())
+            self.write_to_target(cluster_client, deletions.collect())
         })?;
         Ok(total_mismatches.into_inner())
     }
@@ -225,8 +228,9 @@ impl<'a> ItemCopier<'a> {
         let keys: Vec<ItemKey> = keys.into_iter().collect();
         let batches: Vec<&[ItemKey]> = keys.chunks(READ_BATCH_SIZE).collect();
         self.run_parallel(&batches, on_progress, &|cluster_client, keys| {
-            let records = read_items(cluster_client, &self.source_table.name, self.r, keys)?;
-            self.send(cluster_client, self.target_items(records))
+            let records =
+                read_items(cluster_client, &self.source_table.name, self.read_quorum, keys)?;
+            self.write_to_target(cluster_client, self.target_items(records))
         })
     }
 
@@ -235,8 +239,8 @@ impl<'a> ItemCopier<'a> {
         self.stats.item_count.fetch_add(items, Ordering::Relaxed);
     }
 
-    /// Returns the items whose state differs in the target table, and their number excluding items
-    /// that are about to expire.
+    /// Returns the items whose state differs between the source and target tables, and a mismatch
+    /// count that excludes items about to expire.
     fn find_mismatches(
         &self,
         cluster_client: &ClusterClient,
@@ -245,27 +249,27 @@ impl<'a> ItemCopier<'a> {
         let keys: Vec<ItemKey> = expected.iter().map(|(key, _)| key.clone()).collect();
         let actual = read_items(cluster_client, &self.target.name, 1, &keys)?;
         let compare_content_type = matches!(self.target.conversion, ItemConversion::Value);
-        let content = |set: &SiblingSet| {
-            let (_, version) = set.siblings().next()?;
+        let comparable_content = |sibling_set: &SiblingSet| {
+            let (_, version) = sibling_set.siblings().next()?;
             let content_type = compare_content_type.then(|| version.content_type.clone());
             Some((version.value.clone(), version.expires_at_us(), content_type))
         };
         let expiry_cutoff_us = self.clock.now_us() + EXPIRY_MARGIN_US;
-        let (mut stale_items, mut mismatches) = (Vec::new(), 0);
+        let (mut stale_items, mut mismatch_count) = (Vec::new(), 0);
         for (expected, actual) in expected.into_iter().zip(actual) {
             let actual = match &actual {
-                BackupRecord::Item(_, _, set) => content(set),
+                BackupRecord::Item(_, _, sibling_set) => comparable_content(sibling_set),
                 _ => None,
             };
-            if actual != content(&expected.1) {
+            if actual != comparable_content(&expected.1) {
                 let expires_at_us = expected.1.expires_at_us();
-                mismatches += u64::from(
+                mismatch_count += u64::from(
                     expires_at_us.is_none_or(|expires_at_us| expires_at_us > expiry_cutoff_us),
                 );
                 stale_items.push(expected);
             }
         }
-        Ok((stale_items, mismatches))
+        Ok((stale_items, mismatch_count))
     }
 
     /// Converts source items for the target table. Items that cannot be converted are recorded as
@@ -274,8 +278,8 @@ impl<'a> ItemCopier<'a> {
         let now_us = self.clock.now_us();
         let target_items = records.into_iter().filter_map(|record| {
             let (key, conversion_result) = match record {
-                BackupRecord::Item(key, _, set) => {
-                    let conversion_result = self.convert_item(&key, set, now_us);
+                BackupRecord::Item(key, _, sibling_set) => {
+                    let conversion_result = self.convert_item(&key, sibling_set, now_us);
                     (key, conversion_result)
                 }
                 BackupRecord::ItemHash(key, _) => (key, Ok(SiblingSet::new())),
@@ -284,9 +288,9 @@ impl<'a> ItemCopier<'a> {
             let name = item_name(&self.source_table.name, &key);
             let mut conflicts = lock(&self.stats.conflicts);
             match conversion_result {
-                Ok(set) => {
+                Ok(sibling_set) => {
                     conflicts.listed_conflicts.remove(&name);
-                    Some((key, set))
+                    Some((key, sibling_set))
                 }
                 Err(reason) if conflicts.listed_conflicts.len() < MAX_LISTED_CONFLICTS => {
                     conflicts.listed_conflicts.insert(name, reason.to_string());
@@ -310,7 +314,7 @@ impl<'a> ItemCopier<'a> {
         now_us: u64,
     ) -> Result<SiblingSet, ConversionError> {
         let dot = self.dot_for_copy(&set);
-        let (response, state) = self.target.resolver.resolve(key, set, now_us);
+        let (response, state) = self.target.resolver.resolve_siblings(key, set, now_us);
         let value = match response {
             Response::Value(value) => value,
             Response::Siblings { set, reason, .. } => {
@@ -341,30 +345,33 @@ impl<'a> ItemCopier<'a> {
 
     /// Returns the dot (unique write id) for a copied item. An item from a strict table keeps its
     /// dot, which encodes the item version.
-    fn dot_for_copy(&self, set: &SiblingSet) -> Dot {
-        let first = set.siblings().next().map(|(dot, _)| dot);
+    fn dot_for_copy(&self, sibling_set: &SiblingSet) -> Dot {
+        let first_sibling_dot = sibling_set.siblings().next().map(|(dot, _)| dot);
         let actor = Actor { node: NodeId::from_name("a copy"), epoch: Epoch(0) };
         let is_strict = self.source_table.definition.is_strict();
-        first.filter(|_| is_strict).unwrap_or(Dot { actor, counter: 1 })
+        first_sibling_dot.filter(|_| is_strict).unwrap_or(Dot { actor, counter: 1 })
     }
 
     /// Writes items to the target table in batches.
-    fn send(
+    fn write_to_target(
         &self,
         cluster_client: &ClusterClient,
         items: Vec<TargetItem>,
     ) -> Result<(), BackupError> {
         let CopyTarget { name, run_id, .. } = self.target;
-        let count = items.len() as u64;
+        let item_count = items.len() as u64;
         let mut batch = Vec::new();
         let mut items = items.into_iter().peekable();
-        while let Some((key, set)) = items.next() {
-            backup_stream::write(BackupRecord::Item(key, set.hash(), set), &mut batch);
+        while let Some((key, sibling_set)) = items.next() {
+            backup_stream::write(
+                BackupRecord::Item(key, sibling_set.hash(), sibling_set),
+                &mut batch,
+            );
             if batch.len() >= WRITE_BATCH_BYTES || items.peek().is_none() {
                 cluster_client.copy_items(name, run_id, Bytes::from(std::mem::take(&mut batch)))?;
             }
         }
-        self.stats.sent_count.fetch_add(count, Ordering::Relaxed);
+        self.stats.sent_count.fetch_add(item_count, Ordering::Relaxed);
         Ok(())
     }
 
@@ -372,18 +379,18 @@ impl<'a> ItemCopier<'a> {
     fn for_each_page(
         &self,
         table: &str,
-        r: u32,
+        read_quorum: u32,
         hashes_only: bool,
         on_progress: ProgressCallback<'_>,
         on_page: &WorkerFn<'_, Vec<BackupRecord>>,
     ) -> Result<(), BackupError> {
-        let segment_count = SCAN_SEGMENTS.min(self.partitions);
+        let segment_count = SCAN_SEGMENTS.min(self.partition_count);
         let segments: Vec<u32> = (1..=segment_count).collect();
         self.run_parallel(&segments, on_progress, &|cluster_client, segment_number| {
             let request = SegmentRequest {
                 table,
                 segment: (*segment_number, segment_count),
-                r,
+                read_quorum,
                 hashes_only,
                 buckets: None,
             };
@@ -406,15 +413,15 @@ impl<'a> ItemCopier<'a> {
         &self,
         tasks: &'p [P],
         on_progress: ProgressCallback<'_>,
-        work: &WorkerFn<'_, &'p P>,
+        process_task: &WorkerFn<'_, &'p P>,
     ) -> Result<(), BackupError> {
         let (next_index, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let worker = |cluster_client: &ClusterClient| {
+        let run_worker = |cluster_client: &ClusterClient| {
             while let Some(task) = tasks.get(next_index.fetch_add(1, Ordering::Relaxed)) {
                 if aborted.load(Ordering::Relaxed) {
                     break;
                 }
-                if let Err(error) = work(cluster_client, task) {
+                if let Err(error) = process_task(cluster_client, task) {
                     aborted.store(true, Ordering::Relaxed);
                     return Err(error);
                 }
@@ -422,17 +429,17 @@ impl<'a> ItemCopier<'a> {
             Ok(())
         };
         std::thread::scope(|scope| {
-            let (alive_sender, done) = channel::<()>();
+            let (completion_sender, done) = channel::<()>();
             let cluster_clients = self.cluster_clients.iter().take(tasks.len());
             let threads = cluster_clients.map(|cluster_client| {
-                let (worker, alive_sender) = (&worker, alive_sender.clone());
+                let (run_worker, completion_sender) = (&run_worker, completion_sender.clone());
                 scope.spawn(move || {
-                    let _alive_sender = alive_sender;
-                    worker(cluster_client)
+                    let _completion_guard = completion_sender;
+                    run_worker(cluster_client)
                 })
             });
             let threads: Vec<_> = threads.collect();
-            drop(alive_sender);
+            drop(completion_sender);
             while done.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 on_progress(&Progress {
                     stage: format!("{} to {}", self.source_table.name, self.target.name),
@@ -452,7 +459,7 @@ impl<'a> ItemCopier<'a> {
 }
 
 /// Returns the item key of a stream record, or `None` if the record is not about an item.
-fn key_of(record: &BackupRecord) -> Option<&ItemKey> {
+fn record_item_key(record: &BackupRecord) -> Option<&ItemKey> {
     match record {
         BackupRecord::Item(key, ..) | BackupRecord::ItemHash(key, _) => Some(key),
         _ => None,

@@ -12,19 +12,19 @@ use kinfold_base::clock::Stopwatch;
 use serde_json::json;
 
 use super::copier::ItemCopier;
-use super::{ChangeFeedReader, CopyPlan, unsupported};
+use super::{ChangeFeedReader, CopyPlan, fail_as_unsupported};
 use crate::cluster_client::ClusterClient;
 use crate::{BackupError, ProgressCallback};
 
-/// Timeout for every node to persist that the source table is read-only, and separately for hinted
-/// handoff to drain.
+/// Timeout for each of the two waits in a cutover: for all nodes to persist the source table's
+/// read-only setting, and for hinted handoff to drain.
 const CUTOVER_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of comparison passes. Each pass copies the items that still differ.
 const MAX_COMPARE_PASSES: u32 = 5;
 
-/// Fails if a node is down, because it could accept writes to the source table when it returns.
-/// Then waits for hinted handoff to drain.
+/// Checks that all nodes are up, then waits for hinted handoff to drain. A node that is down during
+/// the cutover could accept writes to the source table after it recovers.
 pub fn check_all_nodes_up(
     cluster_clients: &[ClusterClient],
     table: &str,
@@ -83,20 +83,20 @@ pub fn cut_over(
     Ok(())
 }
 
-/// Makes the source table read-only and waits until every node has persisted that.
+/// Makes the source table read-only and waits until every node has persisted the read-only setting.
 fn block_writes(
     cluster_client: &ClusterClient,
     plan: &CopyPlan,
     cluster_clients: &[ClusterClient],
 ) -> Result<(), BackupError> {
     let stopwatch = Stopwatch::start();
-    let has_time = || stopwatch.elapsed_ns() < CUTOVER_STEP_TIMEOUT.as_nanos() as u64;
+    let is_before_deadline = || stopwatch.elapsed_ns() < CUTOVER_STEP_TIMEOUT.as_nanos() as u64;
     loop {
         let response = cluster_client.patch_table(&plan.from, &json!({ "moved_to": plan.to }))?;
         let unconfirmed_nodes = response["unconfirmed"].as_array().cloned();
         match unconfirmed_nodes {
             Some(nodes) if nodes.is_empty() => break,
-            Some(_) if has_time() => std::thread::sleep(POLL_INTERVAL),
+            Some(_) if is_before_deadline() => std::thread::sleep(POLL_INTERVAL),
             nodes => {
                 let nodes = nodes.unwrap_or_default();
                 let names: Vec<&str> = nodes.iter().filter_map(|name| name.as_str()).collect();
@@ -135,7 +135,7 @@ fn check_writes_blocked(
     if moved_to == Some(&*plan.to) {
         Ok(())
     } else {
-        unsupported(format!("{} was made writable again during the cutover", plan.from))
+        fail_as_unsupported(format!("{} was made writable again during the cutover", plan.from))
     }
 }
 
@@ -152,7 +152,7 @@ fn sync_until_equal(
             return Ok(());
         }
     }
-    unsupported(format!(
+    fail_as_unsupported(format!(
         "{} and {} still differ after several attempts, although writes are blocked",
         plan.from, plan.to
     ))

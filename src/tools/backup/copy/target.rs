@@ -5,13 +5,14 @@ use kinfold_cluster::catalog::consistency::{self, EVENTUAL_ONLY_SETTINGS};
 use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
 use serde_json::{Map, Value, json};
 
-use super::unsupported;
+use super::fail_as_unsupported;
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
 use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
-use crate::table_setup::is_empty;
+use crate::table_setup::is_table_empty;
 
-/// Counter reconciler of eventual tables. A copy converts it to `STRICT_COUNTER`.
+/// Name of the counter reconciler for eventually consistent tables. A table copy gives the target
+/// table `STRICT_COUNTER` instead.
 const EVENTUAL_COUNTER: &str = "pn-counter";
 const STRICT_COUNTER: &str = "counter";
 /// Table settings that the target table does not inherit from the source table.
@@ -24,12 +25,12 @@ const NON_INHERITED_SETTINGS: [&str; 6] = [
     consistency::CONSISTENCY_SETTING,
 ];
 
-/// The table that a copy writes to.
+/// The destination table of a table copy.
 pub struct CopyTarget {
     pub name: String,
     /// Id of this copy run, stored in the table's `restoring` setting.
     pub run_id: String,
-    /// Whether an earlier, interrupted run has already written to the table.
+    /// Whether an earlier, interrupted table copy has already written to the target table.
     pub resumed: bool,
     pub conversion: ItemConversion,
     /// Resolves the source table's siblings to the values that clients see.
@@ -40,7 +41,8 @@ pub struct CopyTarget {
 pub enum ItemConversion {
     /// Copy the resolved value that clients see.
     Value,
-    /// Copy the internal state, because both tables have the same data type.
+    /// Copy the item's internal CRDT state, because the source and target tables have the same data
+    /// type.
     State,
     /// Parse the value as an integer and apply it as a `set` operation of the target's data type.
     Number(Box<ValueResolver>),
@@ -57,15 +59,17 @@ pub fn prepare_target(
     run_id: &str,
 ) -> Result<CopyTarget, BackupError> {
     if source_table.name == name {
-        return unsupported("a table cannot be copied to itself: choose another name".to_owned());
+        return fail_as_unsupported(
+            "a table cannot be copied to itself: choose another name".to_owned(),
+        );
     }
     if source_table.definition.restoring.is_some() {
-        return unsupported(format!(
+        return fail_as_unsupported(format!(
             "{} is itself still being restored or copied into",
             source_table.name
         ));
     }
-    let module = cluster_client.module_of(source_table)?;
+    let module = cluster_client.download_table_module(source_table)?;
     let resumed = match existing_table {
         None => {
             cluster_client
@@ -109,30 +113,30 @@ fn target_definition(
     module: Option<&ReconcilerModule>,
     run_id: &str,
 ) -> Map<String, Value> {
-    let mut json = source_table.json.clone();
+    let mut table_settings = source_table.json.clone();
     let is_inherited = |key: &String| {
         !NON_INHERITED_SETTINGS.contains(&&**key) && !EVENTUAL_ONLY_SETTINGS.contains(&&**key)
     };
-    json.retain(|key, _| is_inherited(key));
+    table_settings.retain(|key, _| is_inherited(key));
     match module {
         Some(module) if module.built_in && module.name == EVENTUAL_COUNTER => {
-            json.insert("reconciler".to_owned(), json!(STRICT_COUNTER));
-            json.remove("reconciler_digest");
+            table_settings.insert("reconciler".to_owned(), json!(STRICT_COUNTER));
+            table_settings.remove("reconciler_digest");
         }
         Some(module) if module.is_data_type => {}
         // Remove any merge module: a strict table has no siblings to merge.
         _ => {
-            json.remove("reconciler");
-            json.remove("reconciler_digest");
+            table_settings.remove("reconciler");
+            table_settings.remove("reconciler_digest");
         }
     }
-    json.insert(consistency::CONSISTENCY_SETTING.to_owned(), json!("strict"));
-    json.insert("restoring".to_owned(), json!(run_id));
-    json
+    table_settings.insert(consistency::CONSISTENCY_SETTING.to_owned(), json!("strict"));
+    table_settings.insert("restoring".to_owned(), json!(run_id));
+    table_settings
 }
 
-/// Closes an existing table to clients so that it can be the copy target. Returns true if this
-/// resumes an earlier run.
+/// Blocks client access to an existing table so that items can be copied into it. Returns true if
+/// the table belongs to an interrupted copy of the same source table.
 fn reuse_existing_table(
     cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
@@ -144,7 +148,7 @@ fn reuse_existing_table(
     if !existing_table.definition.is_strict()
         || existing_table.definition.sort_keys != source_table.definition.sort_keys
     {
-        return unsupported(format!(
+        return fail_as_unsupported(format!(
             "table {name} already exists and is {}; choose another name",
             if existing_table.definition.is_strict() {
                 "incompatible: only one of the two tables has sort keys"
@@ -155,21 +159,24 @@ fn reuse_existing_table(
     }
     let close_to_clients = || cluster_client.patch_table(name, &json!({ "restoring": run_id }));
     match &existing_table.definition.restoring {
-        Some(earlier_run)
-            if earlier_run.starts_with(&format!("{COPY_SOURCE_PREFIX}{},", source_table.name)) =>
+        Some(earlier_run_id)
+            if earlier_run_id
+                .starts_with(&format!("{COPY_SOURCE_PREFIX}{},", source_table.name)) =>
         {
-            // Overwriting the run id fences off an earlier run that is still in progress.
+            // Store this copy's run id in the table settings, which fences off any earlier table
+            // copy that is still running.
             close_to_clients()?;
             return Ok(true);
         }
         Some(_) => {
-            return unsupported(format!(
+            return fail_as_unsupported(format!(
                 "the table {name} is being loaded from another source; choose another name"
             ));
         }
         None => {}
     }
-    let has_items = || is_empty(cluster_client, cluster, existing_table).map(|is_empty| !is_empty);
+    let has_items =
+        || is_table_empty(cluster_client, cluster, existing_table).map(|is_empty| !is_empty);
     let mut is_in_use = has_items()?;
     if !is_in_use {
         close_to_clients()?;
@@ -181,7 +188,7 @@ fn reuse_existing_table(
         }
     }
     if is_in_use {
-        unsupported(format!(
+        fail_as_unsupported(format!(
             "table {name} already has items, so nothing was copied; choose another name"
         ))
     } else {
@@ -189,7 +196,7 @@ fn reuse_existing_table(
     }
 }
 
-/// Chooses how to convert items, based on the modules of the two tables.
+/// Chooses how to convert items, based on the reconciler modules of the source and target tables.
 fn choose_conversion(
     cluster_client: &ClusterClient,
     source_table: &TableInfo,
@@ -198,7 +205,7 @@ fn choose_conversion(
     module_cache: &mut ModuleCache,
 ) -> Result<ItemConversion, BackupError> {
     let Some(target_module) =
-        cluster_client.module_of(target_table)?.filter(|module| module.is_data_type)
+        cluster_client.download_table_module(target_table)?.filter(|module| module.is_data_type)
     else {
         return Ok(ItemConversion::Value);
     };
@@ -214,10 +221,10 @@ fn choose_conversion(
         module_cache,
     )?;
     let probe_key = ItemKey::new(TableId(0), b"any", None);
-    if resolver.value_after(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
+    if resolver.value_after_operations(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
         Ok(ItemConversion::Number(Box::new(resolver)))
     } else {
-        unsupported(format!(
+        fail_as_unsupported(format!(
             "the items of {} cannot be copied to {}, whose data type is {}: specify a table of \
              the same data type, or one without a reconciler",
             source_table.name, target_table.name, target_module.name

@@ -15,7 +15,7 @@ pub fn example_run() -> (BenchPlan, BenchResults) {
         authorization: None,
         table: "t<1>".to_owned(),
         has_sort_keys: false,
-        query: String::new(),
+        query_string: String::new(),
         workload: Workload::A,
         batch_size: 1,
         distribution: Distribution::Zipfian,
@@ -25,13 +25,16 @@ pub fn example_run() -> (BenchPlan, BenchResults) {
         threads: 1,
         duration: Duration::from_secs(10),
         warmup: Duration::ZERO,
-        rate: Some(OpenLoopRate { per_second: 50.0, arrivals: ArrivalProcess::Even }),
+        rate: Some(OpenLoopRate {
+            requests_per_second: 50.0,
+            arrival_process: ArrivalProcess::Even,
+        }),
         blind_write_ratio: 0.0,
         shares_contexts: false,
         seed: 1,
         run_id: "r".to_owned(),
         timeout: Duration::from_secs(1),
-        pids: vec![1, 2],
+        monitored_pids: vec![1, 2],
     };
     let mut recorder = LatencyRecorder::default();
     for latency_us in 1..=200 {
@@ -41,14 +44,18 @@ pub fn example_run() -> (BenchPlan, BenchResults) {
     recorder.record(Operation::Read, Outcome::Siblings, 7);
     recorder.record(Operation::ReadForContext, Outcome::Ok, 7);
     recorder.record(Operation::Update, Outcome::Overloaded, 9);
-    recorder.retry_after_s = 3;
+    recorder.max_retry_after_s = 3;
     recorder.record_failure(|| "too much".to_owned());
     let results = BenchResults {
         recorder,
         timeline: Vec::new(),
         duration_s: 10.0,
         ended_early: true,
-        schedule_stats: Some(ScheduleStats { scheduled: 500, dropped: 290, still_queued: 8 }),
+        schedule_stats: Some(ScheduleStats {
+            scheduled_count: 500,
+            dropped_count: 290,
+            still_queued_count: 8,
+        }),
         cpu_window_s: 10.0,
         client_cpu_s: Some(9.5),
         servers_cpu_s: vec![(1, Some(2.0)), (2, None)],
@@ -71,8 +78,8 @@ fn text_report_has_all_rows_and_warnings() {
             ["read for context", "ok", "1", "0.1"],
         ]
     );
-    assert!(report.rows.iter().all(|row| row.len() == report.header.len()));
-    let text = [&report.heading, &report.lines.join("\n")].map(String::as_str).join("\n");
+    assert!(report.rows.iter().all(|row| row.len() == report.column_names.len()));
+    let text = [&report.heading, &report.summary_lines.join("\n")].map(String::as_str).join("\n");
     for expected in [
         "ended early",
         "open loop, 50.0 per second (even)",
@@ -100,8 +107,8 @@ fn json_report_has_counts_and_latencies() {
     assert_eq!(report["total"]["failed"], 1);
     assert_eq!(report["operations"]["read"]["count"], 201);
     assert_eq!(report["operations"]["read_for_context"]["count"], 1);
-    let ok = &report["operations"]["read"]["outcomes"]["ok"]["latency_us"];
-    assert_eq!((&ok["p50"], &ok["max"]), (&json!(100), &json!(200)));
+    let success_latency = &report["operations"]["read"]["outcomes"]["ok"]["latency_us"];
+    assert_eq!((&success_latency["p50"], &success_latency["max"]), (&json!(100), &json!(200)));
     assert_eq!(
         report["open_loop"]["unsent"],
         json!({"backlog_full": 290, "not_before_the_end": 8})
@@ -113,7 +120,7 @@ fn json_report_has_counts_and_latencies() {
 
 #[test]
 fn durations_have_three_significant_digits_and_unit() {
-    for (us, text) in [
+    for (duration_us, text) in [
         (0.0, "0 µs"),
         (7.0, "7 µs"),
         (7.25, "7.25 µs"),
@@ -127,7 +134,7 @@ fn durations_have_three_significant_digits_and_unit() {
         (999_500.0, "1.00 s"),
         (12_000_000.0, "12.0 s"),
     ] {
-        assert_eq!(format_duration(us), text, "{us}");
+        assert_eq!(format_duration(duration_us), text, "{duration_us}");
     }
 }
 

@@ -14,13 +14,15 @@ const SLOWDOWN_FACTOR: u64 = 20;
 /// How long a node is paused when its clone starts: several seconds longer than the failure
 /// detector's timeout.
 const CLONE_SOURCE_PAUSE_MS: u64 = 15_000;
-/// A scheduled crash happens within this many of the node's events.
+/// Maximum number of events that a node processes between the scheduling of a crash and the crash
+/// itself.
 const CRASH_WITHIN_EVENTS: u64 = 100;
 /// Nodes leave or are removed only above this cluster size, so that every partition keeps three
 /// primaries.
 const MIN_MEMBERS: usize = 3;
-/// Minimum age of a disk snapshot at restore time, in gossip rounds. By then, peers have seen
-/// higher heartbeat numbers than the snapshot had reserved, and so can detect the rollback.
+/// Minimum age of a disk snapshot at restore time, in gossip rounds. After this long, peers have
+/// seen heartbeat numbers higher than any recorded in the snapshot, which lets them detect the
+/// rollback.
 const MIN_SNAPSHOT_AGE_ROUNDS: u64 = 15;
 
 /// Returns true if the node is running and has no scheduled crash.
@@ -30,7 +32,7 @@ fn is_healthy(sim: &Simulation, node: usize) -> bool {
 
 fn cut_links(sim: &mut Simulation, links: Vec<(usize, usize)>) -> HealAction {
     for &(from, to) in &links {
-        sim.network.cut(from, to);
+        sim.network.cut_link(from, to);
     }
     HealAction::RestoreLinks(links)
 }
@@ -97,14 +99,14 @@ impl Nemesis {
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::OneWayCut => {
-                let other = self.random_node(sim);
-                if other == node {
+                let other_node = self.random_node(sim);
+                if other_node == node {
                     return None;
                 }
-                cut_links(sim, vec![(node, other)])
+                cut_links(sim, vec![(node, other_node)])
             }
             FaultKind::Partition => {
-                let links = self.random_partition(sim.len());
+                let links = self.random_network_partition(sim.len());
                 cut_links(sim, links)
             }
             FaultKind::WrongSecret if sim.network.wrong_secret_nodes.is_empty() => {
@@ -113,7 +115,7 @@ impl Nemesis {
                 HealAction::RestoreSecret
             }
             FaultKind::Clog => {
-                self.swizzle_clog(sim);
+                self.stall_random_links(sim);
                 return None;
             }
             _ => return None,
@@ -129,8 +131,8 @@ impl Nemesis {
     ) -> Option<HealAction> {
         let is_healthy = is_healthy(sim, node);
         let heal_action = match kind {
-            FaultKind::SlowNode if sim.nodes[node].slowdown == 1 => {
-                sim.nodes[node].slowdown = SLOWDOWN_FACTOR;
+            FaultKind::SlowNode if sim.nodes[node].slowdown_factor == 1 => {
+                sim.nodes[node].slowdown_factor = SLOWDOWN_FACTOR;
                 sim.record_node_fault(node);
                 HealAction::RestoreNodeSpeed(node)
             }
@@ -139,17 +141,23 @@ impl Nemesis {
                 HealAction::Resume(node)
             }
             FaultKind::Kill if is_healthy => {
-                let after_events = 1 + self.random_below(CRASH_WITHIN_EVENTS);
-                sim.nodes[node].scheduled_crash =
-                    Some(ScheduledCrash { after_events, silent: false, tears_writes: false });
+                let events_until_crash = 1 + self.random_below(CRASH_WITHIN_EVENTS);
+                sim.nodes[node].scheduled_crash = Some(ScheduledCrash {
+                    events_until_crash,
+                    drops_packets: false,
+                    tears_writes: false,
+                });
                 HealAction::Restart(node)
             }
             FaultKind::TornWrites if is_healthy => {
-                let after_events = 1 + self.random_below(CRASH_WITHIN_EVENTS);
+                let events_until_crash = 1 + self.random_below(CRASH_WITHIN_EVENTS);
                 // Slow down the disk so that writes are queued when the crash happens.
-                sim.nodes[node].disk.slowdown = SLOWDOWN_FACTOR;
-                sim.nodes[node].scheduled_crash =
-                    Some(ScheduledCrash { after_events, silent: true, tears_writes: true });
+                sim.nodes[node].disk.slowdown_factor = SLOWDOWN_FACTOR;
+                sim.nodes[node].scheduled_crash = Some(ScheduledCrash {
+                    events_until_crash,
+                    drops_packets: true,
+                    tears_writes: true,
+                });
                 HealAction::Restart(node)
             }
             FaultKind::PowerLoss if is_healthy => {
@@ -157,7 +165,7 @@ impl Nemesis {
                 if sim.settings.durability == Durability::Os {
                     self.has_data_loss = true;
                     let incarnation = self.rng.next_u64();
-                    sim.nodes[node].disk.lose_unsynced(incarnation);
+                    sim.nodes[node].disk.lose_unsynced_writes(incarnation);
                 }
                 HealAction::Restart(node)
             }
@@ -188,7 +196,7 @@ impl Nemesis {
         let is_healthy = is_healthy(sim, node);
         let heal_action = match kind {
             FaultKind::SlowDisk => {
-                sim.nodes[node].disk.slowdown = SLOWDOWN_FACTOR;
+                sim.nodes[node].disk.slowdown_factor = SLOWDOWN_FACTOR;
                 HealAction::RestoreDiskSpeed(node)
             }
             FaultKind::LyingDisk if is_healthy => {
@@ -197,7 +205,7 @@ impl Nemesis {
                 HealAction::LoseWriteCache(node)
             }
             FaultKind::DiskFull => {
-                sim.nodes[node].disk.full = true;
+                sim.nodes[node].disk.is_full = true;
                 HealAction::FreeDiskSpace(node)
             }
             FaultKind::ReadErrors => {
@@ -206,7 +214,7 @@ impl Nemesis {
             }
             FaultKind::Wipe if is_healthy => {
                 sim.terminate(node, false);
-                sim.wipe(node);
+                sim.wipe_disk(node);
                 self.has_data_loss = true;
                 sim.trace_event(None, || format!("the disk of n{node} is wiped"));
                 // Schedule no restart: the wiped node restarts once no other fault is active, so
@@ -218,7 +226,7 @@ impl Nemesis {
                 let choice = self.random_below(8) as usize;
                 // Either save a disk image or roll back to an earlier one.
                 if choice < 2 || !sim.nodes[node].disk.can_restore() {
-                    sim.nodes[node].disk.back_up();
+                    sim.nodes[node].disk.save_image();
                     return None;
                 }
                 sim.terminate(node, false);
@@ -250,22 +258,24 @@ impl Nemesis {
         sim: &mut Simulation,
         node: usize,
     ) -> Option<HealAction> {
-        let pending = self.snapshot.take().filter(|(source_node, ..)| sim.is_up(*source_node));
-        let Some((source_node, restore_at_ms, image)) = pending else {
-            // Vary the age, so that some snapshots predate tombstones that have since been
-            // collected.
+        let saved_snapshot =
+            self.pending_rollback.take().filter(|(source_node, ..)| sim.is_up(*source_node));
+        let Some((source_node, restore_at_ms, disk_image)) = saved_snapshot else {
+            // Randomize how old the snapshot is when restored, so that some snapshots predate
+            // deletes whose tombstones have been garbage-collected.
             let age_ms = MIN_SNAPSHOT_AGE_ROUNDS * sim.settings.gossip_interval_ms;
             let restore_at_ms = sim.now_ms + age_ms * (1 + self.random_below(5));
-            let image = sim.nodes[node].disk.store.snapshot();
-            self.snapshot = is_healthy(sim, node).then_some((node, restore_at_ms, image));
+            let disk_image = sim.nodes[node].disk.store.snapshot();
+            self.pending_rollback =
+                is_healthy(sim, node).then_some((node, restore_at_ms, disk_image));
             return None;
         };
         if sim.now_ms < restore_at_ms {
-            self.snapshot = Some((source_node, restore_at_ms, image));
+            self.pending_rollback = Some((source_node, restore_at_ms, disk_image));
             return None;
         }
         sim.terminate(source_node, false);
-        sim.nodes[source_node].disk.store.restore(image);
+        sim.nodes[source_node].disk.store.restore(disk_image);
         self.has_data_loss = true;
         Some(HealAction::Restart(source_node))
     }
@@ -279,14 +289,14 @@ impl Nemesis {
         let is_healthy = is_healthy(sim, node);
         match kind {
             FaultKind::ClonedNode
-                if is_healthy && self.joins_left > 0 && sim.members().contains(&node) =>
+                if is_healthy && self.remaining_joins > 0 && sim.members().contains(&node) =>
             {
-                self.joins_left -= 1;
+                self.remaining_joins -= 1;
                 self.has_data_loss = true;
                 self.count_fault(kind);
                 if self.random_below(2) == 0 && sim.nodes[node].paused_events.is_none() {
-                    // Pause the original until it is considered dead, so that its clone is
-                    // admitted.
+                    // Pause the original node until its peers consider it dead, so that the clone
+                    // is allowed to join the cluster.
                     sim.pause(node);
                     self.schedule_heal(sim, CLONE_SOURCE_PAUSE_MS, HealAction::Resume(node));
                 }
@@ -294,21 +304,22 @@ impl Nemesis {
             }
             FaultKind::WrongName if is_healthy => {
                 sim.terminate(node, false);
-                sim.start_misnamed(node);
+                sim.start_with_wrong_name(node);
                 return Some(HealAction::Restart(node));
             }
             FaultKind::IsolatedBootstrap if sim.is_up(0) && sim.members().contains(&0) => {
                 sim.terminate(0, false);
-                sim.wipe(0);
+                sim.wipe_disk(0);
                 self.has_data_loss = true;
-                let others = 1..sim.len();
-                let links = others.flat_map(|other| [(0, other), (other, 0)]).collect();
+                let other_nodes = 1..sim.len();
+                let links =
+                    other_nodes.flat_map(|other_node| [(0, other_node), (other_node, 0)]).collect();
                 let heal_action = cut_links(sim, links);
                 sim.start(0);
                 return Some(heal_action);
             }
-            FaultKind::Join if self.joins_left > 0 => {
-                self.joins_left -= 1;
+            FaultKind::Join if self.remaining_joins > 0 => {
+                self.remaining_joins -= 1;
                 sim.join_node();
                 self.count_fault(kind);
             }
@@ -331,16 +342,18 @@ impl Nemesis {
     }
 
     /// Returns the directed links to cut for a random network partition.
-    fn random_partition(&mut self, nodes: usize) -> Vec<(usize, usize)> {
-        let side: Vec<bool> = (0..nodes).map(|_| self.random_below(2) == 0).collect();
+    fn random_network_partition(&mut self, node_count: usize) -> Vec<(usize, usize)> {
+        let side_by_node: Vec<bool> = (0..node_count).map(|_| self.random_below(2) == 0).collect();
         // The partition may have a bridge node that reaches both sides, and may be asymmetric.
-        let bridge = self.random_below(2 * nodes as u64) as usize;
-        let one_way = self.random_below(4) == 0;
+        let bridge_node = self.random_below(2 * node_count as u64) as usize;
+        let is_asymmetric = self.random_below(4) == 0;
         let mut links = Vec::new();
-        for from in 0..nodes {
-            for to in 0..nodes {
-                let is_separated = side[from] != side[to] && from != bridge && to != bridge;
-                if is_separated && (!one_way || side[from]) {
+        for from in 0..node_count {
+            for to in 0..node_count {
+                let is_separated = side_by_node[from] != side_by_node[to]
+                    && from != bridge_node
+                    && to != bridge_node;
+                if is_separated && (!is_asymmetric || side_by_node[from]) {
                     links.push((from, to));
                 }
             }
@@ -350,7 +363,7 @@ impl Nemesis {
 
     /// Stalls random links of a random subset of nodes and releases them in random order
     /// (FoundationDB's swizzle-clogging).
-    fn swizzle_clog(&mut self, sim: &mut Simulation) {
+    fn stall_random_links(&mut self, sim: &mut Simulation) {
         for node in 0..sim.len() {
             if self.random_below(3) > 0 {
                 continue;
@@ -361,7 +374,7 @@ impl Nemesis {
                 .filter(|_| self.random_below(3) > 0)
                 .collect();
             for &(from, to) in &links {
-                sim.network.clog(from, to);
+                sim.network.stall_link(from, to);
             }
             let delay_ms = self.random_below(4 * self.fault_interval_ms) + 1;
             self.schedule_heal(sim, delay_ms, HealAction::UnclogLinks(links));

@@ -24,7 +24,8 @@ pub enum DerivationKind {
     /// The input siblings were merged in ascending order of their dots (write identifiers), as
     /// nodes do.
     Merge,
-    /// The inputs were merged in the listed order instead of dot order. Only the checker does this.
+    /// The input siblings were merged in the listed order instead of sorted by write id, to test
+    /// commutativity. Nodes never merge this way.
     ReorderedMerge,
     /// An operation was applied to the inputs, after merging them if there were several.
     Operation(Operation),
@@ -33,14 +34,15 @@ pub enum DerivationKind {
 /// A version of an item, with the inputs from which it was computed.
 #[derive(Clone, Debug)]
 pub struct Derivation {
-    pub item: ItemKey,
+    pub item_key: ItemKey,
     pub kind: DerivationKind,
     pub inputs: Vec<DerivationId>,
     /// Ids of all client writes that contributed to this version.
-    pub writes: BTreeSet<DerivationId>,
+    pub contributing_writes: BTreeSet<DerivationId>,
     /// This item version as a sibling, ready to be passed to the module in later merges.
     pub sibling: ModuleSibling,
-    /// The node that produced the version, or `None` if only the checker computed it.
+    /// Index of the node that produced this item version, or `None` if the simulation's checks
+    /// computed the version outside any node.
     pub node: Option<usize>,
     pub at_ms: u64,
 }
@@ -56,7 +58,7 @@ impl Derivation {
 pub trait TestableModule {
     /// Executes a request in the module and returns the response.
     fn call(&self, request: &ModuleRequest) -> ModuleResponse;
-    /// Returns the total fuel consumed by all calls so far.
+    /// Returns the total WASM fuel (metered instructions) consumed by all module calls so far.
     fn fuel_used(&self) -> u64;
     /// Returns true if the module considers two values with different bytes equivalent.
     fn considers_equal(&self, _left: &[u8], _right: &[u8]) -> bool {
@@ -107,11 +109,11 @@ fn merged_content_type(inputs: &[ModuleSibling], value: &Option<Bytes>) -> Arc<s
     }
 }
 
-/// Wraps a merge result as a sibling for later merges. Like a stored merge result, it takes the
-/// greatest (timestamp, dot) of its inputs, which must not be empty.
+/// Wraps a merge result as a sibling for later merges. As on a real node, the sibling takes the
+/// timestamp and dot (write id) of the newest input. Panics if `inputs` is empty.
 pub fn merged_sibling(inputs: &[ModuleSibling], value: Option<Bytes>) -> ModuleSibling {
-    let newest = inputs.iter().map(|input| (input.version.written_at_us, input.dot)).max();
-    let (written_at_us, dot) = newest.expect("a merge has at least one input");
+    let newest_input = inputs.iter().map(|input| (input.version.written_at_us, input.dot)).max();
+    let (written_at_us, dot) = newest_input.expect("a merge has at least one input");
     ModuleSibling {
         dot,
         version: Version {
@@ -121,7 +123,8 @@ pub fn merged_sibling(inputs: &[ModuleSibling], value: Option<Bytes>) -> ModuleS
     }
 }
 
-/// Re-evaluates derivations with some writes omitted or replaced.
+/// Recomputes recorded item versions with some of their client writes omitted or replaced, to
+/// minimize a counterexample.
 pub struct DerivationEvaluator<'a> {
     pub derivations: &'a [Derivation],
     pub module: &'a dyn TestableModule,
@@ -153,16 +156,19 @@ impl<'a> DerivationEvaluator<'a> {
 
     /// Recomputes the item version with this id, with memoization. Returns `None` if all
     /// contributing writes are omitted, and the module's error if a module call fails.
-    pub fn evaluate(&mut self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
-        if let Some(cached) = self.cache.get(&id) {
-            return Ok(cached.clone());
+    pub fn recompute_version(&mut self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
+        if let Some(cached_version) = self.cache.get(&id) {
+            return Ok(cached_version.clone());
         }
-        let value = self.evaluate_uncached(id)?;
+        let value = self.recompute_version_uncached(id)?;
         self.cache.insert(id, value.clone());
         Ok(value)
     }
 
-    fn evaluate_uncached(&mut self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
+    fn recompute_version_uncached(
+        &mut self,
+        id: DerivationId,
+    ) -> Result<Option<ModuleSibling>, String> {
         let derivation = &self.derivations[id];
         let is_omitted = self.omitted_writes.contains(&id);
         if matches!(derivation.kind, DerivationKind::Write) {
@@ -174,7 +180,7 @@ impl<'a> DerivationEvaluator<'a> {
             }
             return Ok((!is_omitted).then_some(sibling));
         }
-        let inputs = self.evaluate_inputs(derivation)?;
+        let inputs = self.recompute_inputs(derivation)?;
         let mut operation = match &derivation.kind {
             DerivationKind::Operation(operation) if !is_omitted => Some(operation.clone()),
             _ => None,
@@ -185,7 +191,7 @@ impl<'a> DerivationEvaluator<'a> {
         if operation.is_none() && inputs.len() < 2 {
             return Ok(inputs.into_iter().next());
         }
-        let mut request = self.request_template.merge_request(&derivation.item, inputs.clone());
+        let mut request = self.request_template.merge_request(&derivation.item_key, inputs.clone());
         request.operation = operation.clone();
         request.render = operation.is_some();
         match self.module.call(&request) {
@@ -204,12 +210,12 @@ impl<'a> DerivationEvaluator<'a> {
         }
     }
 
-    fn evaluate_inputs(&mut self, derivation: &Derivation) -> Result<Vec<ModuleSibling>, String> {
+    fn recompute_inputs(&mut self, derivation: &Derivation) -> Result<Vec<ModuleSibling>, String> {
         let mut inputs: Vec<ModuleSibling> = Vec::new();
         for &input in &derivation.inputs {
             // Deduplicate: omitting a write can make two inputs equal, but a node never stores a
             // version twice.
-            if let Some(sibling) = self.evaluate(input)?
+            if let Some(sibling) = self.recompute_version(input)?
                 && !inputs.contains(&sibling)
             {
                 inputs.push(sibling);

@@ -20,8 +20,8 @@ use super::derivation::{
     merged_sibling,
 };
 
-/// A merge that covers at most this many writes is cross-checked by merging the original writes in
-/// one call. Beyond that, the check would cost more than the simulation.
+/// Maximum number of client writes for which a merge result is cross-checked by merging the
+/// original writes in one call. With more writes, the check would cost more than the simulation.
 const MAX_FLAT_MERGE_WRITES: usize = 24;
 
 /// Evidence of a module bug that can keep replicas from converging.
@@ -36,11 +36,12 @@ pub enum Counterexample {
     RenderFailed { state: DerivationId, reason: String },
 }
 
-/// Identifies a merged sibling by item key, origin dot, timestamp and value. Needed because module
-/// requests omit a merged sibling's own dot.
+/// Identifies a merged sibling by item key, id of the originating write, timestamp and value.
+/// Needed because module requests omit a merged sibling's own write id (dot).
 type VersionFingerprint = (ItemKey, Option<Dot>, u64, Option<Bytes>);
 
-/// Records the derivation of every version in a simulation round, and detects divergence.
+/// Records which writes and merges produced each item version in a simulation round, and detects
+/// when the same writes merge to different values.
 pub struct VersionLedger {
     pub module: Rc<dyn TestableModule>,
     pub request_template: RequestTemplate,
@@ -50,12 +51,13 @@ pub struct VersionLedger {
     /// True if the sample values are generic fallbacks that the module did not supply. Rejecting
     /// such a sample is not a module bug.
     pub may_reject_samples: bool,
-    by_dot: BTreeMap<Dot, DerivationId>,
-    /// Merged versions by fingerprint. The value is `None` if versions with different histories
-    /// share the fingerprint.
-    by_fingerprint: BTreeMap<VersionFingerprint, Option<DerivationId>>,
-    /// The first version derived from each set of writes.
-    by_writes: BTreeMap<(ItemKey, BTreeSet<DerivationId>), DerivationId>,
+    derivation_by_dot: BTreeMap<Dot, DerivationId>,
+    /// Ids of merged item versions, by fingerprint. An entry is `None` if the fingerprint is
+    /// ambiguous, because versions derived from different writes share it.
+    derivation_by_fingerprint: BTreeMap<VersionFingerprint, Option<DerivationId>>,
+    /// For each item and set of client writes, the id of the first item version derived from
+    /// exactly those writes.
+    derivation_by_write_set: BTreeMap<(ItemKey, BTreeSet<DerivationId>), DerivationId>,
     /// Module results not yet delivered to the state machine, keyed by (node, incarnation, job).
     pending_jobs: BTreeMap<(usize, u64, JobId), DerivationId>,
     /// Id of the item version in the module response that a state machine is currently processing,
@@ -67,15 +69,15 @@ pub struct VersionLedger {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MergeStats {
     /// Number of merges of two or more siblings that nodes requested.
-    pub merges: u64,
+    pub merge_count: u64,
     /// Largest number of siblings in a single merge.
     pub max_siblings: u64,
     /// Number of merges that the module left unresolved.
-    pub unresolved: u64,
+    pub unresolved_count: u64,
     /// Number of operations and generic sample values that the module rejected.
-    pub rejected: u64,
-    /// Number of version pairs that were derived from the same writes in different ways and found
-    /// equal.
+    pub rejected_count: u64,
+    /// Number of successful comparisons between two item versions that were merged from the same
+    /// writes in different ways.
     pub pairs_compared: u64,
     /// Highest fuel consumption of a single module call.
     pub max_fuel: u64,
@@ -84,10 +86,10 @@ pub struct MergeStats {
 impl MergeStats {
     /// Adds the stats of another round to these.
     pub fn accumulate(&mut self, other: &MergeStats) {
-        self.merges += other.merges;
+        self.merge_count += other.merge_count;
         self.max_siblings = self.max_siblings.max(other.max_siblings);
-        self.unresolved += other.unresolved;
-        self.rejected += other.rejected;
+        self.unresolved_count += other.unresolved_count;
+        self.rejected_count += other.rejected_count;
         self.pairs_compared += other.pairs_compared;
         self.max_fuel = self.max_fuel.max(other.max_fuel);
     }
@@ -106,15 +108,15 @@ impl VersionLedger {
             counterexample: None,
             stats: MergeStats::default(),
             may_reject_samples,
-            by_dot: BTreeMap::new(),
-            by_fingerprint: BTreeMap::new(),
-            by_writes: BTreeMap::new(),
+            derivation_by_dot: BTreeMap::new(),
+            derivation_by_fingerprint: BTreeMap::new(),
+            derivation_by_write_set: BTreeMap::new(),
             pending_jobs: BTreeMap::new(),
             current_result_id: None,
         }
     }
 
-    fn call(&mut self, request: &ModuleRequest) -> ModuleResponse {
+    fn call_module(&mut self, request: &ModuleRequest) -> ModuleResponse {
         let fuel_before = self.module.fuel_used();
         let response = self.module.call(request);
         let fuel_used = self.module.fuel_used().saturating_sub(fuel_before);
@@ -137,7 +139,7 @@ impl VersionLedger {
         job: JobId,
         request: &ModuleRequest,
     ) -> ModuleResponse {
-        let response = self.call(request);
+        let response = self.call_module(request);
         let inputs: Vec<Option<DerivationId>> = request
             .siblings
             .iter()
@@ -157,7 +159,7 @@ impl VersionLedger {
             return response;
         }
         if inputs.len() > 1 {
-            self.stats.merges += 1;
+            self.stats.merge_count += 1;
             self.stats.max_siblings = self.stats.max_siblings.max(inputs.len() as u64);
         }
         let kind = match &request.operation {
@@ -181,14 +183,15 @@ impl VersionLedger {
                 // The operation was applied to the merged siblings, so check that implicit merge
                 // too.
                 if merges_before_apply
-                    && let Ok(base) = self.merge(&request.key, DerivationKind::Merge, inputs, at_ms)
+                    && let Ok(implicit_merge_id) =
+                        self.merge(&request.key, DerivationKind::Merge, inputs, at_ms)
                 {
-                    self.derivations[base].node = origin_node;
-                    self.check_against_same_writes(base);
+                    self.derivations[implicit_merge_id].node = origin_node;
+                    self.check_against_same_writes(implicit_merge_id);
                 }
             }
-            ModuleResponse::Unresolved => self.stats.unresolved += 1,
-            ModuleResponse::BadOperation { .. } => self.stats.rejected += 1,
+            ModuleResponse::Unresolved => self.stats.unresolved_count += 1,
+            ModuleResponse::BadOperation { .. } => self.stats.rejected_count += 1,
             ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => {
                 let reason = reason.clone();
                 self.record_merge_failure(&request.key, kind, inputs, reason, origin_node, at_ms);
@@ -213,14 +216,15 @@ impl VersionLedger {
             .iter()
             .all(|input| matches!(self.derivations[*input].kind, DerivationKind::Write));
         if self.may_reject_samples && inputs_are_writes {
-            self.stats.rejected += 1;
+            self.stats.rejected_count += 1;
             return;
         }
         let merge = self.record_derivation(item, kind, inputs, None, node, at_ms);
         self.record_counterexample(Counterexample::MergeFailed { merge, reason });
     }
 
-    /// Records a version derived from `inputs` and returns its id.
+    /// Records a new item version computed from the versions `inputs`, and returns the new
+    /// version's id.
     fn record_derivation(
         &mut self,
         item: &ItemKey,
@@ -231,14 +235,15 @@ impl VersionLedger {
         at_ms: u64,
     ) -> DerivationId {
         let id = self.derivations.len();
-        let mut writes = BTreeSet::new();
+        let mut contributing_writes = BTreeSet::new();
         for input in &inputs {
-            writes.extend(self.derivations[*input].writes.iter().copied());
+            contributing_writes
+                .extend(self.derivations[*input].contributing_writes.iter().copied());
         }
         let sibling = match &kind {
             DerivationKind::Operation(operation) => {
-                writes.insert(id);
-                self.by_dot.insert(operation.dot, id);
+                contributing_writes.insert(id);
+                self.derivation_by_dot.insert(operation.dot, id);
                 ModuleSibling {
                     dot: operation.dot,
                     version: Version::new(
@@ -255,10 +260,10 @@ impl VersionLedger {
             }
         };
         self.derivations.push(Derivation {
-            item: item.clone(),
+            item_key: item.clone(),
             kind,
             inputs,
-            writes,
+            contributing_writes,
             sibling,
             node,
             at_ms,
@@ -266,8 +271,8 @@ impl VersionLedger {
         id
     }
 
-    /// Returns the derivation id of a sibling, recording it first if it is a new write. Returns
-    /// `None` for an unknown or ambiguous merged version.
+    /// Returns the id under which a sibling is recorded, adding a record if the sibling is a new
+    /// client write. Returns `None` for a merge result that is unknown or ambiguous.
     fn resolve_sibling(
         &mut self,
         item: &ItemKey,
@@ -278,11 +283,11 @@ impl VersionLedger {
         if version.origin_dot.is_some() {
             let fingerprint =
                 (item.clone(), version.origin_dot, version.written_at_us, version.value.clone());
-            return self.by_fingerprint.get(&fingerprint).copied().flatten();
+            return self.derivation_by_fingerprint.get(&fingerprint).copied().flatten();
         }
-        // Match on the sibling's contents as well as its dot, because a dot that was allocated but
-        // never stored is reused for the next write.
-        let existing_id = self.by_dot.get(&sibling.dot).copied();
+        // Compare the sibling's contents as well as its dot (write id), because a dot that was
+        // allocated but never stored is reused for the next write.
+        let existing_id = self.derivation_by_dot.get(&sibling.dot).copied();
         let existing_id = existing_id
             .filter(|existing_id| self.derivations[*existing_id].sibling.version == *version);
         Some(existing_id.unwrap_or_else(|| self.record_write(item, sibling.clone(), at_ms)))
@@ -290,12 +295,12 @@ impl VersionLedger {
 
     fn record_write(&mut self, item: &ItemKey, sibling: ModuleSibling, at_ms: u64) -> DerivationId {
         let id = self.derivations.len();
-        self.by_dot.insert(sibling.dot, id);
+        self.derivation_by_dot.insert(sibling.dot, id);
         self.derivations.push(Derivation {
-            item: item.clone(),
+            item_key: item.clone(),
             kind: DerivationKind::Write,
             inputs: Vec::new(),
-            writes: BTreeSet::from([id]),
+            contributing_writes: BTreeSet::from([id]),
             sibling,
             node: None,
             at_ms,
@@ -330,16 +335,18 @@ impl VersionLedger {
             if self.find_version(dot, version).is_some() || !matches_result {
                 continue;
             }
-            // Map the dot to this module result, replacing any earlier entry: an earlier sibling
-            // with the same dot was never stored.
-            self.by_dot.insert(dot, result_id);
+            // Map the sibling's dot (write id) to this module result. Overwriting an entry is safe,
+            // because an earlier sibling with the same dot was never stored.
+            self.derivation_by_dot.insert(dot, result_id);
             let fingerprint =
                 (key.clone(), version.origin_dot, version.written_at_us, version.value.clone());
-            let writes = &self.derivations[result_id].writes;
-            let entry = self.by_fingerprint.entry(fingerprint).or_insert(Some(result_id));
-            let is_same =
-                entry.is_some_and(|existing_id| self.derivations[existing_id].writes == *writes);
-            if !is_same {
+            let writes = &self.derivations[result_id].contributing_writes;
+            let entry =
+                self.derivation_by_fingerprint.entry(fingerprint).or_insert(Some(result_id));
+            let has_same_writes = entry.is_some_and(|existing_id| {
+                self.derivations[existing_id].contributing_writes == *writes
+            });
+            if !has_same_writes {
                 *entry = None;
             }
         }
@@ -356,24 +363,29 @@ impl VersionLedger {
         }
     }
 
-    /// Returns the derivation id of a stored version, or `None` if the ledger has no matching
-    /// version for the dot.
+    /// Returns the id under which a stored sibling is recorded, or `None` if no record has the same
+    /// dot (write id) and contents.
     pub fn find_version(&self, dot: Dot, version: &Version) -> Option<DerivationId> {
-        let id = *self.by_dot.get(&dot)?;
+        let id = *self.derivation_by_dot.get(&dot)?;
         let recorded_version = &self.derivations[id].sibling.version;
-        let is_same = recorded_version.value == version.value
+        let has_same_value_and_origin = recorded_version.value == version.value
             && recorded_version.origin_dot == version.origin_dot;
-        (is_same && recorded_version.written_at_us == version.written_at_us).then_some(id)
+        (has_same_value_and_origin && recorded_version.written_at_us == version.written_at_us)
+            .then_some(id)
     }
 
-    /// Compares a version with the other versions derived from the same set of writes.
+    /// Checks that the item version `id` equals the other versions derived from the same client
+    /// writes.
     fn check_against_same_writes(&mut self, id: DerivationId) {
-        let (item, writes) =
-            (self.derivations[id].item.clone(), self.derivations[id].writes.clone());
+        let (item, writes) = (
+            self.derivations[id].item_key.clone(),
+            self.derivations[id].contributing_writes.clone(),
+        );
         if writes.len() < 2 || self.counterexample.is_some() {
             return;
         }
-        let existing_id = *self.by_writes.entry((item.clone(), writes.clone())).or_insert(id);
+        let existing_id =
+            *self.derivation_by_write_set.entry((item.clone(), writes.clone())).or_insert(id);
         if existing_id != id && !self.check_equal(existing_id, id) {
             return;
         }
@@ -396,21 +408,21 @@ impl VersionLedger {
         if self.counterexample.is_some() || inputs.len() < 2 {
             return;
         }
-        let item = self.derivations[id].item.clone();
+        let item = self.derivations[id].item_key.clone();
         let at_ms = self.derivations[id].at_ms;
         match self.merge(&item, kind.clone(), inputs.clone(), at_ms) {
-            Ok(second) => {
-                self.check_equal(id, second);
+            Ok(merged_id) => {
+                self.check_equal(id, merged_id);
             }
             Err(Some(reason)) => {
                 self.record_merge_failure(&item, kind, inputs, reason, None, at_ms)
             }
-            Err(None) => self.stats.unresolved += 1,
+            Err(None) => self.stats.unresolved_count += 1,
         }
     }
 
-    /// Merges versions on behalf of the checker. Returns `Err(None)` if the module leaves the
-    /// conflict unresolved, and `Err(Some(reason))` if it fails.
+    /// Merges item versions for a correctness check, outside any node. Returns `Err(None)` if the
+    /// module leaves the conflict unresolved, and `Err(Some(reason))` if the module fails.
     pub fn merge(
         &mut self,
         item: &ItemKey,
@@ -424,20 +436,20 @@ impl VersionLedger {
             siblings.sort_by_key(|sibling| sibling.dot);
         }
         let request = self.request_template.merge_request(item, siblings);
-        match self.call(&request) {
+        match self.call_module(&request) {
             ModuleResponse::Done { value, .. } => {
                 Ok(self.record_derivation(item, kind, inputs, value, None, at_ms))
             }
             ModuleResponse::Unresolved => Err(None),
-            failed => Err(Some(describe_response(&failed))),
+            error_response => Err(Some(describe_response(&error_response))),
         }
     }
 
     /// Compares two versions derived from the same writes. If they differ, records a counterexample
     /// and returns false.
     fn check_equal(&mut self, first: DerivationId, second: DerivationId) -> bool {
-        let value = |id: DerivationId| &self.derivations[id].sibling.version.value;
-        if self.module.values_match(value(first), value(second)) {
+        let value_of = |id: DerivationId| &self.derivations[id].sibling.version.value;
+        if self.module.values_match(value_of(first), value_of(second)) {
             self.stats.pairs_compared += 1;
             return true;
         }

@@ -49,9 +49,9 @@ use crate::module_runner::Scenario;
 use crate::plan::{SimulationPlan, Tempo};
 use crate::{SimSettings, Simulation, Violation};
 
-/// Maximum simulated duration of one round; longer simulations run several rounds, each on a new
-/// cluster. A round is long enough for every fault kind to occur several times, and short enough to
-/// keep each item's write history cheap to check.
+/// Maximum simulated duration of one round of a module simulation. Each round uses a new cluster.
+/// The limit lets every fault kind occur several times while keeping write histories cheap to
+/// check.
 pub const ROUND_MS: u64 = 6_000;
 /// Number of clients. Each client reuses the causal contexts that it has received.
 const CLIENT_COUNT: usize = 4;
@@ -65,8 +65,8 @@ const MERGE_ORDER_COUNT: usize = 4;
 /// Maximum number of client writes that the end-of-run check passes to the module in one merge
 /// call.
 const MAX_FINAL_MERGE_WRITES: usize = 96;
-/// Actor limit of a causal context. High enough to avoid truncation, which would cause anomalies
-/// that are not the module's fault.
+/// Maximum number of actors (writers) in a causal context. High enough to avoid truncation, which
+/// would cause anomalies unrelated to the module under test.
 const MAX_ACTORS: u32 = 1_000;
 
 /// Faults allowed in a module simulation: those that neither lose acknowledged writes nor change
@@ -93,7 +93,7 @@ pub struct ModuleUnderTest {
     pub module: Rc<dyn TestableModule>,
     pub digest: Digest,
     pub kind: ModuleKind,
-    pub eager: bool,
+    pub merges_eagerly: bool,
     /// Values or operations for clients to write. Never empty.
     pub samples: Vec<Bytes>,
     /// True if the sample values are generic fallbacks that the module did not supply. Rejecting
@@ -105,21 +105,21 @@ pub struct ModuleUnderTest {
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterPlan {
     pub seed: u64,
-    pub nodes: usize,
+    pub node_count: usize,
     pub duration_ms: u64,
     pub faults: FaultSet,
     /// Whether to record an event trace for each item.
-    pub trace: bool,
+    pub records_trace: bool,
 }
 
 impl ClusterPlan {
     /// Derives a plan from a seed. Enables about half of the fault kinds (swarm testing), because
     /// faults can mask each other.
-    pub fn from_seed(seed: u64, nodes: usize, duration_ms: u64) -> Self {
+    pub fn from_seed(seed: u64, node_count: usize, duration_ms: u64) -> Self {
         let mut rng = SeededRng::from_seed(seed ^ 0x7472_6961_6c21_2121);
         let faults = ALLOWED_FAULTS.into_iter().filter(|_| rng.next_u64().is_multiple_of(2));
         let faults = faults.fold(FaultSet::NONE, FaultSet::with);
-        ClusterPlan { seed, nodes, duration_ms, faults, trace: false }
+        ClusterPlan { seed, node_count, duration_ms, faults, records_trace: false }
     }
 
     /// Splits a simulation of the given total duration into rounds, and returns a plan for each.
@@ -137,7 +137,7 @@ impl ClusterPlan {
 /// The reason that a simulation round failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RoundFailure {
-    /// The module violated a merge law or returned an error.
+    /// The module returned an error or violated a required merge property, such as commutativity.
     Module(Counterexample),
     /// The cluster did not converge, or its replicas or responses differ.
     Cluster(Violation),
@@ -147,14 +147,14 @@ pub enum RoundFailure {
 pub struct RoundResult {
     pub failure: Option<RoundFailure>,
     /// Simulated time at which the round failed or finished.
-    pub at_ms: u64,
+    pub ended_at_ms: u64,
     pub ledger: Box<VersionLedger>,
     pub stats: MergeStats,
     pub simulated_ms: u64,
     pub writes_sent: u64,
     pub writes_acknowledged: u64,
     pub writes_rejected: u64,
-    pub faults: BTreeMap<FaultKind, u64>,
+    pub fault_counts: BTreeMap<FaultKind, u64>,
     /// The last events before the failure, if the plan enabled tracing.
     pub trace: Vec<String>,
 }
@@ -168,11 +168,11 @@ fn catalog_initializer(module_under_test: &ModuleUnderTest) -> impl Fn(&mut Cata
         digest: module_under_test.digest,
         size_bytes: 0,
         kind: module_under_test.kind,
-        eager: module_under_test.eager,
+        eager: module_under_test.merges_eagerly,
         summary: "the module under trial".into(),
         version: "1".into(),
-        // Mark the module as having passed the merge-law check. Otherwise nodes would not merge
-        // eagerly, which would hide the module's bugs.
+        // Mark the module as having passed the merge property checks. Otherwise nodes would skip
+        // eager merges, and fewer of the module's bugs would show.
         lawfulness: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: false,
     };
@@ -203,7 +203,7 @@ struct SimulationRound<'a> {
     items: Vec<Item>,
     /// The latest causal context, indexed by client and then by item.
     client_contexts: Vec<Vec<Context>>,
-    pending: BTreeMap<RequestId, (usize, usize, bool)>,
+    pending_requests: BTreeMap<RequestId, (usize, usize, bool)>,
     writes_sent: u64,
     writes_acknowledged: u64,
     writes_rejected: u64,
@@ -221,8 +221,8 @@ fn request_template(module_under_test: &ModuleUnderTest) -> RequestTemplate {
             validate_only: false,
             render: false,
             max_output_bytes: TableDefinition::default().max_value_bytes,
-            other_versions: Arc::default(),
-            is_substitute: false,
+            fallback_digests: Arc::default(),
+            is_fallback_module: false,
         },
     }
 }
@@ -235,9 +235,11 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
         module_under_test.may_reject_samples,
     );
     let ledger = Box::new(ledger);
-    let scenario =
-        Scenario { tables: Rc::new(catalog_initializer(module_under_test)), ledger: Some(ledger) };
-    let settings: SimSettings = SimulationPlan::new(Tempo::Hectic, plan.nodes).settings;
+    let scenario = Scenario {
+        define_tables: Rc::new(catalog_initializer(module_under_test)),
+        ledger: Some(ledger),
+    };
+    let settings: SimSettings = SimulationPlan::new(Tempo::Hectic, plan.node_count).settings;
     let mut round = SimulationRound {
         module_under_test,
         plan,
@@ -245,12 +247,12 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
         rng: SeededRng::from_seed(plan.seed ^ 0x6d6f_6475_6c65_2121),
         items: Vec::new(),
         client_contexts: Vec::new(),
-        pending: BTreeMap::new(),
+        pending_requests: BTreeMap::new(),
         writes_sent: 0,
         writes_acknowledged: 0,
         writes_rejected: 0,
     };
-    if plan.trace {
+    if plan.records_trace {
         round.sim.enable_tracing();
     }
     for (table, _) in TABLES {
@@ -262,7 +264,7 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
     round.client_contexts = vec![vec![Context::new(); round.items.len()]; CLIENT_COUNT];
     let mut nemesis = None;
     let outcome = round.run_workload(&mut nemesis);
-    let at_ms = round.sim.now_ms;
+    let ended_at_ms = round.sim.now_ms;
     let ledger = round.sim.scenario.ledger.take().expect("the ledger was set above");
     let failure = match (&ledger.counterexample, outcome) {
         (Some(counterexample), _) => Some(RoundFailure::Module(counterexample.clone())),
@@ -271,7 +273,7 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
     };
     let item = match &failure {
         Some(RoundFailure::Module(counterexample)) => {
-            Some(ledger.derivations[shrink::failing_derivation(counterexample)].item.clone())
+            Some(ledger.derivations[shrink::failing_derivation(counterexample)].item_key.clone())
         }
         Some(RoundFailure::Cluster(violation)) => violation.item.clone(),
         None => None,
@@ -282,14 +284,14 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
     };
     RoundResult {
         failure,
-        at_ms,
+        ended_at_ms,
         stats: ledger.stats,
         ledger,
         simulated_ms: round.sim.now_ms,
         writes_sent: round.writes_sent,
         writes_acknowledged: round.writes_acknowledged,
         writes_rejected: round.writes_rejected,
-        faults: nemesis.map_or_else(BTreeMap::new, |nemesis| nemesis.fault_counts),
+        fault_counts: nemesis.map_or_else(BTreeMap::new, |nemesis| nemesis.fault_counts),
         trace,
     }
 }
@@ -360,7 +362,8 @@ impl SimulationRound<'_> {
 
     /// Sends a random request from a random client to a random node, unless that node is down.
     fn send_random_request(&mut self) {
-        let (client, item) = (self.random_index(CLIENT_COUNT), self.random_index(self.items.len()));
+        let (client_index, item_index) =
+            (self.random_index(CLIENT_COUNT), self.random_index(self.items.len()));
         let node = self.random_index(self.sim.len());
         if !self.sim.is_up(node) {
             return;
@@ -369,7 +372,7 @@ impl SimulationRound<'_> {
         let sample = self.module_under_test.samples[sample].clone();
         let context = match self.random_index(2) {
             0 => Context::new(),
-            _ => self.client_contexts[client][item].clone(),
+            _ => self.client_contexts[client_index][item_index].clone(),
         };
         let operation = match (self.random_index(8), self.module_under_test.kind) {
             (0 | 1, _) => ItemOperation::Get { raw: false },
@@ -386,7 +389,7 @@ impl SimulationRound<'_> {
         };
         let is_write = !matches!(operation, ItemOperation::Get { .. });
         let (r, w) = (1 + self.random_index(3) as u32, 1 + self.random_index(3) as u32);
-        let Item { table, key } = &self.items[item];
+        let Item { table, key } = &self.items[item_index];
         let id = self.sim.send_request(node, table, key, |request| ItemRequest {
             operation,
             r,
@@ -394,15 +397,16 @@ impl SimulationRound<'_> {
             ..request
         });
         self.writes_sent += u64::from(is_write);
-        self.pending.insert(id, (client, item, is_write));
+        self.pending_requests.insert(id, (client_index, item_index, is_write));
     }
 
     fn collect_responses(&mut self) {
         for (id, response) in std::mem::take(&mut self.sim.responses) {
-            let Some((client, item, is_write)) = self.pending.remove(&id) else {
+            let Some((client_index, item_index, is_write)) = self.pending_requests.remove(&id)
+            else {
                 continue;
             };
-            let client_context = &mut self.client_contexts[client][item];
+            let client_context = &mut self.client_contexts[client_index][item_index];
             match response {
                 Response::Value(value) => *client_context = value.context,
                 Response::Siblings { set, .. } => *client_context = set.context().clone(),
@@ -418,126 +422,137 @@ impl SimulationRound<'_> {
         }
     }
 
-    fn read(&mut self, node: usize, item: usize, raw: bool) -> Result<Response, Violation> {
-        let Item { table, key } = &self.items[item];
-        let n = self.sim.len().min(3) as u32;
+    fn read(&mut self, node: usize, item_index: usize, raw: bool) -> Result<Response, Violation> {
+        let Item { table, key } = &self.items[item_index];
+        let replica_count = self.sim.len().min(3) as u32;
         let id = self.sim.send_request(node, table, key, |request| ItemRequest {
             operation: ItemOperation::Get { raw },
-            r: n,
+            r: replica_count,
             strict_quorum: true,
             timeout_ms: 10_000,
             ..request
         });
         self.sim.run_until(READ_TIMEOUT_MS, |sim| sim.responses.contains_key(&id));
         match self.sim.responses.remove(&id) {
-            None | Some(Response::Rejected(_)) => {
-                Err(self
-                    .violation(Some(item), "a read of a healed cluster was rejected".to_owned()))
-            }
+            None | Some(Response::Rejected(_)) => Err(self
+                .violation(Some(item_index), "a read of a healed cluster was rejected".to_owned())),
             Some(response) => Ok(response),
         }
     }
 
     /// Checks that all replicas of an item are identical, that all nodes return the same value, and
     /// that the remaining siblings merge to that value in any order.
-    fn check_item_convergence(&mut self, item: usize) -> Result<(), Violation> {
-        let set = match self.read(0, item, true)? {
-            Response::Siblings { set, .. } => set,
+    fn check_item_convergence(&mut self, item_index: usize) -> Result<(), Violation> {
+        let sibling_set = match self.read(0, item_index, true)? {
+            Response::Siblings { set: sibling_set, .. } => sibling_set,
             _ => SiblingSet::new(),
         };
-        let mut first = None;
+        let mut first_response = None;
         for node in 0..self.sim.len() {
-            let Item { table, key } = &self.items[item];
-            let n = self.sim.len().min(3);
+            let Item { table, key } = &self.items[item_index];
+            let replica_count = self.sim.len().min(3);
             let primaries = self.sim.preference_list(table, key);
-            let is_primary = primaries[..n].contains(&self.sim.node_id(node));
-            if is_primary && self.sim.stored_state(node, table, key) != set {
+            let is_primary = primaries[..replica_count].contains(&self.sim.node_id(node));
+            if is_primary && self.sim.stored_state(node, table, key) != sibling_set {
                 let name = format!("{table}/{}", key.escape_ascii());
                 let message = format!("{name} differs on n{node} once everything has healed");
-                return Err(self.violation(Some(item), message));
+                return Err(self.violation(Some(item_index), message));
             }
-            let response = match self.read(node, item, false)? {
+            let response = match self.read(node, item_index, false)? {
                 Response::Value(value) => Some(value.value),
                 _ => None,
             };
-            let first = first.get_or_insert_with(|| response.clone());
-            if *first != response {
+            let first_response = first_response.get_or_insert_with(|| response.clone());
+            if *first_response != response {
                 let message =
                     format!("n{node} and n0 return different results for the same siblings");
-                return Err(self.violation(Some(item), message));
+                return Err(self.violation(Some(item_index), message));
             }
         }
-        self.check_merge_orders(&set);
+        self.check_merge_orders(&sibling_set);
         Ok(())
     }
 
-    /// Checks that the remaining siblings merge to the same value in several orders and groupings,
-    /// and when all their writes are merged in one call.
+    /// Checks that an item's final siblings merge to the same value regardless of order and
+    /// grouping, and that merging the original client writes in one call gives that value too.
     fn check_merge_orders(&mut self, set: &SiblingSet) {
         let at_ms = self.sim.now_ms;
         let random_values: Vec<u64> = (0..64).map(|_| self.rng.next_u64()).collect();
         let ledger = self.ledger();
-        let ids = set.siblings().map(|(dot, version)| ledger.find_version(dot, version));
-        let Some(ids) = ids.collect::<Option<Vec<DerivationId>>>() else {
+        let sibling_ids = set.siblings().map(|(dot, version)| ledger.find_version(dot, version));
+        let Some(sibling_ids) = sibling_ids.collect::<Option<Vec<DerivationId>>>() else {
             return;
         };
-        let Some(&first) = ids.first() else {
+        let Some(&first_sibling_id) = sibling_ids.first() else {
             return;
         };
-        let item = ledger.derivations[first].item.clone();
-        let full_merge = match ids.len() {
-            1 => first,
-            _ => match ledger.merge(&item, DerivationKind::Merge, ids.clone(), at_ms) {
-                Ok(full_merge) => full_merge,
+        let item = ledger.derivations[first_sibling_id].item_key.clone();
+        let full_merge_id = match sibling_ids.len() {
+            1 => first_sibling_id,
+            _ => match ledger.merge(&item, DerivationKind::Merge, sibling_ids.clone(), at_ms) {
+                Ok(full_merge_id) => full_merge_id,
                 // Skip the check if the merge fails: the preceding client reads have already
                 // reported that failure.
                 Err(_) => return,
             },
         };
         for iteration in 0..MERGE_ORDER_COUNT {
-            let mut order = ids.clone();
+            let mut merge_order = sibling_ids.clone();
             // Try descending order of dots (write identifiers) first: nodes always merge in
             // ascending order, so the run has not tested this order.
-            order.sort_by_key(|id| std::cmp::Reverse(ledger.derivations[*id].sibling.dot));
-            let shuffle_len = if iteration == 0 { 0 } else { order.len() };
+            merge_order.sort_by_key(|id| std::cmp::Reverse(ledger.derivations[*id].sibling.dot));
+            let shuffle_len = if iteration == 0 { 0 } else { merge_order.len() };
             for index in (1..shuffle_len).rev() {
-                let other = random_values[(iteration * 16 + index) % random_values.len()] as usize
+                let swap_index = random_values[(iteration * 16 + index) % random_values.len()]
+                    as usize
                     % (index + 1);
-                order.swap(index, other);
+                merge_order.swap(index, swap_index);
             }
-            ledger.compare_with_merge(full_merge, DerivationKind::ReorderedMerge, order.clone());
+            ledger.compare_with_merge(
+                full_merge_id,
+                DerivationKind::ReorderedMerge,
+                merge_order.clone(),
+            );
             // Merge pairwise, like a replica that receives the versions one at a time.
-            let mut partial_merge = order[0];
-            for (position, next) in order.iter().enumerate().skip(1) {
-                if position + 1 == order.len() {
+            let mut partial_merge_id = merge_order[0];
+            for (position, next_id) in merge_order.iter().enumerate().skip(1) {
+                if position + 1 == merge_order.len() {
                     ledger.compare_with_merge(
-                        full_merge,
+                        full_merge_id,
                         DerivationKind::Merge,
-                        vec![partial_merge, *next],
+                        vec![partial_merge_id, *next_id],
                     );
-                } else if let Ok(merged) =
-                    ledger.merge(&item, DerivationKind::Merge, vec![partial_merge, *next], at_ms)
-                {
-                    partial_merge = merged;
+                } else if let Ok(merged_id) = ledger.merge(
+                    &item,
+                    DerivationKind::Merge,
+                    vec![partial_merge_id, *next_id],
+                    at_ms,
+                ) {
+                    partial_merge_id = merged_id;
                 }
             }
         }
-        let writes: BTreeSet<DerivationId> = ledger.derivations[full_merge].writes.clone();
+        let writes: BTreeSet<DerivationId> =
+            ledger.derivations[full_merge_id].contributing_writes.clone();
         let mut merge_inputs: Vec<DerivationId> = writes.into_iter().collect();
         let includes_all_writes = merge_inputs.len() <= MAX_FINAL_MERGE_WRITES;
         merge_inputs.drain(..merge_inputs.len().saturating_sub(MAX_FINAL_MERGE_WRITES));
         if !includes_all_writes {
-            // Too many writes for one call: merge the current siblings with only the newest writes,
-            // which must not change a CRDT's value. Skip plain reconcilers, which do not guarantee
-            // that.
+            // There are too many writes for one merge call, so merge the current siblings with only
+            // the newest writes again, which must not change a CRDT's value. Skip this check for
+            // non-CRDT reconcilers, whose merges need not be idempotent.
             if self.module_under_test.kind == ModuleKind::Reconciler {
                 return;
             }
             merge_inputs.extend(
-                ids.iter().filter(|id| !merge_inputs.contains(id)).copied().collect::<Vec<_>>(),
+                sibling_ids
+                    .iter()
+                    .filter(|id| !merge_inputs.contains(id))
+                    .copied()
+                    .collect::<Vec<_>>(),
             );
         }
-        self.ledger().compare_with_merge(full_merge, DerivationKind::Merge, merge_inputs);
+        self.ledger().compare_with_merge(full_merge_id, DerivationKind::Merge, merge_inputs);
     }
 }
 

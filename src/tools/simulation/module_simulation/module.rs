@@ -20,7 +20,8 @@ use kinfold_reconcile::wasm::{
 use super::ModuleUnderTest;
 use super::derivation::TestableModule;
 
-/// Number of samples to generate. Kept small so that equal values are often merged.
+/// Number of sample values or operations that the module is asked to generate. Kept small so that
+/// equal values are often merged.
 const SAMPLE_COUNT: u32 = 48;
 /// Output size limit for the module calls that validate samples.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
@@ -114,33 +115,36 @@ pub fn load_module_under_test(
         None => match module_samples().map_err(ModuleSetupError::SampleGeneration)? {
             Some(module_samples) if !module_samples.is_empty() => (module_samples, false),
             _ => {
-                let generic = GENERIC_SAMPLES.iter().map(|text| text.as_bytes().to_vec());
-                (generic.collect(), true)
+                let generic_samples = GENERIC_SAMPLES.iter().map(|text| text.as_bytes().to_vec());
+                (generic_samples.collect(), true)
             }
         },
     };
     let key = ItemKey::new(TableId::from_name("trial", 1), b"k0", None);
-    let call = CallContext::new("trial", &key, MAX_OUTPUT_BYTES);
-    let accepts = |sample: &Bytes| {
+    let call_context = CallContext::new("trial", &key, MAX_OUTPUT_BYTES);
+    let is_accepted_sample = |sample: &Bytes| {
         let sibling = ModuleSibling {
             dot: Dot { actor: Actor { node: NodeId(1), epoch: Epoch(0) }, counter: 1 },
             version: Version::new(Some(sample.clone()), super::content_type(sample).into(), 1),
         };
         match kind {
-            ModuleKind::Reconciler => sandbox.fold(&loaded_module, &call, &[sibling]).is_ok(),
+            ModuleKind::Reconciler => {
+                sandbox.fold(&loaded_module, &call_context, &[sibling]).is_ok()
+            }
             // Accept every sample operation of a data type: an operation may depend on earlier
             // ones, so it cannot be validated alone.
             _ => true,
         }
     };
-    let samples: Vec<Bytes> = candidates.into_iter().map(Bytes::from).filter(accepts).collect();
+    let samples: Vec<Bytes> =
+        candidates.into_iter().map(Bytes::from).filter(is_accepted_sample).collect();
     if samples.is_empty() {
         return Err(ModuleSetupError::NoSampleAccepted);
     }
     Ok(ModuleUnderTest {
         digest: loaded_module.digest(),
         kind,
-        eager: loaded_module.description().eager,
+        merges_eagerly: loaded_module.description().eager,
         samples,
         may_reject_samples,
         module: Rc::new(SandboxedModule {

@@ -14,7 +14,7 @@ use serde_json::{Value as Json, json};
 
 use super::derivation::{DerivationId, DerivationKind};
 use super::ledger::{Counterexample, VersionLedger};
-use super::shrink::{MinimizedWrites, evaluate, minimize_writes};
+use super::shrink::{MinimizedWrites, minimize_writes, recompute_version};
 use super::{ModuleUnderTest, RoundFailure, RoundResult};
 
 /// Values are truncated to this many characters in a report.
@@ -48,10 +48,10 @@ pub struct FailureReport {
     pub headline: String,
     /// Name of the violated merge law, for example `idempotent`, as reported by `kinfold reconciler
     /// check`.
-    pub law: Option<&'static str>,
+    pub violated_law: Option<&'static str>,
     pub item: String,
-    pub steps: Vec<WriteStep>,
-    pub paths: Vec<MergePath>,
+    pub write_steps: Vec<WriteStep>,
+    pub merge_paths: Vec<MergePath>,
     /// Number of writes in the counterexample before shrinking.
     pub original_write_count: usize,
 }
@@ -74,7 +74,9 @@ pub fn format_value(value: &[u8]) -> String {
         }
     };
     match text.char_indices().nth(MAX_DISPLAY_CHARS) {
-        Some((cutoff, _)) => format!("{}… ({} bytes)", &text[..cutoff], value.len()),
+        Some((truncation_offset, _)) => {
+            format!("{}… ({} bytes)", &text[..truncation_offset], value.len())
+        }
         None => text,
     }
 }
@@ -92,7 +94,7 @@ fn format_seconds(at_ms: u64) -> String {
 
 /// Builds the failure report for a round. Returns `None` if the round passed.
 pub fn build_report(
-    under_test: &ModuleUnderTest,
+    module_under_test: &ModuleUnderTest,
     round_result: &RoundResult,
     node_count: usize,
 ) -> Option<FailureReport> {
@@ -100,17 +102,17 @@ pub fn build_report(
         RoundFailure::Cluster(violation) => {
             return Some(FailureReport {
                 headline: format!("the cluster did not heal: {violation}"),
-                law: None,
+                violated_law: None,
                 item: String::new(),
-                steps: Vec::new(),
-                paths: Vec::new(),
+                write_steps: Vec::new(),
+                merge_paths: Vec::new(),
                 original_write_count: 0,
             });
         }
         RoundFailure::Module(counterexample) => counterexample,
     };
     let ledger = &*round_result.ledger;
-    let minimized_writes = minimize_writes(ledger, counterexample, &under_test.samples);
+    let minimized_writes = minimize_writes(ledger, counterexample, &module_under_test.samples);
     let builder = ReportBuilder {
         write_names: name_writes(&minimized_writes.writes),
         ledger,
@@ -122,14 +124,14 @@ pub fn build_report(
 
 /// Assigns a display name to each write: `a`, `b`, … `z`, `a1`, …
 fn name_writes(writes: &[DerivationId]) -> BTreeMap<DerivationId, String> {
-    let name = |index: usize| {
+    let name_for_index = |index: usize| {
         let letter = char::from(b'a' + (index % 26) as u8);
         match index / 26 {
             0 => letter.to_string(),
-            round => format!("{letter}{round}"),
+            numeric_suffix => format!("{letter}{numeric_suffix}"),
         }
     };
-    writes.iter().enumerate().map(|(index, write)| (*write, name(index))).collect()
+    writes.iter().enumerate().map(|(index, write)| (*write, name_for_index(index))).collect()
 }
 
 struct ReportBuilder<'a> {
@@ -141,11 +143,11 @@ struct ReportBuilder<'a> {
 
 impl ReportBuilder<'_> {
     fn build_report(&self, counterexample: &Counterexample) -> FailureReport {
-        let count = self.minimized_writes.writes.len();
-        let writes = if count == 1 { "write" } else { "writes" };
-        let (headline, law, paths) = match counterexample {
+        let write_count = self.minimized_writes.writes.len();
+        let write_noun = if write_count == 1 { "write" } else { "writes" };
+        let (headline, violated_law, merge_paths) = match counterexample {
             Counterexample::Divergence { first, second, .. } => (
-                format!("the same {count} {writes} produced two different values"),
+                format!("the same {write_count} {write_noun} produced two different values"),
                 Some(self.violated_law(*first, *second)),
                 vec![self.merge_path(*first), self.merge_path(*second)],
             ),
@@ -161,27 +163,29 @@ impl ReportBuilder<'_> {
                 (headline, Some("data-type"), vec![path])
             }
         };
-        let item = &self.ledger.derivations[super::shrink::failing_derivation(counterexample)].item;
+        let item =
+            &self.ledger.derivations[super::shrink::failing_derivation(counterexample)].item_key;
         let (_, key, _) = item.parts();
         FailureReport {
             headline,
-            law,
+            violated_law,
             item: key.escape_ascii().to_string(),
-            steps: self
+            write_steps: self
                 .minimized_writes
                 .writes
                 .iter()
                 .map(|write| self.write_step(*write))
                 .collect(),
-            paths,
+            merge_paths,
             original_write_count: self.minimized_writes.original_write_count,
         }
     }
 
-    /// Returns the name of the merge law that two diverging derivations violate.
+    /// Returns the name of the merge property (for example `idempotent`) that is violated when the
+    /// item versions `first` and `second` differ.
     fn violated_law(&self, first: DerivationId, second: DerivationId) -> &'static str {
         let derivation_of = |id: DerivationId| &self.ledger.derivations[id];
-        let expressions = [self.expression(first), self.expression(second)];
+        let expressions = [self.format_expression(first), self.format_expression(second)];
         let repeats_a_write = |expression: &String| {
             self.write_names.values().any(|name| {
                 let words = expression.split(|char: char| !char.is_ascii_alphanumeric());
@@ -206,7 +210,7 @@ impl ReportBuilder<'_> {
 
     fn evaluate_sibling(&self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
         let MinimizedWrites { omitted_writes, replacement_values, .. } = self.minimized_writes;
-        evaluate(self.ledger, id, omitted_writes, replacement_values)
+        recompute_version(self.ledger, id, omitted_writes, replacement_values)
     }
 
     /// Returns the distinct input siblings of a merge in the shrunk counterexample, in the order
@@ -216,9 +220,9 @@ impl ReportBuilder<'_> {
         let mut inputs: Vec<(Option<ModuleSibling>, String)> = Vec::new();
         for input in &derivation.inputs {
             if let Ok(sibling @ Some(_)) = self.evaluate_sibling(*input)
-                && !inputs.iter().any(|(existing, _)| *existing == sibling)
+                && !inputs.iter().any(|(existing_sibling, _)| *existing_sibling == sibling)
             {
-                inputs.push((sibling, self.expression(*input)));
+                inputs.push((sibling, self.format_expression(*input)));
             }
         }
         if !matches!(derivation.kind, DerivationKind::ReorderedMerge) {
@@ -227,8 +231,9 @@ impl ReportBuilder<'_> {
         inputs
     }
 
-    /// Formats a derivation as the name of a write or as a nested merge expression.
-    fn expression(&self, id: DerivationId) -> String {
+    /// Formats how an item version was produced: as the name of a write, or as a nested merge
+    /// expression such as `fold(a, b)`.
+    fn format_expression(&self, id: DerivationId) -> String {
         if let Some(name) = self.write_names.get(&id) {
             return name.clone();
         }
@@ -239,7 +244,7 @@ impl ReportBuilder<'_> {
         let inputs = self.inputs(id);
         match &inputs[..] {
             [] => "nothing".to_owned(),
-            [(_, only)] => only.clone(),
+            [(_, single_expression)] => single_expression.clone(),
             _ => {
                 let parts: Vec<&str> = inputs.iter().map(|(_, part)| &part[..]).collect();
                 format!("fold({})", parts.join(", "))
@@ -265,7 +270,7 @@ impl ReportBuilder<'_> {
         };
         MergePath {
             location,
-            expression: self.expression(id),
+            expression: self.format_expression(id),
             result: match self.evaluate_sibling(id) {
                 Ok(sibling) => format_sibling(&sibling),
                 Err(reason) => format!("no value: {reason}"),
@@ -317,8 +322,8 @@ impl FailureReport {
     /// Formats the report as human-readable lines.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        let width = self.steps.iter().map(|step| step.action.chars().count()).max();
-        for step in &self.steps {
+        let width = self.write_steps.iter().map(|step| step.action.chars().count()).max();
+        for step in &self.write_steps {
             let action = &step.action;
             let line = match &step.resulting_state {
                 None => {
@@ -339,23 +344,26 @@ impl FailureReport {
             };
             lines.push(line);
         }
-        if !self.steps.is_empty() && !self.paths.is_empty() {
+        if !self.write_steps.is_empty() && !self.merge_paths.is_empty() {
             lines.push(String::new());
         }
-        let location_width = self.paths.iter().map(|path| path.location.chars().count()).max();
-        let expression_width = self.paths.iter().map(|path| path.expression.chars().count()).max();
+        let location_width =
+            self.merge_paths.iter().map(|path| path.location.chars().count()).max();
+        let expression_width =
+            self.merge_paths.iter().map(|path| path.expression.chars().count()).max();
         let (location_width, expression_width) =
             (location_width.unwrap_or(0), expression_width.unwrap_or(0));
-        for path in &self.paths {
+        for path in &self.merge_paths {
             lines.push(format!(
                 "  {:location_width$}  {:expression_width$}  =  {}",
                 path.location, path.expression, path.result
             ));
         }
-        if let [first, second] = &self.paths[..]
-            && let Some((from, marker_len)) = differing_range(&first.result, &second.result)
+        if let [first_path, second_path] = &self.merge_paths[..]
+            && let Some((diff_offset, marker_len)) =
+                differing_range(&first_path.result, &second_path.result)
         {
-            let indent = 2 + location_width + 2 + expression_width + 5 + from;
+            let indent = 2 + location_width + 2 + expression_width + 5 + diff_offset;
             lines.push(format!("{}{}", " ".repeat(indent), "^".repeat(marker_len)));
         }
         lines
@@ -364,7 +372,7 @@ impl FailureReport {
     /// Formats the report as JSON.
     pub fn to_json(&self) -> Json {
         let steps: Vec<Json> = self
-            .steps
+            .write_steps
             .iter()
             .map(|step| {
                 json!({
@@ -374,14 +382,14 @@ impl FailureReport {
             })
             .collect();
         let paths: Vec<Json> = self
-            .paths
+            .merge_paths
             .iter()
             .map(|path| {
                 json!({"where": path.location, "expression": path.expression, "gave": path.result})
             })
             .collect();
         json!({
-            "what": self.headline, "law": self.law, "item": self.item,
+            "what": self.headline, "law": self.violated_law, "item": self.item,
             "writes": steps, "paths": paths, "writes_before": self.original_write_count,
         })
     }

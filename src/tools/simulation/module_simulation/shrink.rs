@@ -48,7 +48,7 @@ fn is_same_failure(first: &Option<RoundFailure>, second: &Option<RoundFailure>) 
 /// Searches for a shorter plan with fewer fault kinds that fails in the same way. Returns that plan
 /// and its result, or the originals if none is found.
 pub fn shrink(
-    under_test: &ModuleUnderTest,
+    module_under_test: &ModuleUnderTest,
     plan: ClusterPlan,
     result: RoundResult,
 ) -> (ClusterPlan, RoundResult) {
@@ -60,9 +60,9 @@ pub fn shrink(
                 return;
             }
             remaining_attempts -= 1;
-            let rerun = run_round(under_test, plan);
-            if is_same_failure(&rerun.failure, &best_result.failure) {
-                (*best_plan, *best_result) = (plan, rerun);
+            let rerun_result = run_round(module_under_test, plan);
+            if is_same_failure(&rerun_result.failure, &best_result.failure) {
+                (*best_plan, *best_result) = (plan, rerun_result);
             }
         };
     // Try the simplest case first: no faults at all.
@@ -92,8 +92,9 @@ pub(super) struct MinimizedWrites {
     pub original_write_count: usize,
 }
 
-/// Re-evaluates a derivation with writes omitted or replaced. Returns `None` if no write remains.
-pub(super) fn evaluate(
+/// Recomputes an item version with some client writes omitted or replaced. Returns `None` if all of
+/// its writes are omitted.
+pub(super) fn recompute_version(
     ledger: &VersionLedger,
     id: DerivationId,
     omitted_writes: &BTreeSet<DerivationId>,
@@ -106,7 +107,7 @@ pub(super) fn evaluate(
         omitted_writes,
         replacement_values,
     )
-    .evaluate(id)
+    .recompute_version(id)
 }
 
 /// Returns true if the counterexample still reproduces with the given writes omitted or replaced.
@@ -116,18 +117,20 @@ fn still_fails(
     omitted_writes: &BTreeSet<DerivationId>,
     replacement_values: &BTreeMap<DerivationId, Bytes>,
 ) -> bool {
-    let value = |id| evaluate(ledger, id, omitted_writes, replacement_values);
+    let recompute = |id| recompute_version(ledger, id, omitted_writes, replacement_values);
     match counterexample {
-        Counterexample::Divergence { first, second, .. } => match (value(*first), value(*second)) {
-            (Ok(Some(first)), Ok(Some(second))) => {
-                !(ledger.module).values_match(&first.version.value, &second.version.value)
+        Counterexample::Divergence { first, second, .. } => {
+            match (recompute(*first), recompute(*second)) {
+                (Ok(Some(first)), Ok(Some(second))) => {
+                    !(ledger.module).values_match(&first.version.value, &second.version.value)
+                }
+                _ => false,
             }
-            _ => false,
-        },
-        Counterexample::MergeFailed { merge, .. } => value(*merge).is_err(),
-        Counterexample::RenderFailed { state, .. } => match value(*state) {
+        }
+        Counterexample::MergeFailed { merge, .. } => recompute(*merge).is_err(),
+        Counterexample::RenderFailed { state, .. } => match recompute(*state) {
             Ok(Some(state)) => {
-                let item = &ledger.derivations[failing_derivation(counterexample)].item;
+                let item = &ledger.derivations[failing_derivation(counterexample)].item_key;
                 let mut request = ledger.request_template.merge_request(item, vec![state]);
                 request.render = true;
                 let response = ledger.module.call(&request);
@@ -145,9 +148,10 @@ pub(super) fn minimize_writes(
     counterexample: &Counterexample,
     samples: &[Bytes],
 ) -> MinimizedWrites {
-    let mut writes = ledger.derivations[failing_derivation(counterexample)].writes.clone();
+    let mut writes =
+        ledger.derivations[failing_derivation(counterexample)].contributing_writes.clone();
     if let Counterexample::Divergence { second, .. } = counterexample {
-        writes.extend(&ledger.derivations[*second].writes);
+        writes.extend(&ledger.derivations[*second].contributing_writes);
     }
     let original_write_count = writes.len();
     let mut remaining_attempts = MAX_SHRINK_EVALUATIONS;
@@ -177,12 +181,12 @@ pub(super) fn minimize_writes(
     simplest_samples.dedup();
     for &write in &writes {
         for value in &simplest_samples {
-            let previous = replacement_values.insert(write, (*value).clone());
+            let previous_value = replacement_values.insert(write, (*value).clone());
             if try_candidate(&omitted_writes, &replacement_values) {
                 break;
             }
-            match previous {
-                Some(previous) => replacement_values.insert(write, previous),
+            match previous_value {
+                Some(previous_value) => replacement_values.insert(write, previous_value),
                 None => replacement_values.remove(&write),
             };
         }

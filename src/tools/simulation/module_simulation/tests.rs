@@ -1,5 +1,5 @@
-//! Tests of the module simulation: lawful modules converge, and typical merge bugs are detected and
-//! shrunk to a few writes.
+//! Tests of the module simulation: correct merge modules converge, and typical merge bugs are
+//! detected and reduced to a counterexample of a few writes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ fn native_module(
         module: Rc::new(NativeModule(handler)),
         digest,
         kind,
-        eager: false,
+        merges_eagerly: false,
         samples: samples.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect(),
         may_reject_samples: false,
     }
@@ -58,7 +58,7 @@ fn reconciler_from_fn(
         &["1", "2", "3", "10"],
         move |request| ModuleResponse::Done {
             value: match &request.siblings[..] {
-                [only] => only.version.value.clone(),
+                [only_sibling] => only_sibling.version.value.clone(),
                 siblings => merge(siblings).map(Bytes::from),
             },
             view: None,
@@ -72,15 +72,18 @@ fn parse_numbers(siblings: &[ModuleSibling]) -> Vec<i64> {
 }
 
 /// Runs rounds until one fails, and returns the shrunk counterexample. Panics if none fails.
-fn find_counterexample(under_test: &ModuleUnderTest) -> (ClusterPlan, RoundResult, FailureReport) {
+fn find_counterexample(
+    module_under_test: &ModuleUnderTest,
+) -> (ClusterPlan, RoundResult, FailureReport) {
     for seed in 0..MAX_SEEDS {
         let plan = ClusterPlan::from_seed(seed, 3, ROUND_DURATION_MS);
-        let result = run_round(under_test, plan);
+        let result = run_round(module_under_test, plan);
         if result.failure.is_some() {
             let control_result = run_round(&line_union_reconciler(), plan);
             assert!(control_result.failure.is_none(), "seed {seed} fails with a lawful module too");
-            let (plan, result) = shrink(under_test, plan, result);
-            let report = build_report(under_test, &result, plan.nodes).expect("the round failed");
+            let (plan, result) = shrink(module_under_test, plan, result);
+            let report = build_report(module_under_test, &result, plan.node_count)
+                .expect("the round failed");
             println!("{}\n{}\n", report.headline, report.lines().join("\n"));
             return (plan, result, report);
         }
@@ -88,32 +91,44 @@ fn find_counterexample(under_test: &ModuleUnderTest) -> (ClusterPlan, RoundResul
     panic!("no counterexample in {MAX_SEEDS} rounds");
 }
 
-fn assert_diverges(under_test: &ModuleUnderTest, laws: &[&str], max_writes: usize) {
-    let (plan, result, report) = find_counterexample(under_test);
+fn assert_diverges(module_under_test: &ModuleUnderTest, expected_laws: &[&str], max_writes: usize) {
+    let (plan, result, report) = find_counterexample(module_under_test);
     assert!(matches!(result.failure, Some(RoundFailure::Module(_))));
-    let law = report.law.expect("a law");
-    assert!(laws.contains(&law), "{law} instead of {laws:?}");
-    assert!(report.steps.len() <= max_writes, "{} writes: {report:?}", report.steps.len());
-    let [first, second] = &report.paths[..] else {
+    let law = report.violated_law.expect("a law");
+    assert!(expected_laws.contains(&law), "{law} instead of {expected_laws:?}");
+    assert!(
+        report.write_steps.len() <= max_writes,
+        "{} writes: {report:?}",
+        report.write_steps.len()
+    );
+    let [first_path, second_path] = &report.merge_paths[..] else {
         panic!("two paths: {report:?}");
     };
-    assert_ne!(first.result, second.result);
+    assert_ne!(first_path.result, second_path.result);
     // Replaying the plan must produce an identical report.
-    let replayed_report =
-        super::report::build_report(under_test, &run_round(under_test, plan), plan.nodes);
+    let replayed_report = super::report::build_report(
+        module_under_test,
+        &run_round(module_under_test, plan),
+        plan.node_count,
+    );
     assert_eq!(replayed_report, Some(report));
 }
 
-fn assert_converges(under_test: &ModuleUnderTest, seeds: std::ops::Range<u64>, duration_ms: u64) {
+fn assert_converges(
+    module_under_test: &ModuleUnderTest,
+    seeds: std::ops::Range<u64>,
+    duration_ms: u64,
+) {
     for seed in seeds {
         let plan = ClusterPlan::from_seed(seed, 3 + (seed % 2) as usize, duration_ms);
-        let result = run_round(under_test, plan);
+        let result = run_round(module_under_test, plan);
         if result.failure.is_some() {
-            let report = build_report(under_test, &result, plan.nodes).expect("the round failed");
+            let report = build_report(module_under_test, &result, plan.node_count)
+                .expect("the round failed");
             panic!("seed {seed}: {}\n{}", report.headline, report.lines().join("\n"));
         }
         assert!(result.writes_acknowledged > 20, "seed {seed} acknowledged too few writes");
-        assert!(result.stats.merges > 3, "{:?}", result.stats);
+        assert!(result.stats.merge_count > 3, "{:?}", result.stats);
         assert!(result.stats.pairs_compared > 3, "{:?}", result.stats);
     }
 }
@@ -167,26 +182,27 @@ fn sum_and_mean_merges_diverge() {
 
 #[test]
 fn last_write_wins_without_tie_break_diverges() {
-    let no_tie_break = reconciler_from_fn(|siblings| {
-        let newest = siblings.iter().max_by_key(|s| s.version.written_at_us);
-        newest.and_then(|s| s.version.value.as_ref().map(|value| value.to_vec()))
+    let lww_without_tie_break = reconciler_from_fn(|siblings| {
+        let newest = siblings.iter().max_by_key(|sibling| sibling.version.written_at_us);
+        newest.and_then(|sibling| sibling.version.value.as_ref().map(|value| value.to_vec()))
     });
-    assert_diverges(&no_tie_break, &["order-free", "regroupable"], 3);
+    assert_diverges(&lww_without_tie_break, &["order-free", "regroupable"], 3);
 }
 
 #[test]
 fn merge_that_ignores_tombstones_diverges() {
-    let ignores_tombstones = reconciler_from_fn(|siblings| {
-        let live_siblings = siblings.iter().filter(|s| s.version.value.is_some());
-        let newest = live_siblings.max_by_key(|s| (s.version.written_at_us, s.dot));
-        newest.and_then(|s| s.version.value.as_ref().map(|value| value.to_vec()))
+    let tombstone_ignoring_module = reconciler_from_fn(|siblings| {
+        let live_siblings = siblings.iter().filter(|sibling| sibling.version.value.is_some());
+        let newest =
+            live_siblings.max_by_key(|sibling| (sibling.version.written_at_us, sibling.dot));
+        newest.and_then(|sibling| sibling.version.value.as_ref().map(|value| value.to_vec()))
     });
-    assert_diverges(&ignores_tombstones, &["regroupable", "idempotent"], 3);
+    assert_diverges(&tombstone_ignoring_module, &["regroupable", "idempotent"], 3);
 }
 
 #[test]
 fn double_counting_counter_diverges() {
-    let double_counter =
+    let double_counting_module =
         native_module(ModuleKind::DataType, Digest::of(b"twice"), &["1", "2"], |request| {
             let mut sum: i64 = parse_numbers(&request.siblings).iter().sum();
             if let Some(operation) = &request.operation {
@@ -207,13 +223,13 @@ fn double_counting_counter_diverges() {
                 value: Some(state),
             }
         });
-    assert_diverges(&double_counter, &["order-free", "data-type"], 3);
+    assert_diverges(&double_counting_module, &["order-free", "data-type"], 3);
 }
 
 #[test]
 fn merge_that_rejects_own_output_is_detected() {
-    let mut under_test = reconciler_from_fn(|_| None);
-    under_test.module = Rc::new(NativeModule(|request: &ModuleRequest| {
+    let mut module_under_test = reconciler_from_fn(|_| None);
+    module_under_test.module = Rc::new(NativeModule(|request: &ModuleRequest| {
         let values = || {
             let siblings = request.siblings.iter();
             siblings.filter_map(|s| s.version.value.as_deref())
@@ -221,19 +237,19 @@ fn merge_that_rejects_own_output_is_detected() {
         if request.siblings.len() > 1 && values().any(|value| value.starts_with(b"max")) {
             return ModuleResponse::Failed("not a number".to_owned());
         }
-        let greatest = values().max().map(|value| [b"max ", value].concat());
+        let max_value = values().max().map(|value| [b"max ", value].concat());
         ModuleResponse::Done {
             value: match &request.siblings[..] {
-                [only] => only.version.value.clone(),
-                _ => greatest.map(Bytes::from),
+                [only_sibling] => only_sibling.version.value.clone(),
+                _ => max_value.map(Bytes::from),
             },
             view: None,
         }
     }));
-    let (_, _, report) = find_counterexample(&under_test);
-    assert_eq!(report.law, Some("closed"));
-    assert!(report.paths[0].result.contains("not a number"), "{report:?}");
-    assert!(report.steps.len() <= 3, "{report:?}");
+    let (_, _, report) = find_counterexample(&module_under_test);
+    assert_eq!(report.violated_law, Some("closed"));
+    assert!(report.merge_paths[0].result.contains("not a number"), "{report:?}");
+    assert!(report.write_steps.len() <= 3, "{report:?}");
 }
 
 #[test]
@@ -248,9 +264,9 @@ fn built_in_modules_converge_in_sandbox() {
     .into_iter()
     .enumerate()
     {
-        let under_test = load_module_under_test(&sandbox, bytes, None, 0).unwrap();
+        let module_under_test = load_module_under_test(&sandbox, bytes, None, 0).unwrap();
         let seed = seed as u64;
-        assert_converges(&under_test, seed..seed + 1, ROUND_DURATION_MS / 2);
+        assert_converges(&module_under_test, seed..seed + 1, ROUND_DURATION_MS / 2);
     }
 }
 
@@ -258,23 +274,23 @@ fn built_in_modules_converge_in_sandbox() {
 #[test]
 fn unlawful_module_diverges_in_sandbox() {
     let sandbox = Arc::new(Sandbox::new(SandboxLimits::default(), None).unwrap());
-    let misbehave = include_bytes!("../../../../reconcilers/prebuilt/test/misbehave.wasm");
-    let under_test = load_module_under_test(&sandbox, misbehave, None, 0).unwrap();
-    assert_diverges(&under_test, &["idempotent", "regroupable"], 3);
+    let misbehave_wasm = include_bytes!("../../../../reconcilers/prebuilt/test/misbehave.wasm");
+    let module_under_test = load_module_under_test(&sandbox, misbehave_wasm, None, 0).unwrap();
+    assert_diverges(&module_under_test, &["idempotent", "regroupable"], 3);
 }
 
 #[test]
 fn same_seed_gives_same_results() {
     let max_reconciler = reconciler_from_fn(|siblings| {
-        let greatest = parse_numbers(siblings).into_iter().max();
-        greatest.map(|number| number.to_string().into_bytes())
+        let max_value = parse_numbers(siblings).into_iter().max();
+        max_value.map(|number| number.to_string().into_bytes())
     });
-    let stats = |seed| {
+    let stats_for_seed = |seed| {
         let result = run_round(&max_reconciler, ClusterPlan::from_seed(seed, 3, 800));
-        (result.stats, result.writes_acknowledged, result.faults)
+        (result.stats, result.writes_acknowledged, result.fault_counts)
     };
-    assert_eq!(stats(3), stats(3));
-    assert_ne!(stats(3), stats(4));
+    assert_eq!(stats_for_seed(3), stats_for_seed(3));
+    assert_ne!(stats_for_seed(3), stats_for_seed(4));
 }
 
 #[test]

@@ -20,8 +20,8 @@ const PUBLISH_TIMEOUT_MS: u64 = 3_000;
 /// Upper bound on the simulated time that a test waits for a condition.
 const WAIT_TIMEOUT_MS: u64 = 60_000;
 
-fn start_cluster(seed: u64, nodes: usize, loss: u64) -> Simulation {
-    start_cluster_with(seed, nodes, loss, true)
+fn start_cluster(seed: u64, node_count: usize, loss_percent: u64) -> Simulation {
+    start_cluster_with(seed, node_count, loss_percent, true)
 }
 
 /// Starts a cluster and waits for it to form. With `mixed_versions`, some nodes use the wire
@@ -37,7 +37,7 @@ fn start_cluster_with(
         loss_percent,
         duplication_percent: loss_percent,
         delay_max_ms: 8,
-        commit_max_ms: 20,
+        max_commit_latency_ms: 20,
         repair: NO_REPAIR,
         ..SimSettings::fault_free(nodes)
     };
@@ -46,21 +46,21 @@ fn start_cluster_with(
     sim
 }
 
-fn module_info(text: &str) -> ModuleInfo {
+fn module_info(module_contents: &str) -> ModuleInfo {
     ModuleInfo {
-        digest: Digest::of(text.as_bytes()),
+        digest: Digest::of(module_contents.as_bytes()),
         size_bytes: 1,
         kind: ModuleKind::Reconciler,
         eager: false,
         summary: "".into(),
-        version: text.into(),
+        version: module_contents.into(),
         lawfulness: LawCheckResult::Unchecked,
         built_in: false,
     }
 }
 
-fn upload_module_change(name: &str, text: &str) -> CatalogChange {
-    CatalogChange::SetReconciler { name: name.into(), module: module_info(text) }
+fn upload_module_change(name: &str, module_contents: &str) -> CatalogChange {
+    CatalogChange::SetReconciler { name: name.into(), module: module_info(module_contents) }
 }
 
 fn set_table_change(name: &str, reconciler: Option<&str>) -> CatalogChange {
@@ -74,10 +74,10 @@ fn set_table_change(name: &str, reconciler: Option<&str>) -> CatalogChange {
     }
 }
 
-fn rollback_change(name: &str, text: Option<&str>) -> CatalogChange {
+fn rollback_change(name: &str, module_contents: Option<&str>) -> CatalogChange {
     CatalogChange::RollBack {
         name: name.into(),
-        digest: text.map(|text| Digest::of(text.as_bytes())),
+        digest: module_contents.map(|module_contents| Digest::of(module_contents.as_bytes())),
     }
 }
 
@@ -126,22 +126,22 @@ fn contains_change(
     }
 }
 
-/// Returns the number of disks that store a catalog change, or the number that store the change's
-/// module if that is smaller. The two sets of disks may differ, because nodes fetch whichever part
-/// they lack.
+/// Counts the disks that store a catalog change and the disks that store the change's WASM module,
+/// and returns the smaller count.
 fn durable_replica_count(
     sim: &Simulation,
     change: &CatalogChange,
     change_outcome: &ChangeOutcome,
 ) -> usize {
-    let count = |holds: &dyn Fn(usize) -> bool| (0..sim.len()).filter(|n| holds(*n)).count();
+    let count_nodes =
+        |predicate: &dyn Fn(usize) -> bool| (0..sim.len()).filter(|n| predicate(*n)).count();
     let catalog_replicas =
-        count(&|node| contains_change(&stored_catalog(sim, node), change, change_outcome));
+        count_nodes(&|node| contains_change(&stored_catalog(sim, node), change, change_outcome));
     match change_outcome.current_digest {
         None => catalog_replicas,
         Some(digest) => {
             let module_replicas =
-                count(&|node| sim.nodes[node].disk.stored_modules.contains(&digest));
+                count_nodes(&|node| sim.nodes[node].disk.stored_modules.contains(&digest));
             catalog_replicas.min(module_replicas)
         }
     }
@@ -218,10 +218,10 @@ fn run_random_catalog_changes(seed: u64) -> Option<String> {
     assert!(acknowledged_count > 0, "seed {seed} acknowledged no change");
     sim.heal();
     let catalogs_converged = |sim: &Simulation| {
-        let catalogs: BTreeSet<u64> = (0..nodes)
+        let catalog_digests: BTreeSet<u64> = (0..nodes)
             .filter_map(|node| Some(sim.machine(node)?.catalog().legacy_digest()))
             .collect();
-        sim.is_stable() && catalogs.len() == 1
+        sim.is_stable() && catalog_digests.len() == 1
     };
     (!sim.run_until(WAIT_TIMEOUT_MS, catalogs_converged))
         .then(|| "the catalogs never converged".to_owned())
@@ -260,7 +260,7 @@ fn upload_survives_loss_of_coordinator() {
     publish_ok(&mut sim, 0, &change);
     // Crash the coordinator immediately after it acknowledges the upload.
     sim.crash(0);
-    sim.wipe(0);
+    sim.wipe_disk(0);
     for node in [1, 2] {
         let has_module = |sim: &Simulation| {
             let machine = sim.machine(node).expect("the node is up");
@@ -285,7 +285,7 @@ fn minority_partition_rejects_catalog_changes() {
         (0..5).all(|node| sim.nodes[node].disk.stored_modules.len() == 2)
     }));
     isolate_nodes(&mut sim, &[0, 1]);
-    let before = sim.machine(0).expect("the node is up").catalog().clone();
+    let catalog_before = sim.machine(0).expect("the node is up").catalog().clone();
     for change in [
         upload_module_change("mine", "three"),
         rollback_change("mine", None),
@@ -294,20 +294,20 @@ fn minority_partition_rejects_catalog_changes() {
     ] {
         let quorum_error = PublishError::QuorumUnmet { needed: 3, got: 2, may_be_applied: false };
         assert_eq!(try_publish(&mut sim, 0, &change), Some(Err(quorum_error)));
-        assert_eq!(*sim.machine(0).expect("the node is up").catalog(), before);
-        assert_eq!(*sim.machine(1).expect("the node is up").catalog(), before);
+        assert_eq!(*sim.machine(0).expect("the node is up").catalog(), catalog_before);
+        assert_eq!(*sim.machine(1).expect("the node is up").catalog(), catalog_before);
     }
     // The majority still accepts changes, and all nodes converge after the partition heals.
     publish_ok(&mut sim, 2, &upload_module_change("mine", "four"));
     sim.restore_links();
     publish_ok(&mut sim, 0, &rollback_change("mine", Some("one")));
-    let current = |sim: &Simulation, node: usize| {
+    let current_digest_on = |sim: &Simulation, node: usize| {
         let machine = sim.machine(node).expect("the node is up");
         machine.catalog().reconciler("mine").map(|entry| entry.current)
     };
     let rolled_back_digest = Some(Digest::of(b"one"));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| {
-        (0..5).all(|node| current(sim, node) == rolled_back_digest)
+        (0..5).all(|node| current_digest_on(sim, node) == rolled_back_digest)
     }));
 }
 
@@ -331,13 +331,13 @@ fn losing_majority_between_phases_gives_indeterminate_result() {
     let quorum_error = PublishError::QuorumUnmet { needed: 2, got: 1, may_be_applied: true };
     assert_eq!(sim.publish_outcomes.remove(&request), Some(Err(quorum_error)));
     sim.heal();
-    let on_all_nodes = |sim: &Simulation| {
+    let is_on_all_nodes = |sim: &Simulation| {
         (0..3).all(|node| {
             let machine = sim.machine(node);
             machine.is_some_and(|machine| machine.catalog().reconciler("mine").is_some())
         })
     };
-    assert!(sim.run_until(WAIT_TIMEOUT_MS, on_all_nodes), "the change must reach all nodes");
+    assert!(sim.run_until(WAIT_TIMEOUT_MS, is_on_all_nodes), "the change must reach all nodes");
 }
 
 #[test]
@@ -347,7 +347,8 @@ fn publish_works_on_single_node_and_during_joins() {
     let new_nodes = [sim.join_node(), sim.join_node()];
     publish_ok(&mut sim, 0, &upload_module_change("mine", "two"));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, Simulation::is_stable));
-    // The new nodes fetch the modules, even though some of their peers do not have them yet.
+    // Check that the new nodes fetch both module versions, even though some peers do not have those
+    // versions yet.
     for node in new_nodes {
         assert!(
             sim.run_until(WAIT_TIMEOUT_MS, |sim| {
@@ -373,8 +374,8 @@ fn invalid_catalog_change_is_rejected_immediately() {
     assert!(sim.now_ms < sent_at_ms + 100);
     publish_ok(&mut sim, 0, &upload_module_change("mine", "one"));
     publish_ok(&mut sim, 0, &set_table_change("t", Some("mine")));
-    let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
-    let publish_result = try_publish(&mut sim, 0, &delete);
+    let delete_change = CatalogChange::DeleteReconciler { name: "mine".into() };
+    let publish_result = try_publish(&mut sim, 0, &delete_change);
     let Some(Err(PublishError::Change(CatalogChangeError::ReconcilerInUse { tables, .. }))) =
         publish_result
     else {
@@ -393,8 +394,8 @@ fn unused_modules_are_evicted_and_can_be_reuploaded() {
     let mut sim = start_cluster(6, 3, 0);
     publish_ok(&mut sim, 0, &upload_module_change("mine", "one"));
     publish_ok(&mut sim, 0, &upload_module_change("mine", "two"));
-    let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
-    publish_ok(&mut sim, 0, &delete);
+    let delete_change = CatalogChange::DeleteReconciler { name: "mine".into() };
+    publish_ok(&mut sim, 0, &delete_change);
     let has_module = |sim: &Simulation, node: usize| {
         let machine = sim.machine(node).expect("the node is up");
         machine.is_module_loaded(Digest::of(b"one"))

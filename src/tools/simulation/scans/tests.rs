@@ -10,9 +10,11 @@ use kinfold_protocol::scan::KeyRange;
 use super::TABLE;
 use crate::{SimSettings, Simulation};
 
-/// Returns true if a quorum scan includes a write that only one of the two queried replicas has.
+/// Tests short read protection. Returns true if a quorum scan includes a write that only one of the
+/// two queried replicas has.
+///
 /// That replica missed the deletion of other items, so its page fills up with deleted items and
-/// ends before the written key (a short read).
+/// ends before the written key.
 pub fn scan_includes_write_on_single_primary() -> bool {
     const KEY_COUNT: usize = 10;
     let settings =
@@ -28,7 +30,7 @@ pub fn scan_includes_write_on_single_primary() -> bool {
         .take(KEY_COUNT)
         .map(|n| format!("{n:03}"))
         .collect();
-    let write = |sim: &mut Simulation, node, key: &str, value: Option<&'static str>, w| {
+    let put_or_delete = |sim: &mut Simulation, node, key: &str, value: Option<&'static str>, w| {
         let operation = match value {
             Some(value) => ItemOperation::Put {
                 client_context: Context::new(),
@@ -49,17 +51,17 @@ pub fn scan_includes_write_on_single_primary() -> bool {
         assert!(matches!(response, Some(Response::Written { .. })), "{response:?}");
     };
     for key in &keys {
-        write(&mut sim, 0, key, Some("old"), 3);
+        put_or_delete(&mut sim, 0, key, Some("old"), 3);
     }
-    for other in [0, 1] {
-        sim.cut_link(2, other);
-        sim.cut_link(other, 2);
+    for other_node in [0, 1] {
+        sim.cut_link(2, other_node);
+        sim.cut_link(other_node, 2);
     }
     for key in &keys[..3] {
-        write(&mut sim, 0, key, None, 2);
+        put_or_delete(&mut sim, 0, key, None, 2);
     }
     let updated_key = &keys[6];
-    write(&mut sim, 2, updated_key, Some("new"), 1);
+    put_or_delete(&mut sim, 2, updated_key, Some("new"), 1);
     sim.restore_links();
     let table = sim.table_id(TABLE).expect("the table exists");
     let operation = ScanPageRequest {
@@ -75,15 +77,15 @@ pub fn scan_includes_write_on_single_primary() -> bool {
         include_deleted: false,
         r: 2,
         strict_quorum: true,
-        background: false,
+        low_priority: false,
         timeout_ms: 1_000,
     };
     let id = sim.request_page(2, operation);
     sim.run_until(2_000, |sim| sim.scan_responses.contains_key(&id));
     let page = sim.scan_responses.remove(&id).expect("a response").expect("a page");
-    let item = ItemKey::new(table, updated_key.as_bytes(), None);
+    let item_key = ItemKey::new(table, updated_key.as_bytes(), None);
     page.items.iter().any(|entry| match &entry.response {
-        Response::Siblings { set, .. } if entry.key == item => {
+        Response::Siblings { set, .. } if entry.key == item_key => {
             let mut versions = set.siblings();
             versions.any(|(_, version)| version.value.as_deref() == Some(b"new"))
         }

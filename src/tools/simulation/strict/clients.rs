@@ -52,7 +52,7 @@ struct PendingRequest {
 
 #[derive(Default)]
 struct Client {
-    pending: Option<PendingRequest>,
+    pending_request: Option<PendingRequest>,
     /// The latest version that this client observed for each register.
     last_seen_versions: [Option<Version>; REGISTER_COUNT],
     /// The accounts as returned by this bank client's latest read-only transaction.
@@ -72,7 +72,7 @@ pub struct StrictClients {
     pub completed_requests: u64,
 }
 
-fn put_request(value: String, condition: Condition) -> RequestKind {
+fn build_put_request(value: String, condition: Condition) -> RequestKind {
     RequestKind::Put {
         value: Bytes::from(value),
         content_type: "text/plain".into(),
@@ -97,15 +97,15 @@ fn transaction_request(
     item_locations: &[StrictItemLocation],
     parts: impl Iterator<Item = (usize, RequestKind)>,
 ) -> RequestKind {
-    let part = |(account, kind): (usize, RequestKind)| {
-        let (partition, key) = item_locations[REGISTER_COUNT + account].clone();
+    let build_part = |(account_index, kind): (usize, RequestKind)| {
+        let (partition, key) = item_locations[REGISTER_COUNT + account_index].clone();
         TransactionPart { partition, key, kind }
     };
-    let parts = parts.map(part).collect();
+    let parts = parts.map(build_part).collect();
     RequestKind::Transact(Box::new(Transaction { parts }))
 }
 
-fn read_all_accounts(item_locations: &[StrictItemLocation]) -> RequestKind {
+fn read_all_accounts_request(item_locations: &[StrictItemLocation]) -> RequestKind {
     transaction_request(
         item_locations,
         (0..ACCOUNT_COUNT).map(|account| (account, RequestKind::Get)),
@@ -134,66 +134,76 @@ impl StrictClients {
     /// clients may also start a request.
     pub fn step(&mut self, sim: &mut Simulation, start_new_requests: bool) {
         let mut responses = std::mem::take(&mut sim.strict_responses);
-        for client in 0..self.clients.len() {
-            let Some(mut pending) = self.clients[client].pending.take() else {
+        for client_index in 0..self.clients.len() {
+            let Some(mut pending_request) = self.clients[client_index].pending_request.take()
+            else {
                 if start_new_requests && self.random_index(2) == 0 {
-                    let (item, kind) = self.choose_request(client, &sim.strict_items);
-                    self.start_request(sim, client, item, kind);
+                    let (item_index, kind) = self.choose_request(client_index, &sim.strict_items);
+                    self.start_request(sim, client_index, item_index, kind);
                 }
                 continue;
             };
-            if let Some((request, deadline_ms)) = pending.current_attempt {
+            if let Some((request, deadline_ms)) = pending_request.current_attempt {
                 let response = responses.remove(&request);
                 if response.is_some() || sim.now_ms >= deadline_ms {
-                    pending.current_attempt = None;
+                    pending_request.current_attempt = None;
                 }
                 match response {
-                    Some(response) if self.handle_response(client, &mut pending, &response) => {
+                    Some(response)
+                        if self.handle_response(client_index, &mut pending_request, &response) =>
+                    {
                         continue;
                     }
                     Some(_) => {}
-                    None => pending.may_be_applied |= pending.current_attempt.is_none(),
+                    None => {
+                        pending_request.may_be_applied |= pending_request.current_attempt.is_none()
+                    }
                 }
             }
-            if pending.current_attempt.is_none() {
-                self.send(sim, &mut pending);
+            if pending_request.current_attempt.is_none() {
+                self.send_attempt(sim, &mut pending_request);
             }
-            self.clients[client].pending = Some(pending);
+            self.clients[client_index].pending_request = Some(pending_request);
         }
     }
 
     /// Picks a client's next request at random. Returns the item index and the request.
     fn choose_request(
         &mut self,
-        client: usize,
+        client_index: usize,
         item_locations: &[StrictItemLocation],
     ) -> (usize, RequestKind) {
-        if client >= REGISTER_CLIENTS {
-            let Some(accounts) = self.clients[client].account_snapshot.take() else {
-                return (REGISTER_COUNT, read_all_accounts(item_locations));
+        if client_index >= REGISTER_CLIENTS {
+            let Some(accounts) = self.clients[client_index].account_snapshot.take() else {
+                return (REGISTER_COUNT, read_all_accounts_request(item_locations));
             };
-            let from = self.random_index(ACCOUNT_COUNT);
-            let to = (from + 1 + self.random_index(ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT;
+            let source_account = self.random_index(ACCOUNT_COUNT);
+            let target_account =
+                (source_account + 1 + self.random_index(ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT;
             let amount = 1 + self.random_index(100) as i64;
-            let parts = [(from, -amount), (to, amount)].map(|(account, delta)| {
-                let item = accounts[account].as_ref();
-                let condition = if_version_matches(item.map(|item| item.version));
-                (account, put_request((balance(item) + delta).to_string(), condition))
-            });
-            return (REGISTER_COUNT + from, transaction_request(item_locations, parts.into_iter()));
+            let parts =
+                [(source_account, -amount), (target_account, amount)].map(|(account, delta)| {
+                    let item = accounts[account].as_ref();
+                    let condition = if_version_matches(item.map(|item| item.version));
+                    (account, build_put_request((balance(item) + delta).to_string(), condition))
+                });
+            return (
+                REGISTER_COUNT + source_account,
+                transaction_request(item_locations, parts.into_iter()),
+            );
         }
         let item = self.random_index(REGISTER_COUNT);
         let condition = match self.random_index(6) {
             0 | 1 => Condition::None,
             2 => Condition::Exists,
             3 => Condition::Absent,
-            _ => if_version_matches(self.clients[client].last_seen_versions[item]),
+            _ => if_version_matches(self.clients[client_index].last_seen_versions[item]),
         };
         let kind = match self.random_index(10) {
             0..4 => RequestKind::Get,
             4 => RequestKind::GetStale,
             5 => RequestKind::Delete { condition },
-            _ => put_request(format!("{client}/{}", self.logical_time), condition),
+            _ => build_put_request(format!("{client_index}/{}", self.logical_time), condition),
         };
         (item, kind)
     }
@@ -201,13 +211,13 @@ impl StrictClients {
     fn start_request(
         &mut self,
         sim: &mut Simulation,
-        client: usize,
+        client_index: usize,
         item_index: usize,
         kind: RequestKind,
     ) {
         self.logical_time += 1;
         let unique_id = u128::from(self.logical_time) << 64 | u128::from(self.rng.next_u64());
-        let mut pending = PendingRequest {
+        let mut pending_request = PendingRequest {
             item_index,
             kind,
             attempt: RequestAttempt {
@@ -220,57 +230,57 @@ impl StrictClients {
             current_attempt: None,
             may_be_applied: false,
         };
-        self.send(sim, &mut pending);
-        self.clients[client].pending = Some(pending);
+        self.send_attempt(sim, &mut pending_request);
+        self.clients[client_index].pending_request = Some(pending_request);
     }
 
     /// Sends or retries a request on a random node. Does nothing if that node is down.
-    fn send(&mut self, sim: &mut Simulation, pending: &mut PendingRequest) {
+    fn send_attempt(&mut self, sim: &mut Simulation, pending_request: &mut PendingRequest) {
         let node = self.random_index(sim.len());
         let Some(machine) = sim.machine(node) else {
             return;
         };
-        if pending.attempt.is_first {
+        if pending_request.attempt.is_first {
             // Timestamp the first attempt with the node's cluster time, which real clients learn
             // from responses.
-            pending.attempt.sent_us = machine.cluster_time_us(sim.now(node));
+            pending_request.attempt.sent_us = machine.cluster_time_us(sim.now(node));
         }
-        let (partition, key) = sim.strict_items[pending.item_index].clone();
-        let item = StrictItemRequest {
+        let (partition, key) = sim.strict_items[pending_request.item_index].clone();
+        let item_request = StrictItemRequest {
             partition,
             key,
-            kind: pending.kind.clone(),
-            attempt: Some(pending.attempt),
+            kind: pending_request.kind.clone(),
+            attempt: Some(pending_request.attempt),
             timeout_ms: REQUEST_TIMEOUT_MS,
         };
-        let Some(request) = sim.send_strict_request(node, item) else {
+        let Some(request) = sim.send_strict_request(node, item_request) else {
             return;
         };
-        pending.attempt.is_first = false;
+        pending_request.attempt.is_first = false;
         let timeout_ms = match self.rng.next_u64() % EARLY_TIMEOUT_ONE_IN {
             0 => self.random_index(100) as u64,
             _ => CLIENT_TIMEOUT_MS,
         };
-        pending.current_attempt = Some((request, sim.now_ms + timeout_ms));
+        pending_request.current_attempt = Some((request, sim.now_ms + timeout_ms));
     }
 
     /// Handles the response to a request's latest attempt. Returns false if the request must be
     /// retried.
     fn handle_response(
         &mut self,
-        client: usize,
-        pending: &mut PendingRequest,
+        client_index: usize,
+        pending_request: &mut PendingRequest,
         response: &Response,
     ) -> bool {
         let outcome = match response {
             Response::Rejected(Rejection::DedupRecordExpired) => None,
             Response::Rejected(rejection) => {
                 assert_ne!(*rejection, Rejection::IdempotencyKeyReused, "request ids are unique");
-                pending.may_be_applied |=
+                pending_request.may_be_applied |=
                     *rejection == Rejection::QuorumUnmet { may_have_applied: true };
-                // After a definite rejection, the client gives up half of the time instead of
-                // retrying.
-                return !pending.may_be_applied && self.random_index(2) == 0;
+                // If no attempt can have been applied, abandon the rejected request half of the
+                // time instead of retrying.
+                return !pending_request.may_be_applied && self.random_index(2) == 0;
             }
             Response::Item(item) => {
                 let item = item.clone().map(|item| (item.version, item.value));
@@ -278,15 +288,15 @@ impl StrictClients {
             }
             Response::Written { outcome, .. } => Some(RegisterResponse::Write(outcome.clone())),
             Response::Transaction { responses, .. } => {
-                if pending.kind.is_read() {
-                    self.check_account_snapshot(client, responses);
+                if pending_request.kind.is_read() {
+                    self.check_account_snapshot(client_index, responses);
                 }
                 self.completed_requests += 1;
                 return true;
             }
             other => unreachable!("unexpected response: {other:?}"),
         };
-        self.record_operation(client, pending, outcome);
+        self.record_operation(client_index, pending_request, outcome);
         true
     }
 
@@ -307,11 +317,11 @@ impl StrictClients {
     /// indeterminate.
     fn record_operation(
         &mut self,
-        client: usize,
-        pending: &PendingRequest,
+        client_index: usize,
+        pending_request: &PendingRequest,
         outcome: Option<RegisterResponse>,
     ) {
-        let kind = match pending.kind.clone() {
+        let kind = match pending_request.kind.clone() {
             RequestKind::Get | RequestKind::GetStale => RegisterRequest::Get,
             RequestKind::Put { value, condition, .. } => RegisterRequest::Put { value, condition },
             RequestKind::Delete { condition } => RegisterRequest::Delete { condition },
@@ -319,7 +329,7 @@ impl StrictClients {
         };
         self.logical_time += 1;
         self.completed_requests += u64::from(outcome.is_some());
-        self.clients[client].last_seen_versions[pending.item_index] = match &outcome {
+        self.clients[client_index].last_seen_versions[pending_request.item_index] = match &outcome {
             Some(
                 RegisterResponse::Item(Some((version, _)))
                 | RegisterResponse::Write(WriteOutcome::Done { version }),
@@ -327,10 +337,10 @@ impl StrictClients {
             Some(RegisterResponse::Write(WriteOutcome::ConditionFailed { version })) => *version,
             _ => None,
         };
-        let is_stale = pending.kind == RequestKind::GetStale;
-        self.histories[pending.item_index].push(Operation {
-            client: format!("client {client}"),
-            invoked_at: if is_stale { 0 } else { pending.started_at },
+        let is_stale_read = pending_request.kind == RequestKind::GetStale;
+        self.histories[pending_request.item_index].push(Operation {
+            client: format!("client {client_index}"),
+            invoked_at: if is_stale_read { 0 } else { pending_request.started_at },
             request: kind,
             response: outcome.map(|outcome| (self.logical_time, outcome)),
         });
@@ -339,7 +349,9 @@ impl StrictClients {
     /// Runs the simulation until no client has a pending request. Fails on timeout.
     fn drain_pending_requests(&mut self, sim: &mut Simulation) -> Result<(), String> {
         let deadline_ms = sim.now_ms + RECOVERY_TIMEOUT_MS;
-        while let Some(pending) = self.clients.iter().find_map(|client| client.pending.as_ref()) {
+        while let Some(pending) =
+            self.clients.iter().find_map(|client| client.pending_request.as_ref())
+        {
             if sim.now_ms >= deadline_ms {
                 return Err(format!("a healed cluster does not respond to {:?}", pending.kind));
             }
@@ -349,20 +361,20 @@ impl StrictClients {
         Ok(())
     }
 
-    /// Retries a request on a healed cluster until it is not rejected. Fails on timeout.
+    /// Retries a request on a healed cluster until the request succeeds. Fails on timeout.
     fn retry_until_success(
         &mut self,
         sim: &mut Simulation,
-        item: usize,
+        item_index: usize,
         kind: &RequestKind,
     ) -> Result<(), String> {
-        let (completed_requests, deadline_ms) =
+        let (completed_before, deadline_ms) =
             (self.completed_requests, sim.now_ms + RECOVERY_TIMEOUT_MS);
-        while self.completed_requests == completed_requests {
+        while self.completed_requests == completed_before {
             if sim.now_ms >= deadline_ms {
                 return Err(format!("a healed cluster rejects {kind:?}"));
             }
-            self.start_request(sim, 0, item, kind.clone());
+            self.start_request(sim, 0, item_index, kind.clone());
             self.drain_pending_requests(sim)?;
         }
         Ok(())
@@ -382,11 +394,11 @@ impl StrictClients {
                 self.retry_until_success(
                     sim,
                     item,
-                    &put_request("last".to_owned(), Condition::None),
+                    &build_put_request("last".to_owned(), Condition::None),
                 )?;
             }
         }
-        self.retry_until_success(sim, REGISTER_COUNT, &read_all_accounts(&sim.strict_items))
+        self.retry_until_success(sim, REGISTER_COUNT, &read_all_accounts_request(&sim.strict_items))
     }
 
     /// Checks availability, linearizability, account balances and replica equality in a healed
@@ -401,31 +413,31 @@ impl StrictClients {
         expect_linearizable: bool,
         clocks_are_accurate: bool,
     ) -> Result<(), Violation> {
-        let availability = self.access_all_items(sim, clocks_are_accurate);
+        let availability_result = self.access_all_items(sim, clocks_are_accurate);
         sim.coverage.record(Check::StrictAvailability);
         if expect_linearizable {
             sim.coverage.record(Check::Linearizability);
             sim.coverage.record(Check::Transactions);
             sim.coverage.record(Check::StrictReplicas);
         }
-        let violation = |invariant, item: Option<usize>, message| Violation {
+        let new_violation = |invariant, item: Option<usize>, message| Violation {
             invariant,
             item: item.map(|item| sim.strict_items[item].1.clone()),
             at_ms: sim.now_ms,
             message,
         };
-        availability.map_err(|message| violation(0, None, message))?;
+        availability_result.map_err(|message| new_violation(0, None, message))?;
         if !expect_linearizable {
             return Ok(());
         }
         for (item, operations) in self.histories.iter().enumerate() {
             let result = linearizability::check(operations);
             result.map_err(|error| {
-                violation(LINEARIZABILITY_INVARIANT, Some(item), error.to_string())
+                new_violation(LINEARIZABILITY_INVARIANT, Some(item), error.to_string())
             })?;
         }
         let balance_check = self.balance_violation.take().map_or(Ok(()), Err);
         let result = balance_check.and_then(|()| sim.compare_strict_replicas());
-        result.map_err(|message| violation(LINEARIZABILITY_INVARIANT, None, message))
+        result.map_err(|message| new_violation(LINEARIZABILITY_INVARIANT, None, message))
     }
 }

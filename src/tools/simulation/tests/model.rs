@@ -69,8 +69,8 @@ use self::ghost::WriteMask;
 use self::node::{FALLBACK, ModelNode, NODES, PRIMARIES};
 use self::state::{ModelAction, ModelState};
 
-/// Returns the `target_max_depth` that covers all paths of this many actions. The checker counts the
-/// initial state as depth 1, and skips the states at the target depth.
+/// Returns the model checker's `target_max_depth` that covers all paths of `actions` actions. Adds
+/// 2 because the checker counts the initial state as depth 1 and skips states at the target depth.
 pub(crate) fn depth_covering(actions: usize) -> usize {
     actions + 2
 }
@@ -85,7 +85,7 @@ pub struct ModelBounds {
     /// Number of clients that keep a causal context across their writes.
     pub sessions: usize,
     /// Whether session clients also read, from any node at any time.
-    pub reads: bool,
+    pub allows_reads: bool,
     /// Whether an additional client writes without a causal context.
     pub blind_writes: bool,
     /// Nodes that may coordinate writes.
@@ -93,7 +93,7 @@ pub struct ModelBounds {
     /// Sets of peers that a coordinator may consider down.
     pub down_sets: &'static [&'static [usize]],
     /// Maximum number of messages in flight.
-    pub in_flight: usize,
+    pub max_in_flight_messages: usize,
     /// Maximum number of duplicated messages.
     pub duplicates: u32,
     /// Maximum number of lost messages. Any message may also be delayed indefinitely.
@@ -103,11 +103,11 @@ pub struct ModelBounds {
     /// Whether coordinators may time out.
     pub timeouts: bool,
     /// Whether coordinators may send hedged writes.
-    pub hedges: bool,
+    pub allows_hedging: bool,
     /// Maximum number of full-state transfers between primaries.
     pub anti_entropy_syncs: u32,
     /// Maximum number of node crashes.
-    pub crashes: u32,
+    pub max_crashes: u32,
     /// The kinds of crash to explore.
     pub crash_kinds: &'static [CrashKind],
     /// Maximum number of tombstone GC proposals.
@@ -116,9 +116,9 @@ pub struct ModelBounds {
     /// cover all cases.
     pub gc_vote_orders: &'static [[usize; NODES]],
     /// Maximum number of times that the item expires.
-    pub expirations: u32,
+    pub max_expirations: u32,
     /// Whether the coordinator merges siblings before storing a write.
-    pub merges: bool,
+    pub merges_siblings: bool,
 }
 
 /// The effect of a crash on a node's store.
@@ -137,41 +137,50 @@ pub enum CrashKind {
 pub enum ModelBug {
     /// The unmodified protocol.
     NoBug,
-    /// Planted bug: a node that has no row for an item always uses the same writer epoch, and so
-    /// can reuse a write's dot (epoch and counter).
+    /// Planted bug: a node that has no row for an item restarts its write counter without picking a
+    /// new epoch, and so can give two writes the same id (dot).
     ReusedEpoch,
-    /// Planted bug: a wiped node reuses its old writer epochs, so new writes get the dots of old
-    /// ones.
+    /// Planted bug: a wiped node reuses its old epochs, so new writes get the same ids (dots) as
+    /// writes from before the wipe.
     WipedNodeReusesEpoch,
-    /// A store restored from a backup keeps its old incarnation.
+    /// Planted bug: a store restored from a backup keeps its old incarnation id, and so can reuse
+    /// write ids.
     RestoreKeepsIncarnation,
-    /// A delta's causal context covers all counters up to its highest, including gaps.
+    /// Planted bug: a replicated write's causal context covers every counter up to the highest one,
+    /// including writes that were never observed.
     ContextCoversGaps,
-    /// The context returned for a write covers siblings that the client has not seen.
+    /// Planted bug: the causal context returned for a write covers siblings that the client has not
+    /// seen.
     TokenCoversUnseen,
-    /// A delta supersedes all versions on the receiver, including concurrent ones.
+    /// Planted bug: a replicated write replaces all siblings on the receiving node, including
+    /// concurrent ones.
     SyncDropsUnseen,
-    /// A hint is deleted when it is sent instead of when it is acknowledged.
+    /// Planted bug: a hint is deleted when the handoff is sent instead of when the target
+    /// acknowledges the handoff.
     HintDroppedBeforeAck,
     /// Planted bug: a handoff acknowledgement deletes the target's hint even if the item was
     /// written again after the handoff was sent.
     HintDroppedByTarget,
-    /// Planted bug: a coordinator stores a hint for a slow replica without storing the write with
-    /// it, although the local row may already have been handed off and deleted.
+    /// Planted bug: a coordinator stores a hint for a slow replica but not the hinted write. The
+    /// hint then has no data if the local row was already handed off and deleted.
     HintWithoutWrite,
-    /// A tombstone is collected without a vote.
+    /// Planted bug: a tombstone is garbage-collected without the members' agreement.
     GcWithoutVote,
-    /// The tombstone GC vote compares only the primaries' states and ignores hints.
+    /// Planted bug: the tombstone GC vote compares only the primaries' states and ignores pending
+    /// hints.
     GcIgnoresHints,
-    /// The tombstone GC vote does not check hints again after in-flight writes have finished.
+    /// Planted bug: the tombstone GC vote does not check for hints again after in-flight writes
+    /// have finished.
     GcInOneRound,
-    /// Tombstone GC does not wait for messages sent before the vote.
+    /// Planted bug: tombstone GC does not wait for in-flight messages that predate the tombstone.
     GcIgnoresLateMessages,
-    /// A node executes a tombstone GC command without checking that its row is unchanged.
+    /// Planted bug: a node purges a tombstone without checking that the row is unchanged since the
+    /// GC vote.
     GcWithoutCompare,
-    /// A store may be restored from a backup taken before a tombstone GC.
+    /// Planted bug: a store may be restored from a backup taken before a tombstone GC.
     RestoreFromBeforeGc,
-    /// Removing expired versions also supersedes writes that the removing node has not seen.
+    /// Planted bug: removing an item's expired versions also supersedes writes that the removing
+    /// node has not seen.
     RemovalCoversUnseen,
 }
 
@@ -200,8 +209,8 @@ impl stateright::Model for ReplicationModel {
         self.enabled_actions(state, actions);
     }
 
-    fn next_state(&self, last: &ModelState, action: ModelAction) -> Option<ModelState> {
-        self.apply_action(last, action)
+    fn next_state(&self, previous_state: &ModelState, action: ModelAction) -> Option<ModelState> {
+        self.apply_action(previous_state, action)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
@@ -241,8 +250,8 @@ pub const EXACT_CONTEXTS: &str = "a context covers exactly the observed writes";
 pub const HINTS_COVER_PRIMARIES: &str = "each primary has every write or a pending hint for it";
 pub const GC_IS_REACHABLE: &str = "some primary purges a tombstone";
 
-/// Results of the invariant checks for one state, computed together because they share the merged
-/// state.
+/// Results of the invariant checks for one model state. Computed together, so that the replicas'
+/// sibling sets are merged only once.
 #[derive(Clone, Debug)]
 pub struct InvariantResults {
     no_lost_writes: bool,
@@ -269,20 +278,20 @@ impl ModelState {
         let is_resurrected =
             |index: usize| is_live[index] && self.ghost_history.is_superseded(index);
         let agrees_with_peers = |node: &ModelNode| {
-            let mut others = self.nodes.iter();
+            let mut peers = self.nodes.iter();
             // Skip the comparison once any write has expired: expiry is not tracked as a write, so
             // nodes that received the same writes may then differ.
             let has_expired = writes.iter().any(|write| write.expired);
             has_expired
-                || others.all(|other| {
+                || peers.all(|other| {
                     node.observed_writes != other.observed_writes
                         || node.replica_state.hash == other.replica_state.hash
                 })
         };
-        let is_context_exact = |observed: WriteMask, context: &Context| {
+        let is_context_exact = |observed_writes: WriteMask, context: &Context| {
             indices
                 .clone()
-                .all(|index| observed.contains(index) == context.covers(writes[index].dot))
+                .all(|index| observed_writes.contains(index) == context.covers(writes[index].dot))
         };
         InvariantResults {
             no_lost_writes: !indices.clone().any(is_lost),
@@ -298,18 +307,18 @@ impl ModelState {
                         .iter()
                         .map(|session| (session.observed_writes, &session.causal_context)),
                 )
-                .all(|(observed, context)| is_context_exact(observed, context)),
+                .all(|(observed_writes, context)| is_context_exact(observed_writes, context)),
         }
     }
 
     /// Merges the states of the given nodes, in order.
     fn merged_state(&self, nodes: impl Iterator<Item = usize>) -> SiblingSet {
         let mut merged_state = SiblingSet::new();
-        let mut last = None;
+        let mut previous_hash = None;
         for node in nodes {
             let replica = &self.nodes[node].replica_state;
             // Skip a state that equals the previous one, since merging is idempotent.
-            if last.replace(replica.hash) != Some(replica.hash) {
+            if previous_hash.replace(replica.hash) != Some(replica.hash) {
                 merged_state.sync(&replica.set);
             }
         }
@@ -320,8 +329,8 @@ impl ModelState {
     /// in progress.
     fn will_reach_all_primaries(&self, write: usize) -> bool {
         let gc_happened = self.ghost_history.writes.iter().any(|write| write.garbage_collected);
-        let in_flight = self.puts.iter().any(|put| put.covered_writes.contains(write));
-        let is_covered = |primary: usize| {
+        let is_replicating = self.pending_puts.iter().any(|put| put.covered_writes.contains(write));
+        let has_write_or_hint = |primary: usize| {
             let has_hint = |node: &ModelNode| {
                 node.observed_writes.contains(write) && node.hints.contains(&node::id(primary))
             };
@@ -329,6 +338,8 @@ impl ModelState {
         };
         let has_misplaced_row =
             self.nodes[FALLBACK].row.is_some() && self.nodes[FALLBACK].hints.is_empty();
-        gc_happened || in_flight || (!has_misplaced_row && (0..PRIMARIES).all(is_covered))
+        gc_happened
+            || is_replicating
+            || (!has_misplaced_row && (0..PRIMARIES).all(has_write_or_hint))
     }
 }

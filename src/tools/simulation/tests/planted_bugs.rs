@@ -26,15 +26,15 @@ fn fault_plan(
 }
 
 fn assert_detected(bug: PlantedBug, plan: SimulationPlan, seeds: u64) {
-    let (nodes, faults) = (plan.settings.nodes, plan.faults);
+    let (nodes, faults) = (plan.settings.node_count, plan.faults);
     let run_with_bug = |seed| -> RunResult { planted_bugs::with_bug(bug, || run_seed(seed, plan)) };
     let first_failure = (0..seeds).find_map(|seed| Some((seed, run_with_bug(seed).violation?)));
     let Some((seed, violation)) = first_failure else {
         panic!("{bug:?} was not detected in {seeds} seeds of {nodes} nodes under {faults}");
     };
     println!("{bug:?}, seed {seed}: {violation}");
-    let control = run_seed(seed, plan).violation;
-    assert_eq!(control, None, "seed {seed} fails without {bug:?} as well");
+    let bug_free_violation = run_seed(seed, plan).violation;
+    assert_eq!(bug_free_violation, None, "seed {seed} fails without {bug:?} as well");
 }
 
 macro_rules! planted_bug_tests {
@@ -54,7 +54,8 @@ planted_bug_tests! {
     detects_one_way_anti_entropy: AntiEntropyPullOnly, "kill,loss", 3, 3_000, 12;
 }
 
-// Disable anti-entropy, which would mask many of these bugs.
+// Run the following planted bug tests without anti-entropy, which would repair the damage and mask
+// many of the bugs.
 planted_bug_tests! {
     NO_REPAIR:
     detects_reused_epoch: EpochReused, "wipe", 3, 3_000, 12;
@@ -94,7 +95,8 @@ fn detects_ignored_idempotency_keys() {
     assert_detected(PlantedBug::IdempotencyKeysIgnored, plan, 4);
 }
 
-/// If evicted idempotency keys were lost, a late retry would resurrect a superseded write.
+/// Replicas must still recognize idempotency keys that were evicted from an item's causal context.
+/// Otherwise a late retry would resurrect a superseded write.
 #[test]
 #[ignore = "full tier"]
 fn detects_loss_of_evicted_idempotency_keys() {
@@ -126,13 +128,14 @@ fn detects_raft_group_bugs() {
         let plan = SimulationPlan {
             faults: faults.parse().expect("names of faults"),
             duration_ms: 120_000,
-            ..SimulationPlan::new(Tempo::Calm, 3).with_strict()
+            ..SimulationPlan::new(Tempo::Calm, 3).with_strict_table()
         };
         assert_detected(bug, plan, 24);
     }
 }
 
-/// Crashes that only lose uncommitted writes cannot expose a row written in two commits.
+/// Shows that the torn-writes fault is needed: ordinary crashes do not expose the planted bug that
+/// updates a row in two separate commits.
 #[test]
 #[ignore = "full tier"]
 fn non_atomic_row_write_is_invisible_without_torn_writes() {
@@ -165,7 +168,8 @@ fn detects_expiry_removing_unseen_writes() {
     assert_detected(PlantedBug::RemovalCoversUnseen, plan, 48);
 }
 
-/// Uses a scripted scenario, because primaries rarely diverge enough in random runs.
+/// Tests short read protection with a scripted scenario, because random runs rarely make the
+/// primaries diverge enough to cause a short read.
 #[test]
 #[ignore = "full tier"]
 fn detects_missing_short_read_protection() {
@@ -215,7 +219,7 @@ fn detects_feed_replay_after_failover() {
 
 /// Returns a plan whose network stalls and pauses last for seconds, long enough for requests to
 /// outlive their deadlines.
-fn slow_plan(faults: &str) -> SimulationPlan {
+fn long_fault_plan(faults: &str) -> SimulationPlan {
     SimulationPlan {
         faults: faults.parse().expect("names of faults"),
         duration_ms: 120_000,
@@ -226,13 +230,13 @@ fn slow_plan(faults: &str) -> SimulationPlan {
 #[test]
 #[ignore = "full tier"]
 fn detects_forwarded_write_past_deadline() {
-    assert_detected(PlantedBug::TransitTimeIgnored, slow_plan("clog"), 24);
+    assert_detected(PlantedBug::TransitTimeIgnored, long_fault_plan("clog"), 24);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_stale_write_after_process_pause() {
-    assert_detected(PlantedBug::ProcessPauseIgnored, slow_plan("pause"), 24);
+    assert_detected(PlantedBug::ProcessPauseIgnored, long_fault_plan("pause"), 24);
 }
 
 /// Uses a scripted scenario with two concurrent writes, of which the later one expires first.
@@ -240,9 +244,9 @@ fn detects_stale_write_after_process_pause() {
 #[ignore = "full tier"]
 fn detects_expiry_missing_from_change_feed() {
     assert_eq!(crate::change_feed::tests::expiry::unreported_expirations(), [] as [String; 0]);
-    let unreported = planted_bugs::with_bug(
+    let unreported_expirations = planted_bugs::with_bug(
         PlantedBug::LwwLosersDelayExpiry,
         crate::change_feed::tests::expiry::unreported_expirations,
     );
-    assert!(!unreported.is_empty());
+    assert!(!unreported_expirations.is_empty());
 }

@@ -63,7 +63,7 @@ fn delete(sim: &mut Simulation, node: usize, key: &[u8], context: Context) {
     assert!(matches!(response, Response::Written { .. }), "{response:?}");
 }
 
-fn values(set: &SiblingSet) -> Vec<String> {
+fn sibling_values(set: &SiblingSet) -> Vec<String> {
     set.siblings()
         .filter_map(|(_, version)| version.value.as_ref())
         .map(|value| String::from_utf8_lossy(value).into_owned())
@@ -80,30 +80,30 @@ fn wait_for_convergence(sim: &mut Simulation) {
 }
 
 /// Asserts that each expected value is on all its primaries and on no other node.
-fn assert_placement(sim: &Simulation, expected: &BTreeMap<usize, String>) {
-    for (index, value) in expected {
+fn assert_placement(sim: &Simulation, expected_values: &BTreeMap<usize, String>) {
+    for (index, value) in expected_values {
         let key = key(*index);
         let primaries = &sim.preference_list(RAW_TABLE, &key)[..3];
         for node in sim.members() {
-            let stored = values(&sim.stored_state(node, RAW_TABLE, &key));
+            let stored_values = sibling_values(&sim.stored_state(node, RAW_TABLE, &key));
             if primaries.contains(&sim.node_id(node)) {
-                assert_eq!(stored, std::slice::from_ref(value), "key {index} on n{node}");
+                assert_eq!(stored_values, std::slice::from_ref(value), "key {index} on n{node}");
             } else {
-                assert!(stored.is_empty(), "key {index} is misplaced on n{node}");
+                assert!(stored_values.is_empty(), "key {index} is misplaced on n{node}");
             }
         }
     }
 }
 
-fn populate(sim: &mut Simulation, items: usize) -> BTreeMap<usize, String> {
-    let mut expected = BTreeMap::new();
-    for index in 0..items {
+fn write_test_items(sim: &mut Simulation, item_count: usize) -> BTreeMap<usize, String> {
+    let mut expected_values = BTreeMap::new();
+    for index in 0..item_count {
         let value = format!("value{index}");
         let node = index % sim.members().len();
         put(sim, node, &key(index), &value);
-        expected.insert(index, value);
+        expected_values.insert(index, value);
     }
-    expected
+    expected_values
 }
 
 /// Returns a sibling set with a value that no client wrote, for inserting directly into a store.
@@ -128,7 +128,7 @@ fn tamper_with_row(
     should_insert: bool,
 ) {
     let (partition, item) = sim.locate_item(table, item_key).expect("a table and a ring");
-    let before = sim.stored_state(node, table, item_key);
+    let stored_siblings = sim.stored_state(node, table, item_key);
     let request = if should_insert {
         StoreRequest::Update {
             partition,
@@ -137,7 +137,11 @@ fn tamper_with_row(
             hints: Vec::new(),
         }
     } else {
-        StoreRequest::DeleteRows { partition, items: vec![(item, before.hash())], hints: false }
+        StoreRequest::DeleteRows {
+            partition,
+            items: vec![(item, stored_siblings.hash())],
+            hints: false,
+        }
     };
     execute_sync(&*sim.nodes[node].disk.store, request).expect("the in-memory store cannot fail");
 }
@@ -145,16 +149,17 @@ fn tamper_with_row(
 #[test]
 fn anti_entropy_alone_converges_replicas() {
     let mut sim = start_cluster(1, 3, REPAIR_WITHOUT_GC);
-    let expected = populate(&mut sim, 40);
+    let expected = write_test_items(&mut sim, 40);
     wait_for_convergence(&mut sim);
-    // Each node loses some rows and gains others. There are no reads, so read repair cannot help.
+    // Make the replicas diverge: delete items 0 to 11 and insert items 100 to 105, each on one node
+    // only. No reads follow, so read repair cannot fix the differences.
     for index in 0..12 {
         tamper_with_row(&mut sim, index % 3, RAW_TABLE, &key(index), false);
     }
     for index in 100..106 {
         tamper_with_row(&mut sim, index % 3, RAW_TABLE, &key(index), true);
     }
-    // Nodes rescan their rows within ten anti-entropy intervals.
+    // Wait for every node to rescan its rows, which happens within ten anti-entropy intervals.
     sim.run(15_000);
     wait_for_convergence(&mut sim);
     assert_placement(&sim, &expected);
@@ -168,7 +173,7 @@ fn anti_entropy_alone_converges_replicas() {
 #[test]
 fn corrupt_row_is_repaired_without_reads() {
     let mut sim = start_cluster(2, 3, REPAIR_WITHOUT_GC);
-    let expected = populate(&mut sim, 20);
+    let expected = write_test_items(&mut sim, 20);
     wait_for_convergence(&mut sim);
     for index in [3, 7, 11] {
         assert!(sim.corrupt_row(index % 3, RAW_TABLE, &key(index)));
@@ -181,13 +186,15 @@ fn corrupt_row_is_repaired_without_reads() {
 #[test]
 fn reading_corrupt_row_triggers_prompt_repair() {
     let mut sim = start_cluster(3, 3, REPAIR_WITHOUT_GC);
-    let expected = populate(&mut sim, 5);
+    let expected = write_test_items(&mut sim, 5);
     wait_for_convergence(&mut sim);
     for node in 0..3 {
         assert!(sim.corrupt_row(node, RAW_TABLE, &key(node)));
         let response = request(&mut sim, node, &key(node), ItemOperation::Get { raw: true });
         match response {
-            Response::Siblings { set, .. } => assert_eq!(values(&set), [expected[&node].clone()]),
+            Response::Siblings { set, .. } => {
+                assert_eq!(sibling_values(&set), [expected[&node].clone()])
+            }
             other => panic!("reading a corrupt row returned {other:?}"),
         }
     }
@@ -206,7 +213,7 @@ fn reading_corrupt_row_triggers_prompt_repair() {
 #[test]
 fn decommissioned_node_stops_fetching_rows() {
     let mut sim = start_cluster(3, 4, REPAIR_WITHOUT_GC);
-    populate(&mut sim, 20);
+    write_test_items(&mut sim, 20);
     wait_for_convergence(&mut sim);
     let mut keys = (0..20).map(key);
     let corrupt_key = keys.find(|key| sim.corrupt_row(3, RAW_TABLE, key));
@@ -217,23 +224,27 @@ fn decommissioned_node_stops_fetching_rows() {
     sim.restore_links();
     assert!(sim.leave(3));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| sim.is_removed(3)));
-    let writes = sim.row_writes;
+    let row_writes_before = sim.row_writes;
     sim.run(30_000);
-    assert_eq!(sim.row_writes, writes);
+    assert_eq!(sim.row_writes, row_writes_before);
 }
 
 #[test]
 fn anti_entropy_age_also_resets_on_responder() {
     let mut sim = start_cluster(5, 3, REPAIR_WITHOUT_GC);
-    populate(&mut sim, 5);
+    write_test_items(&mut sim, 5);
     sim.run(30_000);
-    let ages = |sim: &Simulation| {
+    let anti_entropy_ages_s = |sim: &Simulation| {
         let age = |node| sim.machine(node).expect("up").counters().anti_entropy_age_s;
         [0, 1, 2].map(age)
     };
-    assert!(ages(&sim).iter().all(|age| *age < 10), "{:?}", ages(&sim));
-    // Failed attempts by an isolated node must not reset its metric for the time since the last
-    // anti-entropy run.
+    assert!(
+        anti_entropy_ages_s(&sim).iter().all(|age| *age < 10),
+        "{:?}",
+        anti_entropy_ages_s(&sim)
+    );
+    // Crash both peers, and check that failed anti-entropy attempts do not reset the remaining
+    // node's `anti_entropy_age_s` metric.
     sim.crash(1);
     sim.crash(2);
     sim.run(30_000);
@@ -244,27 +255,27 @@ fn anti_entropy_age_also_resets_on_responder() {
 #[test]
 fn wiped_node_is_excluded_from_quorums_until_rebuilt() {
     let mut sim = start_cluster(4, 3, REPAIR_WITHOUT_GC);
-    let expected = populate(&mut sim, 60);
+    let expected = write_test_items(&mut sim, 60);
     wait_for_convergence(&mut sim);
     sim.crash(1);
-    sim.wipe(1);
+    sim.wipe_disk(1);
     sim.start(1);
     // Reads must return correct values throughout the rebuild.
-    let mut reads = 0;
+    let mut read_count = 0;
     while !sim.is_stable() {
-        let index = reads % 60;
-        let node = [0, 2][reads % 2];
+        let index = read_count % 60;
+        let node = [0, 2][read_count % 2];
         let response = request(&mut sim, node, &key(index), ItemOperation::Get { raw: true });
         match response {
             Response::Siblings { set, .. } => {
-                assert_eq!(values(&set), [expected[&index].clone()]);
+                assert_eq!(sibling_values(&set), [expected[&index].clone()]);
             }
             other => panic!("key {index} is gone: {other:?}"),
         }
-        reads += 1;
-        assert!(reads < 100_000, "the rebuild did not finish");
+        read_count += 1;
+        assert!(read_count < 100_000, "the rebuild did not finish");
     }
-    assert!(reads > 0);
+    assert!(read_count > 0);
     assert_eq!(sim.machine(1).expect("up").counters().store_failures, 0);
     wait_for_convergence(&mut sim);
     assert_placement(&sim, &expected);
@@ -272,34 +283,34 @@ fn wiped_node_is_excluded_from_quorums_until_rebuilt() {
 
 fn membership_churn_scenario(repair_settings: RepairSettings) {
     let mut sim = start_cluster(5, 4, repair_settings);
-    let mut expected = populate(&mut sim, 80);
+    let mut expected_values = write_test_items(&mut sim, 80);
     let mut index = 80;
-    let write =
-        |sim: &mut Simulation, expected: &mut BTreeMap<usize, String>, index: &mut usize| {
+    let write_ten_items =
+        |sim: &mut Simulation, expected_values: &mut BTreeMap<usize, String>, index: &mut usize| {
             for _ in 0..10 {
                 let members = sim.members();
                 let node = members[*index % members.len()];
-                if sim.machine(node).is_some_and(|m| m.readiness().is_ok()) {
+                if sim.machine(node).is_some_and(|machine| machine.readiness().is_ok()) {
                     put(sim, node, &key(*index), &format!("value{index}"));
-                    expected.insert(*index, format!("value{index}"));
+                    expected_values.insert(*index, format!("value{index}"));
                 }
                 *index += 1;
             }
         };
     let new_node = sim.join_node();
-    write(&mut sim, &mut expected, &mut index);
+    write_ten_items(&mut sim, &mut expected_values, &mut index);
     sim.run(700);
-    write(&mut sim, &mut expected, &mut index);
+    write_ten_items(&mut sim, &mut expected_values, &mut index);
     wait_for_convergence(&mut sim);
-    assert_placement(&sim, &expected);
+    assert_placement(&sim, &expected_values);
     assert!(sim.leave(2));
-    write(&mut sim, &mut expected, &mut index);
+    write_ten_items(&mut sim, &mut expected_values, &mut index);
     sim.run(700);
-    write(&mut sim, &mut expected, &mut index);
+    write_ten_items(&mut sim, &mut expected_values, &mut index);
     wait_for_convergence(&mut sim);
     assert!(sim.is_removed(2));
-    assert_placement(&sim, &expected);
-    for index in expected.keys() {
+    assert_placement(&sim, &expected_values);
+    for index in expected_values.keys() {
         assert!(
             !sim.has_row(2, RAW_TABLE, &key(*index)),
             "the node left without handing off a row"
@@ -310,24 +321,24 @@ fn membership_churn_scenario(repair_settings: RepairSettings) {
     let live_nodes = [0, 3, new_node];
     for node in live_nodes {
         put(&mut sim, node, &key(index), &format!("value{index}"));
-        expected.insert(index, format!("value{index}"));
+        expected_values.insert(index, format!("value{index}"));
         index += 1;
     }
     wait_for_convergence(&mut sim);
     assert!(sim.is_removed(1));
-    assert_placement(&sim, &expected);
+    assert_placement(&sim, &expected_values);
 }
 
 /// Puts rows on a single non-primary node and checks that they move to their primaries.
 fn misplaced_rows_scenario() {
     let mut sim = start_cluster(9, 5, NO_REPAIR);
-    let mut expected = populate(&mut sim, 10);
+    let mut expected = write_test_items(&mut sim, 10);
     wait_for_convergence(&mut sim);
     for index in 100..110 {
         let primaries = sim.preference_list(RAW_TABLE, &key(index))[..3].to_vec();
-        let other = (0..5).find(|&node| !primaries.contains(&sim.node_id(node)));
-        let other = other.expect("five nodes, three owners");
-        tamper_with_row(&mut sim, other, RAW_TABLE, &key(index), true);
+        let non_primary_node = (0..5).find(|&node| !primaries.contains(&sim.node_id(node)));
+        let non_primary_node = non_primary_node.expect("five nodes, three owners");
+        tamper_with_row(&mut sim, non_primary_node, RAW_TABLE, &key(index), true);
         expected.insert(index, "strange".to_owned());
     }
     // Restart the nodes, because the startup scan finds misplaced rows.
@@ -358,9 +369,10 @@ fn misplaced_rows_move_to_their_primaries() {
 /// Asserts that a scenario passes without the planted bug and fails with it.
 fn assert_detects(bug: PlantedBug, scenario: fn()) {
     scenario();
-    let failed = std::panic::catch_unwind(|| planted_bugs::with_bug(bug, scenario)).is_err();
+    let scenario_failed =
+        std::panic::catch_unwind(|| planted_bugs::with_bug(bug, scenario)).is_err();
     planted_bugs::clear();
-    assert!(failed, "{bug:?} was not detected");
+    assert!(scenario_failed, "{bug:?} was not detected");
 }
 
 #[test]
@@ -397,12 +409,12 @@ fn rollback_past_gc_scenario() {
     wait_for_convergence(&mut sim);
     let primary = (0..4).find(|&node| sim.has_row(node, RAW_TABLE, &item_key));
     let primary = primary.expect("an owner");
-    let image = sim.nodes[primary].disk.store.snapshot();
+    let disk_image = sim.nodes[primary].disk.store.snapshot();
     delete(&mut sim, 0, &item_key, context);
     let is_purged = sim.run_until(WAIT_TIMEOUT_MS, |sim| replica_count(sim, &item_key) == 0);
     assert!(is_purged, "the tombstone was not collected");
     sim.crash(primary);
-    sim.nodes[primary].disk.store.restore(image);
+    sim.nodes[primary].disk.store.restore(disk_image);
     sim.start(primary);
     wait_for_convergence(&mut sim);
     assert_eq!(replica_count(&sim, &item_key), 0, "a deleted item is back");
@@ -442,15 +454,15 @@ fn tombstone_gc_waits_for_offline_member() {
         let item_key = key(1);
         let context = put(&mut sim, 0, &item_key, "old");
         wait_for_convergence(&mut sim);
-        // One primary is down during the delete and, in one case, for longer than the GC grace
-        // period.
+        // Crash one primary before the delete. With the 30-second wait, the primary stays down for
+        // longer than the tombstone grace period.
         let primary = sim.preference_list(RAW_TABLE, &item_key)[2];
         let offline_node = (0..4).find(|&node| sim.node_id(node) == primary);
         let offline_node = offline_node.expect("an owner is a node");
         sim.crash(offline_node);
         sim.run(2_000);
-        let other = (0..4).find(|&node| node != offline_node).expect("there are four");
-        delete(&mut sim, other, &item_key, context);
+        let online_node = (0..4).find(|&node| node != offline_node).expect("there are four");
+        delete(&mut sim, online_node, &item_key, context);
         sim.run(wait_ms);
         assert!(
             replica_count(&sim, &item_key) >= 3,
@@ -498,6 +510,6 @@ fn late_hint_does_not_resurrect_deleted_value() {
     sim.restore_links();
     sim.run(3_000);
     wait_for_convergence(&mut sim);
-    let stored = values(&sim.stored_state(primaries[0], RAW_TABLE, &item_key));
-    assert_eq!(stored, ["new"]);
+    let stored_values = sibling_values(&sim.stored_state(primaries[0], RAW_TABLE, &item_key));
+    assert_eq!(stored_values, ["new"]);
 }

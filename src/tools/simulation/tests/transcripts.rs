@@ -14,7 +14,7 @@ use goldenscript::{Command, Context as ScriptContext, Runner};
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::NodeId;
-use kinfold_causality::restore::restored;
+use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 
@@ -24,12 +24,12 @@ use crate::{RAW_TABLE, SimSettings, Simulation, UNION_TABLE};
 struct TranscriptRunner {
     sim: Option<Simulation>,
     /// Causal context tokens, keyed by the name that the script gave them.
-    tokens: BTreeMap<String, Context>,
+    saved_contexts: BTreeMap<String, Context>,
     /// Saved read results, keyed by the name that the script gave them.
     saved_reads: BTreeMap<String, SiblingSet>,
     /// Each node's writer epochs in order of first appearance, used to print the random epochs as
     /// letters.
-    epochs: BTreeMap<NodeId, Vec<u64>>,
+    epochs_by_node: BTreeMap<NodeId, Vec<u64>>,
 }
 
 impl TranscriptRunner {
@@ -38,16 +38,16 @@ impl TranscriptRunner {
     }
 
     fn node_name(node: NodeId) -> String {
-        let nodes = (0..10).map(|number| format!("n{number}"));
-        let runs = ["first", "second"].map(|run| format!("restored by {run}"));
-        nodes
-            .chain(runs)
+        let node_names = (0..10).map(|number| format!("n{number}"));
+        let restore_actor_names = ["first", "second"].map(|run| format!("restored by {run}"));
+        node_names
+            .chain(restore_actor_names)
             .find(|name| NodeId::from_name(name) == node)
             .unwrap_or_else(|| node.to_string())
     }
 
     fn format_actor(&mut self, actor: Actor) -> String {
-        let epochs = self.epochs.entry(actor.node).or_default();
+        let epochs = self.epochs_by_node.entry(actor.node).or_default();
         let epoch_index = match epochs.iter().position(|epoch| *epoch == actor.epoch.0) {
             Some(epoch_index) => epoch_index,
             None => {
@@ -66,10 +66,10 @@ impl TranscriptRunner {
 
     fn format_context(&mut self, context: &Context) -> String {
         let mut parts = Vec::new();
-        for (actor, seen) in context.iter() {
-            let mut part = format!("{}:{}", self.format_actor(actor), seen.contiguous);
-            for counter in &seen.dot_cloud {
-                let _infallible = write!(part, "+{counter}");
+        for (actor, seen_counters) in context.iter() {
+            let mut part = format!("{}:{}", self.format_actor(actor), seen_counters.contiguous);
+            for counter in &seen_counters.dot_cloud {
+                let _write_result = write!(part, "+{counter}");
             }
             parts.push((actor.node, part));
         }
@@ -106,8 +106,8 @@ impl TranscriptRunner {
             Response::Explained(explanation) => self.format_response(&explanation.response),
             Response::Written { context } => format!("token {}", self.format_context(context)),
             Response::Rejected(Rejection::QuorumUnmet { needed, got, may_be_stored }) => {
-                let stored = if *may_be_stored { ", may be stored" } else { "" };
-                format!("refused: {got} of {needed}{stored}")
+                let may_be_stored_suffix = if *may_be_stored { ", may be stored" } else { "" };
+                format!("refused: {got} of {needed}{may_be_stored_suffix}")
             }
             Response::Rejected(rejection) => format!("refused: {rejection}"),
         }
@@ -155,16 +155,18 @@ impl Runner for TranscriptRunner {
             // - `get NODE KEY [r=N] [as=NAME] [table=NAME] [raw=false]`
             verb @ ("put" | "delete" | "get") => {
                 let table = args.take_key("table").unwrap_or(RAW_TABLE).to_owned();
-                let token = args.take_key("token").map(str::to_owned);
+                let context_name = args.take_key("token").map(str::to_owned);
                 let save_as = args.take_key("as").map(str::to_owned);
                 let raw = args.take_key("raw").unwrap_or("true") == "true";
                 let w = args.take_key("w").unwrap_or("2").parse()?;
                 let r = args.take_key("r").unwrap_or("2").parse()?;
                 let strict_quorum = args.take_key("strict").unwrap_or("false") == "true";
                 let node_index = parse_node(args.next_pos())?;
-                let client_context = match &token {
+                let client_context = match &context_name {
                     None => None,
-                    Some(name) => Some(self.tokens.get(name).cloned().ok_or("no such token")?),
+                    Some(name) => {
+                        Some(self.saved_contexts.get(name).cloned().ok_or("no such token")?)
+                    }
                 };
                 let (key, operation) = match verb {
                     "put" => {
@@ -203,7 +205,7 @@ impl Runner for TranscriptRunner {
                         Response::Absent { context: Some(context) } => context.clone(),
                         other => return Err(format!("no token in {other:?}").into()),
                     };
-                    self.tokens.insert(name, context);
+                    self.saved_contexts.insert(name, context);
                 }
                 self.format_response(&response)
             }
@@ -212,7 +214,7 @@ impl Runner for TranscriptRunner {
             "restore" => {
                 let from = args.take_key("from").ok_or("missing from=NAME")?;
                 let set = self.saved_reads.get(from).ok_or("no such saved read")?;
-                let set = restored(set, args.take_key("run").ok_or("missing run=NAME")?);
+                let set = rewrite_for_restore(set, args.take_key("run").ok_or("missing run=NAME")?);
                 let node_index = parse_node(args.next_pos())?;
                 let key = args.next_pos().ok_or("missing key")?.to_owned();
                 let sim = self.sim();
@@ -228,11 +230,11 @@ impl Runner for TranscriptRunner {
                 let table = args.take_key("table").unwrap_or(RAW_TABLE).to_owned();
                 let key = args.next_pos().ok_or("missing key")?.to_owned();
                 let sim = self.sim();
-                let sets: Vec<SiblingSet> = (0..sim.len())
+                let sibling_sets: Vec<SiblingSet> = (0..sim.len())
                     .map(|node| sim.stored_state(node, &table, key.as_bytes()))
                     .collect();
                 let mut lines = Vec::new();
-                for (node, set) in sets.iter().enumerate() {
+                for (node, set) in sibling_sets.iter().enumerate() {
                     lines.push(format!("n{node} {}", self.format_sibling_set(set)));
                 }
                 lines.join("\n")
@@ -250,7 +252,7 @@ impl Runner for TranscriptRunner {
             }
             "wipe" => {
                 let node_index = parse_node(args.next_pos())?;
-                self.sim().wipe(node_index);
+                self.sim().wipe_disk(node_index);
                 String::new()
             }
             // `pause NODE` suspends the node's state machine.

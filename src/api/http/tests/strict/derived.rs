@@ -249,7 +249,7 @@ async fn inconsistent_index_is_repaired_and_dropped_with_its_table() {
     wait_for_index_results(&server, lookup, &["1", "2", "3"]).await;
     let node = &server.cluster.nodes[0];
     let table = node.tables()["orders"].clone();
-    let index = derivations::index(&table, "by_colour").expect("the index exists");
+    let index = derivations::index_definition(&table, "by_colour").expect("the index exists");
     // Corrupt the index in two ways: remove an index entry, and remove an item but leave its entry.
     let entries = scan_row_keys(&server, index.key_prefix.range(table.id)).await;
     let item = (node.partition("orders", b"c"), ItemKey::new(table.id, b"c", Some(b"3")));

@@ -42,8 +42,8 @@ impl Replica {
 
     /// Adds an element, using the element as the idempotency key.
     fn add(&mut self, element: u8) {
-        let item = ItemKey::new(TableId(1), b"cart", None);
-        let idempotency = IdempotencyRecord::new(&item, &[element], &[b"add"]);
+        let item_key = ItemKey::new(TableId(1), b"cart", None);
+        let idempotency = IdempotencyRecord::new(&item_key, &[element], &[b"add"]);
         if idempotency.status_in(self.row.set.context()) == IdempotencyStatus::AlreadyApplied {
             return;
         }
@@ -54,7 +54,7 @@ impl Replica {
             plan_deduplicated_operation(planned_row, (dot, at_us), state, None, idempotency, 10);
     }
 
-    /// Deletes the item with this replica's context. Returns the delta to replicate.
+    /// Deletes the item, using this replica's causal context. Returns the delta to replicate.
     fn delete(&mut self) -> SiblingSet {
         let write = ClientWrite {
             client_context: self.row.set.context().clone(),
@@ -66,9 +66,9 @@ impl Replica {
             #[cfg(feature = "next-release")]
             next_release: None,
         };
-        let (row, written) = plan_write(self.row.clone(), &write, &self.mint_params());
+        let (row, write_result) = plan_write(self.row.clone(), &write, &self.mint_params());
         self.row = row;
-        written.delta
+        write_result.delta
     }
 
     fn sync_from(&mut self, other: &Replica) {
@@ -76,8 +76,9 @@ impl Replica {
     }
 }
 
-/// Returns two replicas that share `element_count` elements and then each applied the same
-/// addition: one just before crashing, the other on the retry.
+/// Returns two replicas of a set with `element_count` elements, after both applied the same add
+/// operation independently. The first replica crashed before replicating, and the second handled
+/// the client's retry.
 fn carts_with_unreplicated_attempt(element_count: u8) -> (Replica, Replica) {
     let [mut crashed_replica, mut survivor, _] = replicas();
     (0..element_count).for_each(|number| crashed_replica.add(number));

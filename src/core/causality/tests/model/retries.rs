@@ -49,7 +49,7 @@ struct Replica {
 #[derive(Default)]
 struct RetryModel {
     replicas: [Replica; NODES],
-    /// The contexts that clients sent with their requests.
+    /// The causal context that the client sent with each write, indexed by write number.
     request_contexts: Vec<Context>,
     /// The causal predecessors of each write.
     predecessors: Predecessors,
@@ -57,8 +57,8 @@ struct RetryModel {
 }
 
 fn idempotency_record(write_number: usize) -> IdempotencyRecord {
-    let item = crate::id::ItemKey::new(crate::id::TableId(1), b"cart", None);
-    IdempotencyRecord::new(&item, &write_number.to_be_bytes(), &[b"write"])
+    let item_key = crate::id::ItemKey::new(crate::id::TableId(1), b"cart", None);
+    IdempotencyRecord::new(&item_key, &write_number.to_be_bytes(), &[b"write"])
 }
 
 impl RetryModel {
@@ -84,8 +84,9 @@ impl RetryModel {
         let versions = self.replicas[node].row.set.siblings();
         let writes = versions.map(|(_, version)| {
             let write = (0..self.request_contexts.len()).find(|write| {
-                let key = version.idempotency_dot().expect("every write has an idempotency key");
-                idempotency_record(*write).dot() == key
+                let idempotency_dot =
+                    version.idempotency_dot().expect("every write has an idempotency key");
+                idempotency_record(*write).dot() == idempotency_dot
             });
             write.expect("the version belongs to a known write")
         });
@@ -114,7 +115,7 @@ impl RetryModel {
         };
         let limits = LIMITS;
         let mutation = Mutation::Write { write: client_write, mint_params, limits };
-        let MutationOutcome::Written(written) = self.mutate(node, mutation) else {
+        let MutationOutcome::Written(write_result) = self.mutate(node, mutation) else {
             panic!("the write was rejected");
         };
         if is_duplicate {
@@ -124,7 +125,7 @@ impl RetryModel {
             );
         }
         self.replicas[node].received_writes.insert(write_number);
-        self.deltas.push((written.delta, write_number));
+        self.deltas.push((write_result.delta, write_number));
     }
 
     fn apply_step(&mut self, step: &Step) {
@@ -202,9 +203,11 @@ impl RetryModel {
                 self.apply_step(&Step::Sync { from, to });
             }
         }
-        let superseded: BTreeSet<usize> = self.predecessors.values().flatten().copied().collect();
-        let live_writes: BTreeSet<usize> =
-            (0..self.request_contexts.len()).filter(|write| !superseded.contains(write)).collect();
+        let superseded_writes: BTreeSet<usize> =
+            self.predecessors.values().flatten().copied().collect();
+        let live_writes: BTreeSet<usize> = (0..self.request_contexts.len())
+            .filter(|write| !superseded_writes.contains(write))
+            .collect();
         for node in 0..NODES {
             assert_eq!(self.live_writes(node), live_writes, "at {node}");
             assert_eq!(self.replicas[node].row.set, self.replicas[0].row.set);

@@ -1,12 +1,12 @@
-//! Tests the admission decision for various peer reports.
+//! Tests whether a node may start, given what its peers report about the node and the cluster.
 
 use super::*;
 
 const HOUR_US: u64 = 3_600_000_000;
 const OWN_ADDRESS: &str = "10.0.0.1:1";
 
-fn process(id: u64, moved: bool, started_us: u64) -> ProcessInstance {
-    ProcessInstance { id, moved, began_us: started_us }
+fn process(id: u64, is_data_dir_moved: bool, started_us: u64) -> ProcessInstance {
+    ProcessInstance { id, moved: is_data_dir_moved, began_us: started_us }
 }
 
 fn identity() -> NodeIdentity {
@@ -23,7 +23,8 @@ fn identity() -> NodeIdentity {
     }
 }
 
-/// Returns the identity of a data directory in cluster 7 whose lease is one hour old.
+/// Returns the stored identity of a member of the cluster with id 7, last known to be running one
+/// hour ago.
 fn stored_identity() -> StoredIdentity {
     StoredIdentity {
         node: NodeId::from_name("a"),
@@ -49,7 +50,7 @@ fn member_report(incarnation: u64, heartbeat: u64) -> MemberReport {
     }
 }
 
-/// Returns the peer report of node b, a member of cluster 7.
+/// Returns node b's response to a startup admission query. Node b belongs to the cluster with id 7.
 fn report_from_b(member: Option<MemberReport>) -> PeerReport {
     PeerReport {
         name: "b".into(),
@@ -70,15 +71,15 @@ fn outcomes_from(reports: Vec<(&str, PeerReport)>) -> QueryOutcomes {
     reports.into_iter().map(to_outcome).collect()
 }
 
-fn evaluate_outcomes(
-    stored: Option<&StoredIdentity>,
+fn decide_from_query_outcomes(
+    stored_identity: Option<&StoredIdentity>,
     is_serving: bool,
     outcomes: &QueryOutcomes,
 ) -> AdmissionDecision {
-    evaluate_with_flags(stored, (is_serving, false), outcomes)
+    decide_admission_with_flags(stored_identity, (is_serving, false), outcomes)
 }
 
-fn evaluate_with_flags(
+fn decide_admission_with_flags(
     stored_identity: Option<&StoredIdentity>,
     (is_serving, is_standalone): (bool, bool),
     outcomes: &QueryOutcomes,
@@ -94,11 +95,14 @@ fn evaluate_with_flags(
         now_us: 60_000_000 + HOUR_US,
         is_serving,
     };
-    check.evaluate(outcomes)
+    check.decide_admission(outcomes)
 }
 
-fn evaluate(stored: &StoredIdentity, reports: Vec<(&str, PeerReport)>) -> AdmissionDecision {
-    evaluate_outcomes(Some(stored), false, &outcomes_from(reports))
+fn decide_from_peer_reports(
+    stored_identity: &StoredIdentity,
+    reports: Vec<(&str, PeerReport)>,
+) -> AdmissionDecision {
+    decide_from_query_outcomes(Some(stored_identity), false, &outcomes_from(reports))
 }
 
 const START_UP_TO_DATE: AdmissionDecision = AdmissionDecision::Start { is_stale: false };
@@ -121,7 +125,11 @@ fn node_starts_when_no_peer_responds() {
         .map(|outcome| ("10.0.0.2:1".into(), outcome));
     for (address, outcome) in failures {
         assert_eq!(
-            evaluate_outcomes(Some(&stored_identity()), false, &[(address, outcome)].into()),
+            decide_from_query_outcomes(
+                Some(&stored_identity()),
+                false,
+                &[(address, outcome)].into()
+            ),
             START_UP_TO_DATE
         );
     }
@@ -133,50 +141,53 @@ fn running_node_keeps_its_name() {
         MemberReport { address: "10.0.0.9:1".into(), is_up: true, ..member_report(5, 90) };
     let initial_reports = vec![("10.0.0.2:1", report_from_b(Some(at_other_address)))];
     let query_more = AdmissionDecision::QueryMore(vec!["10.0.0.9:1".into()]);
-    assert_eq!(evaluate(&stored_identity(), initial_reports.clone()), query_more);
-    assert_eq!(evaluate_outcomes(None, false, &outcomes_from(initial_reports.clone())), query_more);
-    let name_holder = |process, cluster| PeerReport {
+    assert_eq!(decide_from_peer_reports(&stored_identity(), initial_reports.clone()), query_more);
+    assert_eq!(
+        decide_from_query_outcomes(None, false, &outcomes_from(initial_reports.clone())),
+        query_more
+    );
+    let same_name_report = |process, cluster| PeerReport {
         name: "a".into(),
         life: process,
         cluster,
         ..report_from_b(None)
     };
     let name_in_use_fault = MembershipFault::NameInUse { address: "10.0.0.9:1".into() };
-    let evaluate_against = |report, is_serving| {
+    let decide_with_report = |report, is_serving| {
         let mut outcomes = outcomes_from(initial_reports.clone());
         outcomes.extend(outcomes_from(vec![("10.0.0.9:1", report)]));
-        evaluate_outcomes(Some(&stored_identity()), is_serving, &outcomes)
+        decide_from_query_outcomes(Some(&stored_identity()), is_serving, &outcomes)
     };
     let local_cluster = Some(ClusterId(7));
     let reject_decision = AdmissionDecision::Reject(name_in_use_fault.clone());
     assert_eq!(
-        evaluate_against(name_holder(Some(process(9, true, 99)), local_cluster), false),
+        decide_with_report(same_name_report(Some(process(9, true, 99)), local_cluster), false),
         reject_decision
     );
     // A same-named node running kinfold 0.1 also causes rejection, although it reports only its
     // name.
-    assert_eq!(evaluate_against(name_holder(None, None), false), reject_decision);
+    assert_eq!(decide_with_report(same_name_report(None, None), false), reject_decision);
     // If two same-named nodes are both running, the one with a moved data directory or the later
     // start withdraws. A node whose directory was not moved never withdraws in favour of a kinfold
     // 0.1 node.
     assert_eq!(
-        evaluate_against(name_holder(Some(process(9, true, 0)), local_cluster), true),
+        decide_with_report(same_name_report(Some(process(9, true, 0)), local_cluster), true),
         START_UP_TO_DATE
     );
     assert_eq!(
-        evaluate_against(name_holder(Some(process(9, false, 0)), local_cluster), true),
+        decide_with_report(same_name_report(Some(process(9, false, 0)), local_cluster), true),
         reject_decision
     );
-    assert_eq!(evaluate_against(name_holder(None, None), true), START_UP_TO_DATE);
+    assert_eq!(decide_with_report(same_name_report(None, None), true), START_UP_TO_DATE);
     // There is no conflict if the report comes from this process under another address, or from
     // another cluster.
     assert_eq!(
-        evaluate_against(name_holder(Some(process(1, false, 10)), local_cluster), false),
+        decide_with_report(same_name_report(Some(process(1, false, 10)), local_cluster), false),
         START_UP_TO_DATE
     );
     let peer_cluster = Some(ClusterId(8));
     assert_eq!(
-        evaluate_against(name_holder(Some(process(9, false, 0)), peer_cluster), false),
+        decide_with_report(same_name_report(Some(process(9, false, 0)), peer_cluster), false),
         START_UP_TO_DATE
     );
     // This node waits if the other process with its name does not respond but peers still see that
@@ -184,7 +195,7 @@ fn running_node_keeps_its_name() {
     let mut outcomes = outcomes_from(initial_reports);
     outcomes.insert("10.0.0.9:1".into(), QueryOutcome::NoResponse);
     assert_eq!(
-        evaluate_outcomes(Some(&stored_identity()), false, &outcomes),
+        decide_from_query_outcomes(Some(&stored_identity()), false, &outcomes),
         AdmissionDecision::Wait(name_in_use_fault)
     );
 }
@@ -199,13 +210,15 @@ fn stale_directory_is_detected_from_peer_reports() {
         (member_report(5, 100), START_UP_TO_DATE),
         (member_report(5, 101), START_STALE),
         (member_report(6, 0), START_STALE),
-        // A peer recorded a heartbeat beyond the lease for the previous incarnation.
+        // Stale: a peer saw heartbeat 101 in the previous incarnation, but this data directory's
+        // lease covers only heartbeats up to 100.
         (MemberReport { before: Some((5, 101)), ..member_report(5, 0) }, START_STALE),
-        // A 0.1 peer does not report incarnations.
+        // A peer running release 0.1 reports no incarnations, so the data directory counts as up to
+        // date.
         (MemberReport { born: 0, ..member_report(0, 0) }, START_UP_TO_DATE),
     ] {
         assert_eq!(
-            evaluate(&recent_identity, reports_with(member.clone())),
+            decide_from_peer_reports(&recent_identity, reports_with(member.clone())),
             expected,
             "{member:?}"
         );
@@ -213,8 +226,14 @@ fn stale_directory_is_detected_from_peer_reports() {
     // A data directory from kinfold 0.1 has no heartbeat lease, so it counts as stale only if a
     // peer reports a later incarnation.
     let without_lease = StoredIdentity { lease: None, ..stored_identity() };
-    assert_eq!(evaluate(&without_lease, reports_with(member_report(5, 1_000))), START_UP_TO_DATE);
-    assert_eq!(evaluate(&without_lease, reports_with(member_report(6, 0))), START_STALE);
+    assert_eq!(
+        decide_from_peer_reports(&without_lease, reports_with(member_report(5, 1_000))),
+        START_UP_TO_DATE
+    );
+    assert_eq!(
+        decide_from_peer_reports(&without_lease, reports_with(member_report(6, 0))),
+        START_STALE
+    );
 }
 
 #[test]
@@ -226,47 +245,51 @@ fn copy_older_than_tombstone_grace_is_discarded_only_if_rebuildable() {
     let newer_report = report_from_b(Some(member_report(6, 0)));
     let peer_reports = vec![("10.0.0.2:1", newer_report.clone())];
     assert_eq!(
-        evaluate(&outdated_identity, peer_reports.clone()),
+        decide_from_peer_reports(&outdated_identity, peer_reports.clone()),
         AdmissionDecision::DiscardAndRebuild { staleness_us }
     );
-    let cannot_rebuild = PeerReport { name: "c".into(), could_refill: false, ..newer_report };
-    let peer_reports = [peer_reports, vec![("10.0.0.3:1", cannot_rebuild)]].concat();
+    let cannot_rebuild_report =
+        PeerReport { name: "c".into(), could_refill: false, ..newer_report };
+    let peer_reports = [peer_reports, vec![("10.0.0.3:1", cannot_rebuild_report)]].concat();
     let wait_decision = AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours: 1 });
-    assert_eq!(evaluate(&outdated_identity, peer_reports), wait_decision);
+    assert_eq!(decide_from_peer_reports(&outdated_identity, peer_reports), wait_decision);
 }
 
 #[test]
 fn one_of_two_mutually_seeded_single_node_clusters_survives() {
-    let single_node = |local_cluster| StoredIdentity {
+    let single_node_identity = |local_cluster| StoredIdentity {
         cluster: Some(ClusterId(local_cluster)),
         peer_addresses: Vec::new(),
         ..stored_identity()
     };
-    let evaluate_pair = |local_cluster, peer_cluster, would_join: &[&str]| {
+    let decide_for_clusters = |local_cluster, peer_cluster, would_join: &[&str]| {
         let report = PeerReport {
             cluster: Some(ClusterId(peer_cluster)),
             would_join: would_join.iter().map(|&seed| seed.into()).collect(),
             ..report_from_b(None)
         };
-        evaluate(&single_node(local_cluster), vec![("10.0.0.2:1", report)])
+        decide_from_peer_reports(&single_node_identity(local_cluster), vec![("10.0.0.2:1", report)])
     };
     let join_decision = |peer_cluster| AdmissionDecision::Join {
         address: "10.0.0.2:1".into(),
         peer_cluster: ClusterId(peer_cluster),
     };
-    assert_eq!(evaluate_pair(7, 8, &[OWN_ADDRESS]), START_UP_TO_DATE);
-    assert_eq!(evaluate_pair(8, 7, &[OWN_ADDRESS]), join_decision(7));
-    assert_eq!(evaluate_pair(7, 8, &[]), join_decision(8));
+    assert_eq!(decide_for_clusters(7, 8, &[OWN_ADDRESS]), START_UP_TO_DATE);
+    assert_eq!(decide_for_clusters(8, 7, &[OWN_ADDRESS]), join_decision(7));
+    assert_eq!(decide_for_clusters(7, 8, &[]), join_decision(8));
     // A cluster with several members never joins another.
     let report = PeerReport { cluster: Some(ClusterId(8)), ..report_from_b(None) };
     assert_eq!(
-        evaluate(&stored_identity(), vec![("10.0.0.2:1", report.clone())]),
+        decide_from_peer_reports(&stored_identity(), vec![("10.0.0.2:1", report.clone())]),
         START_UP_TO_DATE
     );
-    // If the other cluster lists this node at its address, the data directory belongs to the wrong
-    // cluster.
-    let expected = PeerReport { known: Some(member_report(3, 3)), ..report };
-    let wait_decision = evaluate(&stored_identity(), vec![("10.0.0.2:1", expected)]);
+    // Expect a cluster id mismatch if the peer's cluster lists this node's name and address: the
+    // node was started on another cluster's data directory.
+    let report_listing_this_node = PeerReport { known: Some(member_report(3, 3)), ..report };
+    let wait_decision = decide_from_peer_reports(
+        &stored_identity(),
+        vec![("10.0.0.2:1", report_listing_this_node)],
+    );
     assert!(
         matches!(wait_decision, AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch { .. })),
         "{wait_decision:?}"
@@ -296,7 +319,8 @@ fn lease_is_renewed_before_it_expires() {
         HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(6, 0)),
         Some(lease_at(6, 4))
     );
-    // With a short interval, a lease covers more heartbeats, so that a slow disk can keep up.
+    // With a short gossip interval (100 ms), each persisted lease covers more heartbeats, so that a
+    // slow disk can keep up.
     assert_eq!(HeartbeatLease::renew_if_due(None, 100, lease_at(5, 0)), Some(lease_at(5, 20)));
     assert!(HeartbeatLease::for_shutdown(lease_at(5, 0)).heartbeat > 1_000);
     // Unknown fields from a later release are ignored, and a corrupt lease counts as absent.
@@ -308,24 +332,29 @@ fn lease_is_renewed_before_it_expires() {
 
 #[test]
 fn standalone_cluster_never_joins_another() {
-    let single_node = StoredIdentity { peer_addresses: Vec::new(), ..stored_identity() };
-    let other = ClusterId(8);
+    let single_node_identity = StoredIdentity { peer_addresses: Vec::new(), ..stored_identity() };
+    let other_cluster_id = ClusterId(8);
     let seed_outcomes = |would_join: &[&str]| {
         let would_join = would_join.iter().map(|address| (*address).into()).collect();
-        let report = PeerReport { cluster: Some(other), would_join, ..report_from_b(None) };
+        let report =
+            PeerReport { cluster: Some(other_cluster_id), would_join, ..report_from_b(None) };
         outcomes_from(vec![("10.0.0.2:1", report)])
     };
-    let evaluate = |is_serving, is_standalone, outcomes| {
-        evaluate_with_flags(Some(&single_node), (is_serving, is_standalone), &outcomes)
+    let decide_admission = |is_serving, is_standalone, outcomes| {
+        decide_admission_with_flags(
+            Some(&single_node_identity),
+            (is_serving, is_standalone),
+            &outcomes,
+        )
     };
     // A node that booted before its seeds joins their cluster.
-    let join_decision = evaluate(false, false, seed_outcomes(&[]));
+    let join_decision = decide_admission(false, false, seed_outcomes(&[]));
     assert!(
-        matches!(join_decision, AdmissionDecision::Join { peer_cluster, .. } if peer_cluster == other)
+        matches!(join_decision, AdmissionDecision::Join { peer_cluster, .. } if peer_cluster == other_cluster_id)
     );
     // A standalone node reports a fault if its seeds are in another cluster (for example, a staging
     // node configured with production seeds).
-    let wait_decision = evaluate(false, true, seed_outcomes(&[]));
+    let wait_decision = decide_admission(false, true, seed_outcomes(&[]));
     assert!(
         matches!(
             wait_decision,
@@ -335,6 +364,6 @@ fn standalone_cluster_never_joins_another() {
     );
     // The standalone node proceeds if it is already running, or if the seed would join the
     // standalone node's cluster.
-    assert_eq!(evaluate(true, true, seed_outcomes(&[])), START_UP_TO_DATE);
-    assert_eq!(evaluate(false, true, seed_outcomes(&[OWN_ADDRESS])), START_UP_TO_DATE);
+    assert_eq!(decide_admission(true, true, seed_outcomes(&[])), START_UP_TO_DATE);
+    assert_eq!(decide_admission(false, true, seed_outcomes(&[OWN_ADDRESS])), START_UP_TO_DATE);
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns every start order of three nodes, combined with various delays between the starts.
+/// Returns every start order of three nodes, with various delays, as lists of `(node name, start
+/// time in ms)`.
 fn start_orders() -> impl Iterator<Item = Vec<(&'static str, u64)>> {
     const ORDERS: [[usize; 3]; 6] =
         [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -24,32 +25,36 @@ fn start_orders() -> impl Iterator<Item = Vec<(&'static str, u64)>> {
 #[test]
 fn three_seeds_converge_in_any_start_order() {
     let mut slowest_ms = 0;
-    for (run, starts) in start_orders().enumerate() {
-        let mut network = TestCluster::new(run as u64, NetworkFaults::default());
-        network.add_all(&THREE_NODES, &THREE_NODES);
-        for &(name, at_ms) in &starts {
+    for (run_index, start_schedule) in start_orders().enumerate() {
+        let mut network = TestCluster::new(run_index as u64, NetworkFaults::default());
+        network.add_nodes(&THREE_NODES, &THREE_NODES);
+        for &(name, at_ms) in &start_schedule {
             network.run_until(at_ms);
             network.start(name);
         }
-        let last_ms = starts[2].1;
+        let last_start_ms = start_schedule[2].1;
         let converged_ms =
-            network.run_until_converged(&THREE_NODES, last_ms + 3_000).unwrap_or_else(|| {
-                panic!("{starts:?} did not converge:\n{}", network.describe());
+            network.run_until_converged(&THREE_NODES, last_start_ms + 3_000).unwrap_or_else(|| {
+                panic!("{start_schedule:?} did not converge:\n{}", network.describe());
             });
-        slowest_ms = slowest_ms.max(converged_ms - last_ms);
-        assert!(network.faults().is_empty(), "{starts:?}: {:?}", network.faults());
+        slowest_ms = slowest_ms.max(converged_ms - last_start_ms);
+        assert!(
+            network.reported_faults().is_empty(),
+            "{start_schedule:?}: {:?}",
+            network.reported_faults()
+        );
         for name in THREE_NODES {
-            assert_eq!(network.node(name).is_ready(network.now_ms()), Ok(()), "{starts:?}");
+            assert_eq!(network.node(name).is_ready(network.now_ms()), Ok(()), "{start_schedule:?}");
             assert_eq!(network.node(name).layout().expect("in a cluster").nodes().len(), 3);
         }
         // Only the first seed reports that it bootstrapped, even after the others have joined.
         let has_bootstrapped_by_node =
             THREE_NODES.map(|name| network.node(name).has_bootstrapped());
-        assert_eq!(has_bootstrapped_by_node, [true, false, false], "{starts:?}");
+        assert_eq!(has_bootstrapped_by_node, [true, false, false], "{start_schedule:?}");
         // The cluster is stable: the layout does not change again, and all nodes stay members.
         let version = network.node("a").layout().expect("in a cluster").version();
         network.run_until(converged_ms + 10_000);
-        assert!(network.has_converged(&THREE_NODES), "{starts:?}\n{}", network.describe());
+        assert!(network.has_converged(&THREE_NODES), "{start_schedule:?}\n{}", network.describe());
         assert_eq!(network.node("a").layout().expect("in a cluster").version(), version);
     }
     println!("three nodes: at most {slowest_ms} ms after the last start");
@@ -58,8 +63,8 @@ fn three_seeds_converge_in_any_start_order() {
 #[test]
 fn seedless_node_bootstraps_immediately_and_first_seed_after_timeout() {
     let mut network = TestCluster::new(1, NetworkFaults::default());
-    network.add("alone", &[]);
-    network.add_all(&["a"], &THREE_NODES);
+    network.add_node("alone", &[]);
+    network.add_nodes(&["a"], &THREE_NODES);
     network.start("alone");
     network.start("a");
     network.run_until(100);
@@ -73,33 +78,33 @@ fn seedless_node_bootstraps_immediately_and_first_seed_after_timeout() {
 #[test]
 fn only_first_seed_bootstraps() {
     let mut network = TestCluster::new(2, NetworkFaults::default());
-    network.add_all(&["b", "c", "d"], &THREE_NODES);
+    network.add_nodes(&["b", "c", "d"], &THREE_NODES);
     for name in ["b", "c", "d"] {
         network.start(name);
     }
     network.run_until(120_000);
     for name in ["b", "c", "d"] {
         assert_eq!(network.node(name).cluster(), None);
-        let not_ready = network.node(name).is_ready(network.now_ms());
-        assert_eq!(not_ready, Err(NotReadyReason::NoClusterYet { first_seed: "a:1".into() }));
+        let readiness = network.node(name).is_ready(network.now_ms());
+        assert_eq!(readiness, Err(NotReadyReason::NoClusterYet { first_seed: "a:1".into() }));
     }
     network.stop("b");
     network.stop("c");
     network.run_until(130_000);
-    let not_ready = network.node("d").is_ready(network.now_ms()).unwrap_err().to_string();
-    assert!(not_ready.contains("no seed responds: a:1, b:1, c:1"), "{not_ready}");
+    let readiness = network.node("d").is_ready(network.now_ms()).unwrap_err().to_string();
+    assert!(readiness.contains("no seed responds: a:1, b:1, c:1"), "{readiness}");
 }
 
 #[test]
 fn wiped_first_seed_rejoins_existing_cluster() {
     for wait_ms in [0, 20, 400, 5_000] {
         let mut network = TestCluster::new(6 + wait_ms, NetworkFaults::default());
-        network.add_all(&THREE_NODES, &THREE_NODES);
+        network.add_nodes(&THREE_NODES, &THREE_NODES);
         THREE_NODES.iter().for_each(|name| network.start(name));
         network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
         let cluster = network.node("b").cluster();
         network.stop("a");
-        network.wipe("a");
+        network.wipe_disk("a");
         let now_ms = network.now_ms();
         network.run_until(now_ms + wait_ms);
         network.start("a");
@@ -107,20 +112,20 @@ fn wiped_first_seed_rejoins_existing_cluster() {
         network.run_until_converged(&THREE_NODES, now_ms + 3_000).expect("a is back");
         assert_eq!(network.node("a").cluster(), cluster);
         assert_eq!(network.incarnation_renewals("a"), 1, "the store gets a new incarnation");
-        assert!(network.node("a").me().incarnation > 1);
-        assert!(network.faults().is_empty());
+        assert!(network.node("a").local_member().incarnation > 1);
+        assert!(network.reported_faults().is_empty());
     }
 }
 
 #[test]
 fn a_wiped_first_seed_waits_for_others_that_are_just_starting() {
     let mut network = TestCluster::new(7, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let cluster = network.node("b").cluster();
     THREE_NODES.iter().for_each(|name| network.stop(name));
-    network.wipe("a");
+    network.wipe_disk("a");
     network.start("a");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 600);
@@ -136,7 +141,7 @@ fn crash_during_bootstrap_creates_no_second_cluster() {
     for crash_ms in (980..1_200).step_by(4) {
         let mut network = TestCluster::new(crash_ms, NetworkFaults::default());
         network.set_disk_latency(40);
-        network.add_all(&THREE_NODES, &THREE_NODES);
+        network.add_nodes(&THREE_NODES, &THREE_NODES);
         network.start("b");
         network.start("a");
         network.run_until(crash_ms);
@@ -151,7 +156,11 @@ fn crash_during_bootstrap_creates_no_second_cluster() {
         network.run_until_converged(&THREE_NODES, crash_ms + 6_000).unwrap_or_else(|| {
             panic!("crash at {crash_ms}:\n{}", network.describe());
         });
-        assert!(network.faults().is_empty(), "crash at {crash_ms}: {:?}", network.faults());
+        assert!(
+            network.reported_faults().is_empty(),
+            "crash at {crash_ms}: {:?}",
+            network.reported_faults()
+        );
     }
 }
 
@@ -159,8 +168,8 @@ fn crash_during_bootstrap_creates_no_second_cluster() {
 fn conflicting_seed_orders_form_one_cluster() {
     for gap_ms in (0..2_000).step_by(30) {
         let mut network = TestCluster::new(gap_ms, NetworkFaults::default());
-        network.add("a", &["a", "b"]);
-        network.add("b", &["b", "a"]);
+        network.add_node("a", &["a", "b"]);
+        network.add_node("b", &["b", "a"]);
         network.start("a");
         network.run_until(gap_ms);
         network.start("b");
@@ -173,7 +182,7 @@ fn conflicting_seed_orders_form_one_cluster() {
 #[test]
 fn bootstrap_node_reports_unresponsive_seeds() {
     let mut network = TestCluster::new(1, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     for (started_count, unresponsive_count) in [(1, 2), (2, 1), (3, 0)] {
         network.start(THREE_NODES[started_count - 1]);
         let until_ms = network.now_ms() + 20_000;

@@ -1,5 +1,5 @@
-//! Tests layout changes under network faults, disk faults and operator actions: which layouts nodes
-//! read and write, and which nodes may rejoin.
+//! Tests layout changes under network faults, disk faults and operator actions. Checks which
+//! layouts route reads and writes, and which nodes may rejoin.
 
 use std::collections::BTreeSet;
 
@@ -14,22 +14,24 @@ const CHECK_INTERVAL_MS: u64 = 5;
 /// Checks the layout invariants on all running nodes.
 #[derive(Default)]
 struct InvariantChecker {
-    /// Every (node name, layout version, digest) that was reported as synced.
+    /// The `(node name, layout version, layout digest)` of every data transfer that a node has
+    /// reported as complete.
     synced_layouts: BTreeSet<(String, u64, u128)>,
-    /// Each node's latest read layout version, by name and join incarnation.
+    /// The layout version that each node last used to route reads, keyed by node name and the
+    /// incarnation in which the node joined.
     read_versions: BTreeMap<(String, u64), u64>,
 }
 
-/// Returns the version and digest of each layout that `node` writes to, ascending.
+/// Returns the version and digest of each layout that `node` uses to route writes, oldest first.
 fn write_layout_ids(node: &Membership) -> impl Iterator<Item = (u64, u128)> + '_ {
-    node.history.iter().map(|entry| entry.id)
+    node.layout_history.iter().map(|entry| entry.id)
 }
 
 /// Returns whether the node considers itself `Up` or `Leaving`, and no running node has marked it
 /// as removed.
 fn is_serving(network: &TestCluster, name: &str) -> bool {
     let node = network.node(name);
-    let me = node.me();
+    let me = node.local_member();
     let is_removed = |other: &String| {
         let entry = network.node(other).member(me.node);
         entry.is_some_and(|entry| {
@@ -47,7 +49,7 @@ impl InvariantChecker {
         for name in &running_nodes {
             let (node, name) = (network.node(name), name.clone());
             for (version, digest) in write_layout_ids(node) {
-                if node.me().has_synced((version, digest)) {
+                if node.local_member().has_synced((version, digest)) {
                     self.synced_layouts.insert((name.clone(), version, digest));
                 }
             }
@@ -64,28 +66,28 @@ impl InvariantChecker {
             let read_layout = retained_layouts
                 .find(|layout_id| layout_id.0 == version)
                 .expect("the read layout is retained");
-            let node_key = ((*reader).clone(), node.me().join_incarnation);
+            let node_key = ((*reader).clone(), node.local_member().join_incarnation);
             let previous_version = self.read_versions.insert(node_key, read_layout.0).unwrap_or(0);
             assert!(
                 read_layout.0 >= previous_version,
                 "{reader} regressed to an older read layout\n{}",
                 network.describe()
             );
-            for other in &serving_nodes {
-                let sync_claim = ((*other).clone(), read_layout.0, read_layout.1);
+            for other_node in &serving_nodes {
+                let synced_layout_key = ((*other_node).clone(), read_layout.0, read_layout.1);
                 // A node that is not in the layout has nothing to sync.
                 let layout_nodes = node.read_layout().expect("a read layout").nodes();
                 assert!(
-                    self.synced_layouts.contains(&sync_claim)
-                        || !layout_nodes.contains(&NodeId::from_name(other)),
-                    "{reader} reads from {read_layout:?}, to which {other} was never synced\n{}",
+                    self.synced_layouts.contains(&synced_layout_key)
+                        || !layout_nodes.contains(&NodeId::from_name(other_node)),
+                    "{reader} reads from {read_layout:?}, to which {other_node} was never synced\n{}",
                     network.describe()
                 );
                 assert!(
-                    !is_ready(&other)
-                        || write_layout_ids(network.node(other))
+                    !is_ready(&other_node)
+                        || write_layout_ids(network.node(other_node))
                             .any(|write_layout| write_layout == read_layout),
-                    "{reader} reads from {read_layout:?}, to which {other} does not write\n{}",
+                    "{reader} reads from {read_layout:?}, to which {other_node} does not write\n{}",
                     network.describe()
                 );
             }
@@ -122,13 +124,13 @@ fn is_layout_change_complete(network: &TestCluster, names: &[&str]) -> bool {
             let layout = node.layout().expect("a layout");
             layout.nodes().len() == names.len()
                 && node.write_layouts().count() == 1
-                && node.me().layout_read == layout.version()
+                && node.local_member().layout_read == layout.version()
         })
 }
 
 fn three_node_cluster(seed: u64) -> (TestCluster, InvariantChecker) {
     let mut network = TestCluster::new(seed, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     let mut checker = InvariantChecker::default();
     checker.run_until_converged(&mut network, &THREE_NODES, 3_000);
@@ -150,7 +152,7 @@ fn joining_node_gets_writes_immediately_and_reads_after_sync() {
     let (mut network, mut checker) = three_node_cluster(1);
     let previous_version = network.node("a").layout().expect("in a cluster").version();
     network.set_transfer_duration(5_000);
-    network.add("d", &THREE_NODES);
+    network.add_node("d", &THREE_NODES);
     network.start("d");
     checker.run(&mut network, 4_000);
     for name in ["a", "b", "c", "d"] {
@@ -160,7 +162,7 @@ fn joining_node_gets_writes_immediately_and_reads_after_sync() {
         assert_eq!(node.read_layout().map(Layout::version), Some(previous_version), "{name}");
     }
     let d = network.node("d");
-    assert_eq!(d.me().status, MemberStatus::Joining);
+    assert_eq!(d.local_member().status, MemberStatus::Joining);
     assert_eq!(d.is_ready(network.now_ms()), Err(NotReadyReason::Joining));
     checker.run_until_converged(&mut network, &["a", "b", "c", "d"], 6_000);
     assert_eq!(network.node("d").is_ready(network.now_ms()), Ok(()));
@@ -171,7 +173,7 @@ fn joining_node_gets_writes_immediately_and_reads_after_sync() {
 fn layout_change_resumes_after_restarts() {
     let (mut network, mut checker) = three_node_cluster(2);
     network.set_transfer_duration(1_000);
-    network.add("d", &THREE_NODES);
+    network.add_node("d", &THREE_NODES);
     network.start("d");
     for step in 0..40 {
         checker.run(&mut network, 100);
@@ -186,7 +188,7 @@ fn layout_change_resumes_after_restarts() {
 #[test]
 fn leaving_node_serves_until_drained() {
     let (mut network, mut checker) = three_node_cluster(3);
-    network.add("d", &THREE_NODES);
+    network.add_node("d", &THREE_NODES);
     network.start("d");
     checker.run_until_converged(&mut network, &["a", "b", "c", "d"], 6_000);
     network.set_transfer_duration(2_000);
@@ -204,7 +206,7 @@ fn leaving_node_serves_until_drained() {
     );
     checker.run(&mut network, 7_000);
     let c = network.node("c");
-    assert_eq!(c.me().status, MemberStatus::Leaving);
+    assert_eq!(c.local_member().status, MemberStatus::Leaving);
     assert_eq!(c.is_ready(network.now_ms()), Ok(()), "not drained yet");
     assert!(!c.read_layout().expect("a layout").nodes().contains(&NodeId::from_name("c")));
     network.partition_network(&["c"]);
@@ -224,35 +226,36 @@ fn leaving_node_serves_until_drained() {
         network.node("a").member(NodeId::from_name("c")).map(|c| c.status),
         Some(MemberStatus::Removed)
     );
-    assert!(network.faults().is_empty(), "{:?}", network.faults());
+    assert!(network.reported_faults().is_empty(), "{:?}", network.reported_faults());
     assert_rejoins_only_after_wipe(&mut network, "c", &["a", "b", "d"]);
 }
 
 /// Asserts that a removed node is always rejected with its old disk, and rejoins as a new node
 /// after a wipe.
-fn assert_rejoins_only_after_wipe(network: &mut TestCluster, name: &str, others: &[&str]) {
+fn assert_rejoins_only_after_wipe(network: &mut TestCluster, name: &str, remaining_nodes: &[&str]) {
     if network.is_running(name) {
         network.stop(name);
     }
-    let version = |network: &TestCluster| network.node("a").layout().expect("a layout").version();
-    let previous_version = version(network);
+    let layout_version_of =
+        |network: &TestCluster| network.node("a").layout().expect("a layout").version();
+    let previous_version = layout_version_of(network);
     for _ in 0..3 {
         network.start(name);
         let now_ms = network.now_ms();
         network.run_until(now_ms + 5_000);
-        let not_ready = network.node(name).is_ready(network.now_ms());
-        assert_eq!(not_ready, Err(NotReadyReason::Fault(MembershipFault::Removed)));
+        let readiness = network.node(name).is_ready(network.now_ms());
+        assert_eq!(readiness, Err(NotReadyReason::Fault(MembershipFault::Removed)));
         assert!(!network.node(name).can_participate());
-        for other in others {
+        for other in remaining_nodes {
             let entry = network.node(other).member(NodeId::from_name(name)).expect("remembered");
             assert_eq!(entry.status, MemberStatus::Removed);
         }
-        assert_eq!(version(network), previous_version);
+        assert_eq!(layout_version_of(network), previous_version);
         network.stop(name);
     }
-    network.wipe(name);
+    network.wipe_disk(name);
     network.start(name);
-    let all_nodes: Vec<&str> = others.iter().copied().chain([name]).collect();
+    let all_nodes: Vec<&str> = remaining_nodes.iter().copied().chain([name]).collect();
     let now_ms = network.now_ms();
     network.run_until_converged(&all_nodes, now_ms + 10_000).expect("the wiped node rejoins");
 }
@@ -284,7 +287,7 @@ fn removal_during_network_partition_survives_restarts() {
     }
     let c = network.node("c");
     assert_eq!(
-        (c.me().status, c.can_participate()),
+        (c.local_member().status, c.can_participate()),
         (MemberStatus::Up, true),
         "c is unaware of its removal"
     );
@@ -311,7 +314,7 @@ fn invalid_leave_and_remove_requests_are_rejected() {
     }
     assert_eq!(network.leave("a"), Err(LeaveError::LastMember));
     assert_eq!(network.node("a").is_ready(network.now_ms()), Ok(()));
-    network.add("lone", &["nowhere:1"]);
+    network.add_node("lone", &["nowhere:1"]);
     network.start("lone");
     assert_eq!(network.leave("lone"), Err(LeaveError::NoCluster));
 }
@@ -321,7 +324,7 @@ fn wiped_or_restored_node_serves_no_reads_until_rebuilt() {
     let (mut network, mut checker) = three_node_cluster(7);
     let old_disk = network.disk("b");
     checker.run(&mut network, 100);
-    for wipe in [true, false] {
+    for is_wiped in [true, false] {
         // Two restarts raise the node's incarnation above the one on its old disk.
         for _ in 0..2 {
             network.stop("b");
@@ -330,17 +333,17 @@ fn wiped_or_restored_node_serves_no_reads_until_rebuilt() {
         }
         network.set_transfer_duration(4_000);
         network.stop("b");
-        if wipe {
-            network.wipe("b")
+        if is_wiped {
+            network.wipe_disk("b")
         } else {
-            network.restore("b", old_disk.clone())
+            network.restore_disk("b", old_disk.clone())
         }
         network.start("b");
         network.run_until(network.now_ms() + 3_000);
-        assert!(!network.node("b").is_synced_for_reads(), "wiped: {wipe}");
-        assert_eq!(network.node("b").me().layout_synced, 0);
+        assert!(!network.node("b").is_synced_for_reads(), "wiped: {is_wiped}");
+        assert_eq!(network.node("b").local_member().layout_synced, 0);
         network.run_until(network.now_ms() + 4_000);
-        assert!(network.node("b").is_synced_for_reads(), "wiped: {wipe}");
+        assert!(network.node("b").is_synced_for_reads(), "wiped: {is_wiped}");
         network.set_transfer_duration(0);
         let now_ms = network.now_ms();
         network.run_until_converged(&THREE_NODES, now_ms + 3_000).expect("it is back");
@@ -356,15 +359,19 @@ fn dead_member_blocks_layout_changes_at_limit_until_removed() {
     let mut names = vec!["a".to_owned(), "b".to_owned()];
     for number in 0..MAX_LAYOUTS + 2 {
         let name = format!("new-{number}");
-        network.add(&name, &THREE_NODES);
+        network.add_node(&name, &THREE_NODES);
         network.start(&name);
         names.push(name);
         checker.run(&mut network, 3_500);
     }
     let a = network.node("a");
     assert_eq!(a.write_layouts().count(), MAX_LAYOUTS);
-    let newest = a.layout().expect("a layout").version();
-    assert_eq!(newest, previous_version + MAX_LAYOUTS as u64 - 1, "proposals stop at the limit");
+    let newest_version = a.layout().expect("a layout").version();
+    assert_eq!(
+        newest_version,
+        previous_version + MAX_LAYOUTS as u64 - 1,
+        "proposals stop at the limit"
+    );
     assert_eq!(a.read_layout().map(Layout::version), Some(previous_version), "c has not seen any");
     assert_eq!(network.remove("a", "c"), Ok(()));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -382,24 +389,24 @@ fn sync_of_losing_layout_is_retracted() {
     let mut proposals =
         ["b", "c"].map(|name| initial_layout.next(&[candidate("a"), candidate(name)]));
     proposals.sort_by_key(Layout::digest);
-    let [loser, winner] = proposals;
+    let [losing_layout, winning_layout] = proposals;
     let mut node = network::standalone_membership("a");
     node.add_layout(initial_layout);
     node.mark_newest_synced();
     node.advance_layouts();
-    assert_eq!(node.me().layout_read, 0, "announced only once durable");
+    assert_eq!(node.local_member().layout_read, 0, "announced only once durable");
     node.on_persisted(node.revision(), 0);
-    node.add_layout(loser.clone());
-    node.on_synced(2, loser.digest());
-    assert_eq!((node.me().layout_synced, node.me().layout_read), (2, 1));
-    node.add_layout(winner.clone());
-    assert_eq!((node.me().layout_synced, node.me().layout_read), (1, 1));
-    // A sync that completes for the superseded layout must not count for the competing layout that
-    // replaced it.
-    node.on_synced(2, loser.digest());
-    assert_eq!(node.me().layout_synced, 1);
-    node.on_synced(2, winner.digest());
-    assert_eq!(node.me().layout_synced, 2);
+    node.add_layout(losing_layout.clone());
+    node.on_synced(2, losing_layout.digest());
+    assert_eq!((node.local_member().layout_synced, node.local_member().layout_read), (2, 1));
+    node.add_layout(winning_layout.clone());
+    assert_eq!((node.local_member().layout_synced, node.local_member().layout_read), (1, 1));
+    // A completed data transfer for the losing layout must not count for the winning layout, which
+    // has the same version number.
+    node.on_synced(2, losing_layout.digest());
+    assert_eq!(node.local_member().layout_synced, 1);
+    node.on_synced(2, winning_layout.digest());
+    assert_eq!(node.local_member().layout_synced, 2);
 }
 
 #[test]
@@ -410,12 +417,12 @@ fn peer_synced_to_losing_layout_does_not_count_for_winner() {
         zone: "z".into(),
     };
     let initial_layout = Layout::bootstrap(32, 3, candidate("a"));
-    let winner = initial_layout.next(&[candidate("a"), candidate("b")]);
+    let winning_layout = initial_layout.next(&[candidate("a"), candidate("b")]);
     let mut node = network::standalone_membership("a");
     node.add_layout(initial_layout);
     node.mark_newest_synced();
-    node.add_layout(winner.clone());
-    node.on_synced(2, winner.digest());
+    node.add_layout(winning_layout.clone());
+    node.on_synced(2, winning_layout.digest());
     let peer = network::standalone_membership("b");
     let peer_entry = |heartbeat, synced_fingerprint| Member {
         status: MemberStatus::Up,
@@ -424,9 +431,9 @@ fn peer_synced_to_losing_layout_does_not_count_for_winner() {
         layout_synced: 2,
         synced_fingerprint,
         layout_read: 1,
-        ..peer.me().clone()
+        ..peer.local_member().clone()
     };
-    let fingerprint = layout_fingerprint(winner.digest());
+    let fingerprint = layout_fingerprint(winning_layout.digest());
     node.merge_member(peer_entry(1, fingerprint ^ 1), 0);
     node.advance_layouts();
     assert_eq!(node.read_layout().map(Layout::version), Some(1));
@@ -466,9 +473,9 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Under any faults, no node reads from a layout that a required member has not synced, or
-    /// stops writing to a layout that another node reads from. The layout change completes once the
-    /// faults stop.
+    /// Under random faults, reads switch to a layout only after its serving members have received
+    /// their data, and writes cover every layout still used for reads. The layout change completes
+    /// once the faults stop.
     #[test]
     fn read_and_write_layouts_overlap_under_random_faults(
         seed: u64,
@@ -479,7 +486,7 @@ proptest! {
     ) {
         let all_nodes = ["a", "b", "c", "d", "e", "f"];
         let (mut network, mut checker) = three_node_cluster(seed);
-        network.add_all(&all_nodes[3..], &THREE_NODES);
+        network.add_nodes(&all_nodes[3..], &THREE_NODES);
         network.set_faults(NetworkFaults { loss_percent, duplicate_percent: 10, max_delay_ms });
         network.set_transfer_duration(transfer_ms);
         let mut departed = BTreeSet::new();

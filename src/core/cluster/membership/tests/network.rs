@@ -86,12 +86,12 @@ struct SimulatedHost {
     identity: NodeIdentity,
     membership: Option<Membership>,
     incarnation: u64,
-    disk: Option<Vec<u8>>,
-    skew_us: u64,
+    persisted_record: Option<Vec<u8>>,
+    clock_skew_us: u64,
     paused_until_ms: u64,
     incarnation_renewals: u32,
     /// Version and digest of the layout whose data is being transferred.
-    transfer: Option<(u64, u128)>,
+    transferring_layout: Option<(u64, u128)>,
     /// Whether the node has data that it must hand off before leaving.
     has_data_to_hand_off: bool,
 }
@@ -100,15 +100,15 @@ pub struct TestCluster {
     now_ms: u64,
     faults: NetworkFaults,
     disk_latency_ms: u64,
-    transfer_ms: u64,
+    transfer_duration_ms: u64,
     rng: Box<dyn FnMut() -> u64>,
     hosts: BTreeMap<String, SimulatedHost>,
-    queue: BinaryHeap<Reverse<(u64, u64)>>,
+    event_queue: BinaryHeap<Reverse<(u64, u64)>>,
     events: BTreeMap<u64, SimulationEvent>,
     next_event_id: u64,
     isolated_nodes: Vec<String>,
     reported_faults: Vec<(String, MembershipFault)>,
-    traffic: (u64, u64),
+    sent_messages_and_bytes: (u64, u64),
 }
 
 impl TestCluster {
@@ -117,35 +117,35 @@ impl TestCluster {
             now_ms: 0,
             faults,
             disk_latency_ms: DEFAULT_DISK_LATENCY_MS,
-            transfer_ms: 0,
+            transfer_duration_ms: 0,
             rng: Box::new(seeded_rng(seed)),
             hosts: BTreeMap::new(),
-            queue: BinaryHeap::new(),
+            event_queue: BinaryHeap::new(),
             events: BTreeMap::new(),
             next_event_id: 0,
             isolated_nodes: Vec::new(),
             reported_faults: Vec::new(),
-            traffic: (0, 0),
+            sent_messages_and_bytes: (0, 0),
         }
     }
 
-    pub fn add(&mut self, name: &str, seeds: &[&str]) {
+    pub fn add_node(&mut self, name: &str, seeds: &[&str]) {
         let host = SimulatedHost {
             identity: identity(name, seeds),
             membership: None,
             incarnation: 0,
-            disk: None,
-            skew_us: 0,
+            persisted_record: None,
+            clock_skew_us: 0,
             paused_until_ms: 0,
             incarnation_renewals: 0,
-            transfer: None,
+            transferring_layout: None,
             has_data_to_hand_off: false,
         };
         self.hosts.insert(name.to_string(), host);
     }
 
-    pub fn add_all(&mut self, names: &[&str], seeds: &[&str]) {
-        names.iter().for_each(|name| self.add(name, seeds));
+    pub fn add_nodes(&mut self, names: &[&str], seeds: &[&str]) {
+        names.iter().for_each(|name| self.add_node(name, seeds));
     }
 
     fn host(&mut self, name: &str) -> &mut SimulatedHost {
@@ -169,7 +169,7 @@ impl TestCluster {
 
     /// Sets how long the data transfer for a new layout takes.
     pub fn set_transfer_duration(&mut self, transfer_ms: u64) {
-        self.transfer_ms = transfer_ms;
+        self.transfer_duration_ms = transfer_ms;
     }
 
     /// Sets whether a leaving node still has data to hand off.
@@ -202,27 +202,27 @@ impl TestCluster {
     }
 
     pub fn set_clock_skew_us(&mut self, name: &str, skew_us: u64) {
-        self.host(name).skew_us = skew_us;
+        self.host(name).clock_skew_us = skew_us;
     }
 
     pub fn start(&mut self, name: &str) {
         let round_seed = (self.rng)();
         let host = self.host(name);
         assert!(host.membership.is_none());
-        let record = host.disk.as_ref().map(|bytes| {
+        let record = host.persisted_record.as_ref().map(|bytes| {
             postcard::from_bytes::<MembershipRecord>(bytes).expect("a disk holds what was stored")
         });
         let membership =
             Membership::new(host.identity.clone(), GossipTiming::default(), record, round_seed);
-        // Persist the record before the first tick, as `Membership::new` requires. Skip this after
-        // a fatal fault, since the disk may belong to another node.
+        // Persist the membership record before the first tick, as `Membership::new` requires. Skip
+        // the write after a fatal fault, since the disk may belong to another node.
         if membership.fatal_fault.is_none() {
-            host.disk = Some(encode(&membership.to_record()));
+            host.persisted_record = Some(encode(&membership.to_record()));
         }
         host.membership = Some(membership);
         host.incarnation += 1;
         host.paused_until_ms = 0;
-        host.transfer = None;
+        host.transferring_layout = None;
     }
 
     pub fn stop(&mut self, name: &str) {
@@ -233,17 +233,17 @@ impl TestCluster {
         self.hosts[name].membership.is_some()
     }
 
-    pub fn wipe(&mut self, name: &str) {
+    pub fn wipe_disk(&mut self, name: &str) {
         let host = self.host(name);
-        (host.disk, host.incarnation) = (None, host.incarnation + 1);
+        (host.persisted_record, host.incarnation) = (None, host.incarnation + 1);
     }
 
     pub fn disk(&self, name: &str) -> Vec<u8> {
-        self.hosts[name].disk.clone().expect("it was started")
+        self.hosts[name].persisted_record.clone().expect("it was started")
     }
 
-    pub fn restore(&mut self, name: &str, disk: Vec<u8>) {
-        self.host(name).disk = Some(disk);
+    pub fn restore_disk(&mut self, name: &str, disk: Vec<u8>) {
+        self.host(name).persisted_record = Some(disk);
     }
 
     /// Pauses a node: it neither ticks nor receives, and its messages are buffered.
@@ -298,13 +298,13 @@ impl TestCluster {
         self.hosts[name].incarnation_renewals
     }
 
-    pub fn faults(&self) -> &[(String, MembershipFault)] {
+    pub fn reported_faults(&self) -> &[(String, MembershipFault)] {
         &self.reported_faults
     }
 
     /// Returns the total number of messages and bytes sent.
     pub fn traffic(&self) -> (u64, u64) {
-        self.traffic
+        self.sent_messages_and_bytes
     }
 
     pub fn change_catalog(&mut self, name: &str, change: impl FnOnce(&mut Catalog)) {
@@ -313,11 +313,11 @@ impl TestCluster {
         self.execute_effects(name, effects);
     }
 
-    /// Returns whether the nodes agree on the cluster, layout, catalog and each other's entries,
-    /// and all with nonzero weight are in the layout.
+    /// Returns whether the nodes agree on the cluster id, layout, catalog and member states, and
+    /// whether the layout includes every node with nonzero weight.
     pub fn has_converged(&self, names: &[&str]) -> bool {
         let first_node = self.node(names[0]);
-        let state_id = |node: &Membership| {
+        let cluster_state_of = |node: &Membership| {
             let layout = node.layout()?;
             Some((
                 node.cluster()?,
@@ -328,14 +328,15 @@ impl TestCluster {
         };
         names.iter().all(|name| {
             let node = self.node(name);
-            let is_placed = node.layout().is_some_and(|layout| {
-                node.me().weight_milli == 0 || layout.nodes().contains(&node.me().node)
+            let is_in_layout = node.layout().is_some_and(|layout| {
+                node.local_member().weight_milli == 0
+                    || layout.nodes().contains(&node.local_member().node)
             });
-            is_placed
-                && state_id(node).is_some()
-                && state_id(node) == state_id(first_node)
+            is_in_layout
+                && cluster_state_of(node).is_some()
+                && cluster_state_of(node) == cluster_state_of(first_node)
                 && names.iter().all(|other| {
-                    let other = self.node(other).me();
+                    let other = self.node(other).local_member();
                     node.member(other.node).is_some_and(|member| {
                         member.status == MemberStatus::Up && member.incarnation == other.incarnation
                     })
@@ -383,11 +384,11 @@ impl TestCluster {
     pub fn run_until(&mut self, until_ms: u64) {
         while self.now_ms < until_ms {
             self.now_ms += 1;
-            while let Some(&Reverse((at_ms, event_id))) = self.queue.peek() {
+            while let Some(&Reverse((at_ms, event_id))) = self.event_queue.peek() {
                 if at_ms > self.now_ms {
                     break;
                 }
-                self.queue.pop();
+                self.event_queue.pop();
                 let event = self.events.remove(&event_id).expect("queued with its number");
                 self.handle_event(event);
             }

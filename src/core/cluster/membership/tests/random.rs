@@ -21,7 +21,7 @@ proptest! {
     ) {
         let names = ["a", "b", "c", "d"];
         let mut network = TestCluster::new(seed, NetworkFaults { loss_percent, duplicate_percent, max_delay_ms });
-        network.add_all(&names, &THREE_NODES);
+        network.add_nodes(&names, &THREE_NODES);
         let mut events: Vec<(u64, usize, bool)> =
             starts.iter().enumerate().map(|(index, &at_ms)| (at_ms, index, true)).collect();
         for &(index, at_ms, downtime_ms) in &crashes {
@@ -46,11 +46,12 @@ proptest! {
         let now_ms = network.now_ms();
         let converged = network.run_until_converged(&names, now_ms + 30_000);
         prop_assert!(converged.is_some(), "{}", network.describe());
-        prop_assert!(network.faults().is_empty(), "{:?}", network.faults());
+        prop_assert!(network.reported_faults().is_empty(), "{:?}", network.reported_faults());
         prop_assert_eq!(network.node("a").layout().map(|layout| layout.nodes().len()), Some(4));
     }
 
-    /// Merging member entries takes the maximum, so the arrival order does not matter.
+    /// Merging two gossip entries for one member keeps the greater entry, so the arrival order does
+    /// not matter.
     #[test]
     fn entries_merge_in_any_order(
         entries in prop::collection::vec((1u64..3, 1u64..4, 0u8..4, 0u64..4), 1..8),
@@ -63,7 +64,7 @@ proptest! {
                     [usize::from(status)];
                 let b = network::standalone_membership("b");
                 let member =
-                    Member { join_incarnation, incarnation, status, heartbeat, ..b.me().clone() };
+                    Member { join_incarnation, incarnation, status, heartbeat, ..b.local_member().clone() };
                 membership.merge_member(member, 0);
             }
             membership.member(NodeId::from_name("b")).cloned()

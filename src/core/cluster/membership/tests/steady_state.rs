@@ -8,7 +8,7 @@ use super::*;
 #[test]
 fn node_failure_and_recovery_are_detected() {
     let mut network = TestCluster::new(16, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     network.stop("c");
@@ -27,7 +27,7 @@ fn node_failure_and_recovery_are_detected() {
 #[test]
 fn unreachable_persisted_members_are_marked_down() {
     let mut network = TestCluster::new(22, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     network.stop("b");
@@ -48,7 +48,7 @@ fn unreachable_persisted_members_are_marked_down() {
 #[test]
 fn short_pause_is_tolerated_and_paused_node_catches_up() {
     let mut network = TestCluster::new(17, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let now_ms = network.now_ms();
@@ -73,7 +73,7 @@ fn short_pause_is_tolerated_and_paused_node_catches_up() {
 #[test]
 fn clock_offsets_are_estimated() {
     let mut network = TestCluster::new(18, NetworkFaults::default());
-    network.add_all(&["a", "b"], &["a"]);
+    network.add_nodes(&["a", "b"], &["a"]);
     network.set_clock_skew_us("b", 3_000_000);
     network.start("a");
     network.start("b");
@@ -88,7 +88,7 @@ fn clock_offsets_are_estimated() {
 fn one_skewed_clock_does_not_affect_cluster_time() {
     const HOUR_US: u64 = 3_600_000_000;
     let mut network = TestCluster::new(20, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     network.set_clock_skew_us("b", 3 * HOUR_US);
     let cluster_time_us = |network: &TestCluster, name: &str| {
         let mut clock = ClusterClock::default();
@@ -111,7 +111,7 @@ fn one_skewed_clock_does_not_affect_cluster_time() {
 #[test]
 fn idle_gossip_traffic_is_small() {
     let mut network = TestCluster::new(19, NetworkFaults::default());
-    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let now_ms = network.now_ms();

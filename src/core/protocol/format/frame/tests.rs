@@ -43,8 +43,8 @@ fn decode_in_chunks(
 
 #[test]
 fn probe_encoding_is_stable() {
-    // The bytes are spelled out to catch accidental format changes: variant 6, then id 300 as a
-    // varint.
+    // Spell out the expected bytes to catch accidental format changes: enum variant 6 (`Probe`),
+    // then message id 300 as a varint.
     let frame = encode_frames(&[Message::Probe { id: crate::message::MessageId(300) }]);
     let payload = [6, 0xac, 2];
     let mut expected = vec![0, 0, 0, 3];
@@ -74,10 +74,11 @@ fn timestamp_frame_applies_to_next_message() {
     assert!(decoder.is_between_frames());
     let timestamp_frame = stream.split_off(stream.len() - HEADER_BYTES);
     for bit in 0..64 {
-        let mut corrupted = timestamp_frame.clone();
-        corrupted[bit / 8] ^= 1 << (bit % 8);
-        let decoded = decode_one(&corrupted, NEWEST);
-        // With its top bit cleared, a timestamp frame parses as the header of an ordinary frame.
+        let mut corrupt_frame = timestamp_frame.clone();
+        corrupt_frame[bit / 8] ^= 1 << (bit % 8);
+        let decoded = decode_one(&corrupt_frame, NEWEST);
+        // Exempt bit 7: clearing that flag turns a timestamp frame into the valid header of an
+        // ordinary frame.
         let is_detected = matches!(decoded, Err(FrameError::BadLength { .. })) || bit == 7;
         assert!(is_detected, "bit {bit}: {decoded:?}");
     }
@@ -86,17 +87,21 @@ fn timestamp_frame_applies_to_next_message() {
 #[test]
 fn oversized_message_leaves_buffer_unchanged() {
     let mut buffer = encode_frames(&samples::all_message_kinds()[..1]);
-    let before = buffer.clone();
+    let original_buffer = buffer.clone();
     assert_eq!(
-        encode(&samples::module(MAX_FRAME_BYTES), NEWEST, &mut buffer),
+        encode(&samples::module_transfer_message(MAX_FRAME_BYTES), NEWEST, &mut buffer),
         Err(FrameError::TooLarge)
     );
-    assert_eq!(buffer, before);
-    // The largest module that fits, after 38 bytes for the variant, digest, option tag and
-    // four-byte length.
-    let largest_message = samples::module(MAX_FRAME_BYTES - 38);
+    assert_eq!(buffer, original_buffer);
+    // Build the largest module message that fits in a frame. The enum variant, digest, option tag
+    // and length take 38 bytes.
+    let largest_message = samples::module_transfer_message(MAX_FRAME_BYTES - 38);
     encode(&largest_message, NEWEST, &mut buffer).expect("fits to the byte");
-    assert_eq!(buffer.len(), before.len() + HEADER_BYTES + MAX_FRAME_BYTES, "this is the largest");
+    assert_eq!(
+        buffer.len(),
+        original_buffer.len() + HEADER_BYTES + MAX_FRAME_BYTES,
+        "this is the largest"
+    );
     let (decoded, result) = decode_in_chunks(&buffer, &[READ_RESERVE_BYTES]);
     assert_eq!(result, Ok(()));
     assert_eq!(decoded.last(), Some(&largest_message));
@@ -114,7 +119,7 @@ fn declared_length_does_not_preallocate() {
 
 #[test]
 fn buffer_shrinks_after_large_frame() {
-    let stream = encode_frames(&[samples::module(8 << 20)]);
+    let stream = encode_frames(&[samples::module_transfer_message(8 << 20)]);
     let mut decoder = Decoder::new(NEWEST);
     for chunk in stream.chunks(READ_RESERVE_BYTES) {
         decoder.buffer().extend_from_slice(chunk);
@@ -140,7 +145,8 @@ fn invalid_lengths_and_trailing_bytes_are_rejected() {
 
 #[test]
 fn unknown_message_is_skipped_without_closing_stream() {
-    // Variant 99, id 300, and an arbitrary body that a future release might send.
+    // A message that a future release might send: unknown enum variant 99, message id 300, and an
+    // arbitrary body.
     let payload = [99, 0xac, 2, 1, 2, 3];
     let mut stream = BytesMut::from(&[0, 0, 0, 6][..]);
     stream.extend_from_slice(&crc32c::crc32c(&payload).to_be_bytes());
@@ -162,32 +168,32 @@ fn message_too_new_for_peer_is_not_encoded() {
     let too_new_message =
         Message::UnsupportedMessage { id: MessageId(1), kind: 99, reason: "".into() };
     let mut buffer = encode_frames(&[samples::probe(1)]);
-    let before = buffer.clone();
+    let original_buffer = buffer.clone();
     let encode_result = encode(&too_new_message, FIRST_VERSION, &mut buffer);
     assert_eq!(encode_result, Err(FrameError::TooNew(RequiresNewerFormat { since: 4 })));
-    assert_eq!(buffer, before);
+    assert_eq!(buffer, original_buffer);
 }
 
 #[test]
 fn malformed_sibling_set_is_rejected() {
     // `SiblingSet` cannot represent a sibling that its causal context does not cover, so splice the
     // bytes: an empty context followed by the siblings of a valid set.
-    let write = samples::write(b"value");
+    let write = samples::write_message(b"value");
     let mut frame = encode_frames(std::slice::from_ref(&write));
     let payload = frame.split_off(HEADER_BYTES).to_vec();
     let Message::Write { set, .. } = &write else {
         unreachable!("samples::write writes");
     };
-    let context = postcard::to_stdvec(set.context()).expect("encodes");
+    let encoded_context = postcard::to_stdvec(set.context()).expect("encodes");
     let offset = payload
-        .windows(context.len())
-        .position(|window| window == context)
+        .windows(encoded_context.len())
+        .position(|window| window == encoded_context)
         .expect("the set's context is in the payload");
-    let mut corrupted = payload[..offset].to_vec();
-    corrupted.push(0);
-    corrupted.extend_from_slice(&payload[offset + context.len()..]);
-    assert!(postcard::from_bytes::<Message>(&corrupted).is_ok());
-    assert_eq!(decode_payload(&corrupted, NEWEST), Err(FrameError::Malformed("content")));
+    let mut corrupt_payload = payload[..offset].to_vec();
+    corrupt_payload.push(0);
+    corrupt_payload.extend_from_slice(&payload[offset + encoded_context.len()..]);
+    assert!(postcard::from_bytes::<Message>(&corrupt_payload).is_ok());
+    assert_eq!(decode_payload(&corrupt_payload, NEWEST), Err(FrameError::Malformed("content")));
 }
 
 proptest! {
@@ -243,7 +249,7 @@ proptest! {
         bit in 0u32..8,
     ) {
         let message = sample_index.get(&samples::all_message_kinds()).clone();
-        let mut frame = encode_frames(&[message, samples::write(b"next")]);
+        let mut frame = encode_frames(&[message, samples::write_message(b"next")]);
         let offset = position.index(frame.len());
         frame[offset] ^= 1 << bit;
         let (received, _) = decode_in_chunks(&frame, &[1000]);

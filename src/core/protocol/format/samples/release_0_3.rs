@@ -16,7 +16,7 @@ use crate::rpc::PeerRequest;
 
 /// Returns a catalog with a strict table and the module kinds that release 0.3 added.
 fn catalog() -> Catalog {
-    let module = |name: &str, kind| CatalogChange::SetReconciler {
+    let set_reconciler_change = |name: &str, kind| CatalogChange::SetReconciler {
         name: Arc::from(name),
         module: module_info(name, kind, LawCheckResult::Unchecked),
     };
@@ -25,7 +25,7 @@ fn catalog() -> Catalog {
         sort_field: Some("/day".into()),
         is_local: false,
     };
-    let table = CatalogChange::SetTable {
+    let set_table_change = CatalogChange::SetTable {
         name: Arc::from("sales"),
         definition: TableDefinition {
             consistency: Consistency::Strict,
@@ -36,9 +36,9 @@ fn catalog() -> Catalog {
         base: None,
     };
     let changes = [
-        module("account", ModuleKind::StrictType),
-        module("outline", ModuleKind::EditableType),
-        table,
+        set_reconciler_change("account", ModuleKind::StrictType),
+        set_reconciler_change("outline", ModuleKind::EditableType),
+        set_table_change,
     ];
     let mut catalog = Catalog::default();
     for (at_us, change) in (1_000_000..).zip(changes) {

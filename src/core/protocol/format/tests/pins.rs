@@ -37,11 +37,11 @@ fn from_hex(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-fn key() -> ItemKey {
+fn sample_key() -> ItemKey {
     ItemKey::new(TableId::from_name("carts", 1), b"alice\0", Some(b"\xff"))
 }
 
-fn rows() -> Vec<(&'static str, Row)> {
+fn golden_rows() -> Vec<(&'static str, Row)> {
     let mint_params = |node: &str, now_us| MintParams {
         node: NodeId::from_name(node),
         incarnation: 77,
@@ -68,12 +68,12 @@ fn rows() -> Vec<(&'static str, Row)> {
         &client_write(context, None, ""),
         &mint_params("a", 2_000),
     );
-    let (other, _) = plan_write(Row::default(), &plain_write, &mint_params("b", 3_000));
-    let mut siblings = deleted_row.clone();
-    siblings.set.sync(&other.set);
+    let (concurrent_row, _) = plan_write(Row::default(), &plain_write, &mint_params("b", 3_000));
+    let mut row_with_siblings = deleted_row.clone();
+    row_with_siblings.set.sync(&concurrent_row.set);
     let merged_value = Some(Bytes::from_static(b"made"));
-    let (merged, _) = plan_merge(
-        siblings.clone(),
+    let (merged_row, _) = plan_merge(
+        row_with_siblings.clone(),
         (merged_value, "a/b".into()),
         None,
         &mint_params("a", 4_000),
@@ -83,8 +83,8 @@ fn rows() -> Vec<(&'static str, Row)> {
         ("empty", Row::default()),
         ("written", single_value_row),
         ("deleted", deleted_row),
-        ("siblings", siblings),
-        ("folded", merged),
+        ("siblings", row_with_siblings),
+        ("folded", merged_row),
     ]
 }
 
@@ -97,8 +97,8 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     let mut lines = Vec::new();
     let mut messages: Vec<_> = (0..).zip(samples::all_message_kinds()).collect();
     if version >= 5 {
-        // Number the messages added in release 0.3 from 500, so that adding other samples does not
-        // renumber them.
+        // Number the sample messages of release 0.3 starting at 500, so that their ids stay stable
+        // when other samples are added.
         messages.extend((500..).zip(samples::release_0_3::messages()));
     }
     for (index, message) in &messages {
@@ -122,18 +122,18 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     if version > FIRST_VERSION {
         let digests = persisted_membership.catalog.entry_digests();
         lines.push(("parts".into(), format!("{digests:x?}")));
-        let keys = crate::format::encode(&samples::access_keys(), version)
+        let encoded_access_keys = crate::format::encode(&samples::access_keys(), version)
             .expect("this version supports access keys");
-        lines.push(("keys".into(), hex(&keys)));
+        lines.push(("keys".into(), hex(&encoded_access_keys)));
         let row = expiring_row();
         let mut bytes = Vec::new();
-        row::encode(&key(), &row, row.set.hash(), &mut bytes);
+        row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
         lines.push(("row expiring".into(), hex(&bytes)));
         return lines;
     }
-    let key = key();
+    let key = sample_key();
     lines.push(("key".into(), hex(key.as_bytes())));
-    for (name, row) in rows() {
+    for (name, row) in golden_rows() {
         let mut bytes = Vec::new();
         row::encode(&key, &row, row.set.hash(), &mut bytes);
         lines.push((format!("row {name}"), hex(&bytes)));
@@ -193,13 +193,13 @@ fn load_golden_file(version: u32) -> BTreeMap<String, String> {
 }
 
 /// Returns the format versions that have a golden file. The `next-release` feature adds none.
-fn versions() -> std::ops::RangeInclusive<u32> {
+fn golden_format_versions() -> std::ops::RangeInclusive<u32> {
     FIRST_VERSION..=if cfg!(feature = "next-release") { NEWEST - 1 } else { NEWEST }
 }
 
 #[test]
 fn encodings_match_golden_files() {
-    for version in versions() {
+    for version in golden_format_versions() {
         let golden_encodings = load_golden_file(version);
         let lines = encode_samples(version);
         for (name, encoded) in &lines {
@@ -218,7 +218,7 @@ fn encodings_match_golden_files() {
 
 #[test]
 fn golden_files_of_all_versions_decode() {
-    for version in versions() {
+    for version in golden_format_versions() {
         for (name, encoded) in load_golden_file(version) {
             let (kind, sample_name) = name.split_once(' ').unwrap_or((&name, ""));
             match kind {
@@ -250,15 +250,17 @@ fn golden_files_of_all_versions_decode() {
                     assert_eq!(decoded, samples::access_keys());
                 }
                 "row" => {
-                    let decoded =
-                        row::decode(&key(), &from_hex(&encoded)).expect("the sample decodes");
-                    let sample_rows = rows().into_iter().chain([("expiring", expiring_row())]);
+                    let decoded = row::decode(&sample_key(), &from_hex(&encoded))
+                        .expect("the sample decodes");
+                    let sample_rows =
+                        golden_rows().into_iter().chain([("expiring", expiring_row())]);
                     let expected = sample_rows.into_iter().find(|(name, _)| *name == sample_name);
                     assert_eq!(Some(decoded), expected.map(|(_, row)| row), "{name}");
                 }
                 "token" => {
-                    let decoded = token::decode(&key(), &encoded).expect("the token decodes");
-                    assert_eq!(token::encode_for_read(&key(), &decoded), encoded, "{name}");
+                    let decoded =
+                        token::decode(&sample_key(), &encoded).expect("the token decodes");
+                    assert_eq!(token::encode_for_read(&sample_key(), &decoded), encoded, "{name}");
                 }
                 "config-tables" => {
                     let decoded = record::read_config_tables(&from_hex(&encoded))

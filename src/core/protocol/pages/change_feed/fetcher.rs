@@ -22,8 +22,8 @@ use crate::message::MessageId;
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// Interval at which a primary is probed while its response is outstanding.
 const PROBE_INTERVAL_MS: u64 = 500;
-/// Timeout for a primary that still responds to probes; it may be busy or sending a large response.
-/// Clients wait 30 seconds, which leaves time to fail over.
+/// Timeout for a change log fetch from a primary that is slow but still responds to probes. Shorter
+/// than the 30-second client timeout, to leave time for failover.
 const FETCH_TIMEOUT_MS: u64 = 20_000;
 
 /// An in-flight change log read, and the consumers that share it.
@@ -34,7 +34,7 @@ struct PendingFetch {
     /// The waiting consumers. The first one started the fetch.
     consumer_ids: Vec<u64>,
     started_ms: u64,
-    due_ms: u64,
+    next_probe_ms: u64,
 }
 
 /// Coalesces and throttles change log reads.
@@ -44,7 +44,7 @@ pub(super) struct ChangeFetcher {
     /// The ids of in-flight fetches, indexed by the [`fingerprint`] of their request, so that
     /// identical requests can share a fetch.
     fetch_ids_by_fingerprint: BTreeMap<u64, u64>,
-    queue: VecDeque<u64>,
+    queued_consumer_ids: VecDeque<u64>,
     /// A decaying maximum of recent response sizes.
     expected_response_bytes: usize,
 }
@@ -73,8 +73,8 @@ impl PendingFetch {
 }
 
 impl ChangeFetcher {
-    /// Starts a fetch for a consumer, or joins an equivalent one. At the in-flight limit, queues
-    /// the consumer until [`Self::next_queued`] returns it.
+    /// Starts a change log fetch for a consumer, or adds the consumer to an identical fetch in
+    /// flight. If too many bytes are in flight, queues the consumer; see [`Self::next_queued`].
     pub fn fetch(
         &mut self,
         io: &mut Io<'_>,
@@ -93,11 +93,11 @@ impl ChangeFetcher {
         let in_flight_bytes =
             self.in_flight_fetches.len().saturating_mul(self.expected_response_bytes);
         if !self.in_flight_fetches.is_empty() && in_flight_bytes >= MAX_IN_FLIGHT_BYTES {
-            return self.queue.push_back(consumer_id);
+            return self.queued_consumer_ids.push_back(consumer_id);
         }
         let fetch_id = io.next_id();
-        let read = changes::ChangeLogRequest::Read(request.clone());
-        let message_id = io.send_request(node, ChangeLogCaller::Consumers(fetch_id), read);
+        let read_request = changes::ChangeLogRequest::Read(request.clone());
+        let message_id = io.send_request(node, ChangeLogCaller::Consumers(fetch_id), read_request);
         let started_ms = io.now.monotonic_ms;
         let fetch = PendingFetch {
             node,
@@ -105,7 +105,7 @@ impl ChangeFetcher {
             message_id,
             consumer_ids: vec![consumer_id],
             started_ms,
-            due_ms: started_ms + PROBE_INTERVAL_MS,
+            next_probe_ms: started_ms + PROBE_INTERVAL_MS,
         };
         self.in_flight_fetches.insert(fetch_id, fetch);
         self.fetch_ids_by_fingerprint.insert(fingerprint, fetch_id);
@@ -114,7 +114,11 @@ impl ChangeFetcher {
     /// Removes a finished or failed fetch and updates the response size estimate. Returns the
     /// fetch's consumer ids (initiator first) and subscription time, or `None` if `fetch_id` is
     /// unknown.
-    pub fn complete(&mut self, fetch_id: u64, bytes: usize) -> Option<(Vec<u64>, u64)> {
+    pub fn complete_fetch(
+        &mut self,
+        fetch_id: u64,
+        response_bytes: usize,
+    ) -> Option<(Vec<u64>, u64)> {
         let fetch = self.in_flight_fetches.remove(&fetch_id)?;
         let fingerprint = fingerprint(fetch.node, &fetch.request);
         if self.fetch_ids_by_fingerprint.get(&fingerprint) == Some(&fetch_id) {
@@ -122,7 +126,7 @@ impl ChangeFetcher {
         }
         // Raise the response size estimate immediately, but lower it by at most half per response,
         // since large items tend to cluster.
-        self.expected_response_bytes = bytes.max(self.expected_response_bytes / 2);
+        self.expected_response_bytes = response_bytes.max(self.expected_response_bytes / 2);
         Some((fetch.consumer_ids, fetch.request.subscribed_at_us))
     }
 
@@ -133,7 +137,7 @@ impl ChangeFetcher {
             self.in_flight_fetches.len().saturating_mul(self.expected_response_bytes);
         let has_capacity =
             self.in_flight_fetches.is_empty() || in_flight_bytes < MAX_IN_FLIGHT_BYTES;
-        if has_capacity { self.queue.pop_front() } else { None }
+        if has_capacity { self.queued_consumer_ids.pop_front() } else { None }
     }
 
     /// Probes slow primaries, and returns the id and target node of each fetch that has timed out.
@@ -141,13 +145,13 @@ impl ChangeFetcher {
         let now_ms = io.now.monotonic_ms;
         let mut overdue_fetches = Vec::new();
         for (fetch_id, fetch) in &mut self.in_flight_fetches {
-            if now_ms < fetch.due_ms {
+            if now_ms < fetch.next_probe_ms {
                 continue;
             }
             let node = fetch.node;
             let is_responsive = node == io.me || !io.cluster.is_unresponsive(node, now_ms);
             if is_responsive && now_ms < fetch.started_ms + FETCH_TIMEOUT_MS {
-                fetch.due_ms = now_ms + PROBE_INTERVAL_MS;
+                fetch.next_probe_ms = now_ms + PROBE_INTERVAL_MS;
                 // Trigger a probe, so that a hung node is detected quickly.
                 io.queue_event(InternalEvent::PeerTimedOut(node));
                 continue;
@@ -218,7 +222,7 @@ mod tests {
         fetcher.fetch(&mut test_node.io(), 4, me, request_after(6, 100));
         let fetch_ids = take_fetch_ids(&mut test_node);
         let consumer_ids: Vec<_> =
-            fetch_ids.iter().map(|fetch_id| fetcher.complete(*fetch_id, 9)).collect();
+            fetch_ids.iter().map(|fetch_id| fetcher.complete_fetch(*fetch_id, 9)).collect();
         assert_eq!(
             consumer_ids,
             [Some((vec![1, 2], 100)), Some((vec![3], 50)), Some((vec![4], 100))]
@@ -231,16 +235,16 @@ mod tests {
         let primary = NodeId(7);
         fetcher.fetch(&mut test_node.io(), 1, primary, request_after(5, 100));
         test_node.take_internal_events();
-        let mut probed_after = |ms| {
-            test_node.advance_time(ms);
-            let timed_out = fetcher.check_timeouts(&mut test_node.io());
+        let mut check_timeouts_after = |elapsed_ms| {
+            test_node.advance_time(elapsed_ms);
+            let timed_out_fetches = fetcher.check_timeouts(&mut test_node.io());
             let events = test_node.take_internal_events();
             let is_probe = |event: &InternalEvent| matches!(event, InternalEvent::PeerTimedOut(node) if *node == primary);
-            (events.iter().any(is_probe), timed_out.len())
+            (events.iter().any(is_probe), timed_out_fetches.len())
         };
-        assert_eq!(probed_after(PROBE_INTERVAL_MS - 1), (false, 0));
-        assert_eq!(probed_after(1), (true, 0));
-        assert_eq!(probed_after(FETCH_TIMEOUT_MS), (true, 1));
+        assert_eq!(check_timeouts_after(PROBE_INTERVAL_MS - 1), (false, 0));
+        assert_eq!(check_timeouts_after(1), (true, 0));
+        assert_eq!(check_timeouts_after(FETCH_TIMEOUT_MS), (true, 1));
     }
 
     #[test]
@@ -249,7 +253,7 @@ mod tests {
         let me = test_node.node_state.me;
         fetcher.fetch(&mut test_node.io(), 0, me, request_after(0, 0));
         let first_fetch_id = take_fetch_ids(&mut test_node)[0];
-        assert!(fetcher.complete(first_fetch_id, 38 << 20).is_some());
+        assert!(fetcher.complete_fetch(first_fetch_id, 38 << 20).is_some());
         for consumer_id in 1..=3 {
             fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
         }
@@ -257,7 +261,7 @@ mod tests {
         while let [fetch_id] = take_fetch_ids(&mut test_node)[..] {
             assert_eq!(fetcher.next_queued(), None, "a large fetch is in flight");
             let (consumer_ids, _) =
-                fetcher.complete(fetch_id, 38 << 20).expect("the fetch is pending");
+                fetcher.complete_fetch(fetch_id, 38 << 20).expect("the fetch is pending");
             served_consumers.extend(consumer_ids);
             while let Some(consumer_id) = fetcher.next_queued() {
                 fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
@@ -268,7 +272,7 @@ mod tests {
         for consumer_id in 4..30 {
             fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
             take_fetch_ids(&mut test_node).into_iter().for_each(|fetch_id| {
-                fetcher.complete(fetch_id, 100);
+                fetcher.complete_fetch(fetch_id, 100);
             });
         }
         for consumer_id in 30..40 {

@@ -12,7 +12,7 @@ fn key(name: &str) -> ItemKey {
     ItemKey::new(TableId(7), name.as_bytes(), None)
 }
 
-fn scan_response(names: &[&str], done: bool) -> ScanResponse {
+fn scan_response(names: &[&str], is_last_page: bool) -> ScanResponse {
     let set = samples::peer_delta(1, "theirs");
     let rows = names.iter().map(|name| ScanRow {
         key: key(name),
@@ -20,13 +20,13 @@ fn scan_response(names: &[&str], done: bool) -> ScanResponse {
         set: Some(set.clone()),
         visible_until_us: None,
     });
-    ScanResponse { rows: rows.collect(), done }
+    ScanResponse { rows: rows.collect(), done: is_last_page }
 }
 
 /// Creates a scan of a partition whose primaries are the first three of five nodes.
-fn new_scan(r: usize, strict_quorum: bool, down_nodes: &[u64]) -> QuorumRangeRead {
+fn new_scan(read_quorum: usize, strict_quorum: bool, down_nodes: &[u64]) -> QuorumRangeRead {
     let preference_list: Vec<NodeId> = (1..=5).map(NodeId).collect();
-    QuorumRangeRead::new(&preference_list, 3, r, strict_quorum, LOCAL_NODE, |node| {
+    QuorumRangeRead::new(&preference_list, 3, read_quorum, strict_quorum, LOCAL_NODE, |node| {
         !down_nodes.contains(&node.0)
     })
 }
@@ -39,16 +39,16 @@ fn next_targets(scan: &mut QuorumRangeRead) -> Vec<NodeId> {
     scan.next_requests().into_iter().map(|(node, _)| node).collect()
 }
 
-fn respond(scan: &mut QuorumRangeRead, node: u64, names: &[&str], done: bool) {
-    scan.on_rows(NodeId(node), &KeyRange::default(), false, scan_response(names, done));
+fn respond(scan: &mut QuorumRangeRead, node: u64, names: &[&str], is_last_page: bool) {
+    scan.on_rows(NodeId(node), &KeyRange::default(), false, scan_response(names, is_last_page));
 }
 
 /// Returns the keys of the merged items and the last key that the scan covered.
 fn merged_keys(scan: QuorumRangeRead) -> (Vec<String>, Option<String>) {
-    let name = |key: &ItemKey| String::from_utf8(key.parts().1).expect("text");
-    let merged = scan.join(false);
-    let names = merged.rows.iter().map(|row| name(&row.key)).collect();
-    (names, merged.last_key.as_ref().map(name))
+    let key_to_string = |key: &ItemKey| String::from_utf8(key.parts().1).expect("text");
+    let merged_page = scan.join(false);
+    let names = merged_page.rows.iter().map(|row| key_to_string(&row.key)).collect();
+    (names, merged_page.last_key.as_ref().map(key_to_string))
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn result_is_truncated_at_smallest_last_key() {
 
 #[test]
 fn matching_hashes_avoid_second_full_read() {
-    for (names, done, expect_mismatch) in [
+    for (names, is_last_page, expect_mismatch) in [
         (&["a", "b"][..], true, false),
         (&["a", "b"], false, false),
         (&["a"], false, false),
@@ -83,7 +83,7 @@ fn matching_hashes_avoid_second_full_read() {
         let mut scan = new_scan(2, false, &[]);
         assert_eq!(scan.next_requests(), [(LOCAL_NODE, false), (NodeId(2), true)]);
         respond(&mut scan, 1, &["a", "b"], true);
-        respond(&mut scan, 2, names, done);
+        respond(&mut scan, 2, names, is_last_page);
         assert_eq!(scan.refetch_mismatches(), expect_mismatch, "{names:?}");
     }
 }
@@ -199,10 +199,10 @@ fn slow_primary_triggers_hedged_request() {
 #[test]
 fn response_without_forward_progress_is_rejected() {
     let range = KeyRange::after(Some(&key("b")));
-    for (names, done) in [(vec!["a"], true), (vec!["d", "c"], true), (vec![], false)] {
+    for (names, is_last_page) in [(vec!["a"], true), (vec!["d", "c"], true), (vec![], false)] {
         let mut scan = new_scan(1, true, &[2, 3]);
         scan.next_requests();
-        scan.on_rows(LOCAL_NODE, &range, false, scan_response(&names, done));
+        scan.on_rows(LOCAL_NODE, &range, false, scan_response(&names, is_last_page));
         assert_eq!(next_targets(&mut scan), nodes(&[2]), "{names:?}");
     }
 }

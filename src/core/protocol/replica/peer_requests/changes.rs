@@ -81,34 +81,31 @@ fn send_response(io: &mut Io<'_>, sender: RequestSender, response: Result<Change
 pub(super) fn compare_roots(
     io: &mut Io<'_>,
     trees: &MerkleTrees,
-    width: u32,
+    tree_width: u32,
     roots: &[MerkleRoot],
     peer_positions: Option<PartitionLogPositions>,
 ) -> AntiEntropyResponse {
-    let results = roots.iter().map(|root| compare_root(trees, width, root));
-    let results: Vec<RootComparison> = results.collect();
-    io.record_root_comparison(&results);
+    let comparisons = roots.iter().map(|root| compare_root(trees, tree_width, root));
+    let comparisons: Vec<RootComparison> = comparisons.collect();
+    io.record_root_comparison(&comparisons);
     let local_positions = trees.log_positions(roots.iter().map(|root| root.partition));
     let Some((local_positions, peer_positions)) = local_positions.zip(peer_positions) else {
-        return AntiEntropyResponse::RootComparisons(results);
+        return AntiEntropyResponse::RootComparisons(comparisons);
     };
     let tree_ids = roots.iter().map(|root| (root.partition, root.class));
     io.queue_event(InternalEvent::RecordSyncPoints(
         peer_positions.log_id,
-        sync_points(tree_ids, &results, &local_positions, &peer_positions),
+        sync_points(tree_ids, &comparisons, &local_positions, &peer_positions),
     ));
-    AntiEntropyResponse::RootsWithLogPositions {
-        comparisons: results,
-        log_positions: local_positions,
-    }
+    AntiEntropyResponse::RootsWithLogPositions { comparisons, log_positions: local_positions }
 }
 
 /// Compares one Merkle root of a peer with the local root.
-fn compare_root(trees: &MerkleTrees, width: u32, peer_root: &MerkleRoot) -> RootComparison {
+fn compare_root(trees: &MerkleTrees, tree_width: u32, peer_root: &MerkleRoot) -> RootComparison {
     match trees.root(peer_root.partition, peer_root.class) {
-        Some(_) if trees.width() != width => RootComparison::Unknown,
+        Some(_) if trees.width() != tree_width => RootComparison::Unknown,
         None => RootComparison::Unknown,
         Some((hash, _)) if hash == peer_root.hash => RootComparison::Same,
-        Some((_, items)) => RootComparison::Differs { items },
+        Some((_, item_count)) => RootComparison::Differs { items: item_count },
     }
 }

@@ -42,31 +42,31 @@ impl PeerRequestHandler {
             return send_scan_response(io, sender, Err(rejection));
         }
         self.pending_scans += 1;
-        let background = scan_request.background;
+        let is_background = scan_request.background;
         let scan = StoreScan {
             range: scan_request.range,
             buckets: scan_request.buckets,
             reverse: scan_request.reverse,
             max_rows: MAX_SCAN_ROWS,
             max_live_rows: scan_request.limit as usize,
-            max_bytes: if background {
+            max_bytes: if is_background {
                 io.budget.batch_bytes().min(MAX_SCAN_BYTES)
             } else {
                 MAX_SCAN_BYTES
             },
             stop_at_corruption: true,
             hashes_only: scan_request.hashes_only,
-            high_priority: !background,
+            high_priority: !is_background,
         };
         let request = StoreRequest::Scan { partition, scan };
-        let background_task = match (background, scan_request.hashes_only) {
+        let background_task = match (is_background, scan_request.hashes_only) {
             (true, false) => Some(BackgroundTask::BackgroundScan),
             (true, true) => Some(BackgroundTask::PeerRead),
             (false, _) => None,
         };
         let operation = PendingOperation::Scan { partition, background_task };
-        if background {
-            self.defer(io, sender, operation, request)
+        if is_background {
+            self.defer_request(io, sender, operation, request)
         } else {
             self.submit_to_store(io, sender, operation, request)
         }

@@ -14,13 +14,13 @@ fn deferred_requests_count_toward_pending_limit() {
     node.simulate_client_load();
     let trees = MerkleTrees::default();
     for id in 0..2 * MAX_PENDING_REQUESTS as u64 {
-        let pull = AntiEntropyRequest::PullRows {
+        let pull_request = AntiEntropyRequest::PullRows {
             partition: Partition(1),
             class: UNKNOWN_REPLICATION_FACTOR,
             after: None,
         };
         let from = (NodeId::from_name("b"), MessageId(id));
-        handler.on_request(&mut node.io(), &trees, from, pull, NO_PENDING_WORK);
+        handler.on_request(&mut node.io(), &trees, from, pull_request, NO_PENDING_WORK);
     }
     assert_eq!(handler.len(), MAX_PENDING_REQUESTS);
     assert!(!handler.deferred_requests.is_empty());
@@ -31,12 +31,18 @@ fn pushed_rows_are_stored_before_response() {
     let (mut node, mut handler) = (TestNode::new(), PeerRequestHandler::default());
     let me = node.node_state.me;
     let key = |key: &str| ItemKey::new(TableId(1), key.as_bytes(), None);
-    let push = AntiEntropyRequest::PushRows {
+    let push_request = AntiEntropyRequest::PushRows {
         partition: Partition(1),
         rows: vec![(key("a"), SiblingSet::new()), (key("b"), SiblingSet::new())],
     };
     let from = (me, MessageId(1));
-    handler.on_request(&mut node.io(), &MerkleTrees::default(), from, push, NO_PENDING_WORK);
+    handler.on_request(
+        &mut node.io(),
+        &MerkleTrees::default(),
+        from,
+        push_request,
+        NO_PENDING_WORK,
+    );
     let events = node.take_internal_events();
     let [InternalEvent::IngestRows(RowSource::PeerRequest(request_id), _, _)] = &events[..] else {
         panic!("{events:?}");

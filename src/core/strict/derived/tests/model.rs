@@ -24,19 +24,21 @@ type IndexUpdate = (u64, usize, u8, bool);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct State {
-    /// The value of each item, which is also the group that holds its index entry.
+    /// Each item's indexed value (0 or 1), or `None` if the item is absent. The value is also the
+    /// number of the Raft group that stores the item's index entry.
     items: [Option<usize>; 2],
     write_count: u64,
     fault_count: u8,
     outbox: BTreeSet<IndexUpdate>,
-    /// The leader's delivery pass, and the sequence number of the last record that it has read.
-    pass: Option<(DeliveryPass, u64)>,
-    in_flight: Option<IndexUpdate>,
-    /// Every update ever sent. Each may be delivered at any time, any number of times.
-    network: BTreeSet<IndexUpdate>,
+    /// The leader's current pass over the outbox of index updates, and the sequence number of the
+    /// last record read.
+    delivery_pass: Option<(DeliveryPass, u64)>,
+    in_flight_update: Option<IndexUpdate>,
+    /// Every index update ever sent. Each may be delivered at any time, any number of times.
+    sent_updates: BTreeSet<IndexUpdate>,
     /// For each destination group, the sequence number of the last applied update and the items in
     /// its index.
-    groups: [(u64, BTreeSet<u8>); 2],
+    index_groups: [(u64, BTreeSet<u8>); 2],
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -61,26 +63,29 @@ fn outbox_record((sequence, _, item, is_insert): IndexUpdate) -> OutboxRecord {
 impl State {
     fn write(&mut self, item: u8, value: Option<usize>) {
         self.write_count += 1;
-        let old = std::mem::replace(&mut self.items[usize::from(item)], value);
+        let old_value = std::mem::replace(&mut self.items[usize::from(item)], value);
         let sequence = 2 * self.write_count;
-        self.outbox.extend(old.map(|to| (sequence, to, item, false)));
-        self.outbox.extend(value.map(|to| (sequence + 1, to, item, true)));
+        self.outbox.extend(old_value.map(|index_group| (sequence, index_group, item, false)));
+        self.outbox.extend(value.map(|index_group| (sequence + 1, index_group, item, true)));
     }
 
     fn read_outbox_page(&mut self) {
-        let (mut pass, after) = self.pass.take().unwrap_or_default();
-        let Some(next) = self.outbox.iter().find(|update| update.0 > after).copied() else {
+        let (mut pass, last_read_sequence) = self.delivery_pass.take().unwrap_or_default();
+        let Some(next_update) =
+            self.outbox.iter().find(|update| update.0 > last_read_sequence).copied()
+        else {
             return;
         };
-        let batches: BTreeMap<_, _> = pass.send([(Partition(next.1 as u32), outbox_record(next))]);
-        self.in_flight = (!batches.is_empty()).then_some(next);
-        self.network.extend(self.in_flight);
-        self.pass = Some((pass, next.0));
+        let batches: BTreeMap<_, _> = pass
+            .batch_by_destination([(Partition(next_update.1 as u32), outbox_record(next_update))]);
+        self.in_flight_update = (!batches.is_empty()).then_some(next_update);
+        self.sent_updates.extend(self.in_flight_update);
+        self.delivery_pass = Some((pass, next_update.0));
     }
 
     fn deliver(&mut self, update: IndexUpdate) {
-        let (sequence, to, item, is_insert) = update;
-        let (watermark, entries) = &mut self.groups[to];
+        let (sequence, index_group, item, is_insert) = update;
+        let (watermark, entries) = &mut self.index_groups[index_group];
         if !unapplied_records(Version(*watermark), &[outbox_record(update)]).is_empty() {
             *watermark = sequence;
             if is_insert {
@@ -92,12 +97,14 @@ impl State {
     }
 
     fn finish_delivery(&mut self, is_acknowledged: bool) {
-        let (Some(update), Some((pass, _))) = (self.in_flight.take(), &mut self.pass) else {
+        let (Some(update), Some((pass, _))) =
+            (self.in_flight_update.take(), &mut self.delivery_pass)
+        else {
             return;
         };
         pass.on_response(Partition(update.1 as u32), is_acknowledged);
-        let acknowledged = pass.finish_page().unwrap_or_default();
-        self.outbox.retain(|update| !acknowledged.contains(&Version(update.0)));
+        let acked_sequences = pass.finish_page().unwrap_or_default();
+        self.outbox.retain(|update| !acked_sequences.contains(&Version(update.0)));
         if is_acknowledged {
             self.deliver(update);
         }
@@ -106,7 +113,7 @@ impl State {
     fn is_index_consistent(&self) -> bool {
         (0..2).all(|group| {
             let items = (0..2).filter(|item| self.items[usize::from(*item)] == Some(group));
-            items.eq(self.groups[group].1.iter().copied())
+            items.eq(self.index_groups[group].1.iter().copied())
         })
     }
 }
@@ -127,29 +134,32 @@ impl Model for OutboxModel {
             let new_values = values.filter(|value| *value != state.items[usize::from(item)]);
             actions.extend(new_values.map(|value| Action::Write(item, value)));
         }
-        actions.extend(state.network.iter().copied().map(Action::Deliver));
-        actions.push(state.in_flight.map_or(Action::ReadPage, |_| Action::Acknowledge));
-        if state.fault_count < MAX_FAULTS && state.in_flight.is_some() {
+        actions.extend(state.sent_updates.iter().copied().map(Action::Deliver));
+        actions.push(state.in_flight_update.map_or(Action::ReadPage, |_| Action::Acknowledge));
+        if state.fault_count < MAX_FAULTS && state.in_flight_update.is_some() {
             actions.extend([Action::Timeout, Action::ChangeLeader]);
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        let mut next = state.clone();
-        next.fault_count += u8::from(matches!(action, Action::Timeout | Action::ChangeLeader));
+        let mut next_state = state.clone();
+        next_state.fault_count +=
+            u8::from(matches!(action, Action::Timeout | Action::ChangeLeader));
         let mut apply_action = || match action {
-            Action::Write(item, value) => next.write(item, value),
-            Action::ReadPage => next.read_outbox_page(),
-            Action::Deliver(update) => next.deliver(update),
-            Action::Acknowledge => next.finish_delivery(true),
-            Action::Timeout => next.finish_delivery(false),
-            Action::ChangeLeader => (next.pass, next.in_flight) = (None, None),
+            Action::Write(item, value) => next_state.write(item, value),
+            Action::ReadPage => next_state.read_outbox_page(),
+            Action::Deliver(update) => next_state.deliver(update),
+            Action::Acknowledge => next_state.finish_delivery(true),
+            Action::Timeout => next_state.finish_delivery(false),
+            Action::ChangeLeader => {
+                (next_state.delivery_pass, next_state.in_flight_update) = (None, None)
+            }
         };
         match self.0 {
             Some(bug) => planted_bugs::with_bug(bug, apply_action),
             None => apply_action(),
         }
-        Some(next)
+        Some(next_state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {

@@ -42,8 +42,8 @@ fn index(key_prefix: u8) -> SecondaryIndex {
 
 #[test]
 fn encoded_values_sort_by_type_then_value() {
-    let huge = format!("1{}1", "0".repeat(400));
-    let sorted = [
+    let huge_number = format!("1{}1", "0".repeat(400));
+    let sorted_literals = [
         "false",
         "true",
         "-1e400",
@@ -59,7 +59,7 @@ fn encoded_values_sort_by_type_then_value() {
         "9007199254740992",
         "9007199254740993",
         "1e401",
-        &huge,
+        &huge_number,
         r#""""#,
         r#""1""#,
         r#""a""#,
@@ -67,19 +67,19 @@ fn encoded_values_sort_by_type_then_value() {
         r#""ab""#,
         r#""é""#,
     ];
-    assert!(sorted.map(field).is_sorted_by(|one, next| one < next));
-    for (one, same) in
+    assert!(sorted_literals.map(field).is_sorted_by(|literal, next| literal < next));
+    for (literal, equal_literal) in
         [("1", "10e-1"), ("0", "-0.0"), ("1.5E2", " 150 "), (r#""é""#, r#""\u00e9""#)]
     {
-        assert_eq!(field(one), field(same));
+        assert_eq!(field(literal), field(equal_literal));
     }
 }
 
 #[test]
 fn json_pointer_selects_members_and_elements() {
-    let long = "x".repeat(MAX_FIELD_BYTES);
+    let max_length_value = "x".repeat(MAX_FIELD_BYTES);
     let text = format!(
-        r#" {{"a/b": {{"~": [1, true]}}, "n": null, "0": 5, "k": "{long}", "l": "{long}x"}}"#
+        r#" {{"a/b": {{"~": [1, true]}}, "n": null, "0": 5, "k": "{max_length_value}", "l": "{max_length_value}x"}}"#
     );
     let extract = |pointer| IndexedValue::extract(&text, pointer);
     assert_eq!(extract("/a~1b/~0/1"), Ok(field("true")));
@@ -121,7 +121,8 @@ proptest! {
         let _result = IndexedValue::extract(&text, &pointer);
     }
 
-    /// Includes item keys of maximum length that differ only in their last bytes.
+    /// Index pagination returns each item once, even for item keys of maximum length that differ
+    /// only in their last bytes.
     #[test]
     fn pagination_returns_each_item_once_despite_equal_values(
         items in prop::collection::vec((0..2_i32, 0..4_i32), 0..120),
@@ -145,7 +146,7 @@ proptest! {
             }
             rows.insert(entry, item);
         }
-        let (mut range, mut actual) = (Some(index.range(TABLE, &lookup)), Vec::new());
+        let (mut range, mut actual) = (Some(index.query_range(TABLE, &lookup)), Vec::new());
         while let Some(remaining) = range {
             let scan = RangeScan {
                 range: remaining.clone(),

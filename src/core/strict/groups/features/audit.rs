@@ -29,16 +29,17 @@ use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreRequest};
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
 /// should be negligible next to client traffic.
 const AUDIT_INTERVAL_MS: u64 = 10_000;
-/// The time that replicas get to apply the log entry at which rows are compared, and again to send
-/// their rows, in milliseconds. Covers a heartbeat and a store commit, with a margin.
+/// How long the replica consistency check waits at each step, in milliseconds: first for the
+/// replicas to apply the chosen log entry, then for their rows. Long enough for a heartbeat and a
+/// store commit.
 const AUDIT_STEP_DELAY_MS: u64 = 400;
 /// The audit runs only if the node has committed a write within this many milliseconds.
 const RECENT_WRITE_WINDOW_MS: u64 = 200;
-/// The size limit of the concurrently written item keys that are tracked while one page of rows is
-/// compared. Above the limit, the page is left for a later pass.
+/// Limit on the total size of the item keys written while a page of rows is being compared across
+/// replicas. If more keys are written, the page is skipped until a later pass.
 const MAX_CHANGED_KEY_BYTES: usize = 1 << 20;
 
-/// A follower's node and the key of a row on which it differs from the leader.
+/// A row that differs between the leader and a follower: the follower's node id and the item key.
 type RowMismatch = (NodeId, ItemKey);
 
 /// The progress of a node's replica consistency check.
@@ -75,14 +76,14 @@ pub(crate) struct PageComparison {
     log_index: Index,
     /// The keys changed after `log_index`, which are excluded from the comparison.
     changed_keys: BTreeSet<ItemKey>,
-    changed_bytes: usize,
+    changed_key_bytes: usize,
     /// The id of the page requests, or `None` until they are sent.
     rpc_id: Option<u64>,
     pages: BTreeMap<NodeId, SnapshotPage>,
 }
 
-/// Returns the key after which the replica has more items, or `None` if this page has the last
-/// ones.
+/// Returns the item key after which the replica's next page starts, or `None` if this page holds
+/// the replica's last items.
 fn resume_key(page: &SnapshotPage) -> Option<&ItemKey> {
     match &page.next {
         Some(SnapshotCursor::Items { after }) => after.as_ref(),
@@ -93,19 +94,19 @@ fn resume_key(page: &SnapshotPage) -> Option<&ItemKey> {
 impl PageComparison {
     /// Records the keys that a newly committed entry changes.
     pub fn on_committed(&mut self, entry: &Entry) {
-        if self.changed_bytes > MAX_CHANGED_KEY_BYTES
+        if self.changed_key_bytes > MAX_CHANGED_KEY_BYTES
             || is_planted(PlantedBug::AuditIgnoresConcurrentWrites)
         {
             return;
         }
-        let dropped = match &entry.command {
-            Command::DropTable(dropped) => &dropped.keys[..],
+        let dropped_items = match &entry.command {
+            Command::DropTable(dropped_items) => &dropped_items.keys[..],
             _ => &[],
         };
         let written_keys = entry.command.writes().iter().map(|write| &write.key);
-        for key in written_keys.chain(dropped) {
+        for key in written_keys.chain(dropped_items) {
             if self.changed_keys.insert(key.clone()) {
-                self.changed_bytes += key.as_bytes().len();
+                self.changed_key_bytes += key.as_bytes().len();
             }
         }
     }
@@ -113,26 +114,26 @@ impl PageComparison {
     /// Returns the rows that differ from the local page, and the key after which the next page
     /// starts. Returns `None` if the local page is missing or too many keys have changed.
     fn find_mismatches(&self, me: NodeId) -> Option<(BTreeSet<RowMismatch>, Option<ItemKey>)> {
-        let is_complete = self.changed_bytes <= MAX_CHANGED_KEY_BYTES;
-        let local_page = self.pages.get(&me).filter(|_| is_complete)?;
+        let are_all_changes_tracked = self.changed_key_bytes <= MAX_CHANGED_KEY_BYTES;
+        let local_page = self.pages.get(&me).filter(|_| are_all_changes_tracked)?;
         let page_end_key = self.pages.values().filter_map(resume_key).min();
         let is_comparable = |key: &ItemKey| {
             page_end_key.is_none_or(|page_end_key| key <= page_end_key)
                 && !self.changed_keys.contains(key)
         };
-        let mut differences = BTreeSet::new();
+        let mut mismatches = BTreeSet::new();
         for (node, page) in &self.pages {
-            for (one, other) in [(local_page, page), (page, local_page)] {
-                let mismatched_items = one.items.iter().filter(|(key, item)| {
+            for (left_page, right_page) in [(local_page, page), (page, local_page)] {
+                let mismatched_items = left_page.items.iter().filter(|(key, item)| {
                     let position =
-                        other.items.binary_search_by(|(other_key, _)| other_key.cmp(key));
+                        right_page.items.binary_search_by(|(other_key, _)| other_key.cmp(key));
                     is_comparable(key)
-                        && !position.is_ok_and(|position| other.items[position].1 == *item)
+                        && !position.is_ok_and(|position| right_page.items[position].1 == *item)
                 });
-                differences.extend(mismatched_items.map(|(key, _)| (*node, key.clone())));
+                mismatches.extend(mismatched_items.map(|(key, _)| (*node, key.clone())));
             }
         }
-        Some((differences, page_end_key.cloned()))
+        Some((mismatches, page_end_key.cloned()))
     }
 
     /// Requests the page after this key from every live full replica, including the local one.
@@ -140,9 +141,10 @@ impl PageComparison {
         &mut self,
         core: &GroupCore,
         ctx: &mut GroupContext,
-        after: Option<ItemKey>,
+        start_after_key: Option<ItemKey>,
     ) {
-        let (group, rpc_id, from) = (core.id, (ctx.rng)(), SnapshotCursor::Items { after });
+        let (group, rpc_id, from) =
+            (core.id, (ctx.rng)(), SnapshotCursor::Items { after: start_after_key });
         self.rpc_id = Some(rpc_id);
         let members = core.raft.members();
         for member in &members.voters {
@@ -156,9 +158,9 @@ impl PageComparison {
                 ctx.send_snapshot_message(member.node, group, request);
             }
         }
-        let read =
+        let read_request =
             StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes: SNAPSHOT_PAGE_BYTES };
-        ctx.submit_to_store(read, Job::Audit(group, rpc_id));
+        ctx.submit_to_store(read_request, Job::Audit(group, rpc_id));
     }
 }
 
@@ -178,27 +180,29 @@ impl ReplicaAudit {
         if now_ms < self.due_ms {
             return;
         }
-        let has_recent_write =
-            (ctx.last_write_ms).is_some_and(|at_ms| now_ms < at_ms + RECENT_WRITE_WINDOW_MS);
-        let (partition, after) = self.cursor.clone();
+        let has_recent_write = (ctx.last_write_ms)
+            .is_some_and(|last_write_ms| now_ms < last_write_ms + RECENT_WRITE_WINDOW_MS);
+        let (partition, start_after_key) = self.cursor.clone();
         let group = groups.get_mut(&partition);
-        let Some(RaftGroup { core, audit_comparison: slot @ Some(_), .. }) = group else {
+        let Some(RaftGroup { core, audit_comparison: comparison_slot @ Some(_), .. }) = group
+        else {
             if has_recent_write {
                 self.begin_comparison(ctx, groups);
             }
             return;
         };
-        let is_requested = slot.as_ref().is_some_and(|comparison| comparison.rpc_id.is_some());
-        if !is_requested
+        let were_pages_requested =
+            comparison_slot.as_ref().is_some_and(|comparison| comparison.rpc_id.is_some());
+        if !were_pages_requested
             && has_recent_write
             && core.is_leader
-            && let Some(comparison) = slot
+            && let Some(comparison) = comparison_slot
         {
             self.due_ms = now_ms + AUDIT_STEP_DELAY_MS;
-            return comparison.request_audit_pages(core, ctx, after);
+            return comparison.request_audit_pages(core, ctx, start_after_key);
         }
         self.due_ms = now_ms + self.interval_ms;
-        if let Some(comparison) = slot.take().filter(|_| is_requested) {
+        if let Some(comparison) = comparison_slot.take().filter(|_| were_pages_requested) {
             self.end_comparison(ctx, &comparison);
         }
     }
@@ -228,29 +232,29 @@ impl ReplicaAudit {
         group.audit_comparison = Some(Box::new(PageComparison {
             log_index: group.core.commit_index,
             changed_keys: BTreeSet::new(),
-            changed_bytes: 0,
+            changed_key_bytes: 0,
             rpc_id: None,
             pages: BTreeMap::new(),
         }));
     }
 
-    /// Reports rows that differed twice in a row. After a first mismatch, compares the same page
-    /// again.
+    /// Finishes comparing a page across replicas. Reports the rows that differed in two consecutive
+    /// comparisons, and schedules a second comparison after a first mismatch.
     fn end_comparison(&mut self, ctx: &mut GroupContext, comparison: &PageComparison) {
         let partition = self.cursor.0;
-        let (differences, page_end_key) =
+        let (mismatches, page_end_key) =
             comparison.find_mismatches(ctx.me.node).unwrap_or_default();
         let unconfirmed_mismatches = std::mem::take(&mut self.unconfirmed_mismatches);
-        if unconfirmed_mismatches.is_empty() && !differences.is_empty() {
+        if unconfirmed_mismatches.is_empty() && !mismatches.is_empty() {
             // Compare the page again before reporting: a single mismatch may be transient, for
             // example while a member deletes its rows or repairs a row from a later write.
-            self.unconfirmed_mismatches = differences;
+            self.unconfirmed_mismatches = mismatches;
             return;
         }
         let confirmed_mismatches: Vec<&RowMismatch> =
-            differences.intersection(&unconfirmed_mismatches).collect();
+            mismatches.intersection(&unconfirmed_mismatches).collect();
         self.mismatch_count += confirmed_mismatches.len() as u64;
-        for node_mismatches in confirmed_mismatches.chunk_by(|one, other| one.0 == other.0) {
+        for node_mismatches in confirmed_mismatches.chunk_by(|left, right| left.0 == right.0) {
             let (node, key) = node_mismatches[0];
             ctx.log_fault(format!(
                 "replicas of strict items differ: in partition {}, node {node} has {} rows that \
@@ -267,7 +271,8 @@ impl ReplicaAudit {
     }
 }
 
-/// Consumes a page that was requested for the audit. Returns any other page to the caller.
+/// Adds a replica's page of rows to the running consistency check. Returns the page unused if the
+/// check did not request it.
 pub(crate) fn accept_page(
     comparison: Option<&mut PageComparison>,
     core: &GroupCore,

@@ -23,54 +23,59 @@ use crate::storage::StrictStoreRequest;
 use crate::transactions::intent::is_intent;
 
 /// Handles a change feed request.
-pub(crate) fn read_changes(core: &mut GroupCore, ctx: &mut GroupContext, pending: PendingRequest) {
-    let RequestKind::ReadChanges(query) = &pending.request.kind else {
+pub(crate) fn read_changes(
+    core: &mut GroupCore,
+    ctx: &mut GroupContext,
+    pending_request: PendingRequest,
+) {
+    let RequestKind::ReadChanges(query) = &pending_request.request.kind else {
         return;
     };
-    let table = pending.request.key.table();
+    let table = pending_request.request.key.table();
     if !core.state.tracked_tables.contains_key(&table) {
-        return start_tracking_changes(core, ctx, pending, table);
+        return start_tracking_changes(core, ctx, pending_request, table);
     }
     let current_version = core.overlay.version(core.commit_index);
-    let after = match query.start {
+    let after_version = match query.start {
         ChangeQueryStart::Oldest => None,
         ChangeQueryStart::After(cursor) if cursor < current_version => Some(cursor),
         ChangeQueryStart::After(cursor) => {
-            return ctx.respond(pending.sender, empty_response(cursor));
+            return ctx.respond(pending_request.sender, empty_response(cursor));
         }
         ChangeQueryStart::Now => {
-            return ctx.respond(pending.sender, empty_response(current_version));
+            return ctx.respond(pending_request.sender, empty_response(current_version));
         }
     };
-    let read = StrictStoreRequest::ReadChanges {
+    let read_request = StrictStoreRequest::ReadChanges {
         group: core.id,
         table,
-        after,
+        after: after_version,
         limit: query.limit,
         max_bytes: query.max_bytes,
     };
-    let epoch = core.epoch;
-    core.submit_read(ctx, read, Job::ReadChanges { epoch, pending });
+    let leadership_epoch = core.leadership_epoch;
+    core.submit_read(ctx, read_request, Job::ReadChanges { leadership_epoch, pending_request });
 }
 
-/// Proposes to track a table's changes, and responds with a cursor at that entry.
+/// Proposes a log entry that enables the table's change feed, and responds with a cursor that
+/// starts at that entry.
 fn start_tracking_changes(
     core: &mut GroupCore,
     ctx: &mut GroupContext,
-    pending: PendingRequest,
+    pending_request: PendingRequest,
     table: TableId,
 ) {
-    if let RequestKind::ReadChanges(query) = &pending.request.kind
+    if let RequestKind::ReadChanges(query) = &pending_request.request.kind
         && let ChangeQueryStart::After(_) = query.start
     {
-        return reject(ctx, &pending, Rejection::CursorExpired);
+        return reject(ctx, &pending_request, Rejection::CursorExpired);
     }
     let command = Command::TrackChanges(table);
     let Some(index) = core.propose(ctx.now_ms(), command) else {
-        return core.park(ctx, pending);
+        return core.park_request(ctx, pending_request);
     };
     let pending_response = PendingResponse {
-        sender: pending.sender,
+        sender: pending_request.sender,
         response: empty_response(core.overlay.version(index)),
         is_logged: false,
     };
@@ -86,7 +91,8 @@ pub(crate) fn merge_overlay_changes(
     stored_batch: ChangeBatch,
 ) -> ChangeBatch {
     let mut batch = stored_batch;
-    // An item that has changed again is reported only at its latest change.
+    // Skip a stored change if the item has changed again since, so that only the latest change is
+    // reported.
     let is_latest = |change: &ChangedItem| {
         let latest_version = core.overlay.last_change_version(&change.key, core.commit_index);
         latest_version.is_none_or(|latest_version| latest_version <= change.version)
@@ -100,7 +106,7 @@ pub(crate) fn merge_overlay_changes(
     if !batch.is_caught_up {
         return batch;
     }
-    let mut bytes: usize = batch.changes.iter().map(ChangedItem::size_bytes).sum();
+    let mut batch_bytes: usize = batch.changes.iter().map(ChangedItem::size_bytes).sum();
     for (version, write) in core.overlay.writes_after(batch.cursor) {
         let latest_version = core.overlay.last_change_version(&write.key, core.commit_index);
         let new_state = core.overlay.item(&write.key, core.commit_index);
@@ -112,7 +118,7 @@ pub(crate) fn merge_overlay_changes(
             continue;
         }
         let is_full =
-            batch.changes.len() >= query.limit as usize || bytes >= query.max_bytes as usize;
+            batch.changes.len() >= query.limit as usize || batch_bytes >= query.max_bytes as usize;
         if is_full && !batch.changes.is_empty() {
             batch.is_caught_up = false;
             return batch;
@@ -127,7 +133,7 @@ pub(crate) fn merge_overlay_changes(
                 (None, _) => ItemAfterChange::Deleted,
             },
         };
-        bytes += change.size_bytes();
+        batch_bytes += change.size_bytes();
         batch.cursor = change.version;
         batch.changes.push(change);
     }

@@ -14,7 +14,7 @@ use crate::transactions::{TransactionAttempt, TransactionRecord};
 /// The running transaction coordinators of a node, by id.
 #[derive(Debug, Default)]
 pub(crate) struct Coordinators {
-    running: BTreeMap<u64, RunningCoordinator>,
+    running_coordinators: BTreeMap<u64, RunningCoordinator>,
     last_id: u64,
     /// The ids of the coordinators that are recovering abandoned transactions, by transaction.
     recovery_ids: BTreeMap<StrictRequestId, u64>,
@@ -24,21 +24,21 @@ pub(crate) struct Coordinators {
 struct RunningCoordinator {
     coordinator: Coordinator,
     /// The id of the client's request, or `None` for a recovery coordinator.
-    client_id: Option<u64>,
+    client_request_id: Option<u64>,
     recovered_txn: Option<StrictRequestId>,
 }
 
 impl Coordinators {
     pub fn is_busy(&self) -> bool {
-        !self.running.is_empty()
+        !self.running_coordinators.is_empty()
     }
 
-    fn insert(&mut self, running: RunningCoordinator) -> u64 {
+    fn insert(&mut self, running_coordinator: RunningCoordinator) -> u64 {
         self.last_id += 1;
-        if let Some(txn_id) = running.recovered_txn {
+        if let Some(txn_id) = running_coordinator.recovered_txn {
             self.recovery_ids.insert(txn_id, self.last_id);
         }
-        self.running.insert(self.last_id, running);
+        self.running_coordinators.insert(self.last_id, running_coordinator);
         self.last_id
     }
 
@@ -47,7 +47,7 @@ impl Coordinators {
         &mut self,
         router: &mut RequestRouter,
         env: &mut RouterEnv<'_>,
-        client_id: u64,
+        client_request_id: u64,
         request: Request,
         timeout_ms: u64,
     ) {
@@ -65,7 +65,7 @@ impl Coordinators {
         );
         let coordinator_id = self.insert(RunningCoordinator {
             coordinator,
-            client_id: Some(client_id),
+            client_request_id: Some(client_request_id),
             recovered_txn: None,
         });
         self.execute_coordinator_actions(router, env, coordinator_id, actions);
@@ -88,7 +88,7 @@ impl Coordinators {
             Coordinator::recover(txn, decision, &mut coordinator_env(env.ctx), &mut actions);
         let coordinator_id = self.insert(RunningCoordinator {
             coordinator,
-            client_id: None,
+            client_request_id: None,
             recovered_txn: Some(txn.request_id),
         });
         self.execute_coordinator_actions(router, env, coordinator_id, actions);
@@ -102,21 +102,21 @@ impl Coordinators {
         coordinator_id: u64,
         actions: Vec<CoordinatorAction>,
     ) {
-        let Some(running) = self.running.get_mut(&coordinator_id) else {
+        let Some(running_coordinator) = self.running_coordinators.get_mut(&coordinator_id) else {
             return;
         };
-        let client_id = running.client_id;
-        if running.coordinator.is_finished() {
-            let recovered_txn = running.recovered_txn;
-            self.running.remove(&coordinator_id);
+        let client_request_id = running_coordinator.client_request_id;
+        if running_coordinator.coordinator.is_finished() {
+            let recovered_txn = running_coordinator.recovered_txn;
+            self.running_coordinators.remove(&coordinator_id);
             recovered_txn.map(|txn_id| self.recovery_ids.remove(&txn_id));
         }
         for action in actions {
             match action {
                 CoordinatorAction::Respond(response) => {
-                    let respond = client_id
+                    let response_effect = client_request_id
                         .map(|client_request_id| Effect::Respond { client_request_id, response });
-                    env.ctx.effects.extend(respond);
+                    env.ctx.effects.extend(response_effect);
                 }
                 CoordinatorAction::SendRequest { step_id, request, timeout_ms } => router
                     .start_request(
@@ -138,8 +138,8 @@ impl Coordinators {
         response: Response,
     ) {
         let mut actions = Vec::new();
-        if let Some(running) = self.running.get_mut(&coordinator_id) {
-            let coordinator = &mut running.coordinator;
+        if let Some(running_coordinator) = self.running_coordinators.get_mut(&coordinator_id) {
+            let coordinator = &mut running_coordinator.coordinator;
             coordinator.on_response(step_id, response, &mut coordinator_env(env.ctx), &mut actions);
             self.execute_coordinator_actions(router, env, coordinator_id, actions);
         }
@@ -148,10 +148,10 @@ impl Coordinators {
     /// Runs the timers of all coordinators.
     pub fn tick(&mut self, router: &mut RequestRouter, env: &mut RouterEnv<'_>) {
         let mut pending_actions = Vec::new();
-        for (coordinator_id, running) in &mut self.running {
+        for (coordinator_id, running_coordinator) in &mut self.running_coordinators {
             let mut actions = Vec::new();
-            running.coordinator.tick(&mut coordinator_env(env.ctx), &mut actions);
-            if !actions.is_empty() || running.coordinator.is_finished() {
+            running_coordinator.coordinator.tick(&mut coordinator_env(env.ctx), &mut actions);
+            if !actions.is_empty() || running_coordinator.coordinator.is_finished() {
                 pending_actions.push((*coordinator_id, actions));
             }
         }
@@ -168,11 +168,13 @@ impl Coordinators {
         env: &mut RouterEnv<'_>,
     ) -> bool {
         let queues = &mut env.ctx.internal;
-        if queues.requests.is_empty() && queues.responses.is_empty() && queues.abandoned.is_empty()
+        if queues.requests.is_empty()
+            && queues.responses.is_empty()
+            && queues.abandoned_transactions.is_empty()
         {
             return false;
         }
-        let InternalQueues { requests, responses, abandoned } = std::mem::take(queues);
+        let InternalQueues { requests, responses, abandoned_transactions } = std::mem::take(queues);
         for (job, request, timeout_ms) in requests {
             router.start_request(env, RequestOrigin::Internal(job), request, timeout_ms);
         }
@@ -193,7 +195,7 @@ impl Coordinators {
                 RequestOrigin::Client(_) | RequestOrigin::Node(_) => {}
             }
         }
-        for (txn, decision) in abandoned {
+        for (txn, decision) in abandoned_transactions {
             self.recover_transaction(router, env, txn, decision);
         }
         true
@@ -209,7 +211,7 @@ pub(crate) struct InternalQueues {
     /// The queued responses for local groups and transaction coordinators.
     responses: Vec<(RequestOrigin, Response)>,
     /// Committed transactions with unresolved intents, whose coordinators appear to have failed.
-    abandoned: Vec<(TransactionAttempt, TransactionRecord)>,
+    abandoned_transactions: Vec<(TransactionAttempt, TransactionRecord)>,
 }
 
 impl InternalQueues {
@@ -225,10 +227,14 @@ impl InternalQueues {
 
     /// Queues the recovery of a committed transaction whose coordinator appears to have failed.
     pub fn push_abandoned(&mut self, txn: TransactionAttempt, decision: TransactionRecord) {
-        self.abandoned.push((txn, decision));
+        self.abandoned_transactions.push((txn, decision));
     }
 }
 
 fn coordinator_env(ctx: &mut GroupContext) -> CoordinatorEnv<'_> {
-    CoordinatorEnv { now_ms: ctx.now.monotonic_ms, time_us: ctx.time_us, rng: &mut *ctx.rng }
+    CoordinatorEnv {
+        now_ms: ctx.now.monotonic_ms,
+        cluster_time_us: ctx.cluster_time_us,
+        rng: &mut *ctx.rng,
+    }
 }

@@ -23,8 +23,8 @@ use crate::request::{
 };
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
-/// The size limit of the derived rows of a single-group transaction, whose log entry must fit into
-/// a network frame.
+/// The size limit of the history and index rows produced by a transaction within one Raft group.
+/// The rows share one log entry, which must fit in a network frame.
 const MAX_DERIVED_ROW_BYTES: usize = 8 << 20;
 
 /// The history and index definitions that a leader has proposed.
@@ -49,23 +49,25 @@ impl PendingDerivations {
 
     /// Proposes this node's history and index definitions of a table if their revision is higher
     /// than the Raft group's. Returns false if backpressure prevents the proposal.
-    pub(crate) fn sync(
+    pub(crate) fn propose_latest_definitions(
         &mut self,
         core: &mut GroupCore,
         purge: &GroupPurge,
         ctx: &GroupContext,
         table: TableId,
     ) -> bool {
-        let Some(latest) = ctx.known_derivations.get(&table) else {
+        let Some(latest_derivation) = ctx.known_derivations.get(&table) else {
             return true;
         };
-        let current = self.derivation(core, table).map(Arc::as_ref);
-        let is_up_to_date =
-            current.is_some_and(|current| current.derivation.revision >= latest.revision);
+        let current_derivation = self.derivation(core, table).map(Arc::as_ref);
+        let is_up_to_date = current_derivation.is_some_and(|current_derivation| {
+            current_derivation.derivation.revision >= latest_derivation.revision
+        });
         if is_up_to_date || purge.is_dropped(core, table) {
             return true;
         }
-        let active_derivation = ActiveDerivation::replacing(current, latest.clone());
+        let active_derivation =
+            ActiveDerivation::replacing(current_derivation, latest_derivation.clone());
         self.propose_derivation(core, ctx, active_derivation)
     }
 
@@ -85,41 +87,41 @@ impl PendingDerivations {
         true
     }
 
-    /// Computes the history, index and outbox rows for the next write. `before` is the item's
-    /// current row.
-    pub(crate) fn rows(
+    /// Computes the history, index and outbox rows for the next write. `previous_item` is the
+    /// item's row before that write.
+    pub(crate) fn derived_rows_for_write(
         &self,
         core: &GroupCore,
         purge: &GroupPurge,
         ctx: &GroupContext,
         kind: &RequestKind,
         write: &Write,
-        before: Option<&Item>,
+        previous_item: Option<&Item>,
     ) -> Result<Vec<Arc<Write>>, Rejection> {
         let active_derivation = self.derivation(core, write.key.table());
         if active_derivation.is_none() && !matches!(kind, RequestKind::IndexTask(_)) {
             return Ok(Vec::new());
         }
         let version = core.next_version();
-        let mut rows = DerivedRows::new(Version(version.0 + 1), ctx.time_us);
+        let mut rows = DerivedRows::new(Version(version.0 + 1), ctx.cluster_time_us);
         let task = match kind {
             RequestKind::IndexTask(task) => Some(&**task),
             _ => None,
         };
         match (task, active_derivation) {
             (Some(IndexTask::DeliverOutbox { records, .. }), _) => {
-                rows.apply_outbox_records(before, records, |entry| {
+                rows.apply_outbox_records(previous_item, records, |entry| {
                     !purge.is_dropped(core, entry.table())
                 });
             }
             (Some(IndexTask::RepairEntry { index, stale_entry }), Some(active_derivation)) => {
                 if let Some(index) = active_derivation.derivation.index(*index) {
-                    rows.repair_entry(index, &write.key, before, stale_entry.as_ref());
+                    rows.repair_entry(index, &write.key, previous_item, stale_entry.as_ref());
                 }
             }
             (_, Some(active_derivation)) => {
-                let source = SourceWrite { write, version, before, transaction: None };
-                rows.derive(&active_derivation.derivation, source)?;
+                let source = SourceWrite { write, version, previous_item, transaction: None };
+                rows.add_rows_for_write(&active_derivation.derivation, source)?;
             }
             (_, None) => {}
         }
@@ -133,29 +135,33 @@ impl PendingDerivations {
         &self,
         core: &GroupCore,
         ctx: &GroupContext,
-        transaction: StrictRequestId,
+        transaction_id: StrictRequestId,
         writes: &[Arc<Write>],
         previous_items: &[Option<Item>],
     ) -> Option<Vec<Arc<Write>>> {
         let first_version = core.next_version().0;
-        let mut rows = DerivedRows::new(Version(first_version + writes.len() as u64), ctx.time_us);
-        for ((write, before), version) in writes.iter().zip(previous_items).zip(first_version..) {
+        let mut rows =
+            DerivedRows::new(Version(first_version + writes.len() as u64), ctx.cluster_time_us);
+        for ((write, previous_item), version) in
+            writes.iter().zip(previous_items).zip(first_version..)
+        {
             let Some(active_derivation) = self.derivation(core, write.key.table()) else {
                 continue;
             };
             let source = SourceWrite {
                 write,
                 version: Version(version),
-                before: before.as_ref(),
-                transaction: Some(transaction),
+                previous_item: previous_item.as_ref(),
+                transaction: Some(transaction_id),
             };
-            rows.derive(&active_derivation.derivation, source).ok()?;
+            rows.add_rows_for_write(&active_derivation.derivation, source).ok()?;
         }
-        let bytes = rows.writes.iter().map(|row| row.change.value_bytes());
-        (bytes.sum::<usize>() <= MAX_DERIVED_ROW_BYTES).then_some(rows.writes)
+        let row_sizes = rows.writes.iter().map(|row| row.change.value_bytes());
+        (row_sizes.sum::<usize>() <= MAX_DERIVED_ROW_BYTES).then_some(rows.writes)
     }
 
-    /// Logs that an index's backfill is complete in this group. Returns false under backpressure.
+    /// Proposes a log entry that marks an index's backfill as complete in this Raft group. Returns
+    /// false if the leader cannot accept proposals now.
     pub fn mark_index_built(
         &mut self,
         core: &mut GroupCore,
@@ -178,17 +184,17 @@ impl PendingDerivations {
         core: &mut GroupCore,
         purge: &GroupPurge,
         ctx: &mut GroupContext,
-        pending: PendingRequest,
+        pending_request: PendingRequest,
     ) {
-        let table = pending.request.key.table();
+        let table = pending_request.request.key.table();
         let (RequestKind::ReadHistory(_, query), Some(scan)) =
-            (&pending.request.kind, history_scan(&pending.request))
+            (&pending_request.request.kind, history_scan(&pending_request.request))
         else {
             return;
         };
         let start = query.start;
-        if !self.sync(core, purge, ctx, table) {
-            return core.park(ctx, pending);
+        if !self.propose_latest_definitions(core, purge, ctx, table) {
+            return core.park_request(ctx, pending_request);
         }
         let current_version = core.overlay.version(core.commit_index);
         match start {
@@ -198,20 +204,20 @@ impl PendingDerivations {
                 let empty_batch = Response::Changes(ChangeBatch::empty_at(current_version));
                 return core.respond_when_confirmed(
                     ctx,
-                    pending.sender,
+                    pending_request.sender,
                     core.last_proposed_index,
                     empty_batch,
                 );
             }
             ChangeQueryStart::After(cursor) if cursor >= current_version => {
                 let empty_batch = Response::Changes(ChangeBatch::empty_at(cursor));
-                return ctx.respond(pending.sender, empty_batch);
+                return ctx.respond(pending_request.sender, empty_batch);
             }
             ChangeQueryStart::After(_) | ChangeQueryStart::Oldest => {}
         }
-        let (group, epoch) = (core.id, core.epoch);
-        let read = StrictStoreRequest::Scan { group, scan };
-        core.submit_read(ctx, read, Job::ReadChanges { epoch, pending });
+        let (group, leadership_epoch) = (core.id, core.leadership_epoch);
+        let read_request = StrictStoreRequest::Scan { group, scan };
+        core.submit_read(ctx, read_request, Job::ReadChanges { leadership_epoch, pending_request });
     }
 }
 
@@ -241,12 +247,13 @@ fn history_scan(request: &Request) -> Option<RangeScan> {
 pub(crate) fn on_history_read(
     core: &GroupCore,
     ctx: &mut GroupContext,
-    pending: &PendingRequest,
+    pending_request: &PendingRequest,
     reply: StrictStoreReply,
 ) {
-    let (StrictStoreReply::ScanPage(page), Some(scan)) = (reply, history_scan(&pending.request))
+    let (StrictStoreReply::ScanPage(page), Some(scan)) =
+        (reply, history_scan(&pending_request.request))
     else {
-        return reject(ctx, pending, Rejection::CursorExpired);
+        return reject(ctx, pending_request, Rejection::CursorExpired);
     };
     let RangeScanPage { items, resume_after } = core.merge_committed_writes(&scan, page);
     let to_change = |(key, row): (ItemKey, Item)| ChangedItem {
@@ -261,5 +268,5 @@ pub(crate) fn on_history_read(
         cursor: resume_after
             .map_or_else(|| core.overlay.version(core.commit_index), |key| row_version(&key)),
     };
-    ctx.respond(pending.sender, Response::Changes(batch));
+    ctx.respond(pending_request.sender, Response::Changes(batch));
 }

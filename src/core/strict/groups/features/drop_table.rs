@@ -69,7 +69,7 @@ impl GroupPurge {
         core: &mut GroupCore,
         ctx: &mut GroupContext,
         table: TableId,
-        pending: Option<PendingRequest>,
+        pending_request: Option<PendingRequest>,
         page: RangeScanPage,
     ) {
         let mut keys: BTreeSet<ItemKey> = page.items.into_iter().map(|(key, _)| key).collect();
@@ -85,26 +85,26 @@ impl GroupPurge {
         }
         let table_drop = TableDrop {
             table,
-            dropped_at_us: ctx.time_us,
+            dropped_at_us: ctx.cluster_time_us,
             keys: keys.into_iter().collect(),
             is_last_batch,
         };
         let command = Command::DropTable(Arc::new(table_drop));
         let Some(index) = core.propose(ctx.now_ms(), command) else {
             self.last_batch_index = 0;
-            if let Some(pending) = pending {
-                core.park(ctx, pending);
+            if let Some(pending_request) = pending_request {
+                core.park_request(ctx, pending_request);
             }
             return;
         };
         self.proposed_drops.insert(table);
         self.last_batch_index = index;
-        let Some(pending) = pending else {
+        let Some(pending_request) = pending_request else {
             return;
         };
         let version = core.overlay.version(index);
         let pending_response = PendingResponse {
-            sender: pending.sender,
+            sender: pending_request.sender,
             response: Response::Written {
                 outcome: WriteOutcome::Done { version },
                 returned_item: None,
@@ -115,8 +115,12 @@ impl GroupPurge {
     }
 
     /// Returns true if the request accesses a dropped table and must be rejected.
-    pub(crate) fn targets_dropped_table(&self, core: &GroupCore, pending: &PendingRequest) -> bool {
-        let request = &pending.request;
+    pub(crate) fn targets_dropped_table(
+        &self,
+        core: &GroupCore,
+        pending_request: &PendingRequest,
+    ) -> bool {
+        let request = &pending_request.request;
         match &request.kind {
             RequestKind::DropTable => false,
             RequestKind::Transact(transaction) => {
@@ -132,7 +136,7 @@ impl GroupPurge {
 #[derive(Debug, Default)]
 pub(crate) struct PurgeScheduler {
     groups: BTreeSet<Partition>,
-    /// When the next purge step is due.
+    /// When the next batch of dropped tables' data is due to be deleted.
     due_ms: u64,
     /// True if the store should run a garbage collection pass.
     needs_gc: bool,
@@ -143,18 +147,18 @@ impl PurgeScheduler {
     /// Finds the unfinished purges in the groups' stored state.
     pub fn new<'s>(groups: impl Iterator<Item = &'s StoredGroup>) -> Self {
         let mut purges = PurgeScheduler::default();
-        for stored in groups {
-            if has_data_to_purge(&stored.dropped_tables, stored.dedup_horizon_us) {
-                purges.groups.insert(stored.group);
+        for stored_group in groups {
+            if has_data_to_purge(&stored_group.dropped_tables, stored_group.dedup_horizon_us) {
+                purges.groups.insert(stored_group.group);
             }
             // Run garbage collection again, in case the node stopped during the last pass.
-            purges.needs_gc |= !stored.dropped_tables.is_empty();
+            purges.needs_gc |= !stored_group.dropped_tables.is_empty();
         }
         purges
     }
 
     /// Schedules a purge of the group and a garbage collection pass.
-    pub fn add(&mut self, group: Partition) {
+    pub fn schedule_purge(&mut self, group: Partition) {
         self.groups.insert(group);
         (self.needs_gc, self.due_ms) = (true, 0);
     }
@@ -179,10 +183,10 @@ fn has_data_to_purge(dropped_tables: &DroppedTables, dedup_horizon_us: u64) -> b
 /// Advances the purges of dropped tables and the store's garbage collection, if due.
 pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups) {
     let now_ms = ctx.now_ms();
-    if ctx.bootstrap_id == 0 || !ctx.purges.is_due(now_ms) {
+    if ctx.bootstrap_id == 0 || !ctx.purge_scheduler.is_due(now_ms) {
         return;
     }
-    let partitions: Vec<Partition> = ctx.purges.groups.iter().copied().collect();
+    let partitions: Vec<Partition> = ctx.purge_scheduler.groups.iter().copied().collect();
     let mut active_purges = 0;
     for partition in partitions {
         if active_purges >= MAX_CONCURRENT_PURGES {
@@ -191,12 +195,12 @@ pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups) {
         match groups.get_or_start(ctx, partition).and_then(|group| advance_purge(group, ctx)) {
             Some(is_busy) => active_purges += usize::from(is_busy),
             None => {
-                ctx.purges.groups.remove(&partition);
-                ctx.purges.needs_gc = true;
+                ctx.purge_scheduler.groups.remove(&partition);
+                ctx.purge_scheduler.needs_gc = true;
             }
         }
     }
-    let purges = &mut ctx.purges;
+    let purges = &mut ctx.purge_scheduler;
     purges.due_ms = now_ms
         + if active_purges > 0 || purges.needs_gc {
             PURGE_INTERVAL_MS
@@ -214,9 +218,9 @@ pub(crate) fn scan_dropped_table(
     core: &mut GroupCore,
     ctx: &mut GroupContext,
     table: TableId,
-    pending: Option<PendingRequest>,
+    pending_request: Option<PendingRequest>,
 ) {
-    let read = StrictStoreRequest::Scan {
+    let read_request = StrictStoreRequest::Scan {
         group: core.id,
         scan: RangeScan {
             range: KeyRange::for_table(table),
@@ -224,11 +228,16 @@ pub(crate) fn scan_dropped_table(
             limit: PURGE_BATCH_SIZE,
             max_bytes: PURGE_BATCH_BYTES,
             projection: ScanProjection::Metadata,
-            background: pending.is_none(),
+            background: pending_request.is_none(),
         },
     };
-    let job = Job::ScanDroppedTable { group: core.id, epoch: core.epoch, table, pending };
-    core.submit_read(ctx, read, job);
+    let job = Job::ScanDroppedTable {
+        group: core.id,
+        leadership_epoch: core.leadership_epoch,
+        table,
+        pending_request,
+    };
+    core.submit_read(ctx, read_request, job);
 }
 
 /// Continues purging the group's dropped tables if this member is the leader. Returns whether items
@@ -242,10 +251,10 @@ fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> 
     let (table_to_purge, last_drop_us) =
         (dropped_tables.next_to_purge(), dropped_tables.last_drop_us());
     let expire_before_us =
-        (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
-    let should_expire =
+        (ctx.cluster_time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
+    let should_expire_dedup_records =
         expire_before_us > last_drop_us && last_drop_us >= core.proposed_dedup_horizon_us;
-    if table_to_purge.is_none() && !should_expire {
+    if table_to_purge.is_none() && !should_expire_dedup_records {
         return Some(false);
     }
     if !core.is_leader || !core.raft.can_serve() {
@@ -255,11 +264,12 @@ fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> 
         }
         return Some(false);
     }
-    if should_expire {
+    if should_expire_dedup_records {
         core.propose_dedup_expiry(ctx.now_ms(), expire_before_us);
     }
-    let is_ready = purge.last_batch_index <= core.store_applied.0 && !core.overlay.is_full();
-    if let (Some(table), true) = (table_to_purge, is_ready) {
+    let can_start_next_batch =
+        purge.last_batch_index <= core.store_applied_position.0 && !core.overlay.is_full();
+    if let (Some(table), true) = (table_to_purge, can_start_next_batch) {
         purge.last_batch_index = Index::MAX;
         scan_dropped_table(core, ctx, table, None);
     }

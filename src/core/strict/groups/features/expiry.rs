@@ -22,8 +22,8 @@ use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 /// A TTL of up to this many microseconds is treated as a lock or lease, and is also measured on the
 /// monotonic clock. A failover extends such an item's lifetime by at most this much.
 const MAX_LEASE_TTL_US: u64 = 10 * 60 * 1_000_000;
-/// Writes of short-TTL items within this many milliseconds share one timestamp, so the items may
-/// expire this much too late. Limits a leader to 2,400 timestamp buckets.
+/// Granularity of the write times that a leader records for short-TTL items, in milliseconds. Items
+/// may expire late by up to this much. Limits the recorded times to 2,400 per leader.
 const LEASE_BUCKET_MS: u64 = 250;
 /// The delay before a node checks again for remaining expired items, in milliseconds. Expired items
 /// should be deleted within a second.
@@ -65,9 +65,9 @@ impl LeaseTracker {
         if expires_at_us.saturating_sub(now_us) > MAX_LEASE_TTL_US {
             return;
         }
-        let is_old =
+        let is_past_max_lease =
             |bucket: &mut LeaseBucket| bucket.last_write_ms + MAX_LEASE_TTL_US / 1_000 < now_ms;
-        while self.buckets.pop_front_if(is_old).is_some() {}
+        while self.buckets.pop_front_if(is_past_max_lease).is_some() {}
         match self.buckets.back_mut() {
             Some(bucket) if now_ms < bucket.first_write_ms + LEASE_BUCKET_MS => {
                 (bucket.last_version, bucket.last_write_ms) = (version, now_ms);
@@ -96,12 +96,12 @@ impl LeaseTracker {
         let position = (self.buckets).partition_point(|bucket| bucket.last_version < item.version);
         let item_bucket = self.buckets.get(position);
         let item_bucket = item_bucket.filter(|bucket| bucket.first_version <= item.version);
-        let since_ms = match item_bucket {
+        let lease_start_ms = match item_bucket {
             Some(bucket) => bucket.last_write_ms,
             None if is_planted(PlantedBug::LockTtlNotRestarted) => return true,
             None => self.leader_since_ms,
         };
-        now_ms >= since_ms + ttl_us.div_ceil(1_000)
+        now_ms >= lease_start_ms + ttl_us.div_ceil(1_000)
     }
 }
 
@@ -136,11 +136,14 @@ impl Default for ExpirySweep {
 impl ExpirySweep {
     /// Records the expiry time of a newly stored item.
     pub fn record_expiry(&mut self, expires_at_us: u64) {
-        let earliest = |current: Option<u64>| {
-            Some(current.map_or(expires_at_us, |current| current.min(expires_at_us)))
-        };
-        self.next_expiry_us = earliest(self.next_expiry_us);
-        self.earliest_new_expiry_us = earliest(self.earliest_new_expiry_us);
+        let min_with_new_expiry =
+            |current_expiry_us: Option<u64>| {
+                Some(current_expiry_us.map_or(expires_at_us, |current_expiry_us| {
+                    current_expiry_us.min(expires_at_us)
+                }))
+            };
+        self.next_expiry_us = min_with_new_expiry(self.next_expiry_us);
+        self.earliest_new_expiry_us = min_with_new_expiry(self.earliest_new_expiry_us);
     }
 
     /// Returns true if the store should be queried for expired items now.
@@ -160,11 +163,14 @@ impl ExpirySweep {
         self.is_query_in_flight = false;
         let expired_count =
             expiries.partition_point(|(expires_at_us, ..)| *expires_at_us <= now_us);
-        if let (true, Some((last_us, ..))) = (expired_count == EXPIRY_BATCH_SIZE, expiries.last()) {
-            // The batch is full, so more may follow. If a whole batch shares one expiry time, skip
-            // ahead; a later pass finds the rest.
-            let is_stuck = *last_us == self.cursor_us;
-            self.cursor_us = last_us + u64::from(is_stuck);
+        if let (true, Some((last_expiry_us, ..))) =
+            (expired_count == EXPIRY_BATCH_SIZE, expiries.last())
+        {
+            // The batch is full, so continue the query from the last expiry time. If that would
+            // repeat the same query, advance the cursor by one microsecond; a later sweep finds the
+            // skipped items.
+            let is_cursor_unchanged = *last_expiry_us == self.cursor_us;
+            self.cursor_us = last_expiry_us + u64::from(is_cursor_unchanged);
             return;
         }
         let is_first_batch = self.cursor_us == 0;
@@ -180,7 +186,7 @@ impl ExpirySweep {
 
 /// Queries the store for expired items, if any are expected.
 pub(crate) fn tick(ctx: &mut GroupContext) {
-    let (now_ms, now_us) = (ctx.now_ms(), ctx.time_us);
+    let (now_ms, now_us) = (ctx.now_ms(), ctx.cluster_time_us);
     let sweep = &mut ctx.expiry_sweep;
     if ctx.bootstrap_id == 0 || !sweep.is_due(now_ms, now_us) {
         return;
@@ -198,7 +204,7 @@ pub(crate) fn on_expiries_read(
     groups: &mut LocalGroups,
     reply: StorageResult,
 ) {
-    let (now_ms, now_us) = (ctx.now_ms(), ctx.time_us);
+    let (now_ms, now_us) = (ctx.now_ms(), ctx.cluster_time_us);
     let expiries = match reply {
         Ok(StrictStoreReply::Expiries(expiries)) => expiries,
         // Retry the query later without logging: the store logs its own errors.

@@ -34,8 +34,8 @@ const COORDINATOR_TIMEOUT_MS: u64 = 1_000;
 const STATUS_POLL_INTERVAL_MS: u64 = 200;
 /// The timeout of requests that query or resolve a blocking intent, in milliseconds.
 const INTENT_REQUEST_TIMEOUT_MS: u64 = 3_000;
-/// The number of tracked coordinator heartbeats above which timed-out ones are evicted. The timeout
-/// of an evicted coordinator restarts at the next query.
+/// The number of transaction coordinators whose heartbeats a leader tracks before evicting those
+/// that have timed out. An evicted coordinator gets a fresh timeout at the next status query.
 const MAX_TRACKED_COORDINATORS: usize = 4_096;
 
 /// A leader's volatile state about write intents and their coordinators.
@@ -56,14 +56,14 @@ struct BlockingIntent {
     txn: TransactionAttempt,
     blocked_requests: Vec<PendingRequest>,
     /// When to query the transaction's status next, or `None` while a query is in flight.
-    due_ms: Option<u64>,
+    next_status_query_ms: Option<u64>,
 }
 
 /// A range scan that encountered write intents and awaits the status of their transactions.
 #[derive(Debug)]
 struct PendingScan {
-    pending: PendingRequest,
-    round: ReadRound,
+    pending_request: PendingRequest,
+    read_round: ReadRound,
     required_index: Index,
     page: RangeScanPage,
     /// The transactions known to be committed.
@@ -81,9 +81,9 @@ struct PendingScan {
 pub(crate) enum InternalRequest {
     /// A transaction status query for a read that encountered an intent at `group_version`.
     StatusForRead {
-        epoch: u64,
-        round: Option<ReadRound>,
-        pending: PendingRequest,
+        leadership_epoch: u64,
+        read_round: Option<ReadRound>,
+        pending_request: PendingRequest,
         intent: Box<WriteIntent>,
         group_version: Version,
     },
@@ -94,21 +94,28 @@ pub(crate) enum InternalRequest {
     /// A request to resolve the blocking intent on this item.
     ResolveIntent { key: ItemKey },
     /// A delivery of outbox records to the partition `to`.
-    DeliverOutbox { epoch: u64, to: Partition },
+    DeliverOutbox { leadership_epoch: u64, to: Partition },
 }
 
 impl IntentTracker {
     /// Returns when the next transaction status poll is due, or `None` if none is scheduled.
     pub fn due_ms(&self) -> Option<u64> {
-        self.blocking_intents.values().filter_map(|blocking| blocking.due_ms).min()
+        self.blocking_intents
+            .values()
+            .filter_map(|blocking_intent| blocking_intent.next_status_query_ms)
+            .min()
     }
 
     /// Resets the tracker after losing leadership, and returns all waiting requests.
     pub fn drain(&mut self) -> impl Iterator<Item = PendingRequest> + use<> {
         let intents = std::mem::take(self);
-        let blocking =
-            intents.blocking_intents.into_values().flat_map(|blocking| blocking.blocked_requests);
-        blocking.chain(intents.pending_scans.into_values().map(|pending_scan| pending_scan.pending))
+        let blocking_intent = intents
+            .blocking_intents
+            .into_values()
+            .flat_map(|blocking_intent| blocking_intent.blocked_requests);
+        blocking_intent.chain(
+            intents.pending_scans.into_values().map(|pending_scan| pending_scan.pending_request),
+        )
     }
 
     /// Returns the requests that were blocked by an intent on `key`, which has just been
@@ -119,7 +126,7 @@ impl IntentTracker {
         }
         self.blocking_intents
             .remove(key)
-            .map_or_else(Vec::new, |blocking| blocking.blocked_requests)
+            .map_or_else(Vec::new, |blocking_intent| blocking_intent.blocked_requests)
     }
 
     /// Returns true if a blocked writer may abort the transaction because its coordinator has timed
@@ -140,7 +147,8 @@ impl IntentTracker {
                 self.last_heartbeats.insert(txn.request_id, now_ms);
                 false
             }
-            // A coordinator without any heartbeat may have just started, so its timeout begins now.
+            // If the coordinator has sent no heartbeat yet, start its timeout now: the transaction
+            // may have just begun.
             StatusRequester::BlockedWriter => {
                 now_ms
                     >= *self.last_heartbeats.entry(txn.request_id).or_insert(now_ms)
@@ -169,32 +177,33 @@ impl IntentTracker {
         core: &mut GroupCore,
         read_index: &GroupReadIndex,
         ctx: &mut GroupContext,
-        pending: PendingRequest,
-        round: Option<ReadRound>,
+        pending_request: PendingRequest,
+        read_round: Option<ReadRound>,
         intent: WriteIntent,
     ) {
         let group_version = core.overlay.version(core.commit_index);
-        let is_expiry_sweep = (pending.sender.node, pending.sender.rpc_id) == (ctx.me.node, 0);
+        let is_expiry_sweep =
+            (pending_request.sender.node, pending_request.sender.rpc_id) == (ctx.me.node, 0);
         if is_expiry_sweep {
             // Resolve the write intent: the background TTL sweep found it past its cleanup
             // deadline.
-            return self.wait_for_intent(core, ctx, &pending.request.key, intent.txn, None);
+            return self.wait_for_intent(core, ctx, &pending_request.request.key, intent.txn, None);
         }
-        if !participant::must_query_status(&pending.request.kind) {
+        if !participant::must_query_status(&pending_request.request.kind) {
             return read_index.respond_to_read(
                 core,
                 ctx,
-                pending,
-                round,
+                pending_request,
+                read_round,
                 (participant::visible_item(intent, None), group_version),
             );
         }
         let query = status_request(&intent.txn, StatusRequester::Reader);
-        let timeout_ms = pending.deadline_ms.saturating_sub(ctx.now_ms());
+        let timeout_ms = pending_request.deadline_ms.saturating_sub(ctx.now_ms());
         let internal_request = InternalRequest::StatusForRead {
-            epoch: core.epoch,
-            round,
-            pending,
+            leadership_epoch: core.leadership_epoch,
+            read_round,
+            pending_request,
             intent: Box::new(intent),
             group_version,
         };
@@ -212,32 +221,32 @@ impl IntentTracker {
         &mut self,
         core: &mut GroupCore,
         ctx: &mut GroupContext,
-        pending: PendingRequest,
+        pending_request: PendingRequest,
         prerequisite: Evaluation,
     ) -> Option<PendingRequest> {
         match prerequisite {
             // The item expired and a transaction is rewriting it. Retry the read later to see the
             // result.
-            Evaluation::BlockedByIntent(_) if pending.request.kind.is_read() => {
-                core.park(ctx, pending)
+            Evaluation::BlockedByIntent(_) if pending_request.request.kind.is_read() => {
+                core.park_request(ctx, pending_request)
             }
             Evaluation::BlockedByIntent(intent) => {
-                let key = pending.request.key.clone();
-                self.wait_for_intent(core, ctx, &key, intent.txn, Some(pending));
+                let key = pending_request.request.key.clone();
+                self.wait_for_intent(core, ctx, &key, intent.txn, Some(pending_request));
             }
             Evaluation::UnresolvedIntents(decision) => {
-                if let Some(txn) = decision.attempt(&pending.request.key, core.id) {
+                if let Some(txn) = decision.attempt(&pending_request.request.key, core.id) {
                     ctx.internal.push_abandoned(txn, *decision);
                 }
             }
             Evaluation::NeedsDedupExpiry { until_us } => {
                 core.propose_dedup_expiry(ctx.now_ms(), until_us);
                 if core.proposed_dedup_horizon_us >= until_us {
-                    return Some(pending);
+                    return Some(pending_request);
                 }
-                core.park(ctx, pending);
+                core.park_request(ctx, pending_request);
             }
-            _ => return Some(pending),
+            _ => return Some(pending_request),
         }
         None
     }
@@ -249,19 +258,23 @@ impl IntentTracker {
         ctx: &mut GroupContext,
         key: &ItemKey,
         txn: TransactionAttempt,
-        pending: Option<PendingRequest>,
+        pending_request: Option<PendingRequest>,
     ) {
-        if let Some(pending) = &pending {
-            ctx.deadlines.insert((pending.deadline_ms, core.id));
+        if let Some(pending_request) = &pending_request {
+            ctx.deadlines.insert((pending_request.deadline_ms, core.id));
         }
         if let Some(blocking_intent) = self.blocking_intents.get_mut(key) {
             if blocking_intent.txn != txn {
-                (blocking_intent.txn, blocking_intent.due_ms) = (txn, Some(ctx.now_ms()));
+                (blocking_intent.txn, blocking_intent.next_status_query_ms) =
+                    (txn, Some(ctx.now_ms()));
             }
-            return blocking_intent.blocked_requests.extend(pending);
+            return blocking_intent.blocked_requests.extend(pending_request);
         }
-        let blocking_intent =
-            BlockingIntent { txn, blocked_requests: pending.into_iter().collect(), due_ms: None };
+        let blocking_intent = BlockingIntent {
+            txn,
+            blocked_requests: pending_request.into_iter().collect(),
+            next_status_query_ms: None,
+        };
         self.blocking_intents.insert(key.clone(), blocking_intent);
         query_blocking_intent(core, ctx, key.clone(), txn);
     }
@@ -272,13 +285,13 @@ impl IntentTracker {
         let now_ms = ctx.now_ms();
         let mut due_queries = Vec::new();
         for (key, blocking_intent) in &mut self.blocking_intents {
-            for pending in blocking_intent
+            for pending_request in blocking_intent
                 .blocked_requests
                 .extract_if(.., |waiter| waiter.deadline_ms <= now_ms)
             {
-                reject(ctx, &pending, Rejection::TransactionConflict);
+                reject(ctx, &pending_request, Rejection::TransactionConflict);
             }
-            if blocking_intent.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
+            if blocking_intent.next_status_query_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
                 due_queries.push((key.clone(), blocking_intent.txn));
             }
         }
@@ -303,7 +316,7 @@ impl IntentTracker {
             return;
         };
         let Some(committed) = participant::commit_status(&txn, response) else {
-            blocking_intent.due_ms = Some(ctx.now_ms() + STATUS_POLL_INTERVAL_MS);
+            blocking_intent.next_status_query_ms = Some(ctx.now_ms() + STATUS_POLL_INTERVAL_MS);
             return;
         };
         let request_id = generate_request_id(ctx);
@@ -324,16 +337,17 @@ impl IntentTracker {
         ctx.send_internal_request(internal_request, request, INTENT_REQUEST_TIMEOUT_MS);
     }
 
-    /// Completes a scan whose page may contain write intents. The transactions in `committed_txns`
-    /// committed before the page was read. The status of every other transaction is queried, and
-    /// the scan is repeated if one has committed. A transaction that is still undecided was also
-    /// undecided during the read.
+    /// Completes a scan whose page may contain write intents.
+    ///
+    /// `committed_txns` holds the transactions known to have committed before the page was read.
+    /// The status of every other transaction is queried. If any has committed, the scan is
+    /// repeated; otherwise their intents are ignored.
     pub fn resolve_scan_intents(
         &mut self,
         core: &mut GroupCore,
         ctx: &mut GroupContext,
-        pending: PendingRequest,
-        (round, required_index): (ReadRound, Index),
+        pending_request: PendingRequest,
+        (read_round, required_index): (ReadRound, Index),
         (page, committed_txns): (RangeScanPage, BTreeSet<StrictRequestId>),
     ) {
         let intents = page.items.iter().filter_map(|(_, item)| WriteIntent::from_row(item));
@@ -343,8 +357,8 @@ impl IntentTracker {
             undecided_txns.map(|txn| (txn.request_id, txn)).collect();
         let pending_scan = PendingScan {
             outstanding_queries: undecided_txns.len(),
-            pending,
-            round,
+            pending_request,
+            read_round,
             required_index,
             page,
             committed_txns,
@@ -354,9 +368,9 @@ impl IntentTracker {
         if undecided_txns.is_empty() {
             return finish_scan(core, ctx, pending_scan);
         }
-        let timeout_ms = pending_scan.pending.deadline_ms.saturating_sub(ctx.now_ms());
+        let timeout_ms = pending_scan.pending_request.deadline_ms.saturating_sub(ctx.now_ms());
         // Use the job id of the first status query as the scan id.
-        let scan_id = ctx.last_job() + 1;
+        let scan_id = ctx.last_job_id() + 1;
         for txn in undecided_txns.into_values() {
             let internal_request = InternalRequest::StatusForScan { scan_id, txn };
             ctx.send_internal_request(
@@ -381,7 +395,7 @@ impl IntentTracker {
             return;
         };
         match response {
-            Response::TransactionStatus(Some(decision)) if decision.commits(txn) => {
+            Response::TransactionStatus(Some(decision)) if decision.is_commit_of(txn) => {
                 pending_scan.committed_txns.insert(txn.request_id);
                 pending_scan.needs_rescan = true;
             }
@@ -397,9 +411,9 @@ impl IntentTracker {
             return;
         };
         match pending_scan.rejection {
-            Some(rejection) => reject(ctx, &pending_scan.pending, rejection),
+            Some(rejection) => reject(ctx, &pending_scan.pending_request, rejection),
             None if pending_scan.needs_rescan => {
-                start_scan(core, ctx, pending_scan.pending, pending_scan.committed_txns)
+                start_scan(core, ctx, pending_scan.pending_request, pending_scan.committed_txns)
             }
             None => finish_scan(core, ctx, pending_scan),
         }
@@ -443,7 +457,7 @@ fn query_blocking_intent(
 
 /// Replaces the intents in a scan's page with the visible items, and queues the response.
 fn finish_scan(core: &mut GroupCore, ctx: &mut GroupContext, pending_scan: PendingScan) {
-    let RequestKind::Scan(scan) = &pending_scan.pending.request.kind else {
+    let RequestKind::Scan(scan) = &pending_scan.pending_request.request.kind else {
         return;
     };
     let resolve = |item: Item| match WriteIntent::from_row(&item) {
@@ -458,9 +472,9 @@ fn finish_scan(core: &mut GroupCore, ctx: &mut GroupContext, pending_scan: Pendi
     let page =
         RangeScanPage { items: items.collect(), resume_after: pending_scan.page.resume_after };
     let pending_response = PendingResponse {
-        sender: pending_scan.pending.sender,
+        sender: pending_scan.pending_request.sender,
         response: Response::ScanPage(page),
         is_logged: false,
     };
-    core.respond_after(ctx, pending_scan.required_index, pending_scan.round, pending_response);
+    core.respond_after(ctx, pending_scan.required_index, pending_scan.read_round, pending_response);
 }

@@ -19,28 +19,28 @@ use crate::request::{
 };
 use crate::storage::StrictStoreRequest;
 
-/// The minimum interval between the starts of two delivery passes, in milliseconds. Records written
-/// meanwhile share one read and one delete entry. A global index should lag by less than a second.
+/// The minimum interval between passes that deliver global index updates, in milliseconds. Long
+/// enough to batch updates, and short enough to keep the index lag below a second.
 const MIN_PASS_INTERVAL_MS: u64 = 500;
 /// The delay before retrying global index updates that could not be delivered, in milliseconds.
 const DELIVERY_RETRY_MS: u64 = 1_000;
-/// The timeout of a delivery, in milliseconds. Long enough for the destination to elect a new
-/// leader.
+/// The timeout for delivering global index updates to another Raft group, in milliseconds. Long
+/// enough for that group to elect a new leader.
 const DELIVERY_TIMEOUT_MS: u64 = 4_000;
 /// The maximum number of outbox records (pending global index updates) read at a time: a few
 /// milliseconds of disk time.
-const PAGE_RECORDS: u32 = 500;
-const PAGE_BYTES: u32 = 256 << 10;
+const MAX_RECORDS_PER_PAGE: u32 = 500;
+const MAX_PAGE_BYTES: u32 = 256 << 10;
 
 /// A leader's schedule and progress for delivering its outbox.
 #[derive(Debug, Default)]
 pub(crate) struct OutboxDelivery {
-    /// When the next pass is due, or `None` if no records have been added since the last pass
-    /// began.
+    /// When the next outbox delivery pass is due, or `None` if no index updates were added since
+    /// the last pass began.
     due_ms: Option<u64>,
     /// The earliest start of the next outbox delivery pass, on the monotonic clock.
     earliest_start_ms: u64,
-    pass: Option<DeliveryPass>,
+    delivery_pass: Option<DeliveryPass>,
     /// The row key after which the outbox scan continues, or `None` before the first page and after
     /// the last page.
     resume_after: Option<ItemKey>,
@@ -55,13 +55,13 @@ impl OutboxDelivery {
     /// Returns when the next outbox delivery pass starts, or `None` if a pass is running or the
     /// outbox has no new records.
     pub fn due_ms(&self) -> Option<u64> {
-        let due_ms = self.due_ms.filter(|_| self.pass.is_none());
+        let due_ms = self.due_ms.filter(|_| self.delivery_pass.is_none());
         due_ms.map(|due_ms| due_ms.max(self.earliest_start_ms))
     }
 
-    /// Ends the current pass, and schedules a retry if it failed.
+    /// Ends the current outbox delivery pass, and schedules a retry if the pass failed.
     pub fn end_pass(&mut self, now_ms: u64, has_failed: bool) {
-        self.pass = None;
+        self.delivery_pass = None;
         if has_failed {
             (self.due_ms, self.earliest_start_ms) = (Some(now_ms), now_ms + DELIVERY_RETRY_MS);
         }
@@ -73,8 +73,8 @@ impl OutboxDelivery {
             range: after
                 .fold(OutboxRecord::key_range(), |range, key| range.advance_past(key, false)),
             reverse: false,
-            limit: PAGE_RECORDS,
-            max_bytes: PAGE_BYTES,
+            limit: MAX_RECORDS_PER_PAGE,
+            max_bytes: MAX_PAGE_BYTES,
             projection: ScanProjection::Values,
             background: false,
         }
@@ -88,39 +88,40 @@ impl OutboxDelivery {
         }
         *self = OutboxDelivery {
             earliest_start_ms: now_ms + MIN_PASS_INTERVAL_MS,
-            pass: Some(DeliveryPass::default()),
+            delivery_pass: Some(DeliveryPass::default()),
             ..OutboxDelivery::default()
         };
         self.read_page(core, ctx);
     }
 
     fn read_page(&mut self, core: &mut GroupCore, ctx: &mut GroupContext) {
-        let (group, epoch, scan) = (core.id, core.epoch, self.next_scan());
-        let read = StrictStoreRequest::Scan { group, scan };
-        core.submit_read(ctx, read, Job::ReadOutbox { group, epoch });
+        let (group, leadership_epoch, scan) = (core.id, core.leadership_epoch, self.next_scan());
+        let read_request = StrictStoreRequest::Scan { group, scan };
+        core.submit_read(ctx, read_request, Job::ReadOutbox { group, leadership_epoch });
     }
 
     /// Sends the records in a page from the store to their index partitions.
     pub fn send_page(&mut self, core: &GroupCore, ctx: &mut GroupContext, page: RangeScanPage) {
         let page = core.merge_committed_writes(&self.next_scan(), page);
-        let Some(pass) = &mut self.pass else {
+        let Some(delivery_pass) = &mut self.delivery_pass else {
             return;
         };
         self.resume_after = page.resume_after;
-        let partitions = ctx.partitions;
+        let partition_count = ctx.partition_count;
         let records = page.items.iter();
         let records = records.filter_map(|(_, row)| OutboxRecord::decode(&row.value));
-        let records =
-            records.map(|record| (index::entry_partition(&record.entry_key, partitions), record));
-        for (to, records) in pass.send(records) {
-            let (from, epoch) = (core.id, core.epoch);
+        let records = records
+            .map(|record| (index::entry_partition(&record.entry_key, partition_count), record));
+        for (to, records) in delivery_pass.batch_by_destination(records) {
+            let (from, leadership_epoch) = (core.id, core.leadership_epoch);
             let request = Request {
                 partition: to,
                 key: watermark_key(from),
                 kind: RequestKind::IndexTask(Box::new(IndexTask::DeliverOutbox { from, records })),
                 attempt: RequestAttempt::WITHOUT_ID,
             };
-            let job = Job::InternalRequest(from, InternalRequest::DeliverOutbox { epoch, to });
+            let job =
+                Job::InternalRequest(from, InternalRequest::DeliverOutbox { leadership_epoch, to });
             ctx.send_internal_request(job, request, DELIVERY_TIMEOUT_MS);
         }
     }
@@ -140,16 +141,24 @@ impl OutboxDelivery {
         }
     }
 
-    /// Records a destination's response to a delivery, or its timeout.
+    /// Records whether the partition `to` acknowledged the index updates sent to it. A timeout
+    /// counts as a failure.
     pub fn on_response(&mut self, to: Partition, response: &Response) {
-        if let Some(pass) = &mut self.pass {
-            pass.on_response(to, matches!(response, Response::Written { .. }));
+        if let Some(delivery_pass) = &mut self.delivery_pass {
+            delivery_pass.on_response(to, matches!(response, Response::Written { .. }));
         }
     }
 
     /// Returns the keys of the page's acknowledged records, or `None` while responses are pending.
-    pub fn take_acknowledged(&mut self) -> Option<Vec<ItemKey>> {
-        Some(self.pass.as_mut()?.finish_page()?.into_iter().map(OutboxRecord::key).collect())
+    pub fn take_acknowledged_keys(&mut self) -> Option<Vec<ItemKey>> {
+        Some(
+            self.delivery_pass
+                .as_mut()?
+                .finish_page()?
+                .into_iter()
+                .map(OutboxRecord::key)
+                .collect(),
+        )
     }
 
     /// Reads the next outbox page if there is one and the acknowledged records were removed.
@@ -158,12 +167,12 @@ impl OutboxDelivery {
         &mut self,
         core: &mut GroupCore,
         ctx: &mut GroupContext,
-        is_removed: bool,
+        were_deletes_proposed: bool,
     ) {
-        if is_removed && self.resume_after.is_some() {
+        if were_deletes_proposed && self.resume_after.is_some() {
             return self.read_page(core, ctx);
         }
-        let has_failed = self.pass.as_ref().is_some_and(DeliveryPass::has_failed);
-        self.end_pass(ctx.now_ms(), has_failed || !is_removed);
+        let has_failed = self.delivery_pass.as_ref().is_some_and(DeliveryPass::has_failed);
+        self.end_pass(ctx.now_ms(), has_failed || !were_deletes_proposed);
     }
 }

@@ -31,13 +31,13 @@ const MAX_ENTRY_BYTES: usize = 16 << 20;
 /// A single-group transaction whose items are being read from the store.
 #[derive(Debug)]
 pub(crate) struct TransactionReads {
-    epoch: u64,
-    pending: PendingRequest,
+    leadership_epoch: u64,
+    pending_request: PendingRequest,
     /// The stored item and deduplication record for each part.
     stored_rows: Vec<(Option<Item>, Option<DedupRecord>)>,
-    /// The job ids of the store reads. The in-memory overlay of recent writes retains later writes
-    /// until all these reads have ended.
-    read_jobs: Vec<u64>,
+    /// The job ids of the store reads. Until all these reads finish, the leader keeps newer writes
+    /// in memory so that they can be merged into the results.
+    read_job_ids: Vec<u64>,
     outstanding_reads: usize,
     error: Option<StorageError>,
 }
@@ -51,8 +51,8 @@ struct EvaluatedTransaction {
     observed_index: Index,
 }
 
-fn transaction_of(pending: &PendingRequest) -> Option<&Transaction> {
-    match &pending.request.kind {
+fn transaction_of(pending_request: &PendingRequest) -> Option<&Transaction> {
+    match &pending_request.request.kind {
         RequestKind::Transact(transaction) => Some(transaction),
         _ => None,
     }
@@ -67,57 +67,64 @@ pub(crate) struct SingleGroupTransactions {
 
 impl SingleGroupTransactions {
     /// Starts the store reads for all items of a single-group transaction.
-    pub fn start(&mut self, core: &mut GroupCore, ctx: &mut GroupContext, pending: PendingRequest) {
-        let Some(transaction) = transaction_of(&pending) else {
+    pub fn start(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &mut GroupContext,
+        pending_request: PendingRequest,
+    ) {
+        let Some(transaction) = transaction_of(&pending_request) else {
             return;
         };
-        let txn = TransactionAttempt::from_request(&pending.request);
+        let txn = TransactionAttempt::from_request(&pending_request.request);
         let items = transaction.parts.iter().enumerate();
         let items =
             items.map(|(position, part)| (part.key.clone(), txn.intent_request_id(position)));
-        // Also read the transaction record, because a client retry may already have been rejected.
+        // Also read the transaction record, which may hold the outcome of another attempt with the
+        // same idempotency key.
         let txn_record = (txn.digest != 0).then(|| (txn.record_key(), txn.request_id));
         let items: Vec<_> = items.chain(txn_record).collect();
-        let first_job = ctx.last_job() + 1;
-        let mut read_jobs = Vec::with_capacity(items.len());
+        let first_job_id = ctx.last_job_id() + 1;
+        let mut read_job_ids = Vec::with_capacity(items.len());
         for (position, (key, request_id)) in items.into_iter().enumerate() {
             let read =
                 StrictStoreRequest::Read { group: core.id, key, request_id: Some(request_id) };
-            let job = Job::ReadTransactionPart { group: core.id, transaction: first_job, position };
+            let job =
+                Job::ReadTransactionPart { group: core.id, transaction_id: first_job_id, position };
             let job = ctx.submit_to_store(read, job);
             core.overlay.begin_read(job);
-            read_jobs.push(job);
+            read_job_ids.push(job);
         }
-        let state = TransactionReads {
-            epoch: core.epoch,
-            pending,
-            stored_rows: vec![(None, None); read_jobs.len()],
-            outstanding_reads: read_jobs.len(),
-            read_jobs,
+        let transaction_reads = TransactionReads {
+            leadership_epoch: core.leadership_epoch,
+            pending_request,
+            stored_rows: vec![(None, None); read_job_ids.len()],
+            outstanding_reads: read_job_ids.len(),
+            read_job_ids,
             error: None,
         };
-        self.transaction_reads.insert(first_job, state);
+        self.transaction_reads.insert(first_job_id, transaction_reads);
     }
 
     /// Records one item read from the store. After a transaction's last read, returns the transaction
     /// and the job ids of its reads, which the caller must end after [`finish`].
     pub fn on_part_read(
         &mut self,
-        (first_job, position): (u64, usize),
+        (first_job_id, position): (u64, usize),
         reply: StorageResult,
     ) -> Option<(TransactionReads, Vec<u64>)> {
-        let state = self.transaction_reads.get_mut(&first_job)?;
+        let transaction_reads = self.transaction_reads.get_mut(&first_job_id)?;
         match reply {
-            Ok(reply) => state.stored_rows[position] = reply.into_item(),
-            Err(error) => state.error = Some(error),
+            Ok(reply) => transaction_reads.stored_rows[position] = reply.into_item(),
+            Err(error) => transaction_reads.error = Some(error),
         }
-        state.outstanding_reads -= 1;
-        if state.outstanding_reads > 0 {
+        transaction_reads.outstanding_reads -= 1;
+        if transaction_reads.outstanding_reads > 0 {
             return None;
         }
-        let mut state = self.transaction_reads.remove(&first_job)?;
-        let read_jobs = std::mem::take(&mut state.read_jobs);
-        Some((state, read_jobs))
+        let mut transaction_reads = self.transaction_reads.remove(&first_job_id)?;
+        let read_job_ids = std::mem::take(&mut transaction_reads.read_job_ids);
+        Some((transaction_reads, read_job_ids))
     }
 }
 
@@ -126,61 +133,79 @@ impl SingleGroupTransactions {
 pub(crate) fn finish(
     proposer: &mut Proposer<'_>,
     ctx: &mut GroupContext,
-    state: TransactionReads,
+    transaction_reads: TransactionReads,
 ) -> Option<PendingRequest> {
-    if state.pending.deadline_ms <= ctx.now_ms() {
+    if transaction_reads.pending_request.deadline_ms <= ctx.now_ms() {
         return None;
     }
-    if state.epoch != proposer.core.epoch || !proposer.core.raft.can_serve() {
-        return Some(state.pending);
+    if transaction_reads.leadership_epoch != proposer.core.leadership_epoch
+        || !proposer.core.raft.can_serve()
+    {
+        return Some(transaction_reads.pending_request);
     }
-    evaluate_and_propose(proposer, ctx, state);
+    evaluate_and_propose(proposer, ctx, transaction_reads);
     None
 }
 
 fn evaluate_and_propose(
     proposer: &mut Proposer<'_>,
     ctx: &mut GroupContext,
-    state: TransactionReads,
+    transaction_reads: TransactionReads,
 ) {
-    let pending = state.pending;
-    if let Some(error) = state.error.or_else(|| proposer.commits.blocking_error(proposer.core)) {
-        return reject(ctx, &pending, error.into());
+    let pending_request = transaction_reads.pending_request;
+    if let Some(error) =
+        transaction_reads.error.or_else(|| proposer.commits.blocking_error(proposer.core))
+    {
+        return reject(ctx, &pending_request, error.into());
     }
-    let Some(transaction) = transaction_of(&pending) else {
+    let Some(transaction) = transaction_of(&pending_request) else {
         return;
     };
     let is_read_only = transaction.is_read_only();
     let mut tables = transaction.parts.iter().map(|part| part.key.table());
     if !is_read_only
-        && !tables.all(|table| proposer.derivations.sync(proposer.core, proposer.purge, ctx, table))
+        && !tables.all(|table| {
+            proposer.derivations.propose_latest_definitions(
+                proposer.core,
+                proposer.purge,
+                ctx,
+                table,
+            )
+        })
     {
-        return proposer.core.park(ctx, pending);
+        return proposer.core.park_request(ctx, pending_request);
     }
-    let evaluated = if is_read_only {
-        evaluate_transaction_reads(proposer, ctx, transaction, &state.stored_rows)
+    let evaluated_txn = if is_read_only {
+        evaluate_transaction_reads(proposer, ctx, transaction, &transaction_reads.stored_rows)
     } else {
         evaluate_transaction_writes(
             proposer,
             ctx,
-            &pending.request,
+            &pending_request.request,
             transaction,
-            &state.stored_rows,
+            &transaction_reads.stored_rows,
         )
     };
-    let EvaluatedTransaction { writes, responses, is_rejected, observed_index } = match evaluated {
-        Ok(evaluated) => evaluated,
-        Err(rejection) => return reject(ctx, &pending, rejection),
-    };
+    let EvaluatedTransaction { writes, responses, is_rejected, observed_index } =
+        match evaluated_txn {
+            Ok(evaluated_txn) => evaluated_txn,
+            Err(rejection) => return reject(ctx, &pending_request, rejection),
+        };
     let response = Response::Transaction { is_committed: !is_rejected, responses };
     if is_rejected || is_read_only {
-        return proposer.core.respond_when_confirmed(ctx, pending.sender, observed_index, response);
+        return proposer.core.respond_when_confirmed(
+            ctx,
+            pending_request.sender,
+            observed_index,
+            response,
+        );
     }
     let command = Command::WriteBatch(writes.clone());
     let Some(index) = proposer.propose_command(ctx, command, &writes) else {
-        return proposer.core.park(ctx, pending);
+        return proposer.core.park_request(ctx, pending_request);
     };
-    let pending_response = PendingResponse { sender: pending.sender, response, is_logged: true };
+    let pending_response =
+        PendingResponse { sender: pending_request.sender, response, is_logged: true };
     proposer.core.respond_after(ctx, index, 0, pending_response);
     proposer.expire_old_dedup_records(ctx);
 }
@@ -191,12 +216,12 @@ fn evaluate_transaction_reads(
     proposer: &Proposer<'_>,
     ctx: &GroupContext,
     transaction: &Transaction,
-    stored: &[(Option<Item>, Option<DedupRecord>)],
+    stored_state: &[(Option<Item>, Option<DedupRecord>)],
 ) -> Result<EvaluatedTransaction, Rejection> {
-    let items = transaction.parts.iter().zip(stored);
-    let items = items.map(|(part, (stored, _))| {
+    let items = transaction.parts.iter().zip(stored_state);
+    let items = items.map(|(part, (stored_state, _))| {
         let overlay_item = proposer.core.overlay.item(&part.key, proposer.core.commit_index);
-        let item = overlay_item.map_or_else(|| stored.clone(), |(_, item)| item);
+        let item = overlay_item.map_or_else(|| stored_state.clone(), |(_, item)| item);
         if item.as_ref().is_some_and(is_intent) || is_expired(proposer.leases, ctx, item.as_ref()) {
             return Err(Rejection::TransactionConflict);
         }
@@ -218,23 +243,23 @@ fn evaluate_transaction_writes(
     ctx: &GroupContext,
     request: &Request,
     transaction: &Transaction,
-    stored: &[(Option<Item>, Option<DedupRecord>)],
+    stored_state: &[(Option<Item>, Option<DedupRecord>)],
 ) -> Result<EvaluatedTransaction, Rejection> {
     let txn = TransactionAttempt::from_request(request);
     let overlay_item = proposer.core.overlay.item(&txn.record_key(), Index::MAX);
-    let txn_record = stored.get(transaction.parts.len());
+    let txn_record = stored_state.get(transaction.parts.len());
     if overlay_item.is_some() || txn_record.is_some_and(|(txn_record, _)| txn_record.is_some()) {
         return Err(Rejection::TransactionConflict);
     }
     let mut next_version = proposer.core.next_version();
-    let mut evaluated = EvaluatedTransaction::default();
+    let mut evaluated_txn = EvaluatedTransaction::default();
     let mut previous_items = Vec::new();
-    for (position, (part, (stored, dedup_record))) in
-        transaction.parts.iter().zip(stored).enumerate()
+    for (position, (part, (stored_state, dedup_record))) in
+        transaction.parts.iter().zip(stored_state).enumerate()
     {
         let overlay_item = proposer.core.overlay.item(&part.key, Index::MAX);
-        let (index, item) = overlay_item.unwrap_or_else(|| (0, stored.clone()));
-        evaluated.observed_index = evaluated.observed_index.max(index);
+        let (index, item) = overlay_item.unwrap_or_else(|| (0, stored_state.clone()));
+        evaluated_txn.observed_index = evaluated_txn.observed_index.max(index);
         let request_id = txn.intent_request_id(position);
         if dedup_record.is_some()
             || proposer.core.overlay.dedup_record(&part.key, request_id).is_some()
@@ -245,11 +270,11 @@ fn evaluate_transaction_writes(
             next_version,
             ..evaluation_context(proposer.core, proposer.leases, ctx, item.as_ref())
         };
-        let single_request = request_for_part(request, part, request_id);
-        if deduplicate(&single_request.attempt, &current).is_some() {
+        let part_request = request_for_part(request, part, request_id);
+        if deduplicate(&part_request.attempt, &current).is_some() {
             return Err(Rejection::DedupRecordExpired);
         }
-        let (write, response) = match evaluate::evaluate(&single_request, &current) {
+        let (write, response) = match evaluate::evaluate(&part_request, &current) {
             Evaluation::Propose { write, returned_item: current } => {
                 let outcome = write.dedup_record.outcome.clone();
                 (Some(write), Response::Written { outcome, returned_item: current })
@@ -260,28 +285,28 @@ fn evaluate_transaction_writes(
         let Response::Written { outcome, .. } = &response else {
             return Err(Rejection::TransactionConflict);
         };
-        evaluated.is_rejected |= outcome.is_rejection();
-        let write =
-            write.unwrap_or_else(|| no_op_write(&single_request, outcome.clone(), ctx.time_us));
-        evaluated.writes.push(Arc::new(write));
-        evaluated.responses.push(Some(response));
+        evaluated_txn.is_rejected |= outcome.is_rejection();
+        let write = write
+            .unwrap_or_else(|| no_op_write(&part_request, outcome.clone(), ctx.cluster_time_us));
+        evaluated_txn.writes.push(Arc::new(write));
+        evaluated_txn.responses.push(Some(response));
         next_version = Version(next_version.0 + 1);
         previous_items.push(item);
     }
-    if evaluated.is_rejected {
-        return Ok(evaluated.keep_only_rejections());
+    if evaluated_txn.is_rejected {
+        return Ok(evaluated_txn.keep_only_rejections());
     }
     let rows = proposer.derivations.transaction_rows(
         proposer.core,
         ctx,
         txn.request_id,
-        &evaluated.writes,
+        &evaluated_txn.writes,
         &previous_items,
     );
-    evaluated.writes.extend(rows.ok_or(Rejection::TransactionConflict)?);
-    let bytes = evaluated.writes.iter().map(|write| write.change.value_bytes());
+    evaluated_txn.writes.extend(rows.ok_or(Rejection::TransactionConflict)?);
+    let bytes = evaluated_txn.writes.iter().map(|write| write.change.value_bytes());
     match bytes.sum() {
-        0..=MAX_ENTRY_BYTES => Ok(evaluated),
+        0..=MAX_ENTRY_BYTES => Ok(evaluated_txn),
         _ => Err(Rejection::TransactionConflict),
     }
 }

@@ -23,7 +23,7 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match (reply, pending) {
-            (_, pending) if epoch != self.core.epoch || !self.core.raft.can_serve() => {
+            (_, pending) if epoch != self.core.leadership_epoch || !self.core.raft.can_serve() => {
                 if let Some(pending) = pending {
                     self.dispatch_request(ctx, pending);
                 }
@@ -48,7 +48,7 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match (reply, &pending.request.kind) {
-            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
+            _ if epoch != self.core.leadership_epoch => self.dispatch_request(ctx, pending),
             (Ok(StrictStoreReply::Changes(Some(stored))), RequestKind::ReadChanges(query)) => {
                 let table = pending.request.key.table();
                 let batch = change_feed::merge_overlay_changes(&self.core, table, query, stored);
@@ -82,7 +82,7 @@ impl RaftGroup {
                 return Some(pending);
             }
             IndexTask::SetDerivation { built_index } => {
-                self.derivations.sync(&mut self.core, &self.purge, ctx, table)
+                self.derivations.propose_latest_definitions(&mut self.core, &self.purge, ctx, table)
                     && self.derivations.mark_index_built(&mut self.core, ctx, table, *built_index)
             }
             IndexTask::RemoveRows { keys, revision } => {
@@ -94,7 +94,7 @@ impl RaftGroup {
             }
         };
         if !is_logged {
-            self.core.park(ctx, pending);
+            self.core.park_request(ctx, pending);
             return None;
         }
         let active_derivation = self.derivations.derivation(&self.core, table);
@@ -119,8 +119,8 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match reply {
-            _ if epoch != self.core.epoch => {}
-            Ok(StrictStoreReply::ScanPage(stored_page)) if ctx.partitions > 0 => {
+            _ if epoch != self.core.leadership_epoch => {}
+            Ok(StrictStoreReply::ScanPage(stored_page)) if ctx.partition_count > 0 => {
                 self.outbox.send_page(&self.core, ctx, stored_page);
                 self.finish_outbox_page(ctx);
             }
@@ -137,7 +137,7 @@ impl RaftGroup {
 
     /// Deletes the acknowledged outbox records once all destinations of a page have responded.
     fn finish_outbox_page(&mut self, ctx: &mut GroupContext) {
-        if let Some(keys) = self.outbox.take_acknowledged() {
+        if let Some(keys) = self.outbox.take_acknowledged_keys() {
             let is_removed = self.proposer().propose_deletes(ctx, &keys);
             self.outbox.continue_pass(&mut self.core, ctx, is_removed);
         }
@@ -151,31 +151,38 @@ impl RaftGroup {
         response: Response,
     ) {
         match internal_request {
-            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.core.epoch => {
-                self.dispatch_request(ctx, pending)
+            InternalRequest::StatusForRead { leadership_epoch, pending_request, .. }
+                if leadership_epoch != self.core.leadership_epoch =>
+            {
+                self.dispatch_request(ctx, pending_request)
             }
-            InternalRequest::StatusForRead { round, pending, intent, group_version, .. } => {
-                match response {
-                    Response::TransactionStatus(decision) => {
-                        let item = participant::visible_item(*intent, decision.as_deref());
-                        self.read_index.respond_to_read(
-                            &mut self.core,
-                            ctx,
-                            pending,
-                            round,
-                            (item, group_version),
-                        );
-                    }
-                    rejection => ctx.respond(pending.sender, rejection),
+            InternalRequest::StatusForRead {
+                read_round,
+                pending_request,
+                intent,
+                group_version,
+                ..
+            } => match response {
+                Response::TransactionStatus(decision) => {
+                    let item = participant::visible_item(*intent, decision.as_deref());
+                    self.read_index.respond_to_read(
+                        &mut self.core,
+                        ctx,
+                        pending_request,
+                        read_round,
+                        (item, group_version),
+                    );
                 }
-            }
+                rejection => ctx.respond(pending_request.sender, rejection),
+            },
             InternalRequest::StatusForScan { scan_id, txn } => {
                 self.intents.on_scan_intent_status(&mut self.core, ctx, scan_id, &txn, response)
             }
             InternalRequest::StatusForCleanup { key, txn } => {
                 self.intents.on_blocking_intent_status(&self.core, ctx, key, txn, &response)
             }
-            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.core.epoch => {}
+            InternalRequest::DeliverOutbox { leadership_epoch, .. }
+                if leadership_epoch != self.core.leadership_epoch => {}
             InternalRequest::DeliverOutbox { to, .. } => {
                 self.outbox.on_response(to, &response);
                 self.finish_outbox_page(ctx);

@@ -66,24 +66,28 @@ impl RaftGroup {
             }
             _ => {}
         }
-        let Some(pending) = self.run_index_task(ctx, pending) else {
+        let Some(pending_request) = self.run_index_task(ctx, pending) else {
             return;
         };
-        let request = &pending.request;
+        let request = &pending_request.request;
         let request_id = request.attempt.request_id;
         if self.core.overlay.dedup_record(&request.key, request_id).is_some() {
-            return self.evaluate_request(ctx, LoadedRequest::without_read(pending, None), None);
+            return self.evaluate_request(
+                ctx,
+                LoadedRequest::without_read(pending_request, None),
+                None,
+            );
         }
         if let Some(error) = self.commits.blocking_error(&self.core) {
-            return reject(ctx, &pending, error.into());
+            return reject(ctx, &pending_request, error.into());
         }
         let read = StrictStoreRequest::Read {
             group: self.core.id,
             key: request.key.clone(),
             request_id: Some(request_id),
         };
-        let epoch = self.core.epoch;
-        self.core.submit_read(ctx, read, Job::ReadForWrite { epoch, pending });
+        let leadership_epoch = self.core.leadership_epoch;
+        self.core.submit_read(ctx, read, Job::ReadForWrite { leadership_epoch, pending_request });
     }
 
     /// Dispatches all requests that were waiting for a leader.
@@ -122,20 +126,21 @@ impl RaftGroup {
         }
     }
 
-    fn start_read(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+    fn start_read(&mut self, ctx: &mut GroupContext, pending_request: PendingRequest) {
         let is_batched = self.read_index.usable_leadership_ack(&self.core, ctx).is_some();
-        let round = (!is_batched).then(|| self.core.responses.next_round());
+        let read_round = (!is_batched).then(|| self.core.responses.next_round());
         if let Some((_, item)) =
-            self.core.overlay.item(&pending.request.key, self.core.commit_index)
+            self.core.overlay.item(&pending_request.request.key, self.core.commit_index)
         {
-            return self.complete_read(ctx, pending, round, item);
+            return self.complete_read(ctx, pending_request, read_round, item);
         }
         let read = StrictStoreRequest::Read {
             group: self.core.id,
-            key: pending.request.key.clone(),
+            key: pending_request.request.key.clone(),
             request_id: None,
         };
-        let job = Job::Get { epoch: self.core.epoch, round, pending };
+        let job =
+            Job::Get { leadership_epoch: self.core.leadership_epoch, read_round, pending_request };
         self.core.submit_read(ctx, read, job);
     }
 
@@ -178,7 +183,7 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match reply {
-            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
+            _ if epoch != self.core.leadership_epoch => self.dispatch_request(ctx, pending),
             Err(error) => reject(ctx, &pending, error.into()),
             Ok(reply) => {
                 let overlay_item =
@@ -196,19 +201,19 @@ impl RaftGroup {
         &mut self,
         ctx: &mut GroupContext,
         job: u64,
-        (epoch, pending): (u64, PendingRequest),
+        (epoch, pending_request): (u64, PendingRequest),
         reply: StorageResult,
     ) {
         match reply {
-            _ if pending.deadline_ms <= ctx.now_ms() => {}
-            _ if epoch != self.core.epoch || !self.core.raft.can_serve() => {
-                self.dispatch_request(ctx, pending)
+            _ if pending_request.deadline_ms <= ctx.now_ms() => {}
+            _ if epoch != self.core.leadership_epoch || !self.core.raft.can_serve() => {
+                self.dispatch_request(ctx, pending_request)
             }
-            Err(error) => reject(ctx, &pending, error.into()),
+            Err(error) => reject(ctx, &pending_request, error.into()),
             Ok(reply) => {
                 let (stored_item, dedup_record) = reply.into_item();
                 let loaded_request =
-                    LoadedRequest { pending, stored_item, dedup_record, read_job: job };
+                    LoadedRequest { pending_request, stored_item, dedup_record, read_job_id: job };
                 self.evaluate_request(ctx, loaded_request, None);
                 return self.execute_actions(ctx);
             }
@@ -226,7 +231,7 @@ impl RaftGroup {
         loaded_request: LoadedRequest,
         module_run: Option<&OperationRun>,
     ) {
-        let read_job = loaded_request.read_job;
+        let read_job = loaded_request.read_job_id;
         if !self.run_evaluation(ctx, loaded_request, module_run) {
             self.core.overlay.end_read(read_job);
         }
@@ -240,23 +245,23 @@ impl RaftGroup {
         mut loaded_request: LoadedRequest,
         module_run: Option<&OperationRun>,
     ) -> bool {
-        if self.purge.targets_dropped_table(&self.core, &loaded_request.pending) {
-            reject(ctx, &loaded_request.pending, Rejection::TableDropped);
+        if self.purge.targets_dropped_table(&self.core, &loaded_request.pending_request) {
+            reject(ctx, &loaded_request.pending_request, Rejection::TableDropped);
             return false;
         }
-        if !self.derivations.sync(
+        if !self.derivations.propose_latest_definitions(
             &mut self.core,
             &self.purge,
             ctx,
-            loaded_request.pending.request.key.table(),
+            loaded_request.pending_request.request.key.table(),
         ) {
-            self.core.park(ctx, loaded_request.pending);
+            self.core.park_request(ctx, loaded_request.pending_request);
             return false;
         }
         let coordinator_timed_out =
-            self.intents.coordinator_timed_out(ctx, &loaded_request.pending.request.kind);
+            self.intents.coordinator_timed_out(ctx, &loaded_request.pending_request.request.kind);
         loop {
-            let request = &loaded_request.pending.request;
+            let request = &loaded_request.pending_request.request;
             let overlay_item = self.core.overlay.item(&request.key, Index::MAX);
             let (observed_index, latest_item) = match &overlay_item {
                 Some((index, item)) => (*index, item.as_ref()),
@@ -288,7 +293,7 @@ impl RaftGroup {
                 Evaluation::Propose { write, returned_item: current } => {
                     if !self.proposer().propose_and_respond(
                         ctx,
-                        &loaded_request.pending,
+                        &loaded_request.pending_request,
                         (write, latest_item),
                         current,
                     ) {
@@ -300,7 +305,7 @@ impl RaftGroup {
                     let observed_index = observed_index.max(dedup_index);
                     self.core.respond_when_confirmed(
                         ctx,
-                        loaded_request.pending.sender,
+                        loaded_request.pending_request.sender,
                         observed_index,
                         response,
                     );
@@ -310,17 +315,17 @@ impl RaftGroup {
                     match self.intents.handle_prerequisite(
                         &mut self.core,
                         ctx,
-                        loaded_request.pending,
+                        loaded_request.pending_request,
                         prerequisite,
                     ) {
-                        Some(pending) => loaded_request.pending = pending,
+                        Some(pending) => loaded_request.pending_request = pending,
                         None => return false,
                     }
                 }
             }
         }
         // Queue the request for later: a proposal was rejected because of backpressure.
-        self.core.park(ctx, loaded_request.pending);
+        self.core.park_request(ctx, loaded_request.pending_request);
         false
     }
 
@@ -331,7 +336,7 @@ impl RaftGroup {
         ctx: &GroupContext,
         loaded_request: &'a LoadedRequest,
     ) -> (Index, Option<&'a DedupRecord>) {
-        let request = &loaded_request.pending.request;
+        let request = &loaded_request.pending_request.request;
         let (index, dedup_record) =
             match self.core.overlay.dedup_record(&request.key, request.attempt.request_id) {
                 Some((index, dedup_record)) => (index, Some(dedup_record)),
@@ -341,7 +346,7 @@ impl RaftGroup {
             request.attempt.is_first && is_planted(PlantedBug::LateFirstAttemptApplied);
         let has_expired = |dedup_record: &DedupRecord| {
             is_planted(PlantedBug::DedupExpiredLocally)
-                && dedup_record.sent_us < ctx.time_us - DEDUP_RETENTION_US
+                && dedup_record.sent_us < ctx.cluster_time_us - DEDUP_RETENTION_US
         };
         (index, dedup_record.filter(|record| !skips_dedup && !has_expired(record)))
     }
@@ -360,7 +365,7 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match reply {
-            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
+            _ if epoch != self.core.leadership_epoch => self.dispatch_request(ctx, pending),
             Ok(StrictStoreReply::ScanPage(stored_page)) => {
                 scan::complete_scan_page(
                     &mut self.proposer(),
@@ -385,19 +390,19 @@ impl RaftGroup {
         loaded_request: LoadedRequest,
         module_run: &OperationRun,
     ) {
-        let key = loaded_request.pending.request.key.clone();
+        let key = loaded_request.pending_request.request.key.clone();
         let mut queued_operations = self.operations.finish(&key);
-        if epoch != self.core.epoch {
+        if epoch != self.core.leadership_epoch {
             for loaded_request in std::iter::once(loaded_request).chain(queued_operations) {
-                self.core.overlay.end_read(loaded_request.read_job);
-                self.dispatch_request(ctx, loaded_request.pending);
+                self.core.overlay.end_read(loaded_request.read_job_id);
+                self.dispatch_request(ctx, loaded_request.pending_request);
             }
             return self.execute_actions(ctx);
         }
-        if loaded_request.pending.deadline_ms > ctx.now_ms() {
+        if loaded_request.pending_request.deadline_ms > ctx.now_ms() {
             self.evaluate_request(ctx, loaded_request, Some(module_run));
         } else {
-            self.core.overlay.end_read(loaded_request.read_job);
+            self.core.overlay.end_read(loaded_request.read_job_id);
         }
         while !self.operations.is_running(&key)
             && let Some(next) = queued_operations.pop_front()

@@ -22,11 +22,10 @@ use serde::{Deserialize, Serialize};
 use super::recovery::GroupReset;
 use super::status::ReplicaReport;
 use crate::entry::{Member, Membership};
-use crate::well_formed::{MAX_MEMBERS, in_range};
+use crate::well_formed::{MAX_MEMBERS, are_within_peer_limit};
 
-/// How long a proposer waits before starting a new round, in milliseconds. A round takes a few
-/// fsyncs per node. The node with the lowest id starts first, and the others are staggered by this
-/// interval.
+/// How long a Paxos proposer waits before starting a new round, in milliseconds; a round takes a
+/// few fsyncs per node. Also staggers the nodes' first proposals, in order of node id.
 const ROUND_TIMEOUT_MS: u64 = 500;
 
 /// The value that the bootstrap Paxos decides: the initial or forced membership of the Raft groups.
@@ -120,7 +119,7 @@ pub(crate) enum BootstrapMessage {
 impl BootstrapMessage {
     /// Returns true if all ballots, proposals and group reports in the message are within bounds.
     pub fn is_well_formed(&self) -> bool {
-        self.ballot().is_none_or(|ballot| in_range(&[ballot.number]))
+        self.ballot().is_none_or(|ballot| are_within_peer_limit(&[ballot.number]))
             && match self {
                 BootstrapMessage::Promise { accepted, reports, .. } => {
                     accepted.iter().all(|(_, decision)| decision.is_well_formed())
@@ -226,8 +225,8 @@ pub(crate) struct Bootstrap {
 impl Bootstrap {
     /// Restores the state machine from its stored record. Fails if the record cannot be decoded,
     /// because an acceptor that lost its state could allow a second decision.
-    pub fn new(me: Member, stored: Option<&Bytes>) -> Result<Self, String> {
-        let record = match stored {
+    pub fn new(me: Member, stored_record: Option<&Bytes>) -> Result<Self, String> {
+        let record = match stored_record {
             None => BootstrapRecord::default(),
             Some(bytes) => postcard::from_bytes(bytes).map_err(|error| error.to_string())?,
         };
@@ -272,8 +271,8 @@ impl Bootstrap {
     /// Returns true if a bootstrap or forced reconfiguration is still undecided, as far as this
     /// node knows.
     pub fn is_in_progress(&self) -> bool {
-        let has_begun = self.lost_nodes.is_some() || self.record.accepted.is_some();
-        self.is_participant() && (self.record.last_decision.is_none() || has_begun)
+        let has_pending_proposal = self.lost_nodes.is_some() || self.record.accepted.is_some();
+        self.is_participant() && (self.record.last_decision.is_none() || has_pending_proposal)
     }
 
     /// Returns true if [`Bootstrap::start_round`] is due. `has_unapplied_decision` means that the
@@ -299,14 +298,16 @@ impl Bootstrap {
         if self.target_layout.nodes != target_layout.nodes {
             // Abandon the current round, because the new nodes must take part too.
             self.round = None;
-            let lower_nodes = target_layout.nodes.iter().filter(|node| **node < self.me.node);
-            self.next_round_ms = now_ms + ROUND_TIMEOUT_MS * lower_nodes.count() as u64;
+            let nodes_with_lower_id =
+                target_layout.nodes.iter().filter(|node| **node < self.me.node);
+            self.next_round_ms = now_ms + ROUND_TIMEOUT_MS * nodes_with_lower_id.count() as u64;
         }
         self.target_layout = target_layout;
     }
 
-    /// Detects a disk cloned from another cluster, and derives a new decision deterministically, so
-    /// that all clones agree on it. Returns false if the disk is not a clone.
+    /// Checks whether this node's disk was copied from another cluster, and returns true if so. In
+    /// that case, derives a new bootstrap decision deterministically, so that all copied nodes
+    /// agree without communicating.
     pub fn fork_if_cloned(&mut self) -> bool {
         let cluster = self.target_layout.cluster;
         let last_decision =
@@ -315,7 +316,7 @@ impl Bootstrap {
             return false;
         };
         self.record = BootstrapRecord::default();
-        self.decide(BootstrapDecision {
+        self.learn_decision(BootstrapDecision {
             id: (last_decision.id.rotate_left(17) ^ cluster).max(1),
             previous_id: last_decision.id,
             cluster,
@@ -327,7 +328,8 @@ impl Bootstrap {
         true
     }
 
-    /// Starts a forced reconfiguration without the permanently lost nodes. `None` cancels it.
+    /// Starts a forced reconfiguration of the Raft groups without the permanently lost nodes.
+    /// Passing `None` cancels the reconfiguration.
     pub fn recover(&mut self, now_ms: u64, lost_nodes: Option<Vec<NodeId>>) {
         self.lost_nodes = lost_nodes;
         self.round = None;
@@ -369,7 +371,7 @@ impl Bootstrap {
         &mut self,
         now_ms: u64,
         rng: &mut dyn FnMut() -> u64,
-        outgoing: &mut OutgoingMessages,
+        outgoing_messages: &mut OutgoingMessages,
     ) {
         self.next_round_ms = now_ms + ROUND_TIMEOUT_MS + rng() % ROUND_TIMEOUT_MS;
         let Some(nodes) = self.participants() else {
@@ -389,7 +391,7 @@ impl Bootstrap {
             proposed_decision: None,
             accepted_by: BTreeSet::new(),
         };
-        outgoing.extend(round.broadcast(&BootstrapMessage::Prepare { ballot }));
+        outgoing_messages.extend(round.broadcast(&BootstrapMessage::Prepare { ballot }));
         self.round = Some(round);
     }
 
@@ -399,7 +401,7 @@ impl Bootstrap {
         from: NodeId,
         message: BootstrapMessage,
         env: BootstrapEnv,
-        outgoing: &mut OutgoingMessages,
+        outgoing_messages: &mut OutgoingMessages,
     ) {
         let is_outdated = |ballot: Ballot| ballot.previous_id != self.last_decision_id();
         if message.ballot().is_some_and(is_outdated) {
@@ -408,7 +410,7 @@ impl Bootstrap {
                 BootstrapMessage::Prepare { .. } | BootstrapMessage::Accept { .. }
             );
             let decision = self.decision().filter(|_| is_request).cloned();
-            outgoing
+            outgoing_messages
                 .extend(decision.map(|decision| (from, BootstrapMessage::Decided { decision })));
             return;
         }
@@ -421,18 +423,18 @@ impl Bootstrap {
                     accepted: self.record.accepted.clone(),
                     reports: env.reports,
                 };
-                outgoing.push((from, promise));
+                outgoing_messages.push((from, promise));
             }
             BootstrapMessage::Accept { ballot, decision } if ballot >= self.record.promised => {
                 self.record.promised = ballot;
                 self.record.accepted = Some((ballot, decision));
                 // Give the proposer time to finish before competing with it.
                 self.next_round_ms = self.next_round_ms.max(env.now_ms + ROUND_TIMEOUT_MS);
-                outgoing.push((from, BootstrapMessage::Accepted { ballot }));
+                outgoing_messages.push((from, BootstrapMessage::Accepted { ballot }));
             }
             BootstrapMessage::Prepare { .. } | BootstrapMessage::Accept { .. } => {
                 let promised = self.record.promised;
-                outgoing.push((from, BootstrapMessage::BallotRejected { promised }));
+                outgoing_messages.push((from, BootstrapMessage::BallotRejected { promised }));
             }
             BootstrapMessage::Promise { ballot, store_id, accepted, reports } => {
                 let member = Member { node: from, store_id };
@@ -446,21 +448,23 @@ impl Bootstrap {
                         round.highest_accepted_proposal =
                             round.highest_accepted_proposal.take().max(accepted);
                     }
-                    self.propose(&env, outgoing);
+                    self.propose(&env, outgoing_messages);
                 }
             }
-            BootstrapMessage::Accepted { ballot } => self.on_accepted(ballot, from, outgoing),
+            BootstrapMessage::Accepted { ballot } => {
+                self.on_accepted(ballot, from, outgoing_messages)
+            }
             BootstrapMessage::BallotRejected { promised } => {
                 self.highest_ballot = self.highest_ballot.max(promised.number)
             }
-            BootstrapMessage::Decided { decision } => self.decide(decision),
+            BootstrapMessage::Decided { decision } => self.learn_decision(decision),
             // Status messages do not affect the Paxos state.
             BootstrapMessage::StatusRequest { .. } | BootstrapMessage::StatusResponse { .. } => {}
         }
     }
 
     /// Starts phase 2 of Paxos once all nodes have promised.
-    fn propose(&mut self, env: &BootstrapEnv, outgoing: &mut OutgoingMessages) {
+    fn propose(&mut self, env: &BootstrapEnv, outgoing_messages: &mut OutgoingMessages) {
         let Some(round) = self.round.as_mut().filter(|round| round.all_promised()) else {
             return;
         };
@@ -468,7 +472,9 @@ impl Bootstrap {
         let decision = match (&round.highest_accepted_proposal, &self.record.last_decision) {
             (Some((_, decision)), _) => Some(decision.clone()),
             (None, None) => Some(BootstrapDecision::new(env, promises, target_layout)),
-            (None, Some(last)) => last.plan_recovery(env, promises, &target_layout.primaries),
+            (None, Some(last_decision)) => {
+                last_decision.plan_recovery(env, promises, &target_layout.primaries)
+            }
         };
         let Some(decision) = decision else {
             // Every group still has a quorum, so no reconfiguration is needed.
@@ -477,10 +483,15 @@ impl Bootstrap {
         };
         round.proposed_decision = Some(decision.clone());
         let ballot = round.ballot;
-        outgoing.extend(round.broadcast(&BootstrapMessage::Accept { ballot, decision }));
+        outgoing_messages.extend(round.broadcast(&BootstrapMessage::Accept { ballot, decision }));
     }
 
-    fn on_accepted(&mut self, ballot: Ballot, from: NodeId, outgoing: &mut OutgoingMessages) {
+    fn on_accepted(
+        &mut self,
+        ballot: Ballot,
+        from: NodeId,
+        outgoing_messages: &mut OutgoingMessages,
+    ) {
         let round = self.round.as_mut();
         let Some(round) = round.filter(|round| round.ballot == ballot) else {
             return;
@@ -490,22 +501,25 @@ impl Bootstrap {
         if round.nodes.iter().all(|node| accepted_by.contains(node))
             && let Some(decision) = round.proposed_decision.clone()
         {
-            outgoing
+            outgoing_messages
                 .extend(round.broadcast(&BootstrapMessage::Decided { decision: decision.clone() }));
-            self.decide(decision);
+            self.learn_decision(decision);
         }
     }
 
-    /// Learns a bootstrap decision if it directly follows the last known decision, or if none is
-    /// known. A node freshly cloned from another cluster's disk also accepts any later decision of
-    /// its own cluster, which may have been reconfigured several times already.
-    fn decide(&mut self, decision: BootstrapDecision) {
-        let is_late_clone = |last_decision: &BootstrapDecision| {
-            let is_later = decision.cluster == last_decision.cluster && !decision.resets.is_empty();
-            last_decision.is_clone && last_decision.resets.is_empty() && is_later
+    /// Adopts a Paxos decision if it directly follows the last known decision, or if no decision is
+    /// known.
+    ///
+    /// A node whose disk was just copied from another cluster may skip decisions, because its new
+    /// cluster may have been reconfigured several times already.
+    fn learn_decision(&mut self, decision: BootstrapDecision) {
+        let is_clone_catching_up = |last_decision: &BootstrapDecision| {
+            let is_later_decision =
+                decision.cluster == last_decision.cluster && !decision.resets.is_empty();
+            last_decision.is_clone && last_decision.resets.is_empty() && is_later_decision
         };
         let is_successor = |last_decision: &BootstrapDecision| {
-            decision.previous_id == last_decision.id || is_late_clone(last_decision)
+            decision.previous_id == last_decision.id || is_clone_catching_up(last_decision)
         };
         if !self.decision().is_none_or(is_successor) {
             return;
@@ -524,7 +538,7 @@ impl BootstrapDecision {
     fn is_well_formed(&self) -> bool {
         // Reject id 0, which is reserved for "no bootstrap yet".
         self.id != 0
-            && in_range(&[self.version_offset])
+            && are_within_peer_limit(&[self.version_offset])
             && self.groups.iter().all(|(_, voters)| voters.len() <= MAX_MEMBERS)
             && self.resets.iter().all(GroupReset::is_well_formed)
     }
@@ -535,13 +549,13 @@ impl BootstrapDecision {
         target_layout: &TargetLayout,
     ) -> Self {
         let members: Vec<Member> = promises.keys().copied().collect();
-        let position = |node: &NodeId| members.iter().position(|member| member.node == *node);
-        let positions = |nodes: &Vec<NodeId>| {
-            let positions = nodes.iter().filter_map(position);
-            positions.filter_map(|position| u16::try_from(position).ok()).collect()
+        let member_index = |node: &NodeId| members.iter().position(|member| member.node == *node);
+        let member_indexes = |nodes: &Vec<NodeId>| {
+            let member_indexes = nodes.iter().filter_map(member_index);
+            member_indexes.filter_map(|member_index| u16::try_from(member_index).ok()).collect()
         };
         let mut groups: Vec<_> = (target_layout.primaries.iter())
-            .map(|(group, nodes)| (*group, positions(nodes)))
+            .map(|(group, nodes)| (*group, member_indexes(nodes)))
             .collect();
         groups.sort_unstable();
         BootstrapDecision {

@@ -15,16 +15,16 @@ use crate::groups::membership::recovery::Recovery;
 use crate::request::Rejection;
 use crate::storage::{StorageResult, StrictStoreRequest};
 
-/// How many messages are buffered until this node learns the bootstrap decision, which takes
-/// milliseconds. Each may carry a value or two. Excess messages are dropped, and their senders
-/// retry.
-const MAX_EARLY_MESSAGES: usize = 64;
+/// Maximum number of peer messages buffered while this node waits to learn that the Raft groups
+/// were bootstrapped, which takes milliseconds. Kept small because messages carry item values.
+/// Excess messages are dropped, and their senders retry.
+const MAX_PRE_BOOTSTRAP_MESSAGES: usize = 64;
 
 /// How often a node sends its bootstrap decision to a peer with a different bootstrap id, in
 /// milliseconds.
 const MISMATCH_NOTIFY_INTERVAL_MS: u64 = 1_000;
-/// How long a bootstrap id mismatch must last before it is logged, in milliseconds. A shorter one
-/// may be a missed message.
+/// How long a peer's bootstrap id must differ from this node's before the mismatch is logged, in
+/// milliseconds. A brief mismatch can result from a lost message.
 const MISMATCH_GRACE_MS: u64 = 10_000;
 
 /// A peer whose bootstrap id differs from this node's.
@@ -86,7 +86,7 @@ impl BootstrapDriver {
 
     /// Buffers a message until the bootstrap decision is known, or drops it if the buffer is full.
     pub(super) fn buffer_early_message(&mut self, now_ms: u64, from: NodeId, message: Message) {
-        if self.early_messages.len() < MAX_EARLY_MESSAGES {
+        if self.early_messages.len() < MAX_PRE_BOOTSTRAP_MESSAGES {
             self.early_messages.push((now_ms, from, message));
         }
     }

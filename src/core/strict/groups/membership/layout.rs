@@ -37,12 +37,13 @@ const MAX_LEADER_TRANSFERS_PER_PASS: usize = 8;
 /// How long a recovered node must be up before leadership is transferred back to it, in
 /// milliseconds.
 const MIN_UPTIME_FOR_TRANSFER_MS: u64 = 2_000;
-/// If the preferred leader does not keep a transferred leadership, the transfer is repeated only
-/// after this many milliseconds, or after that node has been down.
+/// The minimum interval between leadership transfers to a group's preferred leader, in
+/// milliseconds. The wait ends early if that node goes down and comes back.
 const TRANSFER_COOLDOWN_MS: u64 = 10 * 60 * 1_000;
 /// The interval at which unfinished membership changes are retried, in milliseconds.
 const LAYOUT_RETRY_MS: u64 = 500;
-/// How long a node keeps sending hellos to a peer after learning its store id, in milliseconds.
+/// How long a node keeps sending hello messages (store id exchanges) to a peer after first learning
+/// the peer's store id, in milliseconds.
 const HELLO_PERIOD_MS: u64 = 1_000;
 /// After this many milliseconds without a message, any member of a leaderless group campaigns, not
 /// only the first live voter.
@@ -52,9 +53,9 @@ const CAMPAIGN_FALLBACK_MS: u64 = 3_000;
 #[derive(Debug, Default)]
 pub(crate) struct PlacementState {
     store_ids: BTreeMap<NodeId, u64>,
-    /// The peers whose store id was learned recently, with the time of learning. These peers keep
-    /// getting hello messages for a while, because messages with an old store id may still arrive
-    /// and the peers must learn this node's store id too.
+    /// The peers whose store id was learned recently, and when. Hello messages to these peers
+    /// continue briefly, in case the id came from a delayed message or the peer has not learned
+    /// this node's id.
     unconfirmed_peers: BTreeMap<NodeId, u64>,
     /// When memberships are compared with the layout again, or `None` if everything matches.
     next_check_ms: Option<u64>,
@@ -65,7 +66,8 @@ pub(crate) struct PlacementState {
     last_transfers: BTreeMap<Partition, (NodeId, u64)>,
     /// The earliest time for the next batch of leadership transfers.
     next_transfer_ms: u64,
-    /// The groups that this node has left or not yet joined. Only their voting state matters.
+    /// The stored state of Raft groups that this node has left or not yet joined, kept so that the
+    /// node can vote safely if it joins.
     inactive_groups: BTreeMap<Partition, StoredGroup>,
     /// The groups that are being created in the store so that this node can join them.
     joining_groups: BTreeSet<Partition>,
@@ -75,8 +77,9 @@ impl PlacementState {
     /// Creates the state, and moves the groups that this node is not a member of out of
     /// `stored_groups`.
     pub fn new(stored_groups: &mut BTreeMap<Partition, StoredGroup>) -> Self {
-        let is_inactive = |_: &Partition, stored: &mut StoredGroup| {
-            stored.members.voters.is_empty() && stored.missing == Some(MissingState::Everything)
+        let is_inactive = |_: &Partition, stored_group: &mut StoredGroup| {
+            stored_group.members.voters.is_empty()
+                && stored_group.missing_state == Some(MissingState::Everything)
         };
         PlacementState {
             inactive_groups: stored_groups.extract_if(.., is_inactive).collect(),
@@ -94,8 +97,8 @@ impl PlacementState {
     }
 
     /// Records that this node is no longer a member of the group.
-    pub fn mark_inactive(&mut self, stored: StoredGroup) {
-        self.inactive_groups.insert(stored.group, stored);
+    pub fn mark_inactive(&mut self, stored_group: StoredGroup) {
+        self.inactive_groups.insert(stored_group.group, stored_group);
     }
 
     /// Returns a node's member identity, or `None` if it has not reported its store id yet.
@@ -109,7 +112,7 @@ impl PlacementState {
 
     /// Returns a node's reported member identity, falling back to its entry in `members`.
     fn resolve_member(&self, node: NodeId, me: Member, members: &Membership) -> Option<Member> {
-        let from_membership = || members.all().find(|member| member.node == node);
+        let from_membership = || members.all_members().find(|member| member.node == node);
         self.current_member(node, me).or_else(from_membership)
     }
 
@@ -165,7 +168,7 @@ impl PlacementState {
         let target = primaries.map(|node| self.resolve_member(*node, me, members));
         let target: Vec<Member> = target.collect::<Option<_>>()?;
         let target = self.substitute_witnesses(ctx, partition, target, (members, hosts));
-        let is_member = target.all().any(|member| member == me);
+        let is_member = target.all_members().any(|member| member == me);
         let is_reconciled =
             members.outgoing_voters.is_empty() && members.has_same_roles(&target) && is_member;
         (!is_reconciled && !target.voters.is_empty()).then_some(target)
@@ -187,11 +190,13 @@ impl PlacementState {
         ctx.needs_membership_check = false;
         let knows_all_store_ids = self.send_hellos(ctx, bootstrap);
         let hosts = hosts(bootstrap);
-        let running = groups.running.iter();
-        let running = running.map(|(partition, group)| (*partition, group.core.raft.members()));
-        let dormant = groups.dormant.iter();
-        let memberships =
-            running.chain(dormant.map(|(partition, stored)| (*partition, &stored.members)));
+        let running_groups = groups.running.iter();
+        let running_groups =
+            running_groups.map(|(partition, group)| (*partition, group.core.raft.members()));
+        let dormant_groups = groups.dormant.iter();
+        let memberships = running_groups.chain(
+            dormant_groups.map(|(partition, stored_group)| (*partition, &stored_group.members)),
+        );
         let pending_changes: Vec<(Partition, Membership)> = memberships
             .filter_map(|(partition, members)| {
                 Some((
@@ -201,7 +206,7 @@ impl PlacementState {
             })
             .collect();
         let incomplete_groups =
-            groups.dormant.iter().filter(|(_, stored)| stored.missing.is_some());
+            groups.dormant.iter().filter(|(_, stored_group)| stored_group.missing_state.is_some());
         for partition in incomplete_groups.map(|(partition, _)| *partition).collect::<Vec<_>>() {
             groups.with_group(ctx, partition, |group, ctx| {
                 group.advance_snapshot(ctx);
@@ -290,8 +295,8 @@ impl PlacementState {
         is_done
     }
 
-    /// Returns the preferred leader of a group, or `None` if it is this node, is unavailable, or
-    /// was given the leadership recently.
+    /// Returns the group's preferred leader as the target of a leadership transfer. Returns `None`
+    /// if the preferred leader is this node, is unavailable, or recently received a transfer.
     fn preferred_transfer_target(
         &self,
         ctx: &GroupContext,
@@ -312,8 +317,8 @@ impl PlacementState {
             .then_some(target_member)
     }
 
-    /// Advances a group towards its target membership. Returns true if this counts towards the
-    /// node's concurrency limit.
+    /// Advances a Raft group towards its target membership. Returns true if this node acted, in
+    /// which case the group counts towards the limit on concurrent membership changes.
     fn drive_membership_change(
         &self,
         ctx: &mut GroupContext,
@@ -347,7 +352,7 @@ impl PlacementState {
         let can_elect = voters.iter().filter(is_up).count() * 2 > voters.len();
         let is_first = voters.iter().find(is_up) == Some(&me) || is_silent;
         let should_campaign = !has_leader && is_first && can_elect;
-        let is_in_target = target.all().any(|member| member == me);
+        let is_in_target = target.all_members().any(|member| member == me);
         // Report a failed leader to Raft: a quiescent follower does not notice by itself that the
         // leader is down or has lost its disk.
         let failed_leader = leader.filter(|_| !has_leader).map(|leader| leader.node);
@@ -365,7 +370,8 @@ impl PlacementState {
                 } else if !is_in_target {
                     // This node may already have been replaced, so probe both the old and the
                     // target members.
-                    let peers: Vec<Member> = voters.iter().copied().chain(target.all()).collect();
+                    let peers: Vec<Member> =
+                        voters.iter().copied().chain(target.all_members()).collect();
                     raft.probe_membership(now_ms, &peers, actions);
                     if should_campaign {
                         raft.campaign(now_ms, actions);
@@ -378,12 +384,12 @@ impl PlacementState {
         is_leader || !is_in_target || should_campaign
     }
 
-    /// Handles a Raft message for a group that this node does not hold. AppendEntries means that
-    /// the node has been added. A vote request may mean that it became a voter without knowing, and
-    /// that the election needs its vote.
+    /// Joins a Raft group in response to a message for a group that this node does not host.
+    /// AppendEntries means that the leader has added this node. A vote request may mean that this
+    /// node became a voter without learning so.
     ///
-    /// Returns true if the node now holds the group, and false if the message is ignored or the
-    /// store must create the group first.
+    /// Returns true if the node now hosts the group. Returns false if the message is ignored, or if
+    /// the store must create the group first.
     pub fn join(
         &mut self,
         ctx: &mut GroupContext,
@@ -393,7 +399,7 @@ impl PlacementState {
         message: &raft::Message,
     ) -> bool {
         // Ignore partitions that do not exist: joining creates a Raft group on disk.
-        let partitions = ctx.partitions;
+        let partitions = ctx.partition_count;
         if partitions > 0 && partition.0 >= partitions {
             return false;
         }
@@ -403,11 +409,11 @@ impl PlacementState {
         if !message.is_append_entries() && !may_vote {
             return false;
         }
-        // Schedule a membership check: the leader may have addressed an earlier store id of this
-        // node.
+        // Schedule a membership check: the leader's membership may still list this node under the
+        // store id of a lost disk.
         ctx.needs_membership_check = true;
-        if let Some(stored) = self.inactive_groups.remove(&partition) {
-            groups.dormant.insert(partition, stored);
+        if let Some(stored_group) = self.inactive_groups.remove(&partition) {
+            groups.dormant.insert(partition, stored_group);
             return true;
         }
         if self.joining_groups.insert(partition) {
@@ -425,30 +431,30 @@ impl PlacementState {
     pub fn on_joined(&mut self, partition: Partition, is_stored: bool) {
         self.joining_groups.remove(&partition);
         if is_stored {
-            let stored = RaftGroup::initial_state(partition, Membership::default(), 0);
-            self.inactive_groups.insert(partition, stored);
+            let stored_group = RaftGroup::initial_state(partition, Membership::default(), 0);
+            self.inactive_groups.insert(partition, stored_group);
         }
     }
 
     /// Removes the groups that this node has left, once their store commits have completed.
     pub fn remove_left_groups(&mut self, ctx: &mut GroupContext, groups: &mut LocalGroups) {
-        for partition in std::mem::take(&mut ctx.left_groups) {
+        for partition in std::mem::take(&mut ctx.departed_groups) {
             let is_idle = |group: &RaftGroup| group.is_store_idle();
             if !groups.running.get(&partition).is_some_and(is_idle) {
-                ctx.left_groups.push(partition);
+                ctx.departed_groups.push(partition);
                 continue;
             }
             let Some(group) = groups.running.remove(&partition) else {
                 continue;
             };
             redirect_parked_requests(ctx, &group);
-            let stored = StoredGroup {
+            let stored_group = StoredGroup {
                 hard_state: group.core.raft.hard_state(),
-                applied: group.core.store_applied,
-                first_index: group.core.store_applied.0 + 1,
+                applied: group.core.store_applied_position,
+                first_index: group.core.store_applied_position.0 + 1,
                 ..RaftGroup::initial_state(partition, Membership::default(), 0)
             };
-            self.inactive_groups.insert(partition, stored);
+            self.inactive_groups.insert(partition, stored_group);
             ctx.needs_membership_check = true;
         }
     }
@@ -502,8 +508,8 @@ fn hosts(bootstrap: &Bootstrap) -> Vec<NodeId> {
 
 /// Redirects the requests that are parked in a group that this node has left.
 fn redirect_parked_requests(ctx: &mut GroupContext, group: &RaftGroup) {
-    for pending in &group.core.parked_requests {
+    for pending_request in &group.core.parked_requests {
         let reply = MemberReply::NotLeader { leader: None, may_have_applied: false };
-        ctx.reply(pending.sender, reply);
+        ctx.reply(pending_request.sender, reply);
     }
 }

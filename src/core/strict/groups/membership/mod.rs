@@ -45,7 +45,7 @@ impl RaftGroups {
 
     /// Handles a change of the cluster layout.
     pub(super) fn on_layout_changed(&mut self, target_layout: TargetLayout, is_first_seed: bool) {
-        self.ctx.partitions = target_layout.primaries.len() as u32;
+        self.ctx.partition_count = target_layout.primaries.len() as u32;
         self.bootstrap.state_mut().set_target_layout(self.ctx.now_ms(), target_layout);
         self.ctx.needs_membership_check = true;
         self.recover_if_cloned(is_first_seed);
@@ -101,7 +101,7 @@ impl RaftGroups {
                 continue;
             }
             let env = BootstrapEnv {
-                now_us: self.ctx.time_us,
+                now_us: self.ctx.cluster_time_us,
                 now_ms: self.ctx.now_ms(),
                 proposal_id: (self.ctx.rng)().max(1),
                 reports: if wants_reports {

@@ -32,14 +32,16 @@ use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotUpdate, StorageResult, StoredGroup,
     StrictStoreReply, StrictStoreRequest,
 };
-use crate::well_formed::in_range;
+use crate::well_formed::are_within_peer_limit;
 
 /// How many log indexes a forcibly reconfigured group skips. Exceeds the number of entries that can
 /// be in flight, so a replica's log index shows whether its state predates the reconfiguration.
 const RESET_INDEX_GAP: Index = 1 << 20;
-/// How many item versions a forced reconfiguration skips, to pass any that only the lost members
-/// knew: more than a group writes in days. Matters only if clocks were wrong, since the current
-/// time plus [`MAX_VERSION_LEAD_US`] otherwise exceeds all item versions.
+/// How many item versions a forced reconfiguration skips, so that versions assigned by the lost
+/// members are not reused. The gap exceeds what a group writes in days.
+///
+/// Matters only if clocks were wrong: otherwise the current time plus [`MAX_VERSION_LEAD_US`]
+/// already exceeds all item versions.
 const RESET_VERSION_GAP: u64 = 1 << 36;
 /// The delay before a failed store request is retried, in milliseconds.
 const STORE_RETRY_MS: u64 = 1_000;
@@ -48,7 +50,7 @@ const STORE_RETRY_MS: u64 = 1_000;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupReset {
     pub group: Partition,
-    /// The group's only member right after the reset.
+    /// The Raft group's only member right after the forced reconfiguration.
     pub sole_voter: Member,
     /// The index and term after which the new log starts.
     pub log_start: (Index, Term),
@@ -59,10 +61,11 @@ pub(crate) struct GroupReset {
 impl GroupReset {
     /// Returns true if the log position and the version offset are within bounds.
     pub fn is_well_formed(&self) -> bool {
-        in_range(&[self.log_start.0, self.log_start.1, self.version_offset])
+        are_within_peer_limit(&[self.log_start.0, self.log_start.1, self.version_offset])
     }
 
-    /// Returns the version to which all items from before the reset are raised.
+    /// Returns the minimum item version after the forced reconfiguration. The versions of all
+    /// existing items are raised to this value.
     pub fn min_version(&self) -> Version {
         Version(self.log_start.0 + self.version_offset)
     }
@@ -78,12 +81,12 @@ impl GroupReset {
         if is_group_available(&replicas) {
             return None;
         }
-        let freshness =
+        let freshness_rank =
             |(_, report): &&(&Member, &ReplicaReport)| (report.has_full_state, report.last_log);
         let freshest_replica = if is_planted(PlantedBug::RecoveryFromShorterLog) {
-            replicas.iter().min_by_key(freshness)
+            replicas.iter().min_by_key(freshness_rank)
         } else {
-            replicas.iter().max_by_key(freshness)
+            replicas.iter().max_by_key(freshness_rank)
         };
         // If no replica survives, the group restarts empty.
         let mut primaries = primaries.iter();
@@ -159,10 +162,10 @@ impl BootstrapDecision {
 /// A group reset that has been decided but not yet persisted on this node.
 #[derive(Debug)]
 struct PendingReset {
-    stored: StoredGroup,
+    stored_group: StoredGroup,
     reset: GroupReset,
     /// True once the store has applied the whole old log.
-    is_applied: bool,
+    is_old_log_applied: bool,
     /// When to submit the next store commit, or `None` while one is in flight.
     due_ms: Option<u64>,
 }
@@ -170,48 +173,48 @@ struct PendingReset {
 impl PendingReset {
     /// Returns this node's stored state of the group after the reset.
     fn state_after_reset(&self, me: Member) -> StoredGroup {
-        let PendingReset { stored, reset, .. } = self;
+        let PendingReset { stored_group, reset, .. } = self;
         if reset.sole_voter != me {
             return StoredGroup {
-                hard_state: stored.hard_state,
-                applied: stored.applied,
-                first_index: stored.applied.0 + 1,
-                ..RaftGroup::initial_state(stored.group, Membership::default(), 0)
+                hard_state: stored_group.hard_state,
+                applied: stored_group.applied,
+                first_index: stored_group.applied.0 + 1,
+                ..RaftGroup::initial_state(stored_group.group, Membership::default(), 0)
             };
         }
-        let mut state = stored.state();
-        for entry in &stored.unapplied_entries {
-            state.apply(entry, stored.missing.as_ref());
+        let mut state = stored_group.state();
+        for entry in &stored_group.unapplied_entries {
+            state.apply(entry, stored_group.missing_state.as_ref());
         }
         let members = Membership { voters: vec![me], ..Membership::default() };
         StoredGroup {
             dropped_tables: state.dropped_tables,
             derivations: state.derivations,
             hard_state: HardState {
-                term: stored.hard_state.term.max(reset.log_start.1),
+                term: stored_group.hard_state.term.max(reset.log_start.1),
                 voted_for: None,
             },
             dedup_horizon_us: state.dedup_horizon_us,
             applied: reset.log_start,
             first_index: reset.log_start.0 + 1,
-            ..RaftGroup::initial_state(stored.group, members, reset.version_offset)
+            ..RaftGroup::initial_state(stored_group.group, members, reset.version_offset)
         }
     }
 
-    /// Builds the next store commit: first one that applies the remaining log, then one that
-    /// installs the new state.
+    /// Builds the next store commit of a forced reconfiguration. The first commit applies the
+    /// remaining log entries, and the second installs the new group state.
     fn next_commit(&self, me: Member) -> Commit {
-        let mut commit = PendingCommit::new(self.stored.group).commit;
+        let mut commit = PendingCommit::new(self.stored_group.group).commit;
         commit.can_defer_sync = false;
-        if !self.is_applied {
-            let tail = self.stored.unapplied_entries.iter().cloned();
-            commit.apply = tail.map(Arc::new).collect();
+        if !self.is_old_log_applied {
+            let unapplied_entries = self.stored_group.unapplied_entries.iter().cloned();
+            commit.entries_to_apply = unapplied_entries.map(Arc::new).collect();
             return commit;
         }
         let new_state = self.state_after_reset(me);
         let state = GroupState {
             // A discarded replica also expires all its deduplication records.
-            dedup_horizon_us: match new_state.missing {
+            dedup_horizon_us: match new_state.missing_state {
                 Some(_) => u64::MAX,
                 None => new_state.dedup_horizon_us,
             },
@@ -226,15 +229,16 @@ impl PendingReset {
         commit.hard_state = Some(new_state.hard_state);
         commit.snapshot_update = Some(Box::new(SnapshotUpdate {
             state: Some((state, false)),
-            missing: new_state.missing,
+            missing_state: new_state.missing_state,
             ..SnapshotUpdate::default()
         }));
         commit
     }
 }
 
-/// Removes and returns the stored groups that predate a reset, and the cloned groups that still
-/// need one.
+/// Removes the groups that cannot start yet from `stored_groups`. Returns the groups with an
+/// unapplied forced reconfiguration, and the groups copied from another cluster that still await a
+/// reconfiguration.
 fn extract_outdated_groups(
     me: Member,
     decision: Option<&BootstrapDecision>,
@@ -242,25 +246,25 @@ fn extract_outdated_groups(
 ) -> (BTreeMap<Partition, PendingReset>, BTreeMap<Partition, StoredGroup>) {
     let reset = decision.map_or(&[][..], |decision| &decision.resets);
     let outdated_groups = reset.iter().filter_map(|reset| {
-        let predates_reset = |stored: &&StoredGroup| {
-            let is_member = !stored.members.voters.is_empty();
-            stored.applied.0 < reset.log_start.0 && (is_member || reset.sole_voter == me)
+        let predates_reset = |stored_group: &&StoredGroup| {
+            let is_member = !stored_group.members.voters.is_empty();
+            stored_group.applied.0 < reset.log_start.0 && (is_member || reset.sole_voter == me)
         };
         stored_groups.get(&reset.group).filter(predates_reset)?;
-        let stored = stored_groups.remove(&reset.group)?;
+        let stored_group = stored_groups.remove(&reset.group)?;
         let pending_reset = PendingReset {
             // A replica that is being discarded need not apply its log.
-            is_applied: stored.unapplied_entries.is_empty() || reset.sole_voter != me,
-            stored,
+            is_old_log_applied: stored_group.unapplied_entries.is_empty() || reset.sole_voter != me,
+            stored_group,
             reset: reset.clone(),
             due_ms: Some(0),
         };
         Some((reset.group, pending_reset))
     });
     let pending_resets = outdated_groups.collect();
-    let is_clone = |group: &Partition, stored: &mut StoredGroup| {
+    let is_clone = |group: &Partition, stored_group: &mut StoredGroup| {
         let was_reset = reset.iter().any(|reset| reset.group == *group);
-        !was_reset && !stored.members.voters.is_empty()
+        !was_reset && !stored_group.members.voters.is_empty()
     };
     let cloned_groups = if decision.is_some_and(|decision| decision.is_clone) {
         stored_groups.extract_if(.., is_clone).collect()
@@ -350,11 +354,12 @@ impl Recovery {
         };
         self.reload_due_ms = None;
         let stored_groups = stored_node.groups.into_iter();
-        groups.dormant = stored_groups.map(|stored| (stored.group, stored)).collect();
+        groups.dormant =
+            stored_groups.map(|stored_group| (stored_group.group, stored_group)).collect();
         let decision = bootstrap.decision();
         (self.pending_resets, self.cloned_groups) =
             extract_outdated_groups(ctx.me, decision, &mut groups.dormant);
-        ctx.purges = PurgeScheduler::new(groups.dormant.values());
+        ctx.purge_scheduler = PurgeScheduler::new(groups.dormant.values());
         layout.reset(&mut groups.dormant);
         let local_resets = self.pending_resets.values();
         let local_resets =
@@ -402,23 +407,23 @@ impl Recovery {
             pending_reset.due_ms = Some(now_ms + STORE_RETRY_MS);
             return ctx.report_store_error(&error);
         }
-        if !std::mem::replace(&mut pending_reset.is_applied, true) {
+        if !std::mem::replace(&mut pending_reset.is_old_log_applied, true) {
             pending_reset.due_ms = Some(now_ms);
             return self.advance_resets(ctx, groups);
         }
         let new_state = pending_reset.state_after_reset(ctx.me);
         self.pending_resets.remove(&group);
-        match new_state.missing {
+        match new_state.missing_state {
             Some(MissingState::Everything) => layout.mark_inactive(new_state),
             _ => {
-                ctx.purges.add(group);
+                ctx.purge_scheduler.schedule_purge(group);
                 groups.dormant.insert(group, new_state);
             }
         }
         ctx.needs_membership_check = true;
         if self.pending_resets.is_empty() {
-            // Run another round right away, so that the initiator learns whether the recovery is
-            // complete.
+            // Start another Paxos round immediately, so that the node that began the recovery
+            // learns whether any group still lacks a quorum.
             bootstrap.expedite_round(now_ms);
         }
     }

@@ -28,8 +28,8 @@ use crate::storage::{SnapshotUpdate, StorageResult, StrictStoreReply, StrictStor
 
 /// How long a member waits for a row before trying another replica, in milliseconds.
 const FETCH_TIMEOUT_MS: u64 = 1_000;
-/// The delay before retrying a replica that could not supply a row, and between corruption scan
-/// batches, in milliseconds. The delay gives priority to client requests.
+/// The pause between steps of a row repair, in milliseconds, which gives priority to client
+/// requests. Applies between scan batches, and after a replica could not supply a row.
 const REPAIR_STEP_DELAY_MS: u64 = 20;
 /// How long requests wait for a row repair that makes no progress before they are rejected, in
 /// milliseconds.
@@ -104,9 +104,11 @@ impl RowRepair {
             && self.waiting_requests.is_empty()
     }
 
-    /// Forgets old repairs, so that new corruption of those rows is repaired again.
-    fn prune_repaired(&mut self, now_ms: u64) {
-        self.recently_repaired.retain(|_, at_ms| now_ms < *at_ms + RECURRENCE_WINDOW_MS);
+    /// Forgets repairs older than `RECURRENCE_WINDOW_MS`, so that a row that becomes corrupt again
+    /// can be repaired again.
+    fn forget_old_repairs(&mut self, now_ms: u64) {
+        self.recently_repaired
+            .retain(|_, repaired_at_ms| now_ms < *repaired_at_ms + RECURRENCE_WINDOW_MS);
     }
 
     /// Returns when the row repair should continue, or `None` if the repair is finished or waiting
@@ -129,9 +131,8 @@ impl RowRepair {
         };
         for key in item_writes.map(|write| &write.key).chain(dropped) {
             self.corrupt_keys.remove(key);
-            // Cancel the fetch of this row, because the response may predate this log entry. The
-            // response must be ignored even if a read hits the corrupt row again before the store
-            // applies the entry.
+            // Cancel the fetch of this row from another replica: the fetched copy may predate this
+            // log entry, and must never overwrite the entry's write.
             if matches!(&self.step, RepairStep::Fetching(_, requested_key) if requested_key == key)
             {
                 (self.step, self.due_ms) = (RepairStep::Idle, 0);
@@ -139,11 +140,13 @@ impl RowRepair {
         }
     }
 
-    /// Removes and returns the requests waiting for this single key, or all waiting requests for
-    /// `None`.
-    fn release(&mut self, key: Option<&ItemKey>) -> Vec<PendingRequest> {
-        let matches_key = |pending: &mut PendingRequest| {
-            key.is_none_or(|key| single_key(pending).is_some_and(|request_key| request_key == key))
+    /// Removes and returns the requests that wait for the repair of the item `key`. If `key` is
+    /// `None`, returns all waiting requests.
+    fn take_waiting_requests(&mut self, key: Option<&ItemKey>) -> Vec<PendingRequest> {
+        let matches_key = |pending_request: &mut PendingRequest| {
+            key.is_none_or(|key| {
+                single_key(pending_request).is_some_and(|request_key| request_key == key)
+            })
         };
         self.waiting_requests.extract_if(.., matches_key).collect()
     }
@@ -155,12 +158,12 @@ impl RowRepair {
 }
 
 /// Returns the key that a request accesses, or `None` if it reads many items.
-pub(crate) fn single_key(pending: &PendingRequest) -> Option<&ItemKey> {
+pub(crate) fn single_key(pending_request: &PendingRequest) -> Option<&ItemKey> {
     let is_range_read = matches!(
-        pending.request.kind,
+        pending_request.request.kind,
         RequestKind::Scan(_) | RequestKind::ReadChanges(_) | RequestKind::ReadHistory(..)
     );
-    (!is_range_read).then_some(&pending.request.key)
+    (!is_range_read).then_some(&pending_request.request.key)
 }
 
 /// Repairs the corrupt rows of one group member.
@@ -191,7 +194,7 @@ impl RowRepairer {
         let now_ms = ctx.now_ms();
         let repair = self.repair.get_or_insert_with(|| RowRepair::new(now_ms));
         let was_finished = repair.is_finished();
-        repair.prune_repaired(now_ms);
+        repair.forget_old_repairs(now_ms);
         if repair.scan_cursor.is_none() && now_ms >= repair.last_scan_ms + RESCAN_COOLDOWN_MS {
             repair.scan_cursor = Some(None);
         }
@@ -202,8 +205,8 @@ impl RowRepairer {
         }
     }
 
-    /// Returns true if a repair of this key, or of any row for `None`, is pending and has not
-    /// stalled.
+    /// Returns true if the row with item key `key` awaits repair and the repair has not stalled. If
+    /// `key` is `None`, checks for any row.
     pub fn expects_repair(&self, ctx: &GroupContext, key: Option<&ItemKey>) -> bool {
         let Some(repair) = &self.repair else {
             return false;
@@ -215,21 +218,22 @@ impl RowRepairer {
         is_pending && ctx.now_ms() < repair.last_progress_ms + MAX_REPAIR_WAIT_MS
     }
 
-    /// Handles a client request that hit a corrupt row: queues it until the repair, or rejects it.
+    /// Handles a client request that hit a corrupt row. Queues the request if the row is being
+    /// repaired, and rejects the request otherwise.
     pub fn queue_or_reject(
         &mut self,
         core: &mut GroupCore,
         ctx: &mut GroupContext,
-        pending: PendingRequest,
+        pending_request: PendingRequest,
         reason: String,
     ) {
-        let key = single_key(&pending).cloned();
+        let key = single_key(&pending_request).cloned();
         let is_pending = self.expects_repair(ctx, key.as_ref());
         if let Some(repair) = self.repair.as_mut().filter(|_| is_pending) {
             repair.last_error = reason;
-            return repair.waiting_requests.push(pending);
+            return repair.waiting_requests.push(pending_request);
         }
-        reject(ctx, &pending, Rejection::Storage(reason));
+        reject(ctx, &pending_request, Rejection::Storage(reason));
         let now_ms = ctx.now_ms();
         let cannot_repair = self.repair.as_ref().is_some_and(|repair| match &key {
             Some(key) => repair.recently_repaired.contains_key(key),
@@ -267,8 +271,8 @@ impl RowRepairer {
             source.is_none() || now_ms >= repair.last_progress_ms + MAX_REPAIR_WAIT_MS;
         if cannot_repair && !repair.corrupt_keys.is_empty() {
             let reason = repair.last_error.clone();
-            for pending in repair.release(None) {
-                reject(ctx, &pending, Rejection::Storage(reason.clone()));
+            for pending_request in repair.take_waiting_requests(None) {
+                reject(ctx, &pending_request, Rejection::Storage(reason.clone()));
             }
         }
         let rpc_id = (ctx.rng)();
@@ -289,7 +293,7 @@ impl RowRepairer {
                 let scan = StrictStoreRequest::FindCorruptRows { group, after };
                 ctx.submit_to_store(scan, Job::FindCorruptRows(group, rpc_id));
             }
-            (None, None, _) => return repair.release(None),
+            (None, None, _) => return repair.take_waiting_requests(None),
         }
         Vec::new()
     }
@@ -373,7 +377,7 @@ impl RowRepairer {
         repair.pause(ctx, 0);
         (repair.last_progress_ms, repair.fetch_attempts) = (ctx.now_ms(), 0);
         repair.corrupt_keys.remove(&key);
-        let released_requests = repair.release(Some(&key));
+        let released_requests = repair.take_waiting_requests(Some(&key));
         repair.recently_repaired.insert(key, repair.last_progress_ms);
         Some(released_requests)
     }
@@ -390,9 +394,9 @@ impl RowRepairer {
         let Some(repair) = &mut self.repair else {
             return;
         };
-        for pending in repair.release(None) {
+        for pending_request in repair.take_waiting_requests(None) {
             let reply = MemberReply::NotLeader { leader, may_have_applied: false };
-            ctx.reply(pending.sender, reply);
+            ctx.reply(pending_request.sender, reply);
         }
     }
 }
@@ -408,7 +412,7 @@ pub(crate) fn on_row_request(
     is_receiving_snapshot: bool,
 ) {
     let is_recent_enough =
-        core.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
+        core.store_applied_position.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
     if is_receiving_snapshot || !is_recent_enough {
         let row = FetchedRow::Unavailable;
         return ctx.send_snapshot_message(

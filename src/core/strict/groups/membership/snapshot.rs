@@ -42,15 +42,15 @@ const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
 pub(crate) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
 /// How many items of a discarded replica are deleted per store commit.
 const DELETE_BATCH_SIZE: usize = 500;
-/// The size limit of committed entries buffered while waiting for a page. Above it, the entries are
-/// applied and the page is requested again.
+/// The size limit of the committed log entries that are buffered while waiting for a snapshot page.
+/// Above the limit, the entries are applied and a newer page is requested.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
 /// How long a member waits for a snapshot page before trying another source, in milliseconds.
 const PAGE_TIMEOUT_MS: u64 = 1_000;
 /// The delay before a blocked snapshot transfer tries again, in milliseconds.
 const RETRY_DELAY_MS: u64 = 50;
-/// A member that never learned the membership assumes it was removed after this many milliseconds
-/// without a message.
+/// After this many milliseconds without a message, a joining member that never received the Raft
+/// group's membership assumes that it was removed.
 const ORPHAN_TIMEOUT_MS: u64 = 10_000;
 
 /// The event that a snapshot transfer is waiting for. The random ids filter out stale replies.
@@ -67,16 +67,16 @@ enum SnapshotStep {
 /// The receiver's state of a snapshot transfer.
 #[derive(Debug)]
 struct SnapshotTransfer {
-    /// The data still missing once all in-flight commits complete, or `None` if they complete the
-    /// replica.
-    missing: Option<MissingState>,
+    /// The data that the replica will still lack after the in-flight store commits finish, or
+    /// `None` if the replica will then be complete.
+    missing_state: Option<MissingState>,
     /// True if all old items are deleted and none has been written since.
-    is_cleared: bool,
-    /// True if the store had applied all submitted log entries when it was last asked to list the
-    /// old items to delete.
+    are_old_items_deleted: bool,
+    /// Whether the store had applied all submitted log entries when the latest listing of old items
+    /// was requested. Only then does an empty listing prove that all old items are deleted.
     was_store_caught_up: bool,
     /// The member that serves the pages, for as long as it responds.
-    source: Option<NodeId>,
+    source_node: Option<NodeId>,
     /// The position in the source's deduplication records. Valid only for that source's store.
     dedup_cursor: u128,
     step: SnapshotStep,
@@ -86,14 +86,14 @@ struct SnapshotTransfer {
     /// The index of the last entry submitted to the store for applying.
     submitted_index: Index,
     /// The highest index that may be applied before the next page arrives.
-    apply_limit: Index,
+    max_apply_index: Index,
     buffered_entries: VecDeque<Arc<Entry>>,
     buffered_bytes: usize,
-    /// Whether the leader designated this member a witness, with the leader's applied index at that
-    /// time.
+    /// The leader's latest announcement of this member's role: the leader's applied index, and
+    /// whether this member is a witness (log-only voter).
     announced_witness_role: Option<(Index, bool)>,
-    /// How long the member has waited to learn whether it is a witness (log-only voter) since it
-    /// last requested the group state, in milliseconds.
+    /// Time spent waiting to learn whether this member is a witness (log-only voter), in
+    /// milliseconds. Wraps to zero at `PAGE_TIMEOUT_MS`, when the group state is requested again.
     role_wait_ms: u64,
     /// True if the member needs only the group's metadata and no items, in order to restart its log
     /// at the snapshot index.
@@ -104,21 +104,21 @@ struct SnapshotTransfer {
 
 impl SnapshotTransfer {
     fn new(missing: MissingState, submitted_index: Index) -> Box<Self> {
-        let apply_limit = match missing {
+        let max_apply_index = match missing {
             MissingState::Entries { .. } => Index::MAX,
             _ => submitted_index,
         };
         Box::new(SnapshotTransfer {
-            missing: Some(missing),
-            is_cleared: false,
+            missing_state: Some(missing),
+            are_old_items_deleted: false,
             was_store_caught_up: false,
-            source: None,
+            source_node: None,
             dedup_cursor: 0,
             step: SnapshotStep::Idle,
             due_ms: 0,
             failed_attempts: 0,
             submitted_index,
-            apply_limit,
+            max_apply_index,
             buffered_entries: VecDeque::new(),
             buffered_bytes: 0,
             announced_witness_role: None,
@@ -140,21 +140,23 @@ impl SnapshotTransfer {
         self.buffered_bytes += entries.iter().map(|entry| raft::size_bytes(entry)).sum::<usize>();
         self.buffered_entries.extend(entries);
         if is_witness {
-            return self.release(Index::MAX);
+            return self.take_entries_up_to(Index::MAX);
         }
         if self.buffered_bytes > MAX_BUFFERED_BYTES {
-            self.is_cleared = false;
-            return self.release(Index::MAX);
+            self.are_old_items_deleted = false;
+            return self.take_entries_up_to(Index::MAX);
         }
-        if self.is_cleared && is_planted(PlantedBug::StaleSnapshotPageApplied) {
-            return self.release(Index::MAX);
+        if self.are_old_items_deleted && is_planted(PlantedBug::StaleSnapshotPageApplied) {
+            return self.take_entries_up_to(Index::MAX);
         }
-        self.release(self.apply_limit)
+        self.take_entries_up_to(self.max_apply_index)
     }
 
-    fn release(&mut self, up_to: Index) -> Vec<Arc<Entry>> {
+    fn take_entries_up_to(&mut self, last_index: Index) -> Vec<Arc<Entry>> {
         let mut released_entries = Vec::new();
-        while let Some(entry) = self.buffered_entries.pop_front_if(|entry| entry.index <= up_to) {
+        while let Some(entry) =
+            self.buffered_entries.pop_front_if(|entry| entry.index <= last_index)
+        {
             self.buffered_bytes -= raft::size_bytes(&entry);
             self.submitted_index = entry.index;
             released_entries.push(entry);
@@ -162,14 +164,14 @@ impl SnapshotTransfer {
         released_entries
     }
 
-    /// Returns true if the next step moves items and so counts towards
-    /// [`MAX_CONCURRENT_SNAPSHOTS`]. A group that is waiting for its leader must not hold a slot,
-    /// since that leader may be waiting for other transfers.
+    /// Returns true if the transfer's next step copies or deletes items, and so counts towards
+    /// [`MAX_CONCURRENT_SNAPSHOTS`]. Waiting for the leader does not count, to avoid a deadlock
+    /// with transfers that the leader waits for.
     fn needs_transfer_slot(&self, is_witness: Option<bool>) -> bool {
-        match self.missing {
+        match self.missing_state {
             _ if is_witness == Some(true) => false,
             None | Some(MissingState::Entries { .. }) => false,
-            Some(MissingState::Everything) => !self.is_cleared || is_witness.is_some(),
+            Some(MissingState::Everything) => !self.are_old_items_deleted || is_witness.is_some(),
             Some(MissingState::Items { .. } | MissingState::DedupRecords { .. }) => true,
         }
     }
@@ -246,8 +248,10 @@ pub(crate) struct SnapshotReceiver {
 impl SnapshotReceiver {
     /// Creates the receiver, which resumes a transfer if the stored replica is incomplete.
     pub fn new(stored: &StoredGroup) -> Self {
-        let transfer =
-            stored.missing.clone().map(|missing| SnapshotTransfer::new(missing, stored.applied.0));
+        let transfer = stored
+            .missing_state
+            .clone()
+            .map(|missing| SnapshotTransfer::new(missing, stored.applied.0));
         SnapshotReceiver { transfer, is_leaving: false }
     }
 
@@ -298,8 +302,8 @@ impl SnapshotReceiver {
         applied: Index,
     ) {
         let is_member = core.nodes().any(|node| node == from);
-        let is_recent_enough =
-            core.store_applied.0 >= applied || is_planted(PlantedBug::StaleSnapshotPageApplied);
+        let is_recent_enough = core.store_applied_position.0 >= applied
+            || is_planted(PlantedBug::StaleSnapshotPageApplied);
         if self.transfer.is_none() && is_member && is_recent_enough {
             let page = StrictStoreRequest::ReadSnapshotPage {
                 group: core.id,
@@ -335,7 +339,7 @@ impl SnapshotReceiver {
     /// Marks the local replica as unusable, and restarts the snapshot transfer from the beginning.
     fn discard_replica(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
         let is_discarded = |transfer: &SnapshotTransfer| {
-            matches!(transfer.missing, Some(MissingState::Everything))
+            matches!(transfer.missing_state, Some(MissingState::Everything))
         };
         if self.transfer.as_deref().is_some_and(is_discarded) {
             return;
@@ -354,7 +358,10 @@ impl SnapshotReceiver {
         self.commit_snapshot_update(
             env,
             ctx,
-            SnapshotUpdate { missing: Some(MissingState::Everything), ..SnapshotUpdate::default() },
+            SnapshotUpdate {
+                missing_state: Some(MissingState::Everything),
+                ..SnapshotUpdate::default()
+            },
             None,
         );
     }
@@ -367,7 +374,7 @@ impl SnapshotReceiver {
         let is_removed = is_removed_or_orphaned(env, ctx);
         let is_witness = self.is_witness(env.core);
         let has_partial_data =
-            |transfer: &SnapshotTransfer| transfer.missing != Some(MissingState::Everything);
+            |transfer: &SnapshotTransfer| transfer.missing_state != Some(MissingState::Everything);
         if is_witness == Some(true) && self.transfer.as_deref().is_some_and(has_partial_data) {
             self.discard_replica(env, ctx);
         }
@@ -375,7 +382,7 @@ impl SnapshotReceiver {
             return;
         };
         let is_witness_ready = is_witness == Some(true)
-            && transfer.is_cleared
+            && transfer.are_old_items_deleted
             && !transfer.needs_state_only
             && !is_removed;
         if is_witness_ready && transfer.step == SnapshotStep::Idle {
@@ -392,7 +399,7 @@ impl SnapshotReceiver {
         if let SnapshotStep::AwaitingPage(_) = transfer.step {
             // The source timed out, so release the transfer slot to a waiting group.
             transfer.failed_attempts += 1;
-            transfer.source = None;
+            transfer.source_node = None;
             ctx.snapshot_slots.release(env.core.id);
             return transfer.pause(ctx, 2 * RETRY_DELAY_MS);
         }
@@ -416,12 +423,13 @@ impl SnapshotReceiver {
         let Some(transfer) = &mut self.transfer else {
             return;
         };
-        match transfer.missing {
+        match transfer.missing_state {
             None => {}
-            Some(MissingState::Everything) if !transfer.is_cleared => {
+            Some(MissingState::Everything) if !transfer.are_old_items_deleted => {
                 let rpc_id = (ctx.rng)();
                 transfer.step = SnapshotStep::AwaitingStore(rpc_id);
-                transfer.was_store_caught_up = env.core.store_applied.0 >= transfer.submitted_index;
+                transfer.was_store_caught_up =
+                    env.core.store_applied_position.0 >= transfer.submitted_index;
                 let group = env.core.id;
                 let limit = if is_planted(PlantedBug::SnapshotKeepsOldItems) {
                     0
@@ -446,8 +454,8 @@ impl SnapshotReceiver {
                 }
             }
             Some(MissingState::Entries { catch_up_index }) => {
-                if env.core.store_applied.0 >= catch_up_index {
-                    transfer.missing = None;
+                if env.core.store_applied_position.0 >= catch_up_index {
+                    transfer.missing_state = None;
                     self.commit_snapshot_update(env, ctx, SnapshotUpdate::default(), None);
                 } else {
                     transfer.pause(ctx, RETRY_DELAY_MS);
@@ -462,9 +470,9 @@ impl SnapshotReceiver {
         let forgets_commit = is_planted(PlantedBug::RemovedMemberLosesLogPosition);
         let state = GroupState {
             applied: if forgets_commit {
-                env.core.store_applied
+                env.core.store_applied_position
             } else {
-                env.core.raft.last_known_committed().max(env.core.store_applied)
+                env.core.raft.last_known_committed().max(env.core.store_applied_position)
             },
             dedup_horizon_us: u64::MAX,
             ..GroupState::default()
@@ -475,7 +483,7 @@ impl SnapshotReceiver {
             ctx,
             SnapshotUpdate {
                 state: Some((state, false)),
-                missing: Some(MissingState::Everything),
+                missing_state: Some(MissingState::Everything),
                 ..SnapshotUpdate::default()
             },
             None,
@@ -490,14 +498,14 @@ impl SnapshotReceiver {
             return;
         };
         transfer.needs_state_only = is_witness;
-        if transfer.source.is_none_or(|node| ctx.down_nodes.contains(&node)) {
-            (transfer.source, transfer.dedup_cursor) = (source, 0);
+        if transfer.source_node.is_none_or(|node| ctx.down_nodes.contains(&node)) {
+            (transfer.source_node, transfer.dedup_cursor) = (source, 0);
         }
-        let Some(source) = transfer.source else {
+        let Some(source) = transfer.source_node else {
             ctx.snapshot_slots.release(env.core.id);
             return transfer.pause(ctx, PAGE_TIMEOUT_MS);
         };
-        let from = match &transfer.missing {
+        let from = match &transfer.missing_state {
             Some(MissingState::Items { after, .. }) => {
                 SnapshotCursor::Items { after: after.clone() }
             }
@@ -533,8 +541,8 @@ impl SnapshotReceiver {
         transfer.pause(ctx, 0);
         match reply {
             Ok(StrictStoreReply::Keys(keys)) if keys.is_empty() => {
-                transfer.is_cleared = transfer.was_store_caught_up;
-                if !transfer.is_cleared {
+                transfer.are_old_items_deleted = transfer.was_store_caught_up;
+                if !transfer.are_old_items_deleted {
                     transfer.pause(ctx, RETRY_DELAY_MS);
                 }
                 self.advance(env, ctx);
@@ -553,7 +561,7 @@ impl SnapshotReceiver {
     ) {
         let update = SnapshotUpdate {
             deleted_keys: keys,
-            missing: Some(MissingState::Everything),
+            missing_state: Some(MissingState::Everything),
             ..SnapshotUpdate::default()
         };
         self.commit_snapshot_update(env, ctx, update, None);
@@ -578,13 +586,15 @@ impl SnapshotReceiver {
         if applied < transfer.submitted_index && !is_planted(PlantedBug::StaleSnapshotPageApplied) {
             return false;
         }
-        let is_first = matches!(transfer.missing, Some(MissingState::Everything));
+        let is_first = matches!(transfer.missing_state, Some(MissingState::Everything));
         let tracked_tables = page.state.tracked_tables.clone();
         let mut state = None;
         let mut raft_write_id = None;
         if is_first {
             let installed = env.core.raft.install_snapshot(page.state.applied, &page.state.members);
-            let Some((rpc_id, keeps_log_tail)) = installed.filter(|_| transfer.is_cleared) else {
+            let Some((rpc_id, keeps_log_tail)) =
+                installed.filter(|_| transfer.are_old_items_deleted)
+            else {
                 return false;
             };
             transfer.buffered_entries.retain(|entry| entry.index > applied);
@@ -594,7 +604,7 @@ impl SnapshotReceiver {
             env.core.commit_index = env.core.commit_index.max(applied);
             env.core.state = page.state.clone();
             env.core.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
-            ctx.purges.add(env.core.id);
+            ctx.purge_scheduler.schedule_purge(env.core.id);
             env.core.overlay = WriteOverlay::new(page.state.version_offset);
             raft_write_id = Some(rpc_id);
             state = Some((page.state, keeps_log_tail));
@@ -603,13 +613,13 @@ impl SnapshotReceiver {
             transfer.needs_state_only = false;
             let update = SnapshotUpdate {
                 state,
-                missing: transfer.missing.clone(),
+                missing_state: transfer.missing_state.clone(),
                 ..SnapshotUpdate::default()
             };
             self.commit_snapshot_update(env, ctx, update, raft_write_id);
             return is_first;
         }
-        let previous_index = match &transfer.missing {
+        let previous_index = match &transfer.missing_state {
             Some(
                 MissingState::Items { catch_up_index, .. }
                 | MissingState::DedupRecords { catch_up_index },
@@ -618,13 +628,14 @@ impl SnapshotReceiver {
         };
         let catch_up_index = previous_index.max(page.catch_up_index);
         transfer.failed_attempts = 0;
-        transfer.missing = Some(transfer.missing_after_page(page.next, catch_up_index));
-        // Hold back later entries, because the applied state must not be newer than the next page.
-        transfer.apply_limit = match transfer.missing {
+        transfer.missing_state = Some(transfer.missing_after_page(page.next, catch_up_index));
+        // Do not apply log entries beyond this snapshot page yet: the next page can be installed
+        // only if it is at least as recent as the applied log.
+        transfer.max_apply_index = match transfer.missing_state {
             Some(MissingState::Entries { .. }) => Index::MAX,
             _ => applied.max(transfer.submitted_index),
         };
-        let released_entries = transfer.release(transfer.apply_limit);
+        let released_entries = transfer.take_entries_up_to(transfer.max_apply_index);
         (page.dedup_records.iter()).for_each(|record| env.dedup_usage.add(record));
         let update = SnapshotUpdate {
             state,
@@ -633,7 +644,7 @@ impl SnapshotReceiver {
             dedup_records: page.dedup_records,
             change_records: page.change_records,
             tracked_tables,
-            missing: transfer.missing.clone(),
+            missing_state: transfer.missing_state.clone(),
         };
         self.commit_snapshot_update(env, ctx, update, raft_write_id);
         env.commits.queue_for_apply(env.core.id, released_entries);
@@ -677,10 +688,10 @@ impl SnapshotReceiver {
         transfer.pause(ctx, 0);
         if self.is_leaving {
             ctx.snapshot_slots.release(env.core.id);
-            ctx.left_groups.push(env.core.id);
-        } else if transfer.missing.is_none() {
+            ctx.departed_groups.push(env.core.id);
+        } else if transfer.missing_state.is_none() {
             ctx.snapshot_slots.release(env.core.id);
-            let buffered_entries = transfer.release(Index::MAX);
+            let buffered_entries = transfer.take_entries_up_to(Index::MAX);
             self.transfer = None;
             env.commits.queue_for_apply(env.core.id, buffered_entries);
             let now_ms = ctx.now_ms();

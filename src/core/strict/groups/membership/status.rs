@@ -16,7 +16,7 @@ use crate::groups::local_groups::LocalGroups;
 use crate::groups::membership::layout::PlacementState;
 use crate::groups::membership::recovery::Recovery;
 use crate::storage::StoredGroup;
-use crate::well_formed::{MAX_MEMBERS, in_range};
+use crate::well_formed::{MAX_MEMBERS, are_within_peer_limit};
 
 /// How long a replication status check waits for live peers, in milliseconds. Short, because peers
 /// respond from memory.
@@ -69,9 +69,9 @@ pub(crate) struct StatusChecks {
 impl ReplicaReport {
     /// Returns true if the log position and the membership are within bounds.
     pub(crate) fn is_well_formed(&self) -> bool {
-        let lists = [&self.voters, &self.outgoing_voters, &self.witnesses];
-        in_range(&[self.last_log.0, self.last_log.1])
-            && lists.iter().all(|list| list.len() <= MAX_MEMBERS)
+        let member_lists = [&self.voters, &self.outgoing_voters, &self.witnesses];
+        are_within_peer_limit(&[self.last_log.0, self.last_log.1])
+            && member_lists.iter().all(|member_list| member_list.len() <= MAX_MEMBERS)
     }
 
     fn from_group(group: &RaftGroup) -> Self {
@@ -87,19 +87,19 @@ impl ReplicaReport {
         }
     }
 
-    fn from_stored(stored: &StoredGroup) -> Self {
-        let (index, term) = stored
+    fn from_stored(stored_group: &StoredGroup) -> Self {
+        let (index, term) = stored_group
             .unapplied_entries
             .last()
-            .map_or(stored.applied, |entry| (entry.index, entry.term));
-        let members = newest_members(stored);
+            .map_or(stored_group.applied, |entry| (entry.index, entry.term));
+        let members = latest_membership(stored_group);
         ReplicaReport {
-            group: stored.group,
+            group: stored_group.group,
             last_log: (term, index),
             voters: members.voters.clone(),
             outgoing_voters: members.outgoing_voters.clone(),
             witnesses: members.witnesses.clone(),
-            has_full_state: stored.missing.is_none(),
+            has_full_state: stored_group.missing_state.is_none(),
         }
     }
 
@@ -118,13 +118,13 @@ impl ReplicaReport {
 }
 
 /// Returns the latest membership in a stored group's log.
-fn newest_members(stored: &StoredGroup) -> &Membership {
-    let changes = stored.unapplied_entries.iter().rev();
-    let mut changes = changes.filter_map(|entry| match &entry.command {
+fn latest_membership(stored_group: &StoredGroup) -> &Membership {
+    let membership_changes = stored_group.unapplied_entries.iter().rev();
+    let mut membership_changes = membership_changes.filter_map(|entry| match &entry.command {
         Command::SetMembership(members) => Some(members),
         _ => None,
     });
-    changes.next().unwrap_or(&stored.members)
+    membership_changes.next().unwrap_or(&stored_group.members)
 }
 
 fn is_quorum(
@@ -160,20 +160,21 @@ fn newest_report<'h>(replicas: &[ReportedReplica<'h>]) -> Option<&'h ReplicaRepo
     reports.max_by_key(|report| report.last_log)
 }
 
-/// Returns the memberships that could be in effect after another failure: the latest one if a
-/// quorum has it, and otherwise every reported one.
+/// Returns the Raft memberships that could be in effect after a leader change. If a quorum has
+/// stored the latest membership, only that one is returned; otherwise all reported memberships are.
 fn possible_memberships<'h>(replicas: &[ReportedReplica<'h>]) -> Vec<&'h ReplicaReport> {
-    let Some(newest) = newest_report(replicas) else {
+    let Some(latest_report) = newest_report(replicas) else {
         return Vec::new();
     };
-    let is_same = |report: &ReplicaReport| {
-        report.voters == newest.voters && report.outgoing_voters == newest.outgoing_voters
+    let matches_latest_membership = |report: &ReplicaReport| {
+        report.voters == latest_report.voters
+            && report.outgoing_voters == latest_report.outgoing_voters
     };
-    let has_newest = |member: &Member| {
-        replicas.iter().any(|(other, report)| *other == member && is_same(report))
+    let has_latest_membership = |member: &Member| {
+        replicas.iter().any(|(other, report)| *other == member && matches_latest_membership(report))
     };
-    if newest.has_quorum(has_newest) {
-        return vec![newest];
+    if latest_report.has_quorum(has_latest_membership) {
+        return vec![latest_report];
     }
     let membership_reports = replicas.iter().map(|(_, report)| *report);
     membership_reports.filter(|report| !report.voters.is_empty()).collect()
@@ -183,7 +184,8 @@ fn possible_memberships<'h>(replicas: &[ReportedReplica<'h>]) -> Vec<&'h Replica
 pub(super) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
     let is_present = |member: &Member| replicas.iter().any(|(other, _)| *other == member);
     let has_items = replicas.iter().any(|(_, report)| report.has_full_state);
-    has_items && newest_report(replicas).is_some_and(|newest| newest.has_quorum(is_present))
+    has_items
+        && newest_report(replicas).is_some_and(|latest_report| latest_report.has_quorum(is_present))
 }
 
 /// Compares a partition's reported replicas with its primaries. Returns `None` if it is fully
@@ -195,11 +197,11 @@ fn assess_partition(
     reports_by_member: &BTreeMap<Member, Vec<ReplicaReport>>,
 ) -> Option<UnderReplicated> {
     let replicas = replicas_of(partition, reports_by_member);
-    let newest = newest_report(&replicas);
+    let latest_report = newest_report(&replicas);
     let is_available = is_group_available(&replicas);
-    let voters = newest.map_or(&[][..], |newest| &newest.voters);
-    // A replica rebuilt after a disk loss counts only once its member is a voter in every possible
-    // membership.
+    let voters = latest_report.map_or(&[][..], |latest_report| &latest_report.voters);
+    // Count a replica only if its member is a voter in every membership that may be in effect. This
+    // excludes a rebuilt replica whose promotion has not reached a quorum.
     let membership_reports = possible_memberships(&replicas);
     let is_full_voter =
         |member: &Member| membership_reports.iter().all(|report| report.is_full_voter(member));
@@ -211,10 +213,10 @@ fn assess_partition(
     if is_available && replica_count >= primaries.len() {
         return None;
     }
-    let missing_nodes: BTreeSet<NodeId> = match newest {
+    let missing_nodes: BTreeSet<NodeId> = match latest_report {
         _ if is_available => primaries.iter().copied().collect(),
-        Some(newest) => {
-            let members = newest.voters.iter().chain(&newest.outgoing_voters);
+        Some(latest_report) => {
+            let members = latest_report.voters.iter().chain(&latest_report.outgoing_voters);
             members.map(|member| member.node).collect()
         }
         None => initial_nodes.chain(primaries.iter().copied()).collect(),
@@ -222,7 +224,7 @@ fn assess_partition(
     let has_reported = |node: &NodeId| reports_by_member.keys().any(|member| member.node == *node);
     // Do not report witnesses (log-only voters) as missing replicas: they are not expected to have
     // items.
-    let witnesses = newest.map_or(&[][..], |newest| &newest.witnesses);
+    let witnesses = latest_report.map_or(&[][..], |latest_report| &latest_report.witnesses);
     let is_witness =
         |node: &NodeId| witnesses.iter().any(|witness| witness.node == *node) && has_reported(node);
     let missing_nodes = missing_nodes.into_iter();
@@ -320,16 +322,17 @@ pub(super) fn on_status_request(env: &mut StatusEnv<'_>, from: NodeId, check_id:
 
 /// Returns a report for each local replica, sorted by partition.
 pub(super) fn replica_reports(groups: &LocalGroups, recovery: &Recovery) -> Vec<ReplicaReport> {
-    let running = groups.running.values();
-    let running = running.filter(|group| !group.is_leaving() && !group.core.raft.is_removed());
+    let running_groups = groups.running.values();
+    let running_groups =
+        running_groups.filter(|group| !group.is_leaving() && !group.core.raft.is_removed());
     let dormant = groups.dormant.values().map(ReplicaReport::from_stored);
     // Cloned replicas report no voters, so that they never form a quorum.
-    let cloned_reports = recovery.cloned_groups().map(|stored| ReplicaReport {
+    let cloned_reports = recovery.cloned_groups().map(|stored_group| ReplicaReport {
         voters: Vec::new(),
         outgoing_voters: Vec::new(),
-        ..ReplicaReport::from_stored(stored)
+        ..ReplicaReport::from_stored(stored_group)
     });
-    let reports = running.map(ReplicaReport::from_group).chain(dormant);
+    let reports = running_groups.map(ReplicaReport::from_group).chain(dormant);
     let mut reports: Vec<ReplicaReport> = reports.chain(cloned_reports).collect();
     reports.sort_unstable_by_key(|report| report.group);
     reports
@@ -356,14 +359,14 @@ pub(super) fn leaderless_group_count(
             group.last_leaderless_ms().is_some_and(is_recent) && group.core.raft.leader().is_none();
         had_request_timeout || !is_quorum(&members.voters, &members.outgoing_voters, is_up)
     };
-    let running = groups.running.values();
-    let running = running.filter(|group| {
+    let running_groups = groups.running.values();
+    let running_groups = running_groups.filter(|group| {
         let is_member = !group.is_leaving() && !group.core.raft.is_removed();
         is_member && !group.core.raft.members().voters.is_empty()
     });
-    let dormant = groups.dormant.values().map(newest_members);
+    let dormant = groups.dormant.values().map(latest_membership);
     let dormant = dormant.filter(|members| !members.voters.is_empty());
     let groups_without_quorum =
         dormant.filter(|members| !is_quorum(&members.voters, &members.outgoing_voters, is_up));
-    running.filter(|group| is_stuck(group)).count() + groups_without_quorum.count()
+    running_groups.filter(|group| is_stuck(group)).count() + groups_without_quorum.count()
 }

@@ -21,8 +21,8 @@ pub(super) const WITNESS_DELAY_MS: u64 = 5_000;
 impl PlacementState {
     /// Returns true if the node has been down long enough to be replaced by witnesses.
     fn needs_witness(&self, ctx: &GroupContext, node: NodeId) -> bool {
-        let since_ms = self.down_since.get(&node);
-        since_ms.is_some_and(|since_ms| ctx.now_ms() >= since_ms + WITNESS_DELAY_MS)
+        let down_since_ms = self.down_since.get(&node);
+        down_since_ms.is_some_and(|down_since_ms| ctx.now_ms() >= down_since_ms + WITNESS_DELAY_MS)
     }
 
     /// Returns true if some node is down, but not yet long enough to be replaced by witnesses.
@@ -43,7 +43,8 @@ impl PlacementState {
         // A majority of the voters must be full replicas.
         let max_witnesses = replicas.len().saturating_sub(1) / 2;
         let needs_replacement = |member: &&Member| {
-            self.needs_witness(ctx, member.node) && members.all().any(|other| other == **member)
+            self.needs_witness(ctx, member.node)
+                && members.all_members().any(|other| other == **member)
         };
         let mut down_members: Vec<Member> =
             replicas.iter().filter(needs_replacement).copied().collect();
@@ -71,24 +72,26 @@ impl PlacementState {
         target: &Membership,
         (members, hosts): (&Membership, &[NodeId]),
     ) -> Option<Member> {
-        let is_unused = |witness: &Member| target.all().all(|member| member.node != witness.node);
+        let is_outside_target =
+            |witness: &Member| target.all_members().all(|member| member.node != witness.node);
         let is_up = |witness: &Member| {
             !ctx.down_nodes.contains(&witness.node) && self.has_current_store_id(witness)
         };
         // A node that is being decommissioned cannot remain a witness.
-        let is_eligible = |witness: &&Member| is_unused(witness) && hosts.contains(&witness.node);
+        let is_eligible =
+            |witness: &&Member| is_outside_target(witness) && hosts.contains(&witness.node);
         let current_witnesses = members.witnesses.iter().filter(is_eligible);
-        let start = group.0 as usize % hosts.len().max(1);
-        let candidates = hosts.iter().cycle().skip(start).take(hosts.len());
+        let start_index = group.0 as usize % hosts.len().max(1);
+        let candidates = hosts.iter().cycle().skip(start_index).take(hosts.len());
         let candidates = candidates.filter_map(|node| self.current_member(*node, ctx.me));
         // A full replica keeps its items until it leaves the group, so it cannot become a witness.
         let has_items = |witness: &Member| {
             members.voters.contains(witness) && !members.witnesses.contains(witness)
         };
         let mut candidates = candidates
-            .filter(|witness| is_unused(witness) && !has_items(witness) && is_up(witness));
+            .filter(|witness| is_outside_target(witness) && !has_items(witness) && is_up(witness));
         let live_witness = current_witnesses.clone().find(|witness| is_up(witness)).copied();
-        let next = live_witness.or_else(|| candidates.next());
-        next.or_else(|| current_witnesses.copied().next())
+        let chosen_witness = live_witness.or_else(|| candidates.next());
+        chosen_witness.or_else(|| current_witnesses.copied().next())
     }
 }

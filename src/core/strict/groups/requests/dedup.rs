@@ -19,14 +19,15 @@ use crate::groups::group::RaftGroup;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::request::WriteOutcome;
 
-/// The size limit of a node's deduplication records. The store deletes expired records gradually
-/// and may hold twice as much, 1 GiB. Records from before startup are not counted, and expire only
-/// by age once their group has a leader.
+/// The limit on the total size of a node's deduplication records.
+///
+/// Disk usage may reach twice the limit, because the store deletes expired records gradually.
+/// Records written before startup are not counted, and expire only by age.
 pub(crate) const MAX_DEDUP_BYTES: usize = 512 << 20;
 /// The size of a deduplication record excluding its value, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 96;
-/// The width of the time buckets in which records are counted, in microseconds. A group has at most
-/// about 130 buckets.
+/// The width of the time buckets by which the size of deduplication records is tracked, in
+/// microseconds. A Raft group has at most about 130 buckets.
 const BUCKET_WIDTH_US: u64 = 5_000_000;
 /// Records younger than this many microseconds are retained regardless of size, so that a leader
 /// with a fast clock does not reject a fresh request as too old.
@@ -39,32 +40,37 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 /// The size of a group's deduplication records, per time bucket and in total.
 #[derive(Debug, Default)]
 pub(crate) struct DedupUsage {
-    buckets: BTreeMap<u64, usize>,
-    bytes: usize,
+    bytes_by_time_bucket: BTreeMap<u64, usize>,
+    total_bytes: usize,
 }
 
 impl DedupUsage {
-    /// Creates the size accounting at startup, when the stored deduplication records are unknown.
-    /// No record is more than [`MAX_RECORD_AGE_US`] newer than the expiry cutoff
-    /// `dedup_horizon_us`, because a later write would have advanced the cutoff.
+    /// Creates the usage tracker at startup, without reading the stored deduplication records.
+    /// Assumes that the newest record is [`MAX_RECORD_AGE_US`] newer than the expiry cutoff
+    /// `dedup_horizon_us`; any later write would have advanced the cutoff.
     pub fn from_horizon(dedup_horizon_us: u64) -> Self {
-        let newest_us = dedup_horizon_us.checked_add(MAX_RECORD_AGE_US);
-        let newest_us = newest_us.filter(|_| dedup_horizon_us != 0);
+        let newest_record_us = dedup_horizon_us.checked_add(MAX_RECORD_AGE_US);
+        let newest_record_us = newest_record_us.filter(|_| dedup_horizon_us != 0);
         DedupUsage {
-            buckets: newest_us.iter().map(|us| (us / BUCKET_WIDTH_US, 0)).collect(),
-            bytes: 0,
+            bytes_by_time_bucket: newest_record_us
+                .iter()
+                .map(|timestamp_us| (timestamp_us / BUCKET_WIDTH_US, 0))
+                .collect(),
+            total_bytes: 0,
         }
     }
 
-    /// Returns a new expiry cutoff if some deduplication records are past their retention, or else
-    /// `None`. Requests older than the cutoff are rejected, so the cutoff never passes the newest
-    /// possible record (see [`Self::from_horizon`]), even if the clock is far ahead.
+    /// Returns the time before which deduplication records should be expired, or `None` if no
+    /// record is overdue. The result is capped at the end of the newest record's time bucket, so
+    /// that a clock far ahead cannot cause future requests to be rejected as too old.
     fn overdue_horizon(&self, time_us: u64) -> Option<u64> {
-        let older_than =
-            |age_us| self.buckets.range(..time_us.saturating_sub(age_us) / BUCKET_WIDTH_US);
-        older_than(MAX_RECORD_AGE_US).next()?;
-        let (last, _) = older_than(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US).next_back()?;
-        Some((last + 1) * BUCKET_WIDTH_US)
+        let buckets_older_than = |age_us| {
+            self.bytes_by_time_bucket.range(..time_us.saturating_sub(age_us) / BUCKET_WIDTH_US)
+        };
+        buckets_older_than(MAX_RECORD_AGE_US).next()?;
+        let (last_overdue_bucket, _) =
+            buckets_older_than(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US).next_back()?;
+        Some((last_overdue_bucket + 1) * BUCKET_WIDTH_US)
     }
 
     /// Accounts for a new deduplication record.
@@ -75,15 +81,15 @@ impl DedupUsage {
             _ => 0,
         };
         let bytes = RECORD_OVERHEAD_BYTES + value_bytes;
-        *self.buckets.entry(record.sent_us / BUCKET_WIDTH_US).or_default() += bytes;
-        self.bytes += bytes;
+        *self.bytes_by_time_bucket.entry(record.sent_us / BUCKET_WIDTH_US).or_default() += bytes;
+        self.total_bytes += bytes;
     }
 
     /// Stops counting the deduplication records of requests first sent before `before_us`.
     pub fn expire_before(&mut self, before_us: u64) {
-        let retained_buckets = self.buckets.split_off(&(before_us / BUCKET_WIDTH_US));
-        let expired_buckets = std::mem::replace(&mut self.buckets, retained_buckets);
-        self.bytes -= expired_buckets.values().sum::<usize>();
+        let retained_buckets = self.bytes_by_time_bucket.split_off(&(before_us / BUCKET_WIDTH_US));
+        let expired_buckets = std::mem::replace(&mut self.bytes_by_time_bucket, retained_buckets);
+        self.total_bytes -= expired_buckets.values().sum::<usize>();
     }
 }
 
@@ -112,17 +118,19 @@ impl DedupLimiter {
         }
         self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
         for group in groups.values_mut().filter(|group| group.core.is_leader) {
-            if let Some(before_us) = group.dedup_usage.overdue_horizon(ctx.time_us) {
+            if let Some(before_us) = group.dedup_usage.overdue_horizon(ctx.cluster_time_us) {
                 expire_before(group, ctx, before_us);
             }
         }
-        let group_sizes = groups.values().map(|group| group.dedup_usage.bytes);
+        let group_sizes = groups.values().map(|group| group.dedup_usage.total_bytes);
         let mut bytes: usize = group_sizes.sum();
         if bytes <= self.max_bytes {
             return;
         }
         let mut buckets: BTreeMap<u64, usize> = BTreeMap::new();
-        for (bucket, bytes) in (groups.values()).flat_map(|group| &group.dedup_usage.buckets) {
+        for (bucket, bytes) in
+            (groups.values()).flat_map(|group| &group.dedup_usage.bytes_by_time_bucket)
+        {
             *buckets.entry(*bucket).or_default() += bytes;
         }
         let mut before_us = 0;
@@ -133,8 +141,8 @@ impl DedupLimiter {
             }
         }
         for group in groups.values_mut() {
-            let first = group.dedup_usage.buckets.first_key_value();
-            if first.is_some_and(|(bucket, _)| bucket * BUCKET_WIDTH_US < before_us) {
+            let oldest_bucket = group.dedup_usage.bytes_by_time_bucket.first_key_value();
+            if oldest_bucket.is_some_and(|(bucket, _)| bucket * BUCKET_WIDTH_US < before_us) {
                 request_dedup_expiry(group, ctx, before_us);
             }
         }
@@ -158,7 +166,7 @@ fn request_dedup_expiry(group: &mut RaftGroup, ctx: &mut GroupContext, before_us
 /// Proposes to expire the records of requests first sent before this time, if this member is
 /// the leader. Records younger than [`MIN_RETENTION_US`] are retained.
 pub(crate) fn expire_before(group: &mut RaftGroup, ctx: &mut GroupContext, before_us: u64) {
-    let before_us = before_us.min(ctx.time_us.saturating_sub(MIN_RETENTION_US));
+    let before_us = before_us.min(ctx.cluster_time_us.saturating_sub(MIN_RETENTION_US));
     if group.core.is_leader && before_us > group.core.proposed_dedup_horizon_us {
         group.core.propose_dedup_expiry(ctx.now_ms(), before_us);
         group.execute_actions(ctx);

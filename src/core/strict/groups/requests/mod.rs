@@ -35,7 +35,7 @@ pub(super) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
 /// Returns true if the item exists and its TTL has expired.
 pub(super) fn is_expired(leases: &LeaseTracker, ctx: &GroupContext, item: Option<&Item>) -> bool {
     item.is_some_and(|item| {
-        let is_expired = leases.is_expired(item, ctx.now_ms(), ctx.time_us);
+        let is_expired = leases.is_expired(item, ctx.now_ms(), ctx.cluster_time_us);
         // An item with a write intent does not expire.
         is_expired && !is_intent(item)
     })
@@ -54,17 +54,18 @@ pub(super) fn evaluation_context<'a>(
         is_expired: is_expired(leases, ctx, item),
         dedup_record: None,
         dedup_horizon_us: core.proposed_dedup_horizon_us,
-        now_us: ctx.time_us,
+        now_us: ctx.cluster_time_us,
         next_version: core.next_version(),
         module_run: None,
         coordinator_timed_out: false,
     }
 }
 
-/// Generates a request id. It starts with a timestamp, so that stores insert it in append order.
+/// Generates a request id that starts with a timestamp, so that inserts into the deduplication
+/// table are sequential.
 pub(super) fn generate_request_id(ctx: &mut GroupContext) -> StrictRequestId {
-    let time = u128::from(ctx.time_us) << 64;
-    StrictRequestId((time | u128::from((ctx.rng)())).to_be_bytes())
+    let timestamp_bits = u128::from(ctx.cluster_time_us) << 64;
+    StrictRequestId((timestamp_bits | u128::from((ctx.rng)())).to_be_bytes())
 }
 
 pub(super) fn reject(ctx: &mut GroupContext, pending: &PendingRequest, rejection: Rejection) {

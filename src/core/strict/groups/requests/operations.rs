@@ -24,25 +24,25 @@ pub struct OperationCall {
     pub state: Option<Bytes>,
     /// An id that is unique among the item's operations, and the cluster time in microseconds since
     /// the Unix epoch.
-    pub event: (u64, u64),
+    pub id_and_timestamp: (u64, u64),
 }
 
 /// A request together with the stored state needed to evaluate it.
 #[derive(Debug)]
 pub(crate) struct LoadedRequest {
-    pub pending: PendingRequest,
+    pub pending_request: PendingRequest,
     /// The item as read from the store.
     pub stored_item: Option<Item>,
     pub dedup_record: Option<DedupRecord>,
-    /// The job id of the store read, or 0 if there was none. The in-memory overlay of recent writes
-    /// retains later writes until this read has ended.
-    pub read_job: u64,
+    /// The job id of the store read, or 0 if there was none. Until this read has ended, newer
+    /// writes stay in memory so that they can be merged with its result.
+    pub read_job_id: u64,
 }
 
 impl LoadedRequest {
     /// Wraps a request that holds no store read open and has no stored deduplication record.
-    pub fn without_read(pending: PendingRequest, stored_item: Option<Item>) -> Self {
-        LoadedRequest { pending, stored_item, dedup_record: None, read_job: 0 }
+    pub fn without_read(pending_request: PendingRequest, stored_item: Option<Item>) -> Self {
+        LoadedRequest { pending_request, stored_item, dedup_record: None, read_job_id: 0 }
     }
 }
 
@@ -63,7 +63,7 @@ impl OperationQueues {
         loaded_request: LoadedRequest,
         item: Option<&Item>,
     ) {
-        let request = &loaded_request.pending.request;
+        let request = &loaded_request.pending_request.request;
         let Some(operation) = request.kind.operation() else {
             return;
         };
@@ -74,14 +74,19 @@ impl OperationQueues {
         let call = OperationCall {
             operation: operation.clone(),
             state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
-            event: (core.next_version().0, ctx.time_us),
+            id_and_timestamp: (core.next_version().0, ctx.cluster_time_us),
             key: key.clone(),
         };
         self.queues.insert(key, VecDeque::new());
-        let (epoch, base_version) = (core.epoch, item.map(|item| item.version));
+        let (leadership_epoch, base_version) =
+            (core.leadership_epoch, item.map(|item| item.version));
         ctx.call_module(
             call,
-            Job::RunOperation { epoch, base_version, loaded: Box::new(loaded_request) },
+            Job::RunOperation {
+                leadership_epoch,
+                base_version,
+                loaded_request: Box::new(loaded_request),
+            },
         );
     }
 

@@ -16,27 +16,28 @@ use kinfold_causality::range::KeyRange;
 use crate::entry::{Change, DedupRecord, Entry, Index, Write};
 use crate::request::{Item, StrictRequestId, Version};
 
-/// The size limit of committed entries waiting for the store: a few seconds of disk writes, yet
-/// small enough that several slow groups cannot exhaust memory.
+/// The size limit for committed log entries that the store has not applied yet. The limit covers a
+/// few seconds of disk writes, yet is small enough that several slow Raft groups cannot exhaust
+/// memory.
 const MAX_OVERLAY_BYTES: usize = 32 << 20;
 
 /// The log index of a write and the resulting item, which is `None` after a delete.
 pub(crate) type OverlayItem = (Index, Option<Item>);
 
-/// The writes to each item in log order, with their indexes and versions.
+/// The writes to each item in log order, each with its log index and item version.
 type WritesByKey = BTreeMap<ItemKey, Vec<(Index, Version, Arc<Write>)>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOverlay {
-    /// The offsets between log indexes and item versions, each with the index from which it
-    /// applies.
+    /// Pairs of `(first log index, offset)`. From that log index on, an entry's item version is its
+    /// log index plus the offset.
     version_offsets: Vec<(Index, u64)>,
     /// The committed entries that store reads may not reflect yet. Kept on followers too.
     committed_entries: VecDeque<Arc<Entry>>,
-    /// The total size of the `committed` entries.
-    bytes: usize,
-    /// Log indexes that the store has applied, each with the id of the last store job started
-    /// before the store confirmed that index.
+    /// The total size of `committed_entries`.
+    committed_bytes: usize,
+    /// Pairs of `(applied log index, job id)`. Store reads up to that job id began before the store
+    /// confirmed the log index, and so may miss its writes.
     applied_indexes: VecDeque<(Index, u64)>,
     /// The job ids of the outstanding store reads, in ascending order.
     in_flight_reads: VecDeque<u64>,
@@ -45,11 +46,11 @@ pub(crate) struct WriteOverlay {
 }
 
 impl WriteOverlay {
-    pub fn new(offset: u64) -> Self {
-        WriteOverlay { version_offsets: vec![(0, offset)], ..WriteOverlay::default() }
+    pub fn new(version_offset: u64) -> Self {
+        WriteOverlay { version_offsets: vec![(0, version_offset)], ..WriteOverlay::default() }
     }
 
-    /// Returns the version of the last write in the entry at `index`.
+    /// Returns the item version assigned to the last write in the log entry at `index`.
     pub fn version(&self, index: Index) -> Version {
         let mut version_offsets = self.version_offsets.iter().rev();
         let offset = version_offsets.find(|(from, _)| *from <= index);
@@ -75,20 +76,20 @@ impl WriteOverlay {
     }
 
     /// Pairs the writes of a log entry with their item versions.
-    fn versions<'w>(
+    fn pair_with_versions<'w>(
         &self,
         index: Index,
         writes: &'w [Arc<Write>],
     ) -> impl Iterator<Item = (Version, &'w Arc<Write>)> + use<'w> {
-        let first = self.version(index).0 + 1 - writes.len() as u64;
-        (first..).map(Version).zip(writes)
+        let first_version = self.version(index).0 + 1 - writes.len() as u64;
+        (first_version..).map(Version).zip(writes)
     }
 
     /// Builds the per-item index of writes that a leader needs to evaluate requests.
     pub fn on_became_leader(&mut self) {
         let mut writes = WritesByKey::new();
         for entry in &self.committed_entries {
-            for (version, write) in self.versions(entry.index, entry.command.writes()) {
+            for (version, write) in self.pair_with_versions(entry.index, entry.command.writes()) {
                 let item_writes = writes.entry(write.key.clone()).or_default();
                 item_writes.push((entry.index, version, write.clone()));
             }
@@ -105,7 +106,7 @@ impl WriteOverlay {
     /// Adds the writes of a newly proposed entry.
     pub fn propose(&mut self, index: Index, proposed_writes: &[Arc<Write>]) {
         self.reserve_versions(index, proposed_writes.len() as u64 - 1);
-        let versions = self.versions(index, proposed_writes);
+        let versions = self.pair_with_versions(index, proposed_writes);
         if let Some(writes) = &mut self.writes {
             for (version, write) in versions {
                 let item_writes = writes.entry(write.key.clone()).or_default();
@@ -116,20 +117,20 @@ impl WriteOverlay {
 
     /// Adds newly committed entries.
     pub fn commit(&mut self, entries: &[Arc<Entry>]) {
-        self.bytes += entries.iter().map(|entry| size_bytes(entry)).sum::<usize>();
+        self.committed_bytes += entries.iter().map(|entry| size_bytes(entry)).sum::<usize>();
         self.committed_entries.extend(entries.iter().cloned());
     }
 
-    /// Records that the store has applied the log up to `index`. `last_read` is the last job id
-    /// issued before that confirmation.
-    pub fn apply(&mut self, index: Index, last_read: u64) {
-        self.applied_indexes.push_back((index, last_read));
+    /// Records that the store has applied the log up to `index`. Store reads with ids up to
+    /// `last_read_job_id` began earlier and may miss those entries.
+    pub fn on_applied(&mut self, index: Index, last_read_job_id: u64) {
+        self.applied_indexes.push_back((index, last_read_job_id));
         self.evict_applied();
     }
 
     /// Returns true if the store lags so far that the leader must stop proposing (backpressure).
     pub fn is_full(&self) -> bool {
-        self.bytes > MAX_OVERLAY_BYTES
+        self.committed_bytes > MAX_OVERLAY_BYTES
     }
 
     pub fn begin_read(&mut self, job_id: u64) {
@@ -143,32 +144,36 @@ impl WriteOverlay {
         self.evict_applied();
     }
 
-    /// Evicts the entries that every outstanding and future store read reflects.
+    /// Drops the in-memory log entries whose writes are visible to all outstanding and future store
+    /// reads.
     fn evict_applied(&mut self) {
-        while let Some((applied, last_read)) = self.applied_indexes.front() {
-            let has_older_read =
-                self.in_flight_reads.front().is_some_and(|first| first <= last_read);
+        while let Some((applied_index, last_read_job_id)) = self.applied_indexes.front() {
+            let has_older_read = self
+                .in_flight_reads
+                .front()
+                .is_some_and(|oldest_job_id| oldest_job_id <= last_read_job_id);
             if has_older_read && !is_planted(PlantedBug::StaleStoreReadUsed) {
                 return;
             }
             while let Some(entry) =
-                self.committed_entries.pop_front_if(|entry| entry.index <= *applied)
+                self.committed_entries.pop_front_if(|entry| entry.index <= *applied_index)
             {
-                self.bytes -= size_bytes(&entry);
+                self.committed_bytes -= size_bytes(&entry);
                 for write in entry.command.writes() {
                     evict_writes(&mut self.writes, &write.key, entry.index);
                 }
             }
-            let applied = *applied;
+            let applied_index = *applied_index;
             // Drop the index-to-version offsets that applied only to evicted entries.
-            let applied_count = self.version_offsets.partition_point(|(from, _)| *from <= applied);
+            let applied_count =
+                self.version_offsets.partition_point(|(from, _)| *from <= applied_index);
             self.version_offsets.drain(..applied_count.saturating_sub(1));
             self.applied_indexes.pop_front();
         }
     }
 
-    /// Returns the item after its last write through index `up_to`, or `None` if the stored item is
-    /// current.
+    /// Returns the item as of log index `up_to`, or `None` if no in-memory write has changed the
+    /// stored item.
     pub fn item(&self, key: &ItemKey, up_to: Index) -> Option<OverlayItem> {
         let writes = self.writes.as_ref()?.get(key)?.iter().rev();
         writes
@@ -176,14 +181,14 @@ impl WriteOverlay {
             .find_map(|(index, version, write)| Some((*index, write.resulting_item(*version)?)))
     }
 
-    /// Returns the version of the item's last change through index `up_to`, or `None` if the stored
-    /// item is current.
+    /// Returns the item's version as of log index `up_to`, or `None` if no in-memory write has
+    /// changed the stored item.
     pub fn last_change_version(&self, key: &ItemKey, up_to: Index) -> Option<Version> {
         let mut writes = self.writes.as_ref()?.get(key)?.iter().rev();
-        let is_match = |(index, _, write): &&(Index, Version, Arc<Write>)| {
+        let is_visible_change = |(index, _, write): &&(Index, Version, Arc<Write>)| {
             *index <= up_to && write.change != Change::Keep
         };
-        writes.find(is_match).map(|(_, version, _)| *version)
+        writes.find(is_visible_change).map(|(_, version, _)| *version)
     }
 
     /// Returns the recently written items in a key range, as of log index `up_to`.
@@ -194,11 +199,12 @@ impl WriteOverlay {
         written_items.collect()
     }
 
-    /// Returns the committed writes with versions above `after`, in order.
+    /// Returns the committed in-memory writes with item versions above `after`, in log order.
     pub fn writes_after(&self, after: Version) -> impl Iterator<Item = (Version, &Arc<Write>)> {
         let entries = self.committed_entries.iter();
         let entries = entries.filter(move |entry| self.version(entry.index) > after);
-        let writes = entries.flat_map(|entry| self.versions(entry.index, entry.command.writes()));
+        let writes =
+            entries.flat_map(|entry| self.pair_with_versions(entry.index, entry.command.writes()));
         writes.filter(move |(version, _)| *version > after)
     }
 
@@ -210,10 +216,10 @@ impl WriteOverlay {
         request_id: StrictRequestId,
     ) -> Option<(Index, &DedupRecord)> {
         let mut writes = self.writes.as_ref()?.get(key)?.iter().rev();
-        let is_match = |write: &Write| {
+        let belongs_to_request = |write: &Write| {
             write.record_to_store().is_some_and(|record| record.request_id == request_id)
         };
-        let (index, _, write) = writes.find(|(.., write)| is_match(write))?;
+        let (index, _, write) = writes.find(|(.., write)| belongs_to_request(write))?;
         Some((*index, &write.dedup_record))
     }
 }

@@ -40,7 +40,7 @@ impl Proposer<'_> {
         returned_item: Option<Item>,
     ) -> bool {
         let (sender, outcome) = (pending.sender, write.dedup_record.outcome.clone());
-        let rows = match self.derivations.rows(
+        let rows = match self.derivations.derived_rows_for_write(
             self.core,
             self.purge,
             ctx,
@@ -102,7 +102,7 @@ impl Proposer<'_> {
     /// Unix time in microseconds, so that another increase is rarely needed. Returns false under
     /// backpressure.
     pub fn propose_version_bump(&mut self, ctx: &GroupContext, above: Version) -> bool {
-        let min_version = ctx.time_us.max(above.0);
+        let min_version = ctx.cluster_time_us.max(above.0);
         let offset = min_version.saturating_sub(self.core.raft.next_index());
         let command = Command::BumpVersions { offset };
         let Some(index) = self.core.propose(ctx.now_ms(), command) else {
@@ -116,7 +116,8 @@ impl Proposer<'_> {
     /// [`DEDUP_EXPIRY_INTERVAL_US`].
     pub fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
         // Add a margin for clock skew, so that no record expires early by another leader's clock.
-        let before_us = (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
+        let before_us =
+            (ctx.cluster_time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
         if before_us >= self.core.proposed_dedup_horizon_us.saturating_add(DEDUP_EXPIRY_INTERVAL_US)
         {
             self.core.propose_dedup_expiry(ctx.now_ms(), before_us);
@@ -141,8 +142,9 @@ impl Proposer<'_> {
 
     /// Proposes the deletion of these rows. Returns false under backpressure.
     pub fn propose_deletes(&mut self, ctx: &GroupContext, keys: &[ItemKey]) -> bool {
-        let delete =
-            |key: &ItemKey| Arc::new(internal_write(key.clone(), Change::Delete, ctx.time_us));
+        let delete = |key: &ItemKey| {
+            Arc::new(internal_write(key.clone(), Change::Delete, ctx.cluster_time_us))
+        };
         let writes: Vec<Arc<Write>> = keys.iter().map(delete).collect();
         let command = Command::WriteBatch(writes.clone());
         writes.is_empty() || self.propose_command(ctx, command, &writes).is_some()
@@ -155,12 +157,18 @@ impl Proposer<'_> {
         key: &ItemKey,
         item: Option<&Item>,
     ) -> bool {
-        if !self.derivations.sync(self.core, self.purge, ctx, key.table()) {
+        if !self.derivations.propose_latest_definitions(self.core, self.purge, ctx, key.table()) {
             return false;
         }
-        let write = internal_write(key.clone(), Change::Expire, ctx.time_us);
-        let rows =
-            self.derivations.rows(self.core, self.purge, ctx, &RequestKind::Get, &write, item);
+        let write = internal_write(key.clone(), Change::Expire, ctx.cluster_time_us);
+        let rows = self.derivations.derived_rows_for_write(
+            self.core,
+            self.purge,
+            ctx,
+            &RequestKind::Get,
+            &write,
+            item,
+        );
         rows.is_ok_and(|rows| self.propose_write(ctx, write, rows).is_some())
     }
 }

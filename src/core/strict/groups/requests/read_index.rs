@@ -36,8 +36,8 @@ use crate::request::{Item, RequestKind, Response, Version};
 /// indicates a problem, and the groups fall back to their own rounds.
 const PROBE_TIMEOUT_MS: u64 = 20;
 
-/// The limit on unacknowledged probes per peer. When it is reached, later reads share the next
-/// probe.
+/// The limit on unacknowledged ReadIndex probes per peer. At the limit, new reads wait and share
+/// the next probe.
 const MAX_IN_FLIGHT_PROBES: usize = 4;
 
 /// The number of term changes across all members of a node, see
@@ -49,9 +49,9 @@ pub(crate) type TermChangeCount = u64;
 pub(crate) struct ReadIndexHeader {
     /// The sender's term change counter, see [`TermChangeCounter::reported_count`].
     pub term_changes: TermChangeCount,
-    /// The id of a probe that the receiver should acknowledge, or 0.
+    /// The id of a ReadIndex probe that the receiver should acknowledge, or 0 for none.
     pub probe_id: u64,
-    /// The id of the probe that this message acknowledges, or 0.
+    /// The id of the ReadIndex probe that this message acknowledges, or 0 for none.
     pub acked_probe_id: u64,
 }
 
@@ -59,21 +59,21 @@ pub(crate) struct ReadIndexHeader {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct TermChangeCounter {
     count: TermChangeCount,
-    count_at_step_start: TermChangeCount,
+    count_before_event: TermChangeCount,
 }
 
 impl TermChangeCounter {
-    /// Creates a counter from a random seed, so that it repeats no value of an earlier incarnation
-    /// of this process.
+    /// Creates a counter with a random start value, so that counter values are not reused after a
+    /// process restart.
     pub fn new(seed: TermChangeCount) -> Self {
         let count = (seed >> 1) + 1;
-        TermChangeCounter { count, count_at_step_start: count }
+        TermChangeCounter { count, count_before_event: count }
     }
 
     /// Remembers the counter's value before an event is handled, to detect a term change during
     /// that event.
     pub fn begin_step(&mut self) {
-        self.count_at_step_start = self.count;
+        self.count_before_event = self.count;
     }
 
     /// Counts a term change of one local member.
@@ -84,7 +84,7 @@ impl TermChangeCounter {
     /// Returns the counter value for outgoing messages. Returns 0 (unknown) if a term changed while
     /// handling the current event, since a response from the old term may be in the same message.
     pub fn reported_count(&self) -> TermChangeCount {
-        if self.count == self.count_at_step_start { self.count } else { 0 }
+        if self.count == self.count_before_event { self.count } else { 0 }
     }
 }
 
@@ -127,12 +127,12 @@ struct ReadIndexProbe {
 struct PeerProbes {
     /// The unacknowledged probes, oldest first.
     in_flight: VecDeque<ReadIndexProbe>,
-    /// The reads that arrived after the last probe was sent.
+    /// The reads that wait for the next ReadIndex probe to this peer.
     next_batch: Vec<BatchedRead>,
 }
 
 impl PeerProbes {
-    fn is_due(&self) -> bool {
+    fn should_send_probe(&self) -> bool {
         self.in_flight.len() < MAX_IN_FLIGHT_PROBES && !self.next_batch.is_empty()
     }
 }
@@ -140,7 +140,7 @@ impl PeerProbes {
 /// Batches the leadership confirmations of all of a node's groups by peer.
 #[derive(Debug)]
 pub(crate) struct ReadIndexBatcher {
-    nodes: BTreeMap<NodeId, PeerProbes>,
+    probes_by_peer: BTreeMap<NodeId, PeerProbes>,
     last_probe_id: u64,
 }
 
@@ -148,27 +148,28 @@ impl ReadIndexBatcher {
     /// Creates a batcher. `last_probe_id` must be random, so that acknowledgements for an earlier
     /// incarnation of this process are ignored.
     pub fn new(last_probe_id: u64) -> Self {
-        ReadIndexBatcher { nodes: BTreeMap::new(), last_probe_id: last_probe_id >> 1 }
+        ReadIndexBatcher { probes_by_peer: BTreeMap::new(), last_probe_id: last_probe_id >> 1 }
     }
 
     pub fn add(&mut self, read: BatchedRead) {
-        let peer = self.nodes.entry(read.ack.follower.node).or_default();
+        let peer = self.probes_by_peer.entry(read.ack.follower.node).or_default();
         peer.next_batch.push(read);
     }
 
-    pub fn is_busy(&self) -> bool {
-        self.nodes.values().any(|peer| !peer.in_flight.is_empty())
+    pub fn has_probes_in_flight(&self) -> bool {
+        self.probes_by_peer.values().any(|peer| !peer.in_flight.is_empty())
     }
 
-    /// Returns true if reads are waiting and a probe can be sent for them.
+    /// Returns true if reads are waiting and a ReadIndex probe can be sent for those reads.
     pub fn has_batched_reads(&self) -> bool {
-        self.nodes.values().any(PeerProbes::is_due)
+        self.probes_by_peer.values().any(PeerProbes::should_send_probe)
     }
 
-    /// Starts a probe for each peer with waiting reads, and calls `send_probe` with its id.
+    /// Starts a ReadIndex probe for each peer with waiting reads, and calls `send_probe` with the
+    /// peer and the probe id.
     pub fn start_probes(&mut self, now_ms: u64, mut send_probe: impl FnMut(NodeId, u64)) {
-        for (node, peer) in &mut self.nodes {
-            if peer.is_due() {
+        for (node, peer) in &mut self.probes_by_peer {
+            if peer.should_send_probe() {
                 self.last_probe_id += 1;
                 peer.in_flight.push_back(ReadIndexProbe {
                     probe_id: self.last_probe_id,
@@ -180,10 +181,10 @@ impl ReadIndexBatcher {
         }
     }
 
-    /// Removes and returns the reads of the acknowledged probe and of all earlier probes to that
-    /// peer.
+    /// Removes and returns the reads that wait for the acknowledged ReadIndex probe, or for an
+    /// earlier probe to the same peer.
     fn complete_probe(&mut self, from: NodeId, probe_id: u64) -> Vec<BatchedRead> {
-        let Some(PeerProbes { in_flight, .. }) = self.nodes.get_mut(&from) else {
+        let Some(PeerProbes { in_flight, .. }) = self.probes_by_peer.get_mut(&from) else {
             return Vec::new();
         };
         let position = in_flight.iter().position(|probe| probe.probe_id == probe_id);
@@ -191,12 +192,13 @@ impl ReadIndexBatcher {
         completed_probes.flat_map(|probe| probe.reads).collect()
     }
 
-    /// Removes and returns all reads for the peers whose oldest probe satisfies `is_lost`.
+    /// Removes and returns all reads that wait for a peer whose oldest ReadIndex probe satisfies
+    /// `is_lost`.
     fn abandon_probes(&mut self, is_lost: impl Fn(NodeId, u64) -> bool) -> Vec<BatchedRead> {
         let mut abandoned_reads = Vec::new();
-        for (node, peer) in &mut self.nodes {
-            let oldest = peer.in_flight.front();
-            if oldest.is_some_and(|probe| is_lost(*node, probe.sent_ms)) {
+        for (node, peer) in &mut self.probes_by_peer {
+            let oldest_probe = peer.in_flight.front();
+            if oldest_probe.is_some_and(|probe| is_lost(*node, probe.sent_ms)) {
                 abandoned_reads.extend(peer.in_flight.drain(..).flat_map(|probe| probe.reads));
                 abandoned_reads.append(&mut peer.next_batch);
             }
@@ -213,8 +215,8 @@ pub(crate) struct GroupReadIndex {
 }
 
 impl GroupReadIndex {
-    /// Returns the follower acknowledgement to use for batched ReadIndex, or `None` if the group
-    /// needs its own round.
+    /// Returns a live follower's acknowledgement of this leader's term, for use in batched
+    /// ReadIndex. Returns `None` if the group must run its own ReadIndex round.
     pub fn usable_leadership_ack(
         &self,
         core: &GroupCore,
@@ -235,10 +237,10 @@ impl GroupReadIndex {
         follower: Member,
         term_changes: TermChangeCount,
     ) {
-        let is_better = |ack: LeadershipAck| {
+        let should_replace = |ack: LeadershipAck| {
             follower <= ack.follower || ctx.down_nodes.contains(&ack.follower.node)
         };
-        if self.leadership_ack.is_none_or(is_better) {
+        if self.leadership_ack.is_none_or(should_replace) {
             self.leadership_ack = Some(LeadershipAck { follower, term_changes });
         }
     }
@@ -254,7 +256,7 @@ impl GroupReadIndex {
         count: TermChangeCount,
     ) -> bool {
         let BatchedRead { ack, pending_response, .. } = read;
-        if read.epoch != core.epoch || !core.is_leader {
+        if read.epoch != core.leadership_epoch || !core.is_leader {
             let leader = core.raft.leader().map(|leader| leader.node);
             let may_have_applied = false;
             let reply = MemberReply::NotLeader { leader, may_have_applied };
@@ -294,7 +296,7 @@ impl GroupReadIndex {
             Err(None) => core.respond_after_next_round(ctx, pending_response),
             Err(Some(ack)) => ctx.read_index.add(BatchedRead {
                 group: core.id,
-                epoch: core.epoch,
+                epoch: core.leadership_epoch,
                 ack,
                 pending_response,
             }),
@@ -357,8 +359,8 @@ mod tests {
 
     const NODE: NodeId = NodeId(2);
 
-    /// Adds a read, and returns the id of the probe started for it, or `None` if too many are in
-    /// flight.
+    /// Adds a read and starts a ReadIndex probe. Returns the probe id, or `None` if too many probes
+    /// are in flight.
     fn add_read_and_probe(batcher: &mut ReadIndexBatcher, rpc_id: u64) -> Option<u64> {
         let (node, store_id) = (NODE, 1);
         batcher.add(BatchedRead {
@@ -392,6 +394,6 @@ mod tests {
         assert_eq!(rpc_ids(&batcher.complete_probe(NODE, probe_ids[0])), [0; 0]);
         assert!(batcher.has_batched_reads());
         assert_eq!(rpc_ids(&batcher.abandon_probes(|_, _| true)), [2, 3, 4, 5]);
-        assert!(!batcher.is_busy());
+        assert!(!batcher.has_probes_in_flight());
     }
 }

@@ -60,7 +60,8 @@ impl ResponseQueue {
         self.in_flight_round = raft_round;
     }
 
-    /// Requests another ReadIndex round if responses are waiting for one that Raft could not start.
+    /// Requests a new ReadIndex round if Raft could not start the previous round and responses are
+    /// still waiting.
     pub fn retry_round(&mut self) {
         if self.in_flight_round.is_none() && !self.awaiting_round.is_empty() {
             self.next_round();
@@ -73,8 +74,9 @@ impl ResponseQueue {
             self.in_flight_round = None;
             self.confirmed_round = self.started_round;
             let confirmed_round = self.confirmed_round;
-            let is_due = |(round, _): &mut (ReadRound, PendingResponse)| *round <= confirmed_round;
-            while let Some((_, pending_response)) = self.awaiting_round.pop_front_if(is_due) {
+            let is_confirmed =
+                |(round, _): &mut (ReadRound, PendingResponse)| *round <= confirmed_round;
+            while let Some((_, pending_response)) = self.awaiting_round.pop_front_if(is_confirmed) {
                 released_responses.push(pending_response);
             }
         }
@@ -83,16 +85,19 @@ impl ResponseQueue {
     /// Advances the commit index, and releases the responses that need no further ReadIndex round.
     pub fn on_committed(&mut self, index: Index, released_responses: &mut Vec<PendingResponse>) {
         self.commit_index = index;
-        let is_due = |(required_index, ..): &mut (Index, ReadRound, PendingResponse)| {
+        let is_committed = |(required_index, ..): &mut (Index, ReadRound, PendingResponse)| {
             *required_index <= index
         };
-        while let Some((_, round, pending_response)) = self.awaiting_commit.pop_front_if(is_due) {
+        while let Some((_, round, pending_response)) =
+            self.awaiting_commit.pop_front_if(is_committed)
+        {
             self.wait_for_round(round, pending_response, released_responses);
         }
     }
 
-    /// Queues a response until `index` is committed and `round` is confirmed, or releases it
-    /// immediately. Pass 0 for a condition that does not apply.
+    /// Queues a response until log entry `index` is committed and ReadIndex round `round` is
+    /// confirmed. Releases the response immediately if both already hold. Pass 0 to skip either
+    /// condition.
     pub fn add(
         &mut self,
         index: Index,
@@ -102,8 +107,8 @@ impl ResponseQueue {
     ) {
         if index > self.commit_index {
             // Keep the queue sorted by index, even if this response then waits slightly longer.
-            let last = self.awaiting_commit.back().map_or(0, |(last, ..)| *last);
-            self.awaiting_commit.push_back((index.max(last), round, pending_response));
+            let last_index = self.awaiting_commit.back().map_or(0, |(last_index, ..)| *last_index);
+            self.awaiting_commit.push_back((index.max(last_index), round, pending_response));
         } else {
             self.wait_for_round(round, pending_response, released_responses);
         }
@@ -118,8 +123,8 @@ impl ResponseQueue {
         if round <= self.confirmed_round {
             released_responses.push(pending_response);
         } else {
-            let last = self.awaiting_round.back().map_or(0, |(last, _)| *last);
-            self.awaiting_round.push_back((round.max(last), pending_response));
+            let last_round = self.awaiting_round.back().map_or(0, |(last_round, _)| *last_round);
+            self.awaiting_round.push_back((round.max(last_round), pending_response));
         }
     }
 

@@ -58,17 +58,18 @@ struct RoutedRequest {
     request: Arc<Request>,
     deadline_ms: u64,
     /// When the current attempt times out or the next retry is due.
-    due_ms: u64,
+    timer_due_ms: u64,
     attempt_timeout_ms: u64,
     sent_to: Option<NodeId>,
     /// The node that failed the last attempt, which the next attempt avoids.
     failed_node: Option<NodeId>,
-    /// The nodes that reported not knowing the group or its leader.
+    /// The nodes that replied `NotLeader` without naming a leader, and so may not host the Raft
+    /// group.
     non_members: Vec<NodeId>,
     /// True if the current target was asked to relay the request to the leader.
     should_relay: bool,
     /// The number of redirects followed since the last retry delay.
-    redirects: u32,
+    redirect_count: u32,
     /// True if an earlier attempt may have been executed, or may still be.
     may_have_applied: bool,
 }
@@ -85,14 +86,15 @@ pub(crate) struct RouterEnv<'a> {
 pub(crate) struct RequestRouter {
     /// The pending requests, by the RPC id of their latest attempt.
     requests: PendingMap<u64, RoutedRequest>,
-    /// No request has a timeout or retry before this time.
-    due_ms: u64,
+    /// A lower bound on the time of the next timeout or retry of any pending request.
+    earliest_timer_ms: u64,
     last_rpc_id: u64,
     pending_bytes: usize,
-    /// The node to try first for each group: the last known leader or, if this node is a member of
-    /// the group, the peer that last relayed a request successfully.
+    /// The node to try first for each Raft group. For a group that this node does not host, that is
+    /// the last known leader. For a hosted group, it is the peer that last relayed a request
+    /// successfully.
     leader_cache: BTreeMap<Partition, NodeId>,
-    /// When the next mismatched response may be logged.
+    /// The earliest time for the next log line about a response that does not match its request.
     next_mismatch_log_ms: u64,
 }
 
@@ -102,7 +104,7 @@ impl RequestRouter {
     pub fn new(first_rpc_id: u64) -> Self {
         RequestRouter {
             requests: PendingMap::new(),
-            due_ms: u64::MAX,
+            earliest_timer_ms: u64::MAX,
             last_rpc_id: first_rpc_id,
             pending_bytes: 0,
             leader_cache: BTreeMap::new(),
@@ -110,7 +112,7 @@ impl RequestRouter {
         }
     }
 
-    pub fn is_busy(&self) -> bool {
+    pub fn has_pending_requests(&self) -> bool {
         !self.requests.is_empty()
     }
 
@@ -122,7 +124,7 @@ impl RequestRouter {
     }
 
     fn insert_with_id(&mut self, rpc_id: u64, routed_request: RoutedRequest) {
-        self.due_ms = self.due_ms.min(routed_request.due_ms);
+        self.earliest_timer_ms = self.earliest_timer_ms.min(routed_request.timer_due_ms);
         self.requests.insert(rpc_id, routed_request);
     }
 
@@ -132,15 +134,17 @@ impl RequestRouter {
 
     /// Returns the RPC ids of the requests with an expired timer, earliest first.
     fn due_requests(&mut self, now_ms: u64) -> Vec<u64> {
-        if now_ms < self.due_ms {
+        if now_ms < self.earliest_timer_ms {
             return Vec::new();
         }
         let entries = self.requests.iter();
-        let entries = entries.map(|(rpc_id, routed_request)| (routed_request.due_ms, *rpc_id));
+        let entries =
+            entries.map(|(rpc_id, routed_request)| (routed_request.timer_due_ms, *rpc_id));
         let (mut expired_timers, future_timers): (Vec<_>, Vec<_>) =
             entries.partition(|(due_ms, _)| *due_ms <= now_ms);
         expired_timers.sort_unstable();
-        self.due_ms = future_timers.iter().map(|(due_ms, _)| *due_ms).min().unwrap_or(u64::MAX);
+        self.earliest_timer_ms =
+            future_timers.iter().map(|(due_ms, _)| *due_ms).min().unwrap_or(u64::MAX);
         expired_timers.into_iter().map(|(_, rpc_id)| rpc_id).collect()
     }
 
@@ -166,19 +170,19 @@ impl RequestRouter {
         timeout_ms: u64,
     ) {
         if request.attempt.is_first && request.attempt.sent_us == 0 {
-            Arc::make_mut(&mut request).attempt.sent_us = env.ctx.time_us;
+            Arc::make_mut(&mut request).attempt.sent_us = env.ctx.cluster_time_us;
         }
         let now_ms = env.ctx.now_ms();
         let mut routed_request = RoutedRequest {
             origin,
             deadline_ms: now_ms + timeout_ms,
-            due_ms: 0,
+            timer_due_ms: 0,
             attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS,
             sent_to: None,
             failed_node: None,
             non_members: Vec::new(),
             should_relay: false,
-            redirects: 0,
+            redirect_count: 0,
             may_have_applied: false,
             request,
         };
@@ -207,8 +211,8 @@ impl RequestRouter {
         }
     }
 
-    /// Returns the member that last relayed successfully, if this node still knows no leader
-    /// itself.
+    /// Returns the peer that last relayed a request to this group's leader. Returns `None` if this
+    /// node knows the leader itself, or if the request cannot use that peer.
     fn relay_for(&self, env: &RouterEnv<'_>, routed_request: &RoutedRequest) -> Option<NodeId> {
         let partition = routed_request.request.partition;
         let relay = *self.leader_cache.get(&partition)?;
@@ -231,19 +235,20 @@ impl RequestRouter {
         let now_ms = env.ctx.now_ms();
         let remaining_ms = routed_request.deadline_ms.saturating_sub(now_ms);
         let Some(to) = to.filter(|_| env.ctx.bootstrap_id != 0) else {
-            routed_request.due_ms =
+            routed_request.timer_due_ms =
                 routed_request.deadline_ms.min(now_ms + routed_request.attempt_timeout_ms);
             self.insert(routed_request);
             return;
         };
         routed_request.sent_to = Some(to);
         routed_request.should_relay = should_relay;
-        routed_request.due_ms = now_ms + routed_request.attempt_timeout_ms.min(remaining_ms);
+        routed_request.timer_due_ms = now_ms + routed_request.attempt_timeout_ms.min(remaining_ms);
         let mut request = routed_request.request.clone();
         if routed_request.may_have_applied && request.attempt.is_first {
             Arc::make_mut(&mut request).attempt.is_first = false;
         }
-        // The target gets a shorter timeout, so that its error arrives before this node's deadline.
+        // Give the target a shorter timeout, so that the target's error arrives before this node's
+        // deadline.
         let timeout_ms = remaining_ms - remaining_ms / 10;
         let rpc_id = self.insert(routed_request);
         if to != env.ctx.me.node {
@@ -321,11 +326,13 @@ impl RequestRouter {
             return self.report_mismatch(env, from);
         }
         match reply {
-            MemberReply::Response(response) if !response.matches(&routed_request.request.kind) => {
+            MemberReply::Response(response)
+                if !response.matches_request(&routed_request.request.kind) =>
+            {
                 // Treat a response of the wrong kind as lost, and retry: the request may have been
                 // executed.
                 routed_request.mark_response_lost();
-                routed_request.due_ms =
+                routed_request.timer_due_ms =
                     routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
                 self.insert(routed_request);
                 self.report_mismatch(env, from);
@@ -347,7 +354,7 @@ impl RequestRouter {
                 routed_request.sent_to = None;
                 routed_request.failed_node = None;
                 routed_request.may_have_applied |= may_have_applied;
-                routed_request.redirects += 1;
+                routed_request.redirect_count += 1;
                 if leader.is_none() && from != env.ctx.me.node {
                     // Once every candidate has been tried, start over, because the membership may
                     // have changed.
@@ -356,10 +363,10 @@ impl RequestRouter {
                     }
                     routed_request.non_members.push(from);
                 }
-                if leader.is_some() && routed_request.redirects <= MAX_REDIRECTS {
+                if leader.is_some() && routed_request.redirect_count <= MAX_REDIRECTS {
                     return self.route(env, routed_request, leader);
                 }
-                routed_request.due_ms =
+                routed_request.timer_due_ms =
                     routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
                 self.insert(routed_request);
             }
@@ -384,13 +391,13 @@ impl RequestRouter {
         if let Some(mut routed_request) = self.remove(rpc_id) {
             routed_request.sent_to = None;
             routed_request.failed_node = Some(to);
-            routed_request.due_ms =
+            routed_request.timer_due_ms =
                 routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
             self.insert(routed_request);
         }
     }
 
-    /// Retries the requests that are in flight to a failed node on other nodes.
+    /// Resends to other nodes all requests that are in flight to the failed `node`.
     pub fn reroute_from(&mut self, env: &mut RouterEnv<'_>, node: NodeId) {
         for rpc_id in self.requests_sent_to(node) {
             if let Some(mut routed_request) = self.remove(rpc_id) {
@@ -423,7 +430,7 @@ impl RequestRouter {
                 self.time_out_request(env, routed_request);
                 continue;
             }
-            routed_request.redirects = 0;
+            routed_request.redirect_count = 0;
             if routed_request.sent_to.is_none() {
                 self.route(env, routed_request, None);
                 continue;
@@ -432,8 +439,8 @@ impl RequestRouter {
             let partition = routed_request.request.partition;
             wake(env, partition);
             routed_request.attempt_timeout_ms *= 2;
-            // Keep waiting or relay only if this node is still a member. Leaving the group discards
-            // the request, which must then be resent.
+            // For a request queued on the local Raft member, keep waiting or use a relay. If this
+            // node has left the group, the queued request was discarded and is resent below.
             if routed_request.sent_to == Some(env.ctx.me.node) && env.groups.contains(partition) {
                 self.try_relay(env, rpc_id, routed_request);
                 continue;
@@ -443,8 +450,8 @@ impl RequestRouter {
         }
     }
 
-    /// Handles the timeout of an attempt on the local member. If the request is only waiting for a
-    /// leader, relays it through another member, which may reach a leader that this node cannot.
+    /// Handles the timeout of a request sent to the local Raft member. A request that only waits
+    /// for a leader is relayed through a peer, which may reach a leader that this node cannot.
     fn try_relay(
         &mut self,
         env: &mut RouterEnv<'_>,
@@ -467,7 +474,7 @@ impl RequestRouter {
         if relay_node.is_some() {
             return self.send_attempt(env, routed_request, relay_node, true);
         }
-        routed_request.due_ms =
+        routed_request.timer_due_ms =
             routed_request.deadline_ms.min(env.ctx.now_ms() + routed_request.attempt_timeout_ms);
         self.insert_with_id(rpc_id, routed_request);
     }

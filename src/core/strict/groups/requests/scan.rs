@@ -24,10 +24,10 @@ use crate::transactions::TRANSACTION_RECORD_TABLE;
 pub(crate) fn start_scan(
     core: &mut GroupCore,
     ctx: &mut GroupContext,
-    pending: PendingRequest,
+    pending_request: PendingRequest,
     committed_txns: BTreeSet<StrictRequestId>,
 ) {
-    let RequestKind::Scan(scan) = &pending.request.kind else {
+    let RequestKind::Scan(scan) = &pending_request.request.kind else {
         return;
     };
     // Read extra items, because writes that the store has not applied yet may have deleted some
@@ -39,9 +39,9 @@ pub(crate) fn start_scan(
         scan: RangeScan { limit: scan.limit.saturating_add(extra_limit), ..scan.clone() },
     };
     let job = Job::Scan {
-        epoch: core.epoch,
-        round: core.responses.next_round(),
-        pending,
+        leadership_epoch: core.leadership_epoch,
+        read_round: core.responses.next_round(),
+        pending_request,
         committed_txns,
     };
     core.submit_read(ctx, read, job);
@@ -75,7 +75,7 @@ pub(crate) fn complete_scan_page(
         }
         for key in expired_keys {
             if !expire_if_due(proposer, ctx, &key, stored.get(&key)) {
-                return proposer.core.park(ctx, pending);
+                return proposer.core.park_request(ctx, pending);
             }
         }
         (up_to, required_index) = (Index::MAX, proposer.core.last_proposed_index);

@@ -1,5 +1,5 @@
-//! Tests that the audit reports replicas that differ without being corrupt. The other simulations
-//! check that it reports no false positives.
+//! Tests that the background replica comparison (audit) reports replicas whose rows are readable
+//! but differ. The other simulations check for false positives.
 
 use kinfold_causality::id::Partition;
 use kinfold_causality::planted_bugs::PlantedBug;
@@ -47,8 +47,9 @@ fn wrong_missing_or_extra_row_is_reported_under_load() {
             replica.items.insert(key(3), replica.items[&key(1)].clone());
         }),
     ];
-    for (number, tamper) in tamperings {
-        // Node 0 is the leader, so tampering with it causes a mismatch with both followers.
+    for (item_number, tamper) in tamperings {
+        // Tamper with the leader (node 0), which then differs from both followers, or with one
+        // follower (node 2), which causes one report.
         for (node, expected_reports) in [(0, 2), (2, 1)] {
             let mut cluster = populated_cluster();
             tamper(replica(&mut cluster, node));
@@ -56,11 +57,14 @@ fn wrong_missing_or_extra_row_is_reported_under_load() {
             let mut reports = cluster.logged_faults.clone();
             reports.sort();
             reports.dedup();
-            assert_eq!(reports.len(), expected_reports, "{number} on {node}: {reports:?}");
-            let item = format!("first {:?};", key(number));
-            assert!(reports.iter().all(|report| report.contains(&item)), "{reports:?}");
+            assert_eq!(reports.len(), expected_reports, "{item_number} on {node}: {reports:?}");
+            let expected_key_text = format!("first {:?};", key(item_number));
+            assert!(
+                reports.iter().all(|report| report.contains(&expected_key_text)),
+                "{reports:?}"
+            );
             let leader = cluster.nodes[0].groups.as_ref().expect("the node is running");
-            assert_eq!(leader.rows_differing(), cluster.logged_faults.len() as u64);
+            assert_eq!(leader.mismatched_row_count(), cluster.logged_faults.len() as u64);
         }
     }
 }

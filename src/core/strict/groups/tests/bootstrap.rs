@@ -33,7 +33,7 @@ struct State {
     in_flight_messages: BTreeSet<(NodeId, NodeId, BootstrapMessage)>,
     round_count: u64,
     crash_count: u64,
-    /// The ids of all decisions that any node has learned.
+    /// The ids of all bootstrap decisions (values chosen by Paxos) that any node has learned.
     decided_ids: BTreeSet<u64>,
 }
 
@@ -57,7 +57,7 @@ fn initial_decision(nodes: &[usize]) -> BootstrapDecision {
     }
 }
 
-/// Returns a node's report for the only group.
+/// Returns the state that a node reports for its replica of the test's only Raft group.
 fn replica_report(node: usize, nodes: &[usize]) -> ReplicaReport {
     ReplicaReport {
         group: Partition(0),
@@ -80,7 +80,8 @@ enum Action {
     Crash(usize),
 }
 
-/// A test scenario: the layout that each node knows, and limits on rounds and crashes.
+/// A test scenario: the cluster layout that each node knows, and limits on Paxos rounds and
+/// crashes.
 struct BootstrapScenario {
     layouts: Vec<Vec<usize>>,
     /// The nodes that were permanently lost after the initial bootstrap.
@@ -103,8 +104,8 @@ impl Node {
 }
 
 impl State {
-    /// Runs `callback` on a node's state machine, and holds its messages until the new record is
-    /// durable.
+    /// Runs `callback` on a node's bootstrap state machine. Outgoing messages are held back until
+    /// the changed bootstrap record is durable.
     fn with_bootstrap(
         &mut self,
         node: usize,
@@ -123,28 +124,29 @@ impl State {
     }
 
     fn send(&mut self, node: usize, messages: OutgoingMessages) {
-        let sent = messages.into_iter();
-        self.in_flight_messages.extend(sent.map(|(to, message)| (node_id(node), to, message)));
+        let outgoing_messages = messages.into_iter();
+        self.in_flight_messages
+            .extend(outgoing_messages.map(|(to, message)| (node_id(node), to, message)));
     }
 }
 
 impl BootstrapScenario {
     fn initial_state(&self) -> State {
-        let mut state = self.without_bootstrap();
+        let mut state = self.unbootstrapped_state();
         if !self.lost_nodes.is_empty() {
             for node in &mut state.nodes {
                 let decision = initial_decision(&self.layouts[0]);
-                let (decided, mut messages) =
+                let (decided_message, mut messages) =
                     (BootstrapMessage::Decided { decision }, OutgoingMessages::new());
                 let env = bootstrap_env(0, 0, Vec::new());
-                node.bootstrap.on_message(node_id(0), decided, env, &mut messages);
+                node.bootstrap.on_message(node_id(0), decided_message, env, &mut messages);
                 node.disk = Some(node.bootstrap.encode_record());
             }
         }
         state
     }
 
-    fn without_bootstrap(&self) -> State {
+    fn unbootstrapped_state(&self) -> State {
         let nodes = self.layouts.iter().enumerate();
         State {
             nodes: nodes.map(|(node, layout)| Node::new(node, None, layout)).collect(),
@@ -218,8 +220,8 @@ impl BootstrapScenario {
         state.decided_ids.extend(decision.iter().filter(|id| **id != INITIAL_BOOTSTRAP_ID));
     }
 
-    /// Runs up to 100 random events, and returns the number of distinct decisions that nodes have
-    /// learned.
+    /// Runs up to 100 random events, and returns the number of distinct bootstrap decisions that
+    /// nodes have learned.
     fn count_decisions(&self, seed: u64) -> usize {
         let mut rng = Rng(seed);
         let mut state = self.initial_state();
@@ -263,7 +265,8 @@ fn recovery_scenario() -> BootstrapScenario {
     }
 }
 
-/// Asserts that no run decides twice, and that enough runs decide at all.
+/// Asserts that no simulation run reaches two different bootstrap decisions, and that over 500 of
+/// the 3,000 runs reach one.
 fn assert_one_decision(scenario: &BootstrapScenario) {
     let decision_counts: Vec<usize> =
         (0..3_000).map(|seed| scenario.count_decisions(seed)).collect();

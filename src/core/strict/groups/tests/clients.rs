@@ -1,5 +1,5 @@
-//! Simulated clients that contend for a few items, retry on timeout and record their histories, and
-//! the fault injector.
+//! Simulated clients and the fault injector. The clients contend for a few items, retry on timeout,
+//! and record their operation histories.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,14 +38,14 @@ pub enum ScenarioEvent {
 /// A client's current operation, across its retries.
 #[derive(Clone, Debug)]
 struct ClientOperation {
-    key: u32,
+    item_number: u32,
     kind: RequestKind,
     request_id: StrictRequestId,
     invoked_at: u64,
     sent_us: u64,
-    attempts: u32,
+    attempt_count: u32,
     /// The id of the latest attempt. Rejections of earlier attempts are ignored.
-    latest_attempt: u64,
+    latest_attempt_id: u64,
     /// True if an attempt may have been executed, or may still be.
     may_have_applied: bool,
 }
@@ -60,8 +60,8 @@ struct Client {
 #[derive(Debug)]
 pub struct Clients {
     clients: Vec<Client>,
-    /// The client of each outstanding request.
-    requests: BTreeMap<u64, usize>,
+    /// Maps the id of each outstanding request to the index of the client that sent it.
+    clients_by_request: BTreeMap<u64, usize>,
     last_id: u64,
     pub histories: BTreeMap<u32, Vec<Operation>>,
     pub completed_count: u64,
@@ -72,7 +72,7 @@ impl Clients {
     pub fn new(config: &SimulationConfig) -> Self {
         Clients {
             clients: (0..config.clients).map(|_| Client::default()).collect(),
-            requests: BTreeMap::new(),
+            clients_by_request: BTreeMap::new(),
             last_id: 0,
             histories: BTreeMap::new(),
             completed_count: 0,
@@ -109,12 +109,12 @@ impl TestCluster {
             }
             ScenarioEvent::ClientTimeout(request) => {
                 // The node did not respond, so the client retries on a random node.
-                let Some(client) = self.clients.requests.get(&request).copied() else {
+                let Some(client) = self.clients.clients_by_request.get(&request).copied() else {
                     return;
                 };
                 let client_operation = self.clients.clients[client].client_operation.as_mut();
                 if let Some(client_operation) = client_operation
-                    .filter(|client_operation| client_operation.latest_attempt == request)
+                    .filter(|client_operation| client_operation.latest_attempt_id == request)
                 {
                     client_operation.may_have_applied = true;
                     let delay_ms = self.rng.below(self.config.max_retry_delay_ms);
@@ -140,13 +140,15 @@ impl TestCluster {
     }
 
     fn generate_operation(&mut self, client: usize) -> ClientOperation {
-        let key = self.rng.below(u64::from(self.config.keys)) as u32;
-        let last_seen = self.clients.clients[client].last_seen_versions.get(&key).copied();
+        let item_number = self.rng.below(u64::from(self.config.item_count)) as u32;
+        let last_seen_version =
+            self.clients.clients[client].last_seen_versions.get(&item_number).copied();
         let condition = match self.rng.below(6) {
             0 | 1 => Condition::None,
             2 => Condition::Exists,
             3 => Condition::Absent,
-            _ => last_seen.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version])),
+            _ => last_seen_version
+                .map_or(Condition::Absent, |version| Condition::VersionIn(vec![version])),
         };
         self.clients.last_id += 1;
         let value = format!("{client}/{}", self.clients.last_id);
@@ -163,13 +165,13 @@ impl TestCluster {
         };
         let request_id = u128::from(self.clients.last_id) << 64 | u128::from(self.rng.next_u64());
         ClientOperation {
-            key,
+            item_number,
             kind,
             request_id: StrictRequestId(request_id.to_be_bytes()),
             invoked_at: self.logical_time,
             sent_us: START_TIME_US + self.now_ms * 1_000,
-            attempts: 0,
-            latest_attempt: 0,
+            attempt_count: 0,
+            latest_attempt_id: 0,
             may_have_applied: false,
         }
     }
@@ -182,12 +184,12 @@ impl TestCluster {
         let Some(client_operation) = &mut self.clients.clients[client].client_operation else {
             return;
         };
-        client_operation.latest_attempt = client_request_id;
-        client_operation.attempts += 1;
-        let is_first = client_operation.attempts == 1;
+        client_operation.latest_attempt_id = client_request_id;
+        client_operation.attempt_count += 1;
+        let is_first = client_operation.attempt_count == 1;
         let payload = Request {
-            partition: Partition(client_operation.key % self.config.partitions),
-            key: key(client_operation.key),
+            partition: Partition(client_operation.item_number % self.config.partitions),
+            key: key(client_operation.item_number),
             kind: client_operation.kind.clone(),
             attempt: RequestAttempt {
                 request_id: client_operation.request_id,
@@ -203,7 +205,7 @@ impl TestCluster {
             // Retry after a short delay: the node is down, so the connection is refused.
             return self.schedule_action(20, ScenarioEvent::Client(client));
         }
-        self.clients.requests.insert(client_request_id, client);
+        self.clients.clients_by_request.insert(client_request_id, client);
         // One attempt in ten uses a very short timeout.
         let timeout_ms =
             if self.rng.chance(100) { self.rng.below(100) } else { CLIENT_TIMEOUT_MS + 200 };
@@ -218,7 +220,7 @@ impl TestCluster {
 
     pub fn on_response(&mut self, request_id: u64, response: Response) {
         self.log_trace(|| format!("response to {request_id}: {response:?}"));
-        let Some(client) = self.clients.requests.remove(&request_id) else {
+        let Some(client) = self.clients.clients_by_request.remove(&request_id) else {
             let earlier_response = self.responses.insert(request_id, response);
             assert!(
                 earlier_response.is_none() && request_id > self.clients.last_id,
@@ -233,7 +235,7 @@ impl TestCluster {
         let has_succeeded =
             matches!(response, Response::Written { outcome: WriteOutcome::Done { .. }, .. });
         if !self.is_attempt_of(&client_operation, request_id)
-            || (client_operation.latest_attempt != request_id && !has_succeeded)
+            || (client_operation.latest_attempt_id != request_id && !has_succeeded)
         {
             // Ignore responses to earlier operations, and rejections of earlier attempts.
             return;
@@ -245,7 +247,7 @@ impl TestCluster {
                     rejection == Rejection::QuorumUnmet { may_have_applied: true };
                 if client_operation.may_have_applied
                     && rejection != Rejection::DedupRecordExpired
-                    && client_operation.attempts < 6
+                    && client_operation.attempt_count < 6
                 {
                     let delay_ms = self.rng.below(self.config.max_retry_delay_ms);
                     self.clients.clients[client].client_operation = Some(client_operation);
@@ -264,7 +266,7 @@ impl TestCluster {
                 );
             }
             Response::Written { outcome, returned_item } => {
-                if let Some(item) = returned_item.filter(|_| client_operation.attempts == 1) {
+                if let Some(item) = returned_item.filter(|_| client_operation.attempt_count == 1) {
                     let get =
                         ClientOperation { kind: RequestKind::Get, ..client_operation.clone() };
                     let item = Some((item.version, item.value));
@@ -298,14 +300,16 @@ impl TestCluster {
         response: Option<RegisterResponse>,
     ) {
         self.logical_time += 1;
-        let last_seen = match &response {
+        let last_seen_version = match &response {
             Some(RegisterResponse::Item(Some((version, _)))) => Some(*version),
             Some(RegisterResponse::Write(WriteOutcome::Done { version })) => Some(*version),
             Some(RegisterResponse::Write(WriteOutcome::ConditionFailed { version })) => *version,
             _ => None,
         };
-        if let Some(version) = last_seen {
-            self.clients.clients[client].last_seen_versions.insert(client_operation.key, version);
+        if let Some(version) = last_seen_version {
+            self.clients.clients[client]
+                .last_seen_versions
+                .insert(client_operation.item_number, version);
         }
         let kind = match client_operation.kind.clone() {
             RequestKind::Get | RequestKind::GetStale => RegisterRequest::Get,
@@ -313,14 +317,14 @@ impl TestCluster {
             RequestKind::Delete { condition } => RegisterRequest::Delete { condition },
             other => unreachable!("these clients do not send {other:?}"),
         };
-        let is_stale = client_operation.kind == RequestKind::GetStale;
+        let is_stale_read = client_operation.kind == RequestKind::GetStale;
         let operation = Operation {
             client: format!("client {client}"),
-            invoked_at: if is_stale { 0 } else { client_operation.invoked_at },
+            invoked_at: if is_stale_read { 0 } else { client_operation.invoked_at },
             request: kind,
             response: response.map(|response| (self.logical_time, response)),
         };
-        let history = self.clients.histories.entry(client_operation.key).or_default();
+        let history = self.clients.histories.entry(client_operation.item_number).or_default();
         history.push(operation);
     }
 
@@ -329,9 +333,9 @@ impl TestCluster {
         if self.clients.is_stopped {
             return;
         }
-        let nodes = self.config.nodes as u64;
-        let node = self.rng.below(nodes) as usize;
-        let other = (node + 1 + self.rng.below(nodes - 1) as usize) % self.config.nodes;
+        let node_count = self.config.nodes as u64;
+        let node = self.rng.below(node_count) as usize;
+        let other_node = (node + 1 + self.rng.below(node_count - 1) as usize) % self.config.nodes;
         let duration_ms = self.rng.between(20, self.config.max_fault_duration_ms);
         if self.config.corrupts_rows {
             self.corrupt_random_rows(node);
@@ -344,8 +348,8 @@ impl TestCluster {
                 self.schedule_action(duration_ms, ScenarioEvent::Restart(node));
             }
             1 => {
-                self.blocked_links.insert((node, other));
-                self.schedule_action(duration_ms, ScenarioEvent::RestoreLink(node, other));
+                self.blocked_links.insert((node, other_node));
+                self.schedule_action(duration_ms, ScenarioEvent::RestoreLink(node, other_node));
             }
             2 => {
                 for from in (0..self.config.nodes).filter(|from| *from != node) {
@@ -369,7 +373,7 @@ impl TestCluster {
     }
 
     /// Heals all faults, and waits for the clients to complete their current operations.
-    pub fn finish(&mut self) {
+    pub fn heal_and_drain(&mut self) {
         self.clients.is_stopped = true;
         self.blocked_links.clear();
         for node in 0..self.config.nodes {
@@ -379,7 +383,7 @@ impl TestCluster {
             }
         }
         self.config.loss_per_mille = 0;
-        self.layout = (0..self.config.nodes).collect();
+        self.layout_nodes = (0..self.config.nodes).collect();
         for node in 0..self.config.nodes {
             self.send_layout(node);
         }
@@ -390,10 +394,10 @@ impl TestCluster {
     }
 
     /// Adds a final read of every item to the histories.
-    pub fn read_all(&mut self) {
-        for key in 0..self.config.keys {
+    pub fn read_all_items(&mut self) {
+        for key in 0..self.config.item_count {
             let mut client_operation = self.generate_operation(0);
-            client_operation.key = key;
+            client_operation.item_number = key;
             client_operation.kind = RequestKind::Get;
             self.clients.clients[0].client_operation = Some(client_operation);
             self.send_operation(0);

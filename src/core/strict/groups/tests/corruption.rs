@@ -17,12 +17,12 @@ use crate::tests::seeded_tests;
 impl TestCluster {
     /// Corrupts random rows on one node, but only rows that are intact on all replicas.
     pub fn corrupt_random_rows(&mut self, node: usize) {
-        for number in 0..self.config.keys {
+        for number in 0..self.config.item_count {
             let (group, key) = (Partition(number % self.config.partitions), key(number));
             let lacks_intact_row = |node: &super::test_cluster::SimulatedNode| {
                 let replica = node.store.groups.get(&group);
                 replica.is_some_and(|replica| {
-                    replica.corrupt_keys.contains(&key) || replica.missing.is_some()
+                    replica.corrupt_keys.contains(&key) || replica.missing_state.is_some()
                 })
             };
             if self.nodes.iter().any(lacks_intact_row) || self.rng.chance(500) {
@@ -61,17 +61,17 @@ fn leader_repairs_corrupt_row_before_responding() {
         background: false,
     });
     for request in [RequestKind::Get, scan, put("second")] {
-        // Wait first, because corruption that recurs right after a repair is treated as a corrupt
-        // file.
+        // Wait 15 seconds before corrupting the row: if corruption recurs right after a repair, the
+        // node treats the whole file as corrupt.
         cluster.run_until(cluster.now_ms + 15_000);
         cluster.corrupt_row(0, GROUP, &key(0));
-        let before_ms = cluster.now_ms;
+        let start_ms = cluster.now_ms;
         match call_node(&mut cluster, 1, &request, 5_000) {
             Response::Item(item) => assert_eq!(item.map(|item| item.value), Some("first".into())),
             Response::ScanPage(page) => assert_eq!(page.items.len(), 1),
             other => assert!(is_success(&other), "{other:?}"),
         }
-        assert!(cluster.now_ms < before_ms + 300, "{request:?}");
+        assert!(cluster.now_ms < start_ms + 300, "{request:?}");
         cluster.run_until(cluster.now_ms + 100);
         assert!(is_intact(&cluster, 0) && is_leader(&cluster, 0), "{request:?}");
     }
@@ -106,13 +106,13 @@ fn two_corrupt_replicas_repair_each_other() {
     let mut cluster = three_node_cluster();
     cluster.run_until(cluster.now_ms + 1_000);
     for number in 1..4 {
-        let other = key(number);
+        let extra_key = key(number);
         let replicas = cluster.nodes.iter_mut();
         let replicas =
             replicas.map(|node| node.store.groups.get_mut(&GROUP).expect("the node has a replica"));
         for replica in replicas {
             let item = replica.items[&key(0)].clone();
-            replica.items.insert(other.clone(), item);
+            replica.items.insert(extra_key.clone(), item);
         }
     }
     cluster.crash(2);
@@ -157,8 +157,8 @@ seeded_tests!(history_is_linearizable_under_row_corruption, quick: 2, full: 20);
 
 #[test]
 fn late_row_repair_response_is_ignored() {
-    // With the first seed, the repair response arrives after a snapshot transfer has begun. With
-    // the second, it arrives after a write to the row.
+    // Regression seeds: with 371, the row repair response arrives after a snapshot transfer has
+    // begun. With 556, the response arrives after a write to the row.
     history_is_linearizable_under_row_corruption(371..372);
     history_is_linearizable_under_row_corruption(556..557);
 }

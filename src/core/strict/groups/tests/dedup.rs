@@ -8,7 +8,8 @@ use crate::request::{Rejection, RequestKind, Response, StrictRequestId};
 fn oldest_dedup_records_expire_when_node_exceeds_limit() {
     const MAX_DEDUP_BYTES: usize = 1_000;
     let mut cluster = three_node_cluster();
-    // Node 2 is a follower, so it must ask the leader to expire the records.
+    // Limit the deduplication table on node 2, a follower, which must ask the leader to expire old
+    // records.
     let limited_node = cluster.nodes[2].groups.as_mut().expect("the node is running");
     limited_node.dedup_limiter.max_bytes = MAX_DEDUP_BYTES;
     let (old_id, recent_id) = (StrictRequestId([1; 16]), StrictRequestId([2; 16]));
@@ -38,10 +39,10 @@ fn idle_group_expires_dedup_records_and_quiesces() {
         let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
         replicas.map(|replica| replica.dedup_records.len()).collect()
     };
-    for restarts in [false, true] {
+    for should_restart in [false, true] {
         let mut cluster = three_node_cluster();
         cluster.run_until(cluster.now_ms + 10 * MINUTE_MS);
-        if restarts {
+        if should_restart {
             (0..3).for_each(|node| cluster.crash(node));
             (0..3).for_each(|node| cluster.start(node));
             call_node(&mut cluster, 0, &RequestKind::Get, 10_000);

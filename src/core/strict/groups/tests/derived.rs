@@ -1,4 +1,5 @@
-//! Tests of table histories and secondary indexes on whole nodes, under faults.
+//! Tests tables' change histories and secondary indexes in a simulated cluster with injected
+//! faults.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -105,9 +106,9 @@ fn call_partition(cluster: &mut TestCluster, partition: Partition, kind: Request
 }
 
 fn call_and_wait(cluster: &mut TestCluster, part: TransactionPart) -> Response {
-    let request = send(cluster, part);
+    let client_request_id = send(cluster, part);
     loop {
-        if let Some(response) = cluster.responses.remove(&request) {
+        if let Some(response) = cluster.responses.remove(&client_request_id) {
             return response;
         }
         cluster.run_until(cluster.now_ms + 1);
@@ -133,8 +134,8 @@ fn scan_range(
     }
 }
 
-/// Rebuilds a group's items by replaying its history. Fails if a record does not match the previous
-/// state.
+/// Rebuilds a partition's items by replaying its change history. Fails if a record's old item
+/// differs from the item replayed so far.
 fn replay_history(
     cluster: &mut TestCluster,
     partition: Partition,
@@ -150,12 +151,14 @@ fn replay_history(
         for change in page.changes {
             let ItemAfterChange::Item(row) = change.new_state else { panic!("{change:?}") };
             let record = HistoryRecord::decode(&row.value).expect("a record");
-            let before = match record.new.clone() {
+            let previous_item = match record.new.clone() {
                 ItemAfterChange::Item(item) => items.insert(record.key.clone(), *item),
                 ItemAfterChange::Deleted | ItemAfterChange::Expired => items.remove(&record.key),
             };
-            if before != record.old {
-                return Err(format!("{record:?} does not match the previous item {before:?}"));
+            if previous_item != record.old {
+                return Err(format!(
+                    "{record:?} does not match the previous item {previous_item:?}"
+                ));
             }
         }
         if page.is_caught_up {
@@ -206,7 +209,7 @@ fn run_simulation(config: SimulationConfig, seed: u64) -> Result<TestCluster, St
         let pause_ms = cluster.rng.below(80);
         cluster.run_until(cluster.now_ms + pause_ms);
     }
-    cluster.finish();
+    cluster.heal_and_drain();
     let (mut actual, mut expected) = (IndexEntries::new(), IndexEntries::new());
     for partition in (0..PARTITIONS).map(Partition) {
         let items = scan_range(&mut cluster, partition, KeyRange::for_table(TABLE));
@@ -243,8 +246,8 @@ seeded_tests!(histories_and_indexes_are_complete_under_faults, quick: 2, full: 2
 
 #[test]
 fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
-    // With this seed, two members receive a snapshot from the third while one of the two is the
-    // leader.
+    // Regression seed: two Raft members, one of them the leader, both receive a snapshot from the
+    // third member.
     histories_and_indexes_are_complete_under_faults(549..550);
 }
 
@@ -258,8 +261,11 @@ fn detects_request_forwarded_without_index_definitions() {
 
 #[test]
 fn local_index_reflects_transaction_once_acknowledged() {
-    let config =
-        SimulationConfig { partitions: PARTITIONS, max_read_ms: 30, ..SimulationConfig::NO_FAULTS };
+    let config = SimulationConfig {
+        partitions: PARTITIONS,
+        max_read_latency_ms: 30,
+        ..SimulationConfig::NO_FAULTS
+    };
     let (mut cluster, local_index) = (TestCluster::new(config, 1), index(true));
     for _ in 0..40 {
         let mut parts = vec![random_write(&mut cluster, 0), random_write(&mut cluster, 1)];
@@ -275,7 +281,8 @@ fn local_index_reflects_transaction_once_acknowledged() {
         let items = scan_range(&mut cluster, Partition(1), KeyRange::for_table(TABLE));
         assert_eq!(actual, expected_entries(&local_index, Partition(1), &items));
     }
-    // Check for quiescence well before the transaction records expire, after twenty minutes.
+    // Check that the groups go quiet. The check ends long before transaction records expire (twenty
+    // minutes), which would cause traffic.
     cluster.run_until(cluster.now_ms + 30_000);
     let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);

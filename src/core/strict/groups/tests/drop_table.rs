@@ -93,7 +93,8 @@ fn dropped_table_rejects_requests_and_is_purged() {
     cluster.run_until(cluster.now_ms + 3_000);
     assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
     assert_eq!(remaining_rows(&cluster, 2), [(1, 0); 3]);
-    // A table recreated with the same name has a different id.
+    // Use table id 3 to model a table that is recreated under the same name. The new table must be
+    // empty and writable.
     assert_eq!(item_value(call_for_item(&mut cluster, 2, (3, 7), &RequestKind::Get)), None);
     assert!(is_success(&call_for_item(&mut cluster, 2, (3, 7), &put("new"))));
     assert!(

@@ -49,7 +49,7 @@ fn expired_item_is_deleted_without_requests() {
         assert!(is_success(&call_node(&mut cluster, 1, &put_with_expiry(expiry), 1_000)));
         cluster.run_until(cluster.now_ms + 500);
         assert_eq!(stored_item_count(&cluster), 3);
-        let ttl_ms = expiry.resolve(0, None).unwrap_or_default() / 1_000;
+        let ttl_ms = expiry.resolve_expiry_us(0, None).unwrap_or_default() / 1_000;
         cluster.run_until(cluster.now_ms + ttl_ms + 500);
         assert_eq!(stored_item_count(&cluster), 0, "{expiry:?}");
     }
@@ -66,8 +66,8 @@ fn expired_item_is_deleted_without_requests() {
 /// Returns true if a lock lasts its full TTL despite a clock jump and a leader failure.
 fn lock_lasts_full_ttl() -> bool {
     let mut cluster = three_node_cluster();
-    let lock = put_with_expiry(ExpiryPolicy::After(5_000_000));
-    assert!(is_success(&call_node(&mut cluster, 1, &lock, 1_000)));
+    let acquire_lock_request = put_with_expiry(ExpiryPolicy::After(5_000_000));
+    assert!(is_success(&call_node(&mut cluster, 1, &acquire_lock_request, 1_000)));
     let expires_at_ms = cluster.now_ms + 5_000;
     cluster.advance_wall_clocks(HOUR_MS);
     let mut is_held = true;

@@ -33,7 +33,7 @@ use crate::transactions::{
 };
 
 /// How many earlier messages the message mutator keeps for splicing into later messages.
-const POOL_SIZE: usize = 64;
+const SPLICE_POOL_SIZE: usize = 64;
 /// How many times the mutator tries to find a mutation that decodes and passes validation.
 const MAX_MUTATION_ATTEMPTS: usize = 20;
 
@@ -41,32 +41,37 @@ const MAX_MUTATION_ATTEMPTS: usize = 20;
 /// well-formed messages through.
 pub struct Mutator {
     rng: Rng,
-    /// How many of a thousand messages are mutated. Snapshot and bootstrap messages, which are
+    /// The number of messages mutated per thousand. Snapshot and bootstrap messages, which are
     /// rare, are mutated four times as often.
-    permille: u64,
+    mutation_rate_permille: u64,
     earlier_messages: Vec<Message>,
     mutation_count: u64,
 }
 
 impl Mutator {
-    fn new(seed: u64, permille: u64) -> Self {
-        Mutator { rng: Rng(!seed), permille, earlier_messages: Vec::new(), mutation_count: 0 }
+    fn new(seed: u64, mutation_rate_permille: u64) -> Self {
+        Mutator {
+            rng: Rng(!seed),
+            mutation_rate_permille,
+            earlier_messages: Vec::new(),
+            mutation_count: 0,
+        }
     }
 
     /// Returns the message, or a mutation of it.
     pub fn mutate(&mut self, message: Message) -> Message {
         let is_rare = !message.snapshot.is_empty() || !message.bootstrap.is_empty();
-        if !self.rng.chance(self.permille * if is_rare { 4 } else { 1 }) {
+        if !self.rng.chance(self.mutation_rate_permille * if is_rare { 4 } else { 1 }) {
             return message;
         }
         let mut candidates = (0..MAX_MUTATION_ATTEMPTS).filter_map(|_| {
-            if self.rng.chance(200) { self.splice(&message) } else { self.change_bytes(&message) }
+            if self.rng.chance(200) { self.splice(&message) } else { self.mutate_varint(&message) }
         });
         let mutated_message =
             candidates.find(|candidate| *candidate != message && candidate.is_well_formed());
         self.mutation_count += u64::from(mutated_message.is_some());
-        if self.earlier_messages.len() == POOL_SIZE {
-            self.earlier_messages.swap_remove(self.rng.below(POOL_SIZE as u64) as usize);
+        if self.earlier_messages.len() == SPLICE_POOL_SIZE {
+            self.earlier_messages.swap_remove(self.rng.below(SPLICE_POOL_SIZE as u64) as usize);
         }
         self.earlier_messages.push(message.clone());
         mutated_message.unwrap_or(message)
@@ -92,26 +97,26 @@ impl Mutator {
     }
 
     /// Replaces one varint of the encoding by a nearby or an extreme number.
-    fn change_bytes(&mut self, message: &Message) -> Option<Message> {
+    fn mutate_varint(&mut self, message: &Message) -> Option<Message> {
         let bytes = postcard::to_stdvec(message).ok()?;
         let varint_offsets =
             (0..bytes.len()).filter(|offset| *offset == 0 || bytes[offset - 1] < 0x80);
         let varint_offsets: Vec<usize> = varint_offsets.collect();
         let (head, rest) =
             bytes.split_at(varint_offsets[self.rng.below(varint_offsets.len() as u64) as usize]);
-        let (old, tail) = postcard::take_from_bytes::<u64>(rest).ok()?;
-        let new = match self.rng.below(8) {
+        let (old_number, tail) = postcard::take_from_bytes::<u64>(rest).ok()?;
+        let replacement = match self.rng.below(8) {
             0 => 0,
-            1 => old.wrapping_add(1),
-            2 => old.wrapping_sub(1),
+            1 => old_number.wrapping_add(1),
+            2 => old_number.wrapping_sub(1),
             3 => self.rng.below(16),
-            4 => old.wrapping_add(self.rng.below(1_000)),
+            4 => old_number.wrapping_add(self.rng.below(1_000)),
             5 => u64::from(u32::MAX),
             6 => 1 << 60,
             _ => u64::MAX,
         };
-        let new = postcard::to_stdvec(&new).ok()?;
-        postcard::from_bytes(&[head, &new, tail].concat()).ok()
+        let replacement = postcard::to_stdvec(&replacement).ok()?;
+        postcard::from_bytes(&[head, &replacement, tail].concat()).ok()
     }
 }
 
@@ -151,9 +156,9 @@ fn random_part(rng: &mut Rng, item: u32, is_read: bool) -> TransactionPart {
 /// Returns a request of any kind that a client or a node's background tasks send.
 fn random_request(rng: &mut Rng) -> Request {
     let (item, is_read) = (rng.below(4) as u32, rng.chance(200));
-    let first = random_part(rng, item, is_read);
+    let first_part = random_part(rng, item, is_read);
     let query = ChangeQuery { start: ChangeQueryStart::Oldest, limit: 3, max_bytes: 1_000 };
-    let (mut key, partition) = (first.key.clone(), first.partition);
+    let (mut key, partition) = (first_part.key.clone(), first_part.partition);
     let kind = match rng.below(20) {
         0 => RequestKind::GetStale,
         1 => RequestKind::Scan(RangeScan {
@@ -183,17 +188,17 @@ fn random_request(rng: &mut Rng) -> Request {
             keeps_version: true,
         },
         7..12 => {
-            let other = (item + 1 + rng.below(2) as u32) % 4;
-            let parts = vec![first, random_part(rng, other, is_read)];
+            let other_item = (item + 1 + rng.below(2) as u32) % 4;
+            let parts = vec![first_part, random_part(rng, other_item, is_read)];
             RequestKind::Transact(Box::new(Transaction { parts }))
         }
-        _ => first.kind,
+        _ => first_part.kind,
     };
     request(partition, key, kind, rng.next_u64())
 }
 
-/// Runs a cluster with faults and mutated messages, and returns how many were mutated. Every response to a
-/// client must match its request.
+/// Runs a cluster with faults and mutated messages, and returns the number of mutated messages.
+/// Asserts that every client response has the kind that its request expects.
 fn run_with_mutations(seed: u64) -> u64 {
     let config = SimulationConfig {
         clients: 0,
@@ -206,7 +211,7 @@ fn run_with_mutations(seed: u64) -> u64 {
     cluster.mutator = Some(Mutator::new(seed, [10, 30, 100][seed as usize % 3]));
     cluster.start_workload();
     let mut sent_requests = BTreeMap::new();
-    for number in 1..=400 {
+    for request_number in 1..=400 {
         let node = cluster.rng.below(config.nodes as u64) as usize;
         cluster.step(node, Event::SetDerivations(vec![derivation()]));
         match cluster.rng.below(200) {
@@ -220,17 +225,21 @@ fn run_with_mutations(seed: u64) -> u64 {
             _ => {}
         }
         let sent_request = Arc::new(random_request(&mut cluster.rng));
-        sent_requests.insert(number, sent_request.clone());
+        sent_requests.insert(request_number, sent_request.clone());
         cluster.step(
             node,
-            Event::Client { client_request_id: number, request: sent_request, timeout_ms: 1_000 },
+            Event::Client {
+                client_request_id: request_number,
+                request: sent_request,
+                timeout_ms: 1_000,
+            },
         );
         cluster.run_until(cluster.now_ms + 15);
     }
     cluster.run_until(cluster.now_ms + 2_000);
-    for (number, response) in &cluster.responses {
-        let sent_request = &sent_requests[number].kind;
-        assert!(response.matches(sent_request), "{response:?} for {sent_request:?}");
+    for (request_number, response) in &cluster.responses {
+        let sent_request = &sent_requests[request_number].kind;
+        assert!(response.matches_request(sent_request), "{response:?} for {sent_request:?}");
     }
     cluster.mutator.map_or(0, |mutator| mutator.mutation_count)
 }
@@ -246,7 +255,7 @@ fn mutated_messages_cause_no_panic(seeds: Range<u64>) {
 seeded_tests!(mutated_messages_cause_no_panic, quick: 12, full: 60);
 
 /// Reinterprets a value as another type with the same encoding, to reach private fields.
-fn recode<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
+fn convert_via_encoding<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
     let bytes = postcard::to_stdvec(value).expect("the value encodes");
     postcard::from_bytes(&bytes).expect("the encodings agree")
 }
@@ -255,7 +264,7 @@ fn recode<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
 fn append_entries_message(prev_index: u64, indexes: &[u64]) -> raft::Message {
     let entry = |index: &u64| Entry { term: 1, index: *index, command: Command::Noop };
     let entries: Vec<Entry> = indexes.iter().map(entry).collect();
-    recode(&(1_u64, 0_u8, (prev_index, 1_u64), entries, [0_u8; 4]))
+    convert_via_encoding(&(1_u64, 0_u8, (prev_index, 1_u64), entries, [0_u8; 4]))
 }
 
 /// Returns an empty message from this node.
@@ -319,7 +328,8 @@ fn mismatched_response_is_ignored_and_the_request_completes() {
     }
 }
 
-/// Stores a transaction record, as a faulty coordinator could, and returns its transaction.
+/// Stores a transaction record with arbitrary contents, as a faulty coordinator could. Returns the
+/// transaction attempt that the record belongs to.
 fn store_transaction_record(
     cluster: &mut TestCluster,
     started_us: u64,
@@ -333,11 +343,12 @@ fn store_transaction_record(
     };
     let decision =
         TransactionRecord { committed: true, responses, ..TransactionRecord::aborted(&txn) };
-    let decide = RequestKind::TransactionStep(Box::new(TransactionStep::Decide { txn, decision }));
+    let decide_request =
+        RequestKind::TransactionStep(Box::new(TransactionStep::Decide { txn, decision }));
     assert!(is_success(&call_with_key(
         cluster,
         1,
-        (&txn.record_key(), &decide),
+        (&txn.record_key(), &decide_request),
         1_000,
         (txn.request_id, true)
     )));
@@ -350,9 +361,14 @@ fn transaction_record_with_too_few_responses_yields_an_unknown_outcome() {
     let txn = store_transaction_record(&mut cluster, 1, Some(Vec::new()));
     let parts =
         vec![TransactionPart { partition: txn.record_partition, key: key(0), kind: put("second") }];
-    let transact = RequestKind::Transact(Box::new(Transaction { parts }));
-    let response =
-        call_with_key(&mut cluster, 1, (&key(0), &transact), 1_000, (txn.request_id, false));
+    let transaction_request = RequestKind::Transact(Box::new(Transaction { parts }));
+    let response = call_with_key(
+        &mut cluster,
+        1,
+        (&key(0), &transaction_request),
+        1_000,
+        (txn.request_id, false),
+    );
     assert_eq!(response, Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true }));
 }
 
@@ -404,7 +420,7 @@ fn extreme_request_time_and_history_retention_do_not_overflow() {
 fn edit_with_an_invalid_number_is_rejected() {
     let number = Value::Number("77".parse().expect("a number"));
     let partition = KeyAttribute { name: "n".into(), type_name: "N".into() };
-    let edit = ItemWrite {
+    let item_write = ItemWrite {
         schema: ItemSchema {
             keys: KeySchema { partition, sort: None },
             indexes: Vec::new(),
@@ -416,12 +432,17 @@ fn edit_with_an_invalid_number_is_rejected() {
         returns_capacity: false,
     };
     let mut cluster = three_node_cluster();
-    let mut bytes = edit.encode();
+    let mut bytes = item_write.encode();
     let digits_offset = bytes.windows(2).position(|pair| pair == b"77").expect("the digits");
     bytes[digits_offset..digits_offset + 2].copy_from_slice("é".as_bytes());
-    let edit = RequestKind::DynamoDbWrite(Bytes::from(bytes));
-    let response =
-        call_with_key(&mut cluster, 1, (&key(1), &edit), 1_000, (StrictRequestId([9; 16]), true));
+    let item_write = RequestKind::DynamoDbWrite(Bytes::from(bytes));
+    let response = call_with_key(
+        &mut cluster,
+        1,
+        (&key(1), &item_write),
+        1_000,
+        (StrictRequestId([9; 16]), true),
+    );
     assert!(
         matches!(
             response,
@@ -431,14 +452,16 @@ fn edit_with_an_invalid_number_is_rejected() {
     );
 }
 
-/// Checks that `wrap` decodes at depth 1 and fails, without overflowing the stack, at a great depth.
+/// Checks that a value nested once by `wrap` decodes, and that a value nested 100,000 times is
+/// rejected without a stack overflow.
 fn check_nesting<T: serde::Serialize + DeserializeOwned>(inner: T, wrap: impl Fn(T) -> T) {
     let encode = |value: &T| postcard::to_stdvec(value).expect("the value encodes");
     let wrapped_once = wrap(inner);
     let depth_one_bytes = encode(&wrapped_once);
     let depth_two_bytes = encode(&wrap(wrapped_once));
     assert!(postcard::from_bytes::<T>(&depth_one_bytes).is_ok());
-    // Each level adds the same prefix and suffix, and the encodings first differ at the innermost value.
+    // Find the bytes that open one nesting level: they are the common prefix of the depth-1 and
+    // depth-2 encodings.
     let prefix_len =
         depth_one_bytes.iter().zip(&depth_two_bytes).take_while(|(a, b)| a == b).count();
     let deeply_nested_bytes = depth_one_bytes[..prefix_len].repeat(100_000);

@@ -10,7 +10,7 @@ use super::outages::is_leader;
 use super::status::run_status_check;
 use super::store::SimulatedStore;
 use super::test_cluster::{SimulationConfig, TestCluster, node_id};
-use super::witness::{await_writes, start_writes, write_all};
+use super::witness::{await_writes, start_writes, write_all_partitions};
 use super::{assert_detected, run_simulation};
 use crate::entry::{Member, Membership};
 use crate::groups::RaftGroups;
@@ -23,12 +23,12 @@ impl TestCluster {
         // repaired without other replicas.
         let has_data_loss = self.config.loses_disks || self.config.corrupts_rows;
         let min_nodes = if has_data_loss { 3 } else { 1 };
-        let count = self.rng.between(min_nodes, self.config.nodes as u64) as usize;
-        let first = self.rng.below(self.config.nodes as u64) as usize;
+        let node_count = self.rng.between(min_nodes, self.config.nodes as u64) as usize;
+        let first_node = self.rng.below(self.config.nodes as u64) as usize;
         let nodes = (0..self.config.nodes).cycle();
-        self.layout = nodes.skip(first).take(count).collect();
-        self.layout.sort_unstable();
-        let layout = self.layout.clone();
+        self.layout_nodes = nodes.skip(first_node).take(node_count).collect();
+        self.layout_nodes.sort_unstable();
+        let layout = self.layout_nodes.clone();
         self.log_trace(|| format!("the layout has {layout:?} now"));
         for node in 0..self.config.nodes {
             let delay_ms = self.rng.below(500);
@@ -42,31 +42,34 @@ impl TestCluster {
             let other = member.node.0 as usize - 1;
             let store = &self.nodes[other].store;
             let replica = store.groups.get(&partition);
-            let has_full_state = replica.is_some_and(|replica| replica.missing.is_none());
+            let has_full_state = replica.is_some_and(|replica| replica.missing_state.is_none());
             other == node || store.store_id != member.store_id || !has_full_state
         };
         let keeps_majority = |partition: Partition, voters: &[Member]| {
             let lost_voters = voters.iter().filter(|voter| is_lost(partition, voter));
             voters.is_empty() || lost_voters.count() * 2 < voters.len()
         };
-        let is_safe = |partition: Partition, members: &Membership| {
+        let survives_disk_loss = |partition: Partition, members: &Membership| {
             let is_learner = members.learners.iter().any(|element| element.node == node_id(node));
             let voter_sets = [&members.voters, &members.outgoing_voters];
             !is_learner && voter_sets.iter().all(|voters| keeps_majority(partition, voters))
         };
         self.nodes.iter().all(|other| {
             let groups = other.groups.iter().flat_map(|groups| groups.groups.running.iter());
-            let mut running = groups.map(|(element, group)| (*element, group.core.raft.members()));
-            let mut stored = other.store.groups.iter();
-            running.all(|(partition, members)| is_safe(partition, members))
-                && stored.all(|(partition, replica)| is_safe(*partition, &replica.state.members))
+            let mut running_memberships =
+                groups.map(|(element, group)| (*element, group.core.raft.members()));
+            let mut stored_replicas = other.store.groups.iter();
+            running_memberships.all(|(partition, members)| survives_disk_loss(partition, members))
+                && stored_replicas.all(|(partition, replica)| {
+                    survives_disk_loss(*partition, &replica.state.members)
+                })
         })
     }
 
     /// Replaces a node's disk with an empty one or an old image, under a new store id.
     pub fn lose_disk(&mut self, node: usize, duration_ms: u64) {
-        // Wait until all nodes know the bootstrap decision, which could otherwise name the lost
-        // store as a member.
+        // Skip the disk loss until all nodes have finished bootstrapping. Otherwise the initial
+        // Raft membership could include the lost store.
         let is_bootstrapped = |groups: &RaftGroups| groups.not_ready_reason().is_none();
         let mut nodes = self.nodes.iter();
         let all_up = nodes.all(|node| node.groups.as_ref().is_some_and(is_bootstrapped));
@@ -91,7 +94,7 @@ impl TestCluster {
         for partition in 0..self.config.partitions {
             let group = Partition(partition);
             let primaries = self.primaries(partition);
-            let mut first = None;
+            let mut first_replica_contents = None;
             for (node, node_state) in self.nodes.iter().enumerate() {
                 let replica = node_state.store.groups.get(&group);
                 let replica = replica.filter(|replica| !replica.state.members.voters.is_empty());
@@ -103,9 +106,9 @@ impl TestCluster {
                     replica.state.applied,
                     &replica.items,
                     &replica.dedup_records,
-                    &replica.missing,
+                    &replica.missing_state,
                 );
-                if *first.get_or_insert(contents) != contents {
+                if *first_replica_contents.get_or_insert(contents) != contents {
                     return Err(format!("partition {partition} differs on node {node}"));
                 }
             }
@@ -118,7 +121,7 @@ impl TestCluster {
 /// default faults.
 const CHURN_CONFIG: SimulationConfig = SimulationConfig {
     nodes: 5,
-    keys: 6,
+    item_count: 6,
     changes_membership: true,
     loses_disks: true,
     ..SimulationConfig::WITH_FAULTS
@@ -156,7 +159,7 @@ fn planted_snapshot_bugs_are_detected() {
 const LAGGING_FOLLOWER_CONFIG: SimulationConfig = SimulationConfig {
     nodes: 3,
     partitions: 1,
-    keys: 40,
+    item_count: 40,
     clients: 12,
     max_think_time_ms: 10,
     fault_interval_ms: 300,
@@ -181,7 +184,7 @@ fn replicas_follow_cluster_growing_and_shrinking() {
     let config = SimulationConfig { partitions: 40, ..SimulationConfig::NO_FAULTS };
     let mut cluster = TestCluster::new(config, 1);
     for layout in [vec![0], vec![0, 1, 2], vec![1, 2], vec![2]] {
-        cluster.layout = layout;
+        cluster.layout_nodes = layout;
         for node in 0..3 {
             cluster.send_layout(node);
         }
@@ -189,15 +192,20 @@ fn replicas_follow_cluster_growing_and_shrinking() {
         while cluster.check_placement().is_err() {
             cluster.run_until(cluster.now_ms + 10);
             let elapsed_ms = cluster.now_ms - start_ms;
-            assert!(elapsed_ms < 20_000, "{:?}: {:?}", cluster.layout, cluster.check_placement());
+            assert!(
+                elapsed_ms < 20_000,
+                "{:?}: {:?}",
+                cluster.layout_nodes,
+                cluster.check_placement()
+            );
         }
-        println!("{:?} after {} ms", cluster.layout, cluster.now_ms - start_ms);
+        println!("{:?} after {} ms", cluster.layout_nodes, cluster.now_ms - start_ms);
         let may_leave = |node: usize| {
             let groups = cluster.nodes[node].groups.as_ref();
             groups.is_some_and(|groups| groups.may_leave())
         };
         for node in 0..3 {
-            assert_eq!(may_leave(node), !cluster.layout.contains(&node));
+            assert_eq!(may_leave(node), !cluster.layout_nodes.contains(&node));
         }
         cluster.run_until(cluster.now_ms + 10_000);
         let messages_before = cluster.message_count;
@@ -226,15 +234,15 @@ impl TestCluster {
     fn assert_tolerates_one_failure(&mut self) {
         let node = self.rng.below(3) as usize;
         self.crash(node);
-        write_all(self, (node + 1) % 3);
+        write_all_partitions(self, (node + 1) % 3);
         self.start(node);
     }
 
     /// Crashes and restarts a node twice, at random times.
     fn crash_twice(&mut self, node: usize) {
         for _ in 0..2 {
-            let (before_ms, downtime_ms) = (self.rng.below(3_000), self.rng.below(2_500));
-            self.run_until(self.now_ms + before_ms);
+            let (uptime_ms, downtime_ms) = (self.rng.below(3_000), self.rng.below(2_500));
+            self.run_until(self.now_ms + uptime_ms);
             self.crash(node);
             self.run_until(self.now_ms + downtime_ms);
             self.start(node);
@@ -242,20 +250,20 @@ impl TestCluster {
     }
 }
 
-/// Uses more groups than the concurrency limits for membership changes and snapshots, so that some
-/// must queue.
+/// Tests crashes with more Raft groups than may change membership or transfer snapshots at once, so
+/// that some groups must queue.
 fn membership_changes_of_many_groups_survive_crashes(seeds: Range<u64>) {
     let config = SimulationConfig {
         partitions: 48,
         max_delay_ms: 40,
-        max_read_ms: 40,
+        max_read_latency_ms: 40,
         ..SimulationConfig::NO_FAULTS
     };
     for seed in seeds {
         let mut cluster = TestCluster::new(config, seed);
         let victim = (seed % 3) as usize;
         for layout in [vec![0], vec![0, 1, 2]] {
-            cluster.layout = layout;
+            cluster.layout_nodes = layout;
             (0..3).for_each(|node| cluster.send_layout(node));
             cluster.run_until(cluster.now_ms + 500);
         }
@@ -276,7 +284,7 @@ seeded_tests!(membership_changes_of_many_groups_survive_crashes, quick: 2, full:
 impl TestCluster {
     /// Sets the cluster's nodes. Each node learns of the change after a random delay.
     fn set_cluster_nodes(&mut self, nodes: Vec<usize>) {
-        (self.members, self.layout) = (nodes.clone(), nodes);
+        (self.members, self.layout_nodes) = (nodes.clone(), nodes);
         for node in 0..self.config.nodes {
             let delay_ms = self.rng.below(300);
             self.schedule_action(delay_ms, ScenarioEvent::DeliverLayout(node));
@@ -294,19 +302,19 @@ impl TestCluster {
     }
 }
 
-/// Models an operator who replaces the next node as soon as the status is healthy, while groups are
-/// still moving to the previous replacement.
+/// Models an operator who replaces nodes one by one, proceeding as soon as the status is healthy,
+/// even if Raft groups are still moving to the last new node.
 fn many_groups_recover_from_successive_disk_losses(seeds: Range<u64>) {
     let config = SimulationConfig {
         nodes: 4,
         partitions: 48,
         max_delay_ms: 30,
-        max_read_ms: 30,
+        max_read_latency_ms: 30,
         ..SimulationConfig::NO_FAULTS
     };
     for seed in seeds {
         let mut cluster = TestCluster::new(config, seed);
-        write_all(&mut cluster, 0);
+        write_all_partitions(&mut cluster, 0);
         for _ in 0..6 {
             let node = cluster.rng.below(4) as usize;
             let others: Vec<usize> = (0..4).filter(|other| *other != node).collect();
@@ -336,7 +344,7 @@ fn many_groups_recover_from_successive_disk_losses(seeds: Range<u64>) {
             let pause_ms = cluster.rng.below(2_000);
             cluster.run_until(cluster.now_ms + pause_ms);
         }
-        write_all(&mut cluster, 0);
+        write_all_partitions(&mut cluster, 0);
     }
 }
 seeded_tests!(many_groups_recover_from_successive_disk_losses, quick: 2, full: 20);
@@ -345,7 +353,7 @@ seeded_tests!(many_groups_recover_from_successive_disk_losses, quick: 2, full: 2
 fn quiescent_groups_replace_a_removed_leader() {
     let config = SimulationConfig { nodes: 4, partitions: 8, ..SimulationConfig::NO_FAULTS };
     let mut cluster = TestCluster::new(config, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     cluster.run_until(cluster.now_ms + 600_000);
     cluster.crash(0);
     cluster.set_cluster_nodes(vec![1, 2, 3]);
@@ -357,9 +365,9 @@ fn quiescent_groups_replace_a_removed_leader() {
 fn write_is_rerouted_when_leader_leaves_group_during_store_read() {
     let config = SimulationConfig { nodes: 4, partitions: 1, ..SimulationConfig::NO_FAULTS };
     let mut cluster = TestCluster::new(config, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     assert!(is_leader(&cluster, 0));
-    cluster.config.max_read_ms = u32::MAX.into();
+    cluster.config.max_read_latency_ms = u32::MAX.into();
     let requests = start_writes(&mut cluster, 0);
     cluster.config = config;
     cluster.set_cluster_nodes(vec![1, 2, 3]);

@@ -43,21 +43,21 @@ fn run_simulation(
     let mut cluster = TestCluster::new(config, seed);
     cluster.start_workload();
     cluster.run_until(duration_ms);
-    cluster.finish();
-    cluster.read_all();
+    cluster.heal_and_drain();
+    cluster.read_all_items();
     check_consistency(cluster, seed)
 }
 
 fn check_consistency(mut cluster: TestCluster, seed: u64) -> Result<TestCluster, String> {
     let violation = (cluster.clients.histories.iter())
         .find_map(|(key, history)| Some((*key, linearizability::check(history).err()?)));
-    let divergent_key = (0..cluster.config.keys).find(|number| {
+    let divergent_key = (0..cluster.config.item_count).find(|number| {
         let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
         let mut items = replicas
-            .filter(|replica| replica.state.applied.0 > 0 && replica.missing.is_none())
+            .filter(|replica| replica.state.applied.0 > 0 && replica.missing_state.is_none())
             .filter_map(|replica| replica.items.get(&key(*number)));
-        let first = items.next();
-        first.is_some_and(|first| items.any(|item| item != first))
+        let first_item = items.next();
+        first_item.is_some_and(|first_item| items.any(|item| item != first_item))
     });
     let error = match (violation.clone(), divergent_key) {
         (Some((key, violation)), _) => format!("seed {seed}, item {key}: {violation}"),
@@ -92,7 +92,7 @@ fn three_nodes_converge_and_quiesce() {
 }
 
 fn history_is_linearizable_under_faults(seeds: Range<u64>) {
-    let (mut completed, mut faults) = (0, 0);
+    let (mut completed_count, mut logged_fault_count) = (0, 0);
     for seed in seeds.clone() {
         let config = SimulationConfig {
             nodes: 3 + (seed % 3) as usize,
@@ -100,11 +100,11 @@ fn history_is_linearizable_under_faults(seeds: Range<u64>) {
             ..SimulationConfig::WITH_FAULTS
         };
         let cluster = run_simulation(config, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
-        completed += cluster.clients.completed_count;
-        faults += cluster.logged_faults.len();
+        completed_count += cluster.clients.completed_count;
+        logged_fault_count += cluster.logged_faults.len();
     }
-    println!("{faults} reports");
-    println!("{} responses per run", completed / seeds.count() as u64);
+    println!("{logged_fault_count} reports");
+    println!("{} responses per run", completed_count / seeds.count() as u64);
 }
 seeded_tests!(history_is_linearizable_under_faults, quick: 3, full: 20);
 
@@ -113,8 +113,8 @@ fn assert_detected(bug: PlantedBug, config: SimulationConfig, runs: u64, duratio
     assert_bug_detected(bug, 0..runs, |seed| {
         // Count a panic as a detection: some checks, for example that every request gets a
         // response, are assertions in the simulator.
-        let run = catch_unwind(|| run_simulation(config, seed, duration_ms).err());
-        run.unwrap_or_else(|_| Some("the simulator panicked".to_owned()))
+        let run_result = catch_unwind(|| run_simulation(config, seed, duration_ms).err());
+        run_result.unwrap_or_else(|_| Some("the simulator panicked".to_owned()))
     });
 }
 

@@ -44,16 +44,21 @@ fn rejected_operation_changes_nothing() {
     assert_eq!(counter_value(&call_node(&mut cluster, 1, &add_request(2), 1_000)), Some(2));
     let request_id = StrictRequestId([9; 16]);
     let rejection = call_with_id(&mut cluster, 2, &add_request(-3), 1_000, (request_id, false));
-    let reason = |response: &Response| match response {
-        Response::Written { outcome: WriteOutcome::OperationRejected { reason, .. }, .. } => {
-            Some(reason.clone())
-        }
+    let rejection_reason_of = |response: &Response| match response {
+        Response::Written {
+            outcome: WriteOutcome::OperationRejected { reason: rejection_reason_of, .. },
+            ..
+        } => Some(rejection_reason_of.clone()),
         _ => None,
     };
-    assert!(reason(&rejection).is_some(), "{rejection:?}");
+    assert!(rejection_reason_of(&rejection).is_some(), "{rejection:?}");
     assert_eq!(counter_value(&call_node(&mut cluster, 0, &add_request(5), 1_000)), Some(7));
     let retry = call_with_id(&mut cluster, 1, &add_request(-3), 1_000, (request_id, false));
-    assert_eq!(reason(&retry), reason(&rejection), "a retry gets the original rejection");
+    assert_eq!(
+        rejection_reason_of(&retry),
+        rejection_reason_of(&rejection),
+        "a retry gets the original rejection"
+    );
     let current_value = item_value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
     assert_eq!(current_value, Some(Bytes::from_static(b"7")));
 }
@@ -104,11 +109,11 @@ fn run_concurrent_increments(seed: u64) -> Result<(), String> {
             }
         }
     }
-    let last = returned_sums.last().copied().unwrap_or_default();
-    if pending_clients.is_empty() && last == CLIENTS as i64 {
+    let final_sum = returned_sums.last().copied().unwrap_or_default();
+    if pending_clients.is_empty() && final_sum == CLIENTS as i64 {
         Ok(())
     } else {
-        Err(format!("seed {seed}: {pending_clients:?} still wait, and the sum is {last}"))
+        Err(format!("seed {seed}: {pending_clients:?} still wait, and the sum is {final_sum}"))
     }
 }
 
@@ -153,12 +158,12 @@ fn racing_put_is_preserved(seed: u64) -> bool {
     };
     assert!(is_success(&call_node(&mut cluster, 1, &number(b"5"), 1_000)));
     for (index, kind) in [add_request(1), number(b"100")].into_iter().enumerate() {
-        let client = Event::Client {
+        let client_event = Event::Client {
             client_request_id: 1 + index as u64,
             request: request(1 + index as u128, kind),
             timeout_ms: 1_000,
         };
-        cluster.step(0, client);
+        cluster.step(0, client_event);
         cluster.run_until(cluster.now_ms + 1);
     }
     cluster.run_until(cluster.now_ms + 1_000);

@@ -113,8 +113,8 @@ fn leader_crash_delays_writes_only_briefly() {
     assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 5_000)));
     assert!(cluster.now_ms < start_ms + 1_500, "{}", cluster.now_ms - start_ms);
     cluster.start(0);
-    let read = call_node(&mut cluster, 0, &RequestKind::Get, 5_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
+    let read_response = call_node(&mut cluster, 0, &RequestKind::Get, 5_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"second")));
 }
 
 #[test]
@@ -126,8 +126,8 @@ fn idle_group_elects_leader_on_next_request() {
     cluster.run_until(cluster.now_ms + 10_000);
     assert_eq!(cluster.message_count, messages_before, "an idle group holds no election");
     let start_ms = cluster.now_ms;
-    let read = call_node(&mut cluster, 1, &RequestKind::Get, 5_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
+    let read_response = call_node(&mut cluster, 1, &RequestKind::Get, 5_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"first")));
     assert!(cluster.now_ms < start_ms + 1_500, "{}", cluster.now_ms - start_ms);
 }
 
@@ -141,8 +141,8 @@ fn acknowledged_write_survives_power_loss() {
         cluster.start(node);
     }
     let start_ms = cluster.now_ms;
-    let read = call_node(&mut cluster, 2, &RequestKind::Get, 5_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
+    let read_response = call_node(&mut cluster, 2, &RequestKind::Get, 5_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"first")));
     assert!(cluster.now_ms < start_ms + 1_500, "{}", cluster.now_ms - start_ms);
 }
 
@@ -165,22 +165,22 @@ fn write_latency_stays_low_during_rolling_restart(seeds: Range<u64>) {
         let config = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
         let mut cluster = TestCluster::new(config, seed);
         assert!(is_success(&call_node(&mut cluster, 1, &put("first"), 5_000)));
-        for turn in 0..6 {
+        for restart_round in 0..6 {
             let leader =
                 (0..3).find(|node| is_leader(&cluster, *node)).expect("the group has a leader");
-            let other = (leader + 1 + cluster.rng.below(2) as usize) % 3;
+            let client_node = (leader + 1 + cluster.rng.below(2) as usize) % 3;
             let write_for = |cluster: &mut TestCluster, duration_ms: u64| {
                 let until_ms = cluster.now_ms + duration_ms;
                 while cluster.now_ms < until_ms {
                     let start_ms = cluster.now_ms;
-                    assert!(is_success(&call_node(cluster, other, &put("more"), 5_000)));
+                    assert!(is_success(&call_node(cluster, client_node, &put("more"), 5_000)));
                     let latency_ms = cluster.now_ms - start_ms;
-                    assert!(latency_ms < 300, "seed {seed}, turn {turn}: {latency_ms} ms");
+                    assert!(latency_ms < 300, "seed {seed}, turn {restart_round}: {latency_ms} ms");
                 }
             };
             cluster.step(leader, Event::Stopping);
             write_for(&mut cluster, 500);
-            assert!(!is_leader(&cluster, leader), "seed {seed}, turn {turn}");
+            assert!(!is_leader(&cluster, leader), "seed {seed}, turn {restart_round}");
             cluster.crash(leader);
             write_for(&mut cluster, 500);
             cluster.start(leader);
@@ -222,16 +222,17 @@ fn single_node_with_full_disk_reports_storage_error() {
     let mut cluster = TestCluster::new(config, 1);
     assert!(is_success(&call_node(&mut cluster, 0, &put("first"), 1_000)));
     cluster.nodes[0].store.is_full = true;
-    // The first write after the disk fills up may still be persisted by a retry.
-    let indeterminate = Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true });
-    assert_eq!(call_node(&mut cluster, 0, &put("second"), 500), indeterminate);
+    // Expect an unknown outcome for the first write on the full disk: the node may still persist
+    // that write when it retries the commit.
+    let unknown_outcome = Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true });
+    assert_eq!(call_node(&mut cluster, 0, &put("second"), 500), unknown_outcome);
     let rejection = call_node(&mut cluster, 0, &put("third"), 500);
     let disk_full_error = Rejection::Storage("the disk is full".into());
     assert_eq!(rejection, Response::Rejected(disk_full_error));
     cluster.nodes[0].store.is_full = false;
     cluster.run_until(cluster.now_ms + 2_000);
-    let read = call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
+    let read_response = call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"second")));
 }
 
 #[test]
@@ -240,16 +241,16 @@ fn request_is_relayed_when_leader_is_unreachable() {
     cluster.blocked_links.extend([(0, 2), (2, 0)]);
     cluster.run_until(cluster.now_ms + 1_000);
     assert!(is_success(&call_node(&mut cluster, 2, &put("second"), 5_000)));
-    let read = call_node(&mut cluster, 2, &RequestKind::Get, 5_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
+    let read_response = call_node(&mut cluster, 2, &RequestKind::Get, 5_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"second")));
     assert!(is_leader(&cluster, 0), "the leader is unchanged");
 }
 
 /// Returns the value read through a deposed leader after its followers have elected a new leader.
 fn read_from_deposed_leader() -> Option<Bytes> {
     let mut cluster = three_node_cluster();
-    let read = call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
+    let read_response = call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"first")));
     cluster.run_until(cluster.now_ms + 600_000);
     // Pause and isolate the leader, so that it misses the election.
     let until_ms = cluster.now_ms + 4_000;
@@ -282,24 +283,24 @@ fn detects_uncounted_term_changes() {
 fn retry_gets_original_response() {
     let mut cluster = three_node_cluster();
     let request_id = StrictRequestId([7; 16]);
-    let first = call_with_id(&mut cluster, 1, &put("second"), 1_000, (request_id, true));
+    let first_response = call_with_id(&mut cluster, 1, &put("second"), 1_000, (request_id, true));
     assert!(is_success(&call_node(&mut cluster, 1, &put("third"), 1_000)));
     let retry = call_with_id(&mut cluster, 2, &put("second"), 1_000, (request_id, false));
-    assert_eq!(first, retry);
-    let read = call_node(&mut cluster, 2, &RequestKind::Get, 1_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"third")));
+    assert_eq!(first_response, retry);
+    let read_response = call_node(&mut cluster, 2, &RequestKind::Get, 1_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"third")));
     // The rejection of a retried request is also recorded for deduplication.
     let request_id = StrictRequestId([8; 16]);
-    let create = RequestKind::Put {
+    let put_if_absent = RequestKind::Put {
         value: Bytes::new(),
         content_type: Arc::from("text/plain"),
         expiry: ExpiryPolicy::Never,
         condition: Condition::Absent,
     };
-    let rejection = call_with_id(&mut cluster, 1, &create, 1_000, (request_id, false));
+    let rejection = call_with_id(&mut cluster, 1, &put_if_absent, 1_000, (request_id, false));
     let delete = RequestKind::Delete { condition: Condition::None };
     assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
-    let retry = call_with_id(&mut cluster, 1, &create, 1_000, (request_id, false));
+    let retry = call_with_id(&mut cluster, 1, &put_if_absent, 1_000, (request_id, false));
     match (rejection, retry) {
         (Response::Written { outcome, .. }, Response::Written { outcome: retry, .. }) => {
             assert_eq!(outcome, retry);
@@ -317,8 +318,8 @@ fn full_disk_on_one_node_does_not_block_writes() {
     assert!(!is_leader(&cluster, 0), "the node transfers leadership");
     cluster.nodes[0].store.is_full = false;
     cluster.run_until(cluster.now_ms + 3_000);
-    let read = call_node(&mut cluster, 0, &RequestKind::GetStale, 1_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"third")));
+    let read_response = call_node(&mut cluster, 0, &RequestKind::GetStale, 1_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"third")));
     let replica = |node: usize| &cluster.nodes[node].store.groups[&Partition(0)];
     assert_eq!(replica(0).state.applied, replica(1).state.applied);
     assert_eq!(replica(0).dedup_records, replica(1).dedup_records);
@@ -330,17 +331,17 @@ fn node_recovers_after_failed_commit_and_disk_stall() {
     cluster.run_until(cluster.now_ms + 1_000);
     cluster.nodes[2].store.is_full = true;
     for (value, reply_count) in [("second", 0), ("third", 1)] {
-        cluster.nodes[2].store.stalls_after = Some(reply_count);
+        cluster.nodes[2].store.writes_until_stall = Some(reply_count);
         assert!(is_success(&call_node(&mut cluster, 0, &put(value), 5_000)));
     }
-    // The retry deadline passes while a commit is still in flight.
+    // Let the time for retrying the failed store commit pass while another commit is still stalled.
     cluster.run_until(cluster.now_ms + 3_000);
     let store = &mut cluster.nodes[2].store;
-    (store.is_full, store.stalls_after) = (false, None);
+    (store.is_full, store.writes_until_stall) = (false, None);
     cluster.schedule_event(1, 2, NodeEvent::FsyncDone);
     cluster.run_until(cluster.now_ms + 3_000);
-    let read = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
-    assert_eq!(item_value(read), Some(Bytes::from_static(b"third")));
+    let read_response = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
+    assert_eq!(item_value(read_response), Some(Bytes::from_static(b"third")));
 }
 
 #[test]
@@ -350,15 +351,15 @@ fn node_recovers_when_one_pipelined_commit_fails() {
     let mut cluster = TestCluster::new(config, 1);
     assert!(is_success(&call_node(&mut cluster, 1, &put("first"), 5_000)));
     cluster.run_until(cluster.now_ms + 1_000);
-    // Make the store commit that persists a vote fail. The later commits, which hold the new
-    // leader's entries, must fail too, although they would leave no gap in the log.
-    cluster.nodes[4].store.stalls_after = Some(0);
+    // Fail node 4's store commit that persists its vote. The pipelined commits behind it, which
+    // hold the new leader's entries, must then fail too, even though they would leave no log gap.
+    cluster.nodes[4].store.writes_until_stall = Some(0);
     cluster.crash(0);
     assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 10_000)));
     cluster.run_until(cluster.now_ms + 1_000);
     for (is_full, stalls_after) in [(true, Some(1)), (false, None)] {
         let store = &mut cluster.nodes[4].store;
-        (store.is_full, store.stalls_after) = (is_full, stalls_after);
+        (store.is_full, store.writes_until_stall) = (is_full, stalls_after);
         cluster.schedule_event(1, 4, NodeEvent::FsyncDone);
         cluster.run_until(cluster.now_ms + 10);
     }

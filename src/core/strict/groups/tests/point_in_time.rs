@@ -8,10 +8,11 @@ use kinfold_causality::id::ItemKey;
 use crate::derived::history::HistoryRecord;
 use crate::request::Item;
 
-/// Returns the items as of `at_us`. `records` are timestamped, and ordered per item.
+/// Returns the items as of time `at_us`, by undoing later changes. `records` holds the timestamped
+/// changes, in order for each item.
 ///
-/// A change is undone if its whole transaction is later than `at_us`. Undoing it also undoes the
-/// item's later changes and, transitively, the rest of their transactions.
+/// A change is undone if its whole transaction is later than `at_us`. Undoing a change also undoes
+/// the item's later changes and, transitively, all other changes of those transactions.
 pub fn items_as_of(
     items: &BTreeMap<ItemKey, Item>,
     records: &[(u64, HistoryRecord)],
@@ -34,8 +35,9 @@ pub fn items_as_of(
             }
         }
         if undone_txns.len() == previous_undone_count {
-            let item_at_target = |(key, current): (&ItemKey, &Item)| {
-                let item = old_items.get(key).map_or(Some(current), |old| old.as_ref());
+            let item_at_target = |(key, current_item): (&ItemKey, &Item)| {
+                let item =
+                    old_items.get(key).map_or(Some(current_item), |old_item| old_item.as_ref());
                 Some((key.clone(), item?.clone()))
             };
             return items.iter().filter_map(item_at_target).collect();

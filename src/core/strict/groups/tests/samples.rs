@@ -104,7 +104,7 @@ fn with_partition<T>(parts: Vec<T>) -> Vec<(Partition, T)> {
 
 /// Returns a message in which every field is populated.
 fn full_message() -> Message {
-    let forwarded = ForwardedRequest {
+    let forwarded_request = ForwardedRequest {
         rpc_id: 34,
         request: Arc::new(request(request::RequestKind::Get)),
         timeout_ms: 5_000,
@@ -120,13 +120,14 @@ fn full_message() -> Message {
         snapshot: with_partition(snapshot_messages()),
         hello: true,
         controls: with_partition(control_messages()),
-        requests: vec![forwarded],
+        requests: vec![forwarded_request],
         replies: (35..).zip(replies()).collect(),
         read_index: ReadIndexHeader { term_changes: 40, probe_id: 41, acked_probe_id: 42 },
     }
 }
 
-/// Returns the full message, plus one short message per part, which makes a better fuzzer seed.
+/// Returns one message with all fields populated, plus one short message for each embedded
+/// sub-message. The short messages make better fuzzer seeds.
 fn messages() -> Vec<Message> {
     let full = full_message();
     let mut messages = vec![full.clone()];
@@ -142,18 +143,18 @@ fn messages() -> Vec<Message> {
     messages
 }
 
-pub(crate) fn add_samples(pins: &mut PinnedSamples) {
-    pins.add_variants("bootstrap-message", &bootstrap_messages());
+pub(crate) fn add_samples(golden_samples: &mut PinnedSamples) {
+    golden_samples.add_variants("bootstrap-message", &bootstrap_messages());
     let acceptor_state = BootstrapRecord {
         last_decision: Some(bootstrap_decision()),
         promised: ballot(3),
         accepted: Some((ballot(2), bootstrap_decision())),
     };
-    pins.add_value("bootstrap-state", &acceptor_state);
+    golden_samples.add_value("bootstrap-state", &acceptor_state);
     let rows = [FetchedRow::Unavailable, FetchedRow::Absent, FetchedRow::Present(Box::new(item()))];
-    pins.add_variants("repair-row", &rows);
-    pins.add_variants("snapshot-message", &snapshot_messages());
-    pins.add_variants("group-call", &control_messages());
-    pins.add_variants("forward-reply", &replies());
-    pins.add_values("group-message", &messages());
+    golden_samples.add_variants("repair-row", &rows);
+    golden_samples.add_variants("snapshot-message", &snapshot_messages());
+    golden_samples.add_variants("group-call", &control_messages());
+    golden_samples.add_variants("forward-reply", &replies());
+    golden_samples.add_values("group-message", &messages());
 }

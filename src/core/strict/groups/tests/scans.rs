@@ -74,17 +74,17 @@ fn run_concurrent_scans(seed: u64) -> Result<usize, String> {
     // The scans in flight, each with the number of writes completed before it began.
     let mut pending_scans: BTreeMap<u64, u64> = BTreeMap::new();
     let mut scan_count = 0;
-    for step in 0..60 {
-        let (item, number) = (key(step % 2), step / 2 + 1);
+    for write_index in 0..60 {
+        let (item_key, counter_value) = (key(write_index % 2), write_index / 2 + 1);
         let (request_id, mut is_first) = (random_request_id(&mut cluster), true);
         let write = RequestKind::Put {
-            value: number.to_string().into(),
+            value: counter_value.to_string().into(),
             content_type: Arc::from("text/plain"),
             expiry: ExpiryPolicy::Never,
             condition: Condition::None,
         };
         'tries: loop {
-            let request = send(&mut cluster, 0, &item, write.clone(), (request_id, is_first));
+            let request = send(&mut cluster, 0, &item_key, write.clone(), (request_id, is_first));
             is_first = false;
             for _ in 0..100 {
                 let until_ms = cluster.now_ms + cluster.rng.below(20);
@@ -92,15 +92,20 @@ fn run_concurrent_scans(seed: u64) -> Result<usize, String> {
                 if cluster.rng.chance(300) {
                     let reverse = cluster.rng.chance(500);
                     let request_id = StrictRequestId([0; 16]);
-                    let scan_id =
-                        send(&mut cluster, 0, &item, scan_request(9, reverse), (request_id, true));
-                    pending_scans.insert(scan_id, u64::from(step));
+                    let scan_id = send(
+                        &mut cluster,
+                        0,
+                        &item_key,
+                        scan_request(9, reverse),
+                        (request_id, true),
+                    );
+                    pending_scans.insert(scan_id, u64::from(write_index));
                 }
                 for (request, response) in std::mem::take(&mut cluster.responses) {
-                    if let (Some(step), Response::ScanPage(page)) =
+                    if let (Some(write_index), Response::ScanPage(page)) =
                         (pending_scans.remove(&request), &response)
                     {
-                        check_scan(step, page)
+                        check_scan(write_index, page)
                             .map_err(|reason| format!("seed {seed}: {reason}"))?;
                         scan_count += 1;
                     } else if !matches!(response, Response::ScanPage(_)) {
@@ -121,18 +126,20 @@ fn run_concurrent_scans(seed: u64) -> Result<usize, String> {
 
 /// Checks that a scan is a consistent snapshot and includes all writes completed before it began.
 fn check_scan(completed_writes: u64, page: &RangeScanPage) -> Result<(), String> {
-    let number = |wanted_key: &ItemKey| -> u64 {
-        let found = page.items.iter().find(|(key, _)| key == wanted_key);
-        found.map_or(0, |(_, item)| {
+    let counter_of = |wanted_key: &ItemKey| -> u64 {
+        let matching_item = page.items.iter().find(|(key, _)| key == wanted_key);
+        matching_item.map_or(0, |(_, item)| {
             let text = std::str::from_utf8(&item.value).expect("the value is UTF-8");
             text.parse().expect("the value is a number")
         })
     };
-    let (first, second) = (number(&key(0)), number(&key(1)));
-    if (first == second || first == second + 1) && first + second >= completed_writes {
+    let (first_counter, second_counter) = (counter_of(&key(0)), counter_of(&key(1)));
+    if (first_counter == second_counter || first_counter == second_counter + 1)
+        && first_counter + second_counter >= completed_writes
+    {
         Ok(())
     } else {
-        Err(format!("{first} and {second} after {completed_writes} steps"))
+        Err(format!("{first_counter} and {second_counter} after {completed_writes} steps"))
     }
 }
 
@@ -159,23 +166,23 @@ fn scan_omits_expired_items() {
         unreachable!("the request is a put");
     };
     let expires_at_us = START_TIME_US + (cluster.now_ms + 300) * 1_000;
-    let lock = RequestKind::Put {
+    let expiring_put = RequestKind::Put {
         value: text,
         content_type,
         condition,
         expiry: ExpiryPolicy::At(expires_at_us),
     };
-    assert!(is_success(&call_node(&mut cluster, 1, &lock, 1_000)));
-    let count =
+    assert!(is_success(&call_node(&mut cluster, 1, &expiring_put, 1_000)));
+    let count_items =
         |cluster: &mut TestCluster| match call_node(cluster, 2, &scan_request(9, false), 1_000) {
             Response::ScanPage(page) => page.items.len(),
             other => panic!("{other:?}"),
         };
-    assert_eq!(count(&mut cluster), 1);
+    assert_eq!(count_items(&mut cluster), 1);
     while cluster.now_ms * 1_000 + START_TIME_US < expires_at_us {
         cluster.run_until(cluster.now_ms + 1);
     }
-    assert_eq!(count(&mut cluster), 0);
+    assert_eq!(count_items(&mut cluster), 0);
     assert_eq!(item_value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000)), None);
 }
 
@@ -219,8 +226,12 @@ impl ChangeFeedReader {
             let previous_cursor = self.cursors.insert(partition, batch.cursor);
             assert!(previous_cursor <= Some(batch.cursor), "cursors are monotonic");
             for change in batch.changes {
-                let latest = self.latest_changes.get(&change.key);
-                assert!(latest.is_none_or(|latest| latest.version < change.version), "{change:?}");
+                let latest_change = self.latest_changes.get(&change.key);
+                assert!(
+                    latest_change
+                        .is_none_or(|latest_change| latest_change.version < change.version),
+                    "{change:?}"
+                );
                 self.latest_changes.insert(change.key.clone(), change);
             }
             if batch.is_caught_up {
@@ -244,25 +255,25 @@ fn check_change_feed(config: SimulationConfig, seed: u64) {
         let partition = cluster.rng.below(u64::from(config.partitions)) as u32;
         reader.read(&mut cluster, partition);
     }
-    cluster.finish();
+    cluster.heal_and_drain();
     for partition in 0..config.partitions {
         assert!(reader.read(&mut cluster, partition));
     }
     cluster.run_until(cluster.now_ms + 1_000);
-    for number in 0..config.keys {
+    for number in 0..config.item_count {
         let partition = Partition(number % config.partitions);
         let replicas = cluster.nodes.iter().filter_map(|node| node.store.groups.get(&partition));
         let freshest_replica = replicas
-            .filter(|replica| replica.missing.is_none())
+            .filter(|replica| replica.missing_state.is_none())
             .max_by_key(|replica| replica.state.applied)
             .expect("a full replica exists");
-        let latest = reader.latest_changes.get(&key(number)).map(|change| &change.new_state);
-        let from_feed = match latest {
+        let latest_change = reader.latest_changes.get(&key(number)).map(|change| &change.new_state);
+        let item_from_feed = match latest_change {
             Some(ItemAfterChange::Item(item)) => Some(&**item),
             Some(ItemAfterChange::Deleted | ItemAfterChange::Expired) | None => None,
         };
         assert_eq!(
-            from_feed,
+            item_from_feed,
             freshest_replica.items.get(&key(number)),
             "seed {seed}, item {number}"
         );
@@ -292,7 +303,7 @@ fn restored_item_keeps_its_version_or_gets_a_newer_one() {
         Response::Written { outcome: WriteOutcome::Done { version }, .. } => *version,
         other => panic!("{other:?}"),
     };
-    let first = version(&put_response);
+    let original_version = version(&put_response);
     let Response::Item(Some(mut item)) = call_node(&mut cluster, 1, &RequestKind::Get, 1_000)
     else {
         panic!("the item exists");
@@ -305,27 +316,27 @@ fn restored_item_keeps_its_version_or_gets_a_newer_one() {
         keeps_version,
     };
     let restore_response = call_node(&mut cluster, 2, &restore(&item, true), 1_000);
-    assert_eq!(version(&restore_response), first);
-    let current = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
-    assert_eq!(current, Response::Item(Some(item.clone())));
+    assert_eq!(version(&restore_response), original_version);
+    let read_response = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
+    assert_eq!(read_response, Response::Item(Some(item.clone())));
     let raised_version = version(&call_node(&mut cluster, 2, &restore(&item, false), 1_000));
-    assert!(raised_version > first);
+    assert!(raised_version > original_version);
     // Restore an item with a version above this group's latest, as if it came from another Raft
     // group.
     item.version = Version(raised_version.0 + 9);
     let restore_ahead_response = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
     assert_eq!(version(&restore_ahead_response), item.version);
-    let next = version(&call_node(&mut cluster, 0, &put("next"), 1_000));
-    assert!(next > item.version);
-    // The raised version offset must survive leader changes and restarts.
+    let next_version = version(&call_node(&mut cluster, 0, &put("next"), 1_000));
+    assert!(next_version > item.version);
+    // Item versions must stay above the restored version across leader changes and restarts.
     cluster.run_until(cluster.now_ms + 500);
     for node in 0..3 {
         cluster.crash(node);
         cluster.start(node);
         let later_version = version(&call_node(&mut cluster, 1, &put("later"), 5_000));
-        assert!(later_version > next, "{later_version:?} after {next:?}");
+        assert!(later_version > next_version, "{later_version:?} after {next_version:?}");
     }
     item.version = Version(u64::MAX / 2);
-    let rejected = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
-    assert!(matches!(rejected, Response::Rejected(_)), "{rejected:?}");
+    let rejection = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
+    assert!(matches!(rejection, Response::Rejected(_)), "{rejection:?}");
 }

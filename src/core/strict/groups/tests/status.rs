@@ -29,13 +29,17 @@ fn leaderless_count(cluster: &TestCluster, node: usize) -> usize {
     groups.leaderless_group_count()
 }
 
-fn under_replicated(is_available: bool, down: &[usize], incomplete: &[usize]) -> UnderReplicated {
+fn under_replicated(
+    is_available: bool,
+    down_nodes: &[usize],
+    incomplete_nodes: &[usize],
+) -> UnderReplicated {
     let nodes = |nodes: &[usize]| -> Vec<NodeId> { nodes.iter().copied().map(node_id).collect() };
     UnderReplicated {
         partition: Partition(0),
         is_available,
-        down_nodes: nodes(down),
-        incomplete_nodes: nodes(incomplete),
+        down_nodes: nodes(down_nodes),
+        incomplete_nodes: nodes(incomplete_nodes),
     }
 }
 
@@ -134,9 +138,9 @@ fn group_counts_as_leaderless_only_after_request_times_out() {
     assert_eq!(leaderless_count(&cluster, 1), 0, "an idle group needs no leader");
     // Drop all messages between the two survivors, without triggering their failure detectors.
     cluster.config.loss_per_mille = 1_000;
-    let rejected = call_node(&mut cluster, 1, &put("second"), 3_000);
-    let is_quorum_error = matches!(rejected, Response::Rejected(Rejection::QuorumUnmet { .. }));
-    assert!(is_quorum_error, "{rejected:?}");
+    let rejection = call_node(&mut cluster, 1, &put("second"), 3_000);
+    let is_quorum_error = matches!(rejection, Response::Rejected(Rejection::QuorumUnmet { .. }));
+    assert!(is_quorum_error, "{rejection:?}");
     assert_eq!(leaderless_count(&cluster, 1), 1);
     cluster.config.loss_per_mille = 0;
     assert!(is_success(&call_node(&mut cluster, 1, &put("third"), 5_000)));

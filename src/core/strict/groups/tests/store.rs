@@ -25,7 +25,7 @@ pub struct StoredReplica {
     log: BTreeMap<Index, Arc<Entry>>,
     pub items: BTreeMap<ItemKey, Item>,
     pub dedup_records: BTreeMap<StrictRequestId, DedupRecord>,
-    pub missing: Option<MissingState>,
+    pub missing_state: Option<MissingState>,
     /// The keys of the rows that are simulated as corrupt.
     pub corrupt_keys: BTreeSet<ItemKey>,
     pub change_records: ChangeRecords,
@@ -39,12 +39,12 @@ pub struct SimulatedStore {
     /// The submitted writes that are not durable yet, with their job ids.
     unsynced_writes: Vec<(u64, StrictStoreRequest)>,
     /// The sequence number of each group's last successful commit.
-    last_commits: BTreeMap<Partition, u64>,
+    last_commit_sequences: BTreeMap<Partition, u64>,
     /// True if every commit fails, as on a full disk.
     pub is_full: bool,
     /// The number of further writes that complete before the store stalls, or `None` if it never
     /// stalls.
-    pub stalls_after: Option<usize>,
+    pub writes_until_stall: Option<usize>,
 }
 
 impl SimulatedStore {
@@ -81,7 +81,7 @@ impl SimulatedStore {
     /// Makes the oldest `count` queued writes durable, and returns their replies.
     pub fn sync(&mut self, count: usize) -> Vec<(u64, StorageResult)> {
         let mut count = count.min(self.unsynced_writes.len());
-        if let Some(remaining) = &mut self.stalls_after {
+        if let Some(remaining) = &mut self.writes_until_stall {
             count = count.min(*remaining);
             *remaining -= count;
         }
@@ -106,7 +106,7 @@ impl SimulatedStore {
         let surviving_count = rng.below(self.unsynced_writes.len() as u64 + 1) as usize;
         self.sync(surviving_count);
         self.unsynced_writes.clear();
-        self.last_commits.clear();
+        self.last_commit_sequences.clear();
     }
 
     fn apply_write(&mut self, request: StrictStoreRequest) -> Result<(), String> {
@@ -115,7 +115,10 @@ impl SimulatedStore {
                 self.bootstrap_record = Some(bootstrap_record);
                 for (group, members) in groups {
                     self.groups.entry(group).or_insert_with(|| StoredReplica {
-                        missing: members.voters.is_empty().then_some(MissingState::Everything),
+                        missing_state: members
+                            .voters
+                            .is_empty()
+                            .then_some(MissingState::Everything),
                         state: GroupState { members, version_offset, ..GroupState::default() },
                         ..StoredReplica::default()
                     });
@@ -126,7 +129,7 @@ impl SimulatedStore {
                 let replica = self.groups.get_mut(&commit.group);
                 let replica = replica.ok_or("there is no such group")?;
                 let (sequence, last_sequence) =
-                    (commit.sequence, self.last_commits.entry(commit.group));
+                    (commit.sequence, self.last_commit_sequences.entry(commit.group));
                 let last_sequence = last_sequence.or_default();
                 if commit.depends_on_previous && sequence != *last_sequence + 1 {
                     return Err("the commit before this one failed".into());
@@ -193,11 +196,12 @@ impl SimulatedStore {
             StrictStoreRequest::FindCorruptRows { group, after } => {
                 let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let mut keys = replica.items.keys();
-                let next = keys.find(|key| Some(*key) > after.as_ref()).cloned();
-                let corrupt_keys = next.iter().filter(|key| replica.corrupt_keys.contains(*key));
+                let next_key = keys.find(|key| Some(*key) > after.as_ref()).cloned();
+                let corrupt_keys =
+                    next_key.iter().filter(|key| replica.corrupt_keys.contains(*key));
                 Ok(StrictStoreReply::CorruptRows {
                     keys: corrupt_keys.cloned().collect(),
-                    resume_after: next,
+                    resume_after: next_key,
                 })
             }
             StrictStoreRequest::Scan { group, scan } => {
@@ -210,10 +214,11 @@ impl SimulatedStore {
             }
             StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes } => {
                 let replica = self.groups.get(group).ok_or_else(unknown_group)?;
-                let applied = Version(replica.state.applied.0 + replica.state.version_offset);
+                let applied_version =
+                    Version(replica.state.applied.0 + replica.state.version_offset);
                 let changes = replica.change_records.read(
                     &replica.items,
-                    (&replica.state.tracked_tables, applied),
+                    (&replica.state.tracked_tables, applied_version),
                     (*table, *after),
                     (*limit, *max_bytes),
                 );
@@ -250,15 +255,15 @@ impl StoredReplica {
             applied: self.state.applied,
             unapplied_entries: tail.map(|(_, entry)| (**entry).clone()).collect(),
             first_index: self.log.keys().next().copied().unwrap_or(self.state.applied.0 + 1),
-            missing: self.missing.clone(),
+            missing_state: self.missing_state.clone(),
             tracked_tables: self.state.tracked_tables.clone(),
             dropped_tables: self.state.dropped_tables.clone(),
             derivations: self.state.derivations.clone(),
         }
     }
 
-    /// Reads a snapshot page of one item or a batch of deduplication records. The order of the
-    /// records depends on the store id.
+    /// Reads one snapshot page, which holds either one item or a batch of deduplication records.
+    /// Each store returns those records in a different order, derived from its store id.
     fn read_snapshot_page(&self, from: &SnapshotCursor, store_id: u64) -> SnapshotPage {
         let mut page = SnapshotPage {
             state: self.state.clone(),
@@ -270,13 +275,13 @@ impl StoredReplica {
         };
         match from {
             SnapshotCursor::Items { after } => {
-                let is_after = |(key, _): &(&ItemKey, &Item)| Some(*key) > after.as_ref();
-                let next = self.items.iter().find(is_after);
-                page.next = Some(match next {
+                let is_after_cursor = |(key, _): &(&ItemKey, &Item)| Some(*key) > after.as_ref();
+                let next_item = self.items.iter().find(is_after_cursor);
+                page.next = Some(match next_item {
                     Some((key, _)) => SnapshotCursor::Items { after: Some(key.clone()) },
                     None => SnapshotCursor::DedupRecords { after: 0 },
                 });
-                page.items.extend(next.map(|(key, item)| (key.clone(), item.clone())));
+                page.items.extend(next_item.map(|(key, item)| (key.clone(), item.clone())));
             }
             SnapshotCursor::StateOnly => {}
             SnapshotCursor::DedupRecords { after } => {
@@ -291,9 +296,10 @@ impl StoredReplica {
                 remaining_records.sort_by_key(|record| sort_key(&record.request_id));
                 page.dedup_records.extend(remaining_records.into_iter().take(100).cloned());
                 page.change_records = self.change_records.to_vec();
-                let last = page.dedup_records.last();
-                page.next = last
-                    .map(|last| SnapshotCursor::DedupRecords { after: sort_key(&last.request_id) });
+                let last_record = page.dedup_records.last();
+                page.next = last_record.map(|last_record| SnapshotCursor::DedupRecords {
+                    after: sort_key(&last_record.request_id),
+                });
             }
         }
         page
@@ -318,7 +324,7 @@ impl StoredReplica {
         self.items.extend(update.items);
         let dedup_records = update.dedup_records.into_iter();
         self.dedup_records.extend(dedup_records.map(|record| (record.request_id, record)));
-        self.missing = update.missing;
+        self.missing_state = update.missing_state;
     }
 
     /// Rejects a commit that would leave a gap in the log or in the applied entries, or lower the
@@ -336,11 +342,19 @@ impl StoredReplica {
             last_index =
                 if *keeps_log_tail { last_index.max(applied_index) } else { applied_index };
         }
-        if commit.append.first().is_some_and(|first| first.index > last_index + 1) {
+        if commit
+            .entries_to_append
+            .first()
+            .is_some_and(|first_entry| first_entry.index > last_index + 1)
+        {
             return Err("the log would have a gap".into());
         }
-        let new_entries = commit.apply.iter().filter(|entry| entry.index > applied_index);
-        if new_entries.zip(applied_index + 1..).any(|(entry, next)| entry.index != next) {
+        let new_entries =
+            commit.entries_to_apply.iter().filter(|entry| entry.index > applied_index);
+        if new_entries
+            .zip(applied_index + 1..)
+            .any(|(entry, expected_index)| entry.index != expected_index)
+        {
             return Err("an entry was left out".into());
         }
         Ok(())
@@ -351,14 +365,14 @@ impl StoredReplica {
             self.apply_snapshot_update(*update);
         }
         self.hard_state = commit.hard_state.unwrap_or(self.hard_state);
-        if let Some(first) = commit.append.first() {
-            assert!(first.index > self.state.applied.0, "an applied entry is replaced");
-            self.log.split_off(&first.index);
+        if let Some(first_entry) = commit.entries_to_append.first() {
+            assert!(first_entry.index > self.state.applied.0, "an applied entry is replaced");
+            self.log.split_off(&first_entry.index);
         }
-        for entry in commit.append {
+        for entry in commit.entries_to_append {
             self.log.insert(entry.index, entry);
         }
-        for entry in commit.apply {
+        for entry in commit.entries_to_apply {
             if entry.index > self.state.applied.0 {
                 assert_eq!(self.log.get(&entry.index), Some(&entry), "the log differs");
             }
@@ -372,14 +386,14 @@ impl StoredReplica {
     }
 
     fn apply(&mut self, entry: &Entry) {
-        let effect = self.state.apply(entry, self.missing.as_ref());
+        let effect = self.state.apply(entry, self.missing_state.as_ref());
         let mut rows = GroupRows {
             items: &mut self.items,
             dedup_records: &mut self.dedup_records,
             corrupt_keys: &mut self.corrupt_keys,
             change_records: &mut self.change_records,
         };
-        rows.store(effect, &self.state.tracked_tables);
+        rows.store_effect(effect, &self.state.tracked_tables);
     }
 }
 

@@ -25,7 +25,7 @@ pub struct SimulationConfig {
     pub nodes: usize,
     pub replicas: usize,
     pub partitions: u32,
-    pub keys: u32,
+    pub item_count: u32,
     pub clients: usize,
     /// Messages dropped per thousand sent.
     pub loss_per_mille: u64,
@@ -33,7 +33,7 @@ pub struct SimulationConfig {
     /// Maximum network delay.
     pub max_delay_ms: u64,
     /// Maximum latency of a store read.
-    pub max_read_ms: u64,
+    pub max_read_latency_ms: u64,
     /// Time between injected faults; 0 disables them.
     pub fault_interval_ms: u64,
     /// Maximum clock skew.
@@ -46,8 +46,8 @@ pub struct SimulationConfig {
     pub max_fault_duration_ms: u64,
     /// Whether nodes join and leave the cluster.
     pub changes_membership: bool,
-    /// Whether disks are wiped or restored from old snapshots. Each partition then has at least
-    /// three replicas.
+    /// Whether disks are wiped or restored from old disk images. If set, random layouts keep at
+    /// least three nodes.
     pub loses_disks: bool,
     /// Whether stored rows are corrupted.
     pub corrupts_rows: bool,
@@ -59,12 +59,12 @@ impl SimulationConfig {
         nodes: 3,
         replicas: 3,
         partitions: 2,
-        keys: 3,
+        item_count: 3,
         clients: 5,
         loss_per_mille: 0,
         duplication_per_mille: 0,
         max_delay_ms: 3,
-        max_read_ms: 3,
+        max_read_latency_ms: 3,
         fault_interval_ms: 0,
         max_skew_ms: 0,
         max_retry_delay_ms: 100,
@@ -82,7 +82,7 @@ impl SimulationConfig {
         loss_per_mille: 20,
         duplication_per_mille: 50,
         max_delay_ms: 12,
-        max_read_ms: 25,
+        max_read_latency_ms: 25,
         fault_interval_ms: 400,
         max_skew_ms: 3_000,
         ..SimulationConfig::NO_FAULTS
@@ -141,7 +141,8 @@ pub enum NodeEvent {
     StoreReadDone {
         job: u64,
         request: Box<StrictStoreRequest>,
-        /// The result if the read ran at submission; `None` if it runs at completion.
+        /// The read's result if the simulator executed the read on submission, or `None` to execute
+        /// the read when this event fires.
         result: Option<StorageResult>,
     },
     ModuleDone {
@@ -159,12 +160,12 @@ pub struct TestCluster {
     pub now_ms: u64,
     /// Incremented at every event. Orders the operations in client histories.
     pub logical_time: u64,
-    queue: BTreeMap<(u64, u64), (usize, u64, NodeEvent)>,
+    event_queue: BTreeMap<(u64, u64), (usize, u64, NodeEvent)>,
     /// Pending client and fault-injection actions, ordered by time.
     scheduled_actions: BTreeMap<(u64, u64), ScenarioEvent>,
     pub nodes: Vec<SimulatedNode>,
     /// The nodes that partitions are assigned to.
-    pub layout: Vec<usize>,
+    pub layout_nodes: Vec<usize>,
     /// All cluster members, including those without partitions.
     pub members: Vec<usize>,
     pub cluster_id: u64,
@@ -202,10 +203,10 @@ impl TestCluster {
             rng,
             now_ms: 1,
             logical_time: 0,
-            queue: BTreeMap::new(),
+            event_queue: BTreeMap::new(),
             scheduled_actions: BTreeMap::new(),
             nodes,
-            layout: (0..config.nodes).collect(),
+            layout_nodes: (0..config.nodes).collect(),
             members: (0..config.nodes).collect(),
             cluster_id: 1,
             blocked_links: BTreeSet::new(),
@@ -237,7 +238,7 @@ impl TestCluster {
         self.logical_time += 1;
         let incarnation = self.nodes[node].incarnation;
         let queue_key = (self.now_ms + delay_ms, self.logical_time);
-        self.queue.insert(queue_key, (node, incarnation, event));
+        self.event_queue.insert(queue_key, (node, incarnation, event));
     }
 
     pub fn schedule_action(&mut self, delay_ms: u64, action: ScenarioEvent) {
@@ -257,9 +258,9 @@ impl TestCluster {
     pub fn start(&mut self, node: usize) {
         let now = self.now(node);
         let mut rng = Rng(self.rng.next_u64());
-        let stored = self.nodes[node].store.stored_node();
+        let stored_node = self.nodes[node].store.stored_node();
         let mut groups =
-            RaftGroups::new(node_id(node), stored, now, Box::new(move || rng.next_u64()));
+            RaftGroups::new(node_id(node), stored_node, now, Box::new(move || rng.next_u64()));
         groups.audit.interval_ms = 100;
         self.nodes[node].groups = Some(groups);
         self.nodes[node].incarnation += 1;
@@ -272,8 +273,9 @@ impl TestCluster {
 
     /// Returns the nodes that the layout assigns a partition to.
     pub fn primaries(&self, partition: u32) -> Vec<NodeId> {
-        let count = self.layout.len();
-        let node_for_replica = |replica: usize| self.layout[(partition as usize + replica) % count];
+        let count = self.layout_nodes.len();
+        let node_for_replica =
+            |replica: usize| self.layout_nodes[(partition as usize + replica) % count];
         let replicas = 0..self.config.replicas.min(count);
         replicas.map(|replica| node_id(node_for_replica(replica))).collect()
     }
@@ -333,12 +335,12 @@ impl TestCluster {
                         && !(0..self.config.nodes).any(|index| node_id(index) == to) => {}
                 Effect::Send { to, message } => self.send(node, to.0 as usize - 1, &message),
                 Effect::Store { job, request } => self.submit_store_request(node, job, request),
-                Effect::RunOperation { job, run } => {
+                Effect::RunOperation { job, call } => {
                     let delay_ms = self.rng.below(5);
                     let output = if self.mutator.is_some() {
                         OperationResult::Rejected { reason: "no".into(), is_invalid: false }
                     } else {
-                        apply_counter_operation(&run)
+                        apply_counter_operation(&call)
                     };
                     self.schedule_event(delay_ms, node, NodeEvent::ModuleDone { job, output });
                 }
@@ -373,7 +375,8 @@ impl TestCluster {
             panic!("message storm:\n{}", trace_tail.join("\n"));
         }
         let bytes = postcard::to_stdvec(message).expect("message serializes");
-        // A leader sends up to 256 KiB of entries at a time.
+        // Check the message size: a leader sends at most 256 KiB of log entries per message, plus
+        // overhead.
         assert!(bytes.len() < 300_000, "a message has {} bytes: {message:?}", bytes.len());
         self.log_trace(|| format!("{from} -> {to}: {message:?}"));
         if !self.is_up(to) && self.rng.chance(500) {
@@ -407,15 +410,17 @@ impl TestCluster {
         );
         if matches!(request, StrictStoreRequest::NextExpiries { .. }) {
             let result = Some(self.nodes[node].store.read(&request));
-            let read = NodeEvent::StoreReadDone { job, request: Box::new(request), result };
-            return self.schedule_event(1, node, read);
+            let read_done_event =
+                NodeEvent::StoreReadDone { job, request: Box::new(request), result };
+            return self.schedule_event(1, node, read_done_event);
         }
         if is_read {
             let reads_immediately = self.rng.chance(500);
             let result = reads_immediately.then(|| self.nodes[node].store.read(&request));
-            let delay_ms = self.rng.below(self.config.max_read_ms + 1);
-            let read = NodeEvent::StoreReadDone { job, request: Box::new(request), result };
-            return self.schedule_event(delay_ms, node, read);
+            let delay_ms = self.rng.below(self.config.max_read_latency_ms + 1);
+            let read_done_event =
+                NodeEvent::StoreReadDone { job, request: Box::new(request), result };
+            return self.schedule_event(delay_ms, node, read_done_event);
         }
         let is_urgent = self.nodes[node].store.submit(job, request);
         let delay_ms = self.rng.between(1, if is_urgent { 4 } else { 20 });
@@ -425,7 +430,7 @@ impl TestCluster {
     /// Processes events and actions until virtual time reaches `until_ms`.
     pub fn run_until(&mut self, until_ms: u64) {
         loop {
-            let event_ms = self.queue.first_key_value().map(|((at_ms, _), _)| *at_ms);
+            let event_ms = self.event_queue.first_key_value().map(|((at_ms, _), _)| *at_ms);
             let action_ms = self.scheduled_actions.first_key_value().map(|((at_ms, _), _)| *at_ms);
             let next_ms = [event_ms, action_ms].into_iter().flatten().min();
             let Some(next_ms) = next_ms.filter(|next_ms| *next_ms <= until_ms) else {
@@ -440,7 +445,7 @@ impl TestCluster {
                 continue;
             }
             let (_, (node, incarnation, event)) =
-                self.queue.pop_first().expect("an event is queued");
+                self.event_queue.pop_first().expect("an event is queued");
             let paused_until_ms = self.nodes[node].paused_until_ms;
             if self.nodes[node].incarnation != incarnation {
                 continue;
@@ -496,14 +501,14 @@ impl TestCluster {
 
     /// Simulates a node's failure detector: reports peers that became unreachable or recovered.
     fn run_failure_detector(&mut self, node: usize) {
-        for other in (0..self.config.nodes).filter(|other| *other != node) {
-            let is_reachable = self.is_up(other) && !self.blocked_links.contains(&(other, node));
-            let is_reachable = is_reachable && self.nodes[other].paused_until_ms <= self.now_ms;
+        for peer in (0..self.config.nodes).filter(|peer| *peer != node) {
+            let is_reachable = self.is_up(peer) && !self.blocked_links.contains(&(peer, node));
+            let is_reachable = is_reachable && self.nodes[peer].paused_until_ms <= self.now_ms;
             let suspected_peers = &mut self.nodes[node].suspected_peers;
-            if is_reachable && suspected_peers.remove(&other) {
-                self.step(node, Event::NodeUp { node: node_id(other) });
-            } else if !is_reachable && suspected_peers.insert(other) {
-                self.step(node, Event::NodeDown { node: node_id(other) });
+            if is_reachable && suspected_peers.remove(&peer) {
+                self.step(node, Event::NodeUp { node: node_id(peer) });
+            } else if !is_reachable && suspected_peers.insert(peer) {
+                self.step(node, Event::NodeDown { node: node_id(peer) });
             }
         }
         let delay_ms = self.rng.between(100, 300);

@@ -86,7 +86,7 @@ struct Bank {
     transfer_count: u64,
     committed_transfers: BTreeSet<u64>,
     rejected_transfers: BTreeSet<u64>,
-    snapshot_reads: u64,
+    snapshot_read_count: u64,
 }
 
 impl Bank {
@@ -97,7 +97,7 @@ impl Bank {
             transfer_count: 0,
             committed_transfers: BTreeSet::new(),
             rejected_transfers: BTreeSet::new(),
-            snapshot_reads: 0,
+            snapshot_read_count: 0,
         };
         loop {
             let parts = (0..ACCOUNT_COUNT).map(|number| {
@@ -148,29 +148,29 @@ impl Bank {
     }
 
     /// Sends one attempt of the request to a random node. Schedules a retry if that node is down.
-    fn send(&mut self, pending: &mut PendingRequest) {
+    fn send(&mut self, pending_request: &mut PendingRequest) {
         let cluster = &mut self.cluster;
-        pending.correlation_id = 1 + cluster.rng.next_u64() / 2;
-        pending.deadline_ms = cluster.now_ms + TIMEOUT_MS + 500;
+        pending_request.correlation_id = 1 + cluster.rng.next_u64() / 2;
+        pending_request.deadline_ms = cluster.now_ms + TIMEOUT_MS + 500;
         let node = cluster.rng.below(cluster.config.nodes as u64) as usize;
         if !cluster.is_up(node) {
-            pending.deadline_ms = cluster.now_ms + 20;
+            pending_request.deadline_ms = cluster.now_ms + 20;
             return;
         }
-        pending.attempts += 1;
+        pending_request.attempts += 1;
         let request = Request {
-            partition: pending.partition,
-            key: pending.key.clone(),
-            kind: pending.kind.clone(),
+            partition: pending_request.partition,
+            key: pending_request.key.clone(),
+            kind: pending_request.kind.clone(),
             attempt: RequestAttempt {
-                request_id: pending.request_id,
+                request_id: pending_request.request_id,
                 digest: 1,
-                sent_us: pending.sent_us,
-                is_first: pending.attempts == 1,
+                sent_us: pending_request.sent_us,
+                is_first: pending_request.attempts == 1,
             },
         };
         let event = Event::Client {
-            client_request_id: pending.correlation_id,
+            client_request_id: pending_request.correlation_id,
             request: Arc::new(request),
             timeout_ms: TIMEOUT_MS,
         };
@@ -187,22 +187,26 @@ impl Bank {
         cluster.step(node, event);
     }
 
-    /// Retries the request until it is not rejected, and returns the response. Panics after
-    /// `timeout_ms`.
-    fn retry_until_response(&mut self, mut pending: PendingRequest, timeout_ms: u64) -> Response {
+    /// Retries the request until a response other than a rejection arrives, and returns that
+    /// response. Panics after `timeout_ms`.
+    fn retry_until_response(
+        &mut self,
+        mut pending_request: PendingRequest,
+        timeout_ms: u64,
+    ) -> Response {
         let until_ms = self.cluster.now_ms + timeout_ms;
         while self.cluster.now_ms < until_ms {
-            self.send(&mut pending);
-            while self.cluster.now_ms < pending.deadline_ms {
+            self.send(&mut pending_request);
+            while self.cluster.now_ms < pending_request.deadline_ms {
                 self.cluster.run_until(self.cluster.now_ms + 1);
-                match self.cluster.responses.remove(&pending.correlation_id) {
+                match self.cluster.responses.remove(&pending_request.correlation_id) {
                     None => {}
                     Some(Response::Rejected(_)) => break,
                     Some(response) => return response,
                 }
             }
         }
-        panic!("no response to {pending:?}");
+        panic!("no response to {pending_request:?}");
     }
 
     /// Generates a client's next read: a scan, or a read-only transaction on two or all accounts.
@@ -225,33 +229,34 @@ impl Bank {
                 account_key(0),
             );
         }
-        let first = self.cluster.rng.below(u64::from(ACCOUNT_COUNT)) as u32;
-        let second = (first + 1 + self.cluster.rng.below(u64::from(ACCOUNT_COUNT) - 1) as u32)
-            % ACCOUNT_COUNT;
+        let first_account = self.cluster.rng.below(u64::from(ACCOUNT_COUNT)) as u32;
+        let second_account =
+            (first_account + 1 + self.cluster.rng.below(u64::from(ACCOUNT_COUNT) - 1) as u32)
+                % ACCOUNT_COUNT;
         let accounts_to_read = match choice {
             0..5 => (0..ACCOUNT_COUNT).collect(),
-            _ => vec![first, second],
+            _ => vec![first_account, second_account],
         };
-        let gets = accounts_to_read.iter();
-        let gets = gets
+        let read_parts = accounts_to_read.iter();
+        let read_parts = read_parts
             .map(|number| self.transaction_part(account_key(*number), *number, RequestKind::Get));
-        let mut pending = self.transaction(gets.collect());
-        pending.operation = BankOperation::ReadAccounts(accounts_to_read);
-        pending
+        let mut pending_request = self.transaction(read_parts.collect());
+        pending_request.operation = BankOperation::ReadAccounts(accounts_to_read);
+        pending_request
     }
 
-    /// Records or checks a response. Returns the transfer that follows a read of two accounts, and
-    /// otherwise `None`.
+    /// Records the outcome of a transfer, or checks the total balance after a read of all accounts.
+    /// After a read of two accounts, returns a transfer between them to send next.
     fn handle_response(
         &mut self,
-        pending: &PendingRequest,
+        pending_request: &PendingRequest,
         response: Response,
     ) -> Result<Option<PendingRequest>, String> {
-        let items = match (&pending.operation, response) {
+        let items = match (&pending_request.operation, response) {
             (_, Response::Rejected(rejection)) => {
-                if let BankOperation::Transfer { number } = &pending.operation {
-                    let is_definite_failure =
-                        rejection == Rejection::TransactionConflict && pending.attempts == 1;
+                if let BankOperation::Transfer { number } = &pending_request.operation {
+                    let is_definite_failure = rejection == Rejection::TransactionConflict
+                        && pending_request.attempts == 1;
                     is_definite_failure.then(|| self.rejected_transfers.insert(*number));
                 }
                 return Ok(None);
@@ -259,7 +264,9 @@ impl Bank {
             (BankOperation::Transfer { number }, Response::Transaction { is_committed, .. }) => {
                 match is_committed {
                     true => self.committed_transfers.insert(*number),
-                    false if pending.attempts == 1 => self.rejected_transfers.insert(*number),
+                    false if pending_request.attempts == 1 => {
+                        self.rejected_transfers.insert(*number)
+                    }
                     false => false,
                 };
                 return Ok(None);
@@ -280,7 +287,7 @@ impl Bank {
             (_, other) => return Err(format!("{other:?}")),
         };
         if items.len() == ACCOUNT_COUNT as usize {
-            self.snapshot_reads += 1;
+            self.snapshot_read_count += 1;
             let sum: i64 = items.iter().map(balance).sum();
             return if sum == INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) {
                 Ok(None)
@@ -288,10 +295,10 @@ impl Bank {
                 Err(format!("the accounts add up to {sum}: {items:?}"))
             };
         }
-        let BankOperation::ReadAccounts(accounts) = &pending.operation else {
+        let BankOperation::ReadAccounts(accounts) = &pending_request.operation else {
             return Ok(None);
         };
-        let (&[from, to], [first, second]) = (&accounts[..], &items[..]) else {
+        let (&[from, to], [source_account, target_account]) = (&accounts[..], &items[..]) else {
             return Err(format!("a list has {} accounts", items.len()));
         };
         self.transfer_count += 1;
@@ -302,17 +309,17 @@ impl Bank {
         };
         let journal_key = ItemKey::new(TABLE, format!("move {number}").as_bytes(), None);
         let parts = vec![
-            self.transaction_part(account_key(from), from, adjust_balance(first, -amount)),
-            self.transaction_part(account_key(to), to, adjust_balance(second, amount)),
+            self.transaction_part(account_key(from), from, adjust_balance(source_account, -amount)),
+            self.transaction_part(account_key(to), to, adjust_balance(target_account, amount)),
             self.transaction_part(
                 journal_key,
                 number as u32,
                 put_request("done", Condition::Absent),
             ),
         ];
-        let mut pending = self.transaction(parts);
-        pending.operation = BankOperation::Transfer { number };
-        Ok(Some(pending))
+        let mut pending_request = self.transaction(parts);
+        pending_request.operation = BankOperation::Transfer { number };
+        Ok(Some(pending_request))
     }
 
     /// Runs all clients until `until_ms`. Idle clients start new requests only if `starts_requests`
@@ -321,33 +328,33 @@ impl Bank {
         while self.cluster.now_ms < until_ms {
             self.cluster.run_until(self.cluster.now_ms + 1);
             for client in 0..self.clients.len() {
-                let Some(mut pending) = self.clients[client].take() else {
+                let Some(mut pending_request) = self.clients[client].take() else {
                     if starts_requests && self.cluster.rng.chance(50) {
-                        let mut pending = self.next_read_request();
-                        self.send(&mut pending);
-                        self.clients[client] = Some(pending);
+                        let mut pending_request = self.next_read_request();
+                        self.send(&mut pending_request);
+                        self.clients[client] = Some(pending_request);
                     }
                     continue;
                 };
-                let response = self.cluster.responses.remove(&pending.correlation_id);
-                let indeterminate = Rejection::QuorumUnmet { may_have_applied: true };
+                let response = self.cluster.responses.remove(&pending_request.correlation_id);
+                let unknown_outcome = Rejection::QuorumUnmet { may_have_applied: true };
                 let needs_retry = match &response {
-                    None => self.cluster.now_ms >= pending.deadline_ms,
-                    Some(Response::Rejected(rejection)) => *rejection == indeterminate,
+                    None => self.cluster.now_ms >= pending_request.deadline_ms,
+                    Some(Response::Rejected(rejection)) => *rejection == unknown_outcome,
                     Some(_) => false,
                 };
                 if needs_retry {
-                    self.send(&mut pending);
-                    self.clients[client] = Some(pending);
+                    self.send(&mut pending_request);
+                    self.clients[client] = Some(pending_request);
                     continue;
                 }
                 let Some(response) = response else {
-                    self.clients[client] = Some(pending);
+                    self.clients[client] = Some(pending_request);
                     continue;
                 };
-                if let Some(mut next) = self.handle_response(&pending, response)? {
-                    self.send(&mut next);
-                    self.clients[client] = Some(next);
+                if let Some(mut next_request) = self.handle_response(&pending_request, response)? {
+                    self.send(&mut next_request);
+                    self.clients[client] = Some(next_request);
                 }
             }
         }
@@ -356,18 +363,18 @@ impl Bank {
 
     /// Heals all faults, then checks the final state against the responses that clients received.
     fn heal_and_verify(&mut self) -> Result<(), String> {
-        self.cluster.finish();
+        self.cluster.heal_and_drain();
         self.run_clients(self.cluster.now_ms + 10_000, false)?;
-        let pending = self.clients.iter().flatten().next();
-        if let Some(pending) = pending {
-            return Err(format!("a request is still pending: {pending:?}"));
+        let pending_request = self.clients.iter().flatten().next();
+        if let Some(pending_request) = pending_request {
+            return Err(format!("a request is still pending: {pending_request:?}"));
         }
-        let mut journal = BTreeMap::new();
+        let mut final_items = BTreeMap::new();
         for partition in 0..self.cluster.config.partitions {
             let replicas = self.cluster.nodes.iter();
             let replicas = replicas.filter_map(|node| node.store.groups.get(&Partition(partition)));
             let freshest_replica = replicas
-                .filter(|replica| replica.missing.is_none())
+                .filter(|replica| replica.missing_state.is_none())
                 .max_by_key(|replica| replica.state.applied)
                 .ok_or("no replica has the full state")?;
             for (key, item) in &freshest_replica.items {
@@ -376,27 +383,28 @@ impl Bank {
                     return Err(format!("unresolved write intent: {key:?}"));
                 }
                 if key.table() != TRANSACTION_RECORD_TABLE {
-                    journal
+                    final_items
                         .insert(String::from_utf8_lossy(&partition_key).into_owned(), item.clone());
                 }
             }
         }
-        let accounts = journal.iter().filter(|(key, _)| key.starts_with("account"));
+        let accounts = final_items.iter().filter(|(key, _)| key.starts_with("account"));
         let sum: i64 = accounts.map(|(_, item)| balance(item)).sum();
         if sum != INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) {
             return Err(format!("the final total balance is {sum}"));
         }
-        let is_journaled = |number: &&u64| journal.contains_key(&format!("move {number}"));
+        let has_transfer_record =
+            |number: &&u64| final_items.contains_key(&format!("move {number}"));
         if let Some(lost_transfer) =
-            self.committed_transfers.iter().find(|number| !is_journaled(number))
+            self.committed_transfers.iter().find(|number| !has_transfer_record(number))
         {
             return Err(format!("transfer {lost_transfer} was acknowledged but lost"));
         }
-        if let Some(applied_transfer) = self.rejected_transfers.iter().find(is_journaled) {
+        if let Some(applied_transfer) = self.rejected_transfers.iter().find(has_transfer_record) {
             return Err(format!("transfer {applied_transfer} was rejected but applied"));
         }
         let current_account =
-            |number| (account_key(number), journal[&format!("account {number}")].clone());
+            |number| (account_key(number), final_items[&format!("account {number}")].clone());
         self.check_point_in_time_restores(&(0..ACCOUNT_COUNT).map(current_account).collect())
     }
 
@@ -406,13 +414,13 @@ impl Bank {
         loop {
             let feed_request = ChangeQuery { start, limit: 100, max_bytes: 100_000 };
             let kind = RequestKind::ReadHistory(HISTORY_PREFIX, feed_request);
-            let pending = self.new_request(
+            let pending_request = self.new_request(
                 BankOperation::ReadAccounts(Vec::new()),
                 kind,
                 partition,
                 account_key(0),
             );
-            let Response::Changes(page) = self.retry_until_response(pending, 20_000) else {
+            let Response::Changes(page) = self.retry_until_response(pending_request, 20_000) else {
                 panic!("the history of {partition:?} cannot be read");
             };
             for change in page.changes {
@@ -437,7 +445,8 @@ impl Bank {
     ) -> Result<(), String> {
         let groups = (0..self.cluster.config.partitions).map(Partition);
         let records: Vec<_> = groups.flat_map(|group| self.read_history(group)).collect();
-        // Each transfer writes three records, and the initial deposit writes one per account.
+        // Check the history's length: each transfer writes three items, and the initial deposit
+        // writes one per account.
         if records.len() < 3 * self.committed_transfers.len() + ACCOUNT_COUNT as usize {
             return Err(format!("the history has only {} records", records.len()));
         }
@@ -467,7 +476,7 @@ fn run_seed(config: SimulationConfig, seed: u64) -> Result<(usize, u64), String>
         println!("{}", trace.join("\n"));
     }
     result.map_err(|reason| format!("seed {seed}: {reason}"))?;
-    Ok((bank.committed_transfers.len(), bank.snapshot_reads))
+    Ok((bank.committed_transfers.len(), bank.snapshot_read_count))
 }
 
 fn config_for_seed(seed: u64) -> SimulationConfig {
@@ -482,15 +491,15 @@ fn config_for_seed(seed: u64) -> SimulationConfig {
 }
 
 fn total_balance_is_preserved_under_faults(seeds: Range<u64>) {
-    let (mut committed, mut snapshot_reads) = (0, 0);
+    let (mut committed_count, mut snapshot_reads) = (0, 0);
     for seed in seeds.clone() {
         let counts =
             run_seed(config_for_seed(seed), seed).unwrap_or_else(|error| panic!("{error}"));
-        (committed, snapshot_reads) = (committed + counts.0, snapshot_reads + counts.1);
+        (committed_count, snapshot_reads) = (committed_count + counts.0, snapshot_reads + counts.1);
     }
     let runs = seeds.count();
-    println!("{committed} transfers and {snapshot_reads} snapshot reads in {runs} runs");
-    assert!(committed > 5 * runs && snapshot_reads > 10 * runs as u64);
+    println!("{committed_count} transfers and {snapshot_reads} snapshot reads in {runs} runs");
+    assert!(committed_count > 5 * runs && snapshot_reads > 10 * runs as u64);
 }
 seeded_tests!(total_balance_is_preserved_under_faults, quick: 2, full: 20);
 
@@ -498,10 +507,11 @@ seeded_tests!(total_balance_is_preserved_under_faults, quick: 2, full: 20);
 fn transfers_make_progress_without_faults() {
     let config = SimulationConfig { partitions: 2, ..SimulationConfig::NO_FAULTS };
     let config = SimulationConfig { clients: 0, ..config };
-    let (committed, snapshot_reads) = run_seed(config, 1).unwrap_or_else(|error| panic!("{error}"));
+    let (committed_count, snapshot_reads) =
+        run_seed(config, 1).unwrap_or_else(|error| panic!("{error}"));
     assert!(
-        committed > 50 && snapshot_reads > 100,
-        "{committed} transfers, {snapshot_reads} snapshot reads"
+        committed_count > 50 && snapshot_reads > 100,
+        "{committed_count} transfers, {snapshot_reads} snapshot reads"
     );
 }
 
@@ -525,8 +535,8 @@ fn write_blocked_by_abandoned_intent_eventually_succeeds() {
     let parts = (0..ACCOUNT_COUNT)
         .map(|number| bank.transaction_part(account_key(number), number, put("0")));
     let parts = parts.collect();
-    let mut pending = bank.transaction(parts);
-    bank.send(&mut pending);
+    let mut pending_request = bank.transaction(parts);
+    bank.send(&mut pending_request);
     let has_intent = |cluster: &TestCluster| {
         let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
         let mut items = replicas.flat_map(|replica| replica.items.values());
@@ -546,8 +556,9 @@ fn write_blocked_by_abandoned_intent_eventually_succeeds() {
     let started_ms = bank.cluster.now_ms;
     let key = account_key(1);
     let put = put_request("7", Condition::None);
-    let pending = bank.new_request(BankOperation::ReadAccounts(Vec::new()), put, Partition(1), key);
-    let response = bank.retry_until_response(pending, 20_000);
+    let pending_request =
+        bank.new_request(BankOperation::ReadAccounts(Vec::new()), put, Partition(1), key);
+    let response = bank.retry_until_response(pending_request, 20_000);
     assert!(is_success(&response), "{response:?}");
     let elapsed_ms = bank.cluster.now_ms - started_ms;
     assert!(elapsed_ms < 5_000, "the write took {elapsed_ms} ms");

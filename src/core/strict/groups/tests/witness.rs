@@ -1,4 +1,5 @@
-//! Tests of witnesses for unreachable nodes, and of leader rebalancing after a restart.
+//! Tests witnesses (log-only voters) that replace unreachable nodes, and leader rebalancing after a
+//! restart.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ const FIVE_NODE_CONFIG: SimulationConfig =
     SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
 
 /// Writes to every partition through `node`, and asserts that all writes succeed.
-pub fn write_all(cluster: &mut TestCluster, node: usize) {
+pub fn write_all_partitions(cluster: &mut TestCluster, node: usize) {
     let requests = start_writes(cluster, node);
     await_writes(cluster, &requests);
 }
@@ -61,7 +62,7 @@ pub fn await_writes(cluster: &mut TestCluster, requests: &[u64]) {
     }
 }
 
-/// Returns a group's witnesses according to its leader.
+/// Returns a Raft group's witnesses (log-only voters) according to the group's leader.
 fn witnesses(cluster: &TestCluster, partition: u32) -> Vec<Member> {
     let groups = cluster.nodes.iter().filter_map(|node| node.groups.as_ref());
     let mut groups = groups.filter_map(|groups| groups.groups.running.get(&Partition(partition)));
@@ -86,7 +87,7 @@ fn members(cluster: &TestCluster) -> Membership {
 #[test]
 fn writes_continue_without_two_of_five_nodes() {
     let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 9_000);
     // Partition 0 is placed on the first three nodes.
@@ -104,7 +105,7 @@ fn writes_continue_without_two_of_five_nodes() {
     );
     assert!(status.iter().all(|partition| partition.incomplete_nodes.is_empty()), "{status:?}");
     assert_eq!(status.len(), 3);
-    write_all(&mut cluster, 4);
+    write_all_partitions(&mut cluster, 4);
     let replica = &cluster.nodes[witness].store.groups[&Partition(0)];
     assert!(
         replica.items.is_empty() && replica.state.applied.0 > 0,
@@ -118,7 +119,7 @@ fn writes_continue_without_two_of_five_nodes() {
 
     let second_victim = (0..2).find(|node| is_leader(&cluster, *node)).unwrap_or(0);
     cluster.crash(second_victim);
-    write_all(&mut cluster, 4);
+    write_all_partitions(&mut cluster, 4);
     let later_status = run_status_check(&mut cluster, 4);
     assert!(later_status.iter().all(|partition| partition.is_available), "{later_status:?}");
 
@@ -128,23 +129,25 @@ fn writes_continue_without_two_of_five_nodes() {
     assert_eq!(witness_counts(&cluster), [0; 5]);
     assert_eq!(cluster.check_placement(), Ok(()));
     assert_eq!(run_status_check(&mut cluster, 4), []);
-    write_all(&mut cluster, 4);
+    write_all_partitions(&mut cluster, 4);
     cluster.run_until(cluster.now_ms + 10_000);
     let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);
     assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
 }
 
-/// The witness crashes before it has applied any membership, so its store looks as if it had left
-/// the group.
+/// A witness (log-only voter) must still vote after crashing before it applied any membership
+/// entry, although its store then looks like that of a removed member.
 #[test]
 fn witness_that_crashed_during_promotion_still_votes() {
     let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
-    // Node 2 has no entries, so the whole log is retained and the witness needs no snapshot.
+    // Crash node 2 before it has any log entries, so that the leader retains the whole log and the
+    // new witness needs no snapshot.
     wait_until(&mut cluster, |cluster| !cluster.nodes[2].store.groups.is_empty());
     cluster.crash(2);
     assert!(is_success(&call_node(&mut cluster, 0, &put("first"), 3_000)));
-    // The witness receives the entry that adds it before that entry is committed.
+    // Pause node 1, so that the witness receives the membership entry that adds the witness before
+    // that entry commits.
     wait_until(&mut cluster, |cluster| !members(cluster).witnesses.is_empty());
     cluster.pause(1, 500);
     wait_until(&mut cluster, |cluster| !members(cluster).outgoing_voters.is_empty());
@@ -158,13 +161,13 @@ fn witness_that_crashed_during_promotion_still_votes() {
     assert!(is_success(&call_node(&mut cluster, 1, &put("more"), 10_000)));
 }
 
-/// A witness (log-only voter) is promoted while waiting for a snapshot page without items, and must
-/// not mistake that page for a full snapshot.
+/// A witness (log-only voter) becomes a full replica while it waits for a metadata-only snapshot.
+/// The node must not mistake that snapshot for one that includes the items.
 #[test]
 fn promoted_witness_is_not_complete_without_items() {
-    for after_ms in 0..150 {
+    for promotion_delay_ms in 0..150 {
         let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
-        write_all(&mut cluster, 0);
+        write_all_partitions(&mut cluster, 0);
         cluster.crash(2);
         wait_until(&mut cluster, |cluster| !members(cluster).witnesses.is_empty());
         let witness = members(&cluster).witnesses[0].node.0 as usize - 1;
@@ -172,7 +175,7 @@ fn promoted_witness_is_not_complete_without_items() {
             let groups = cluster.nodes[witness].groups.as_ref();
             groups.is_some_and(|groups| groups.groups.contains(Partition(0)))
         });
-        cluster.run_until(cluster.now_ms + after_ms);
+        cluster.run_until(cluster.now_ms + promotion_delay_ms);
         let message = SnapshotMessage::NeedsSnapshot { applied: (99, 1), is_witness: false };
         let groups = cluster.nodes[witness].groups.as_mut().expect("the node is running");
         groups.with_group(Partition(0), |group, ctx| {
@@ -182,47 +185,47 @@ fn promoted_witness_is_not_complete_without_items() {
         cluster.execute_effects(witness, effects);
         cluster.run_until(cluster.now_ms + 1_500);
         let replica = &cluster.nodes[witness].store.groups[&Partition(0)];
-        let is_consistent = replica.missing.is_some() || !replica.items.is_empty();
-        assert!(is_consistent, "promoted after {after_ms} ms");
+        let is_consistent = replica.missing_state.is_some() || !replica.items.is_empty();
+        assert!(is_consistent, "promoted after {promotion_delay_ms} ms");
     }
 }
 
-/// A delayed removal notice can make a node discard the membership entry that re-added the node,
-/// while the leader sees no gap in the node's log.
+/// A re-added node must fetch its membership again if a delayed removal notice made the node
+/// discard it. The leader cannot detect this case, because the node's log has no gap.
 #[test]
 fn member_that_discarded_its_membership_fetches_it_again() {
     let mut cluster = TestCluster::new(SimulationConfig::NO_FAULTS, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     cluster.crash(2);
     let replica = cluster.nodes[2].store.groups.get_mut(&Partition(0));
     let replica = replica.expect("the node is a member");
-    (replica.state.members, replica.missing) =
+    (replica.state.members, replica.missing_state) =
         (Membership::default(), Some(MissingState::Everything));
     cluster.start(2);
-    write_all(&mut cluster, 0);
-    assert_eq!(cluster.nodes[2].store.groups[&Partition(0)].missing, None);
+    write_all_partitions(&mut cluster, 0);
+    assert_eq!(cluster.nodes[2].store.groups[&Partition(0)].missing_state, None);
     assert_eq!(cluster.check_placement(), Ok(()));
 }
 
-/// A returning node's own log still lists the node as a witness (log-only voter), and the other
-/// members have compacted the later entries.
+/// A former witness (log-only voter) that returns as a full replica must get a full snapshot,
+/// although its own outdated log still lists it as a witness.
 #[test]
 fn former_witness_gets_full_snapshot() {
     let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 9_000);
     let witness = witnesses(&cluster, 0)[0].node.0 as usize - 1;
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     cluster.crash(witness);
     cluster.start(2);
     cluster.run_until(cluster.now_ms + 20_000);
     assert_eq!(witnesses(&cluster, 0), []);
     for _ in 0..3 {
-        write_all(&mut cluster, 0);
+        write_all_partitions(&mut cluster, 0);
     }
 
-    cluster.layout = vec![0, 1, witness];
+    cluster.layout_nodes = vec![0, 1, witness];
     cluster.start(witness);
     (0..FIVE_NODE_CONFIG.nodes).for_each(|node| cluster.send_layout(node));
     cluster.run_until(cluster.now_ms + 30_000);
@@ -232,11 +235,11 @@ fn former_witness_gets_full_snapshot() {
 #[test]
 fn no_witness_is_added_without_a_spare_node() {
     let mut cluster = TestCluster::new(SimulationConfig::NO_FAULTS, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 20_000);
     assert!(witnesses(&cluster, 0).is_empty() && witnesses(&cluster, 1).is_empty());
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
 }
 
 /// Returns the leader and term of each partition.
@@ -255,7 +258,7 @@ fn leaders(cluster: &TestCluster) -> Vec<Option<(usize, Term)>> {
 fn restarted_node_regains_leadership() {
     let config = SimulationConfig { partitions: 30, ..SimulationConfig::NO_FAULTS };
     let mut cluster = TestCluster::new(config, 1);
-    write_all(&mut cluster, 0);
+    write_all_partitions(&mut cluster, 0);
     let preferred_leader_count = |cluster: &TestCluster| {
         let leaders = leaders(cluster).into_iter().zip(0..);
         let preferred_leaders = leaders
@@ -267,7 +270,7 @@ fn restarted_node_regains_leadership() {
         cluster.step(node, Event::Stopping);
         cluster.run_until(cluster.now_ms + 300);
         cluster.crash(node);
-        write_all(&mut cluster, (node + 1) % 3);
+        write_all_partitions(&mut cluster, (node + 1) % 3);
         assert!(preferred_leader_count(&cluster) <= 20);
         cluster.start(node);
         cluster.run_until(cluster.now_ms + 8_000);
@@ -286,7 +289,7 @@ fn restarted_node_regains_leadership() {
 /// replace the failed nodes.
 const LONG_OUTAGE_CONFIG: SimulationConfig = SimulationConfig {
     nodes: 5,
-    keys: 6,
+    item_count: 6,
     fault_interval_ms: 3_000,
     max_fault_duration_ms: 14_000,
     ..SimulationConfig::WITH_FAULTS

@@ -5,7 +5,8 @@ use proptest::test_runner::RngSeed;
 
 use crate::linearizability::*;
 
-/// The distance between observed versions, which leaves versions free for unobserved writes.
+/// The gap between item versions in generated histories. The gap leaves version numbers free for
+/// writes that no client observed.
 const VERSION_GAP: u64 = 100;
 
 /// A reference model of one item, with the last version assigned to it.
@@ -16,7 +17,8 @@ struct Register {
 }
 
 impl Register {
-    /// Executes a request. A successful write gets `version`.
+    /// Executes a request on the model register. A successful write sets the item's version to
+    /// `version`.
     fn execute(&mut self, request: &RegisterRequest, version: Version) -> RegisterResponse {
         let (value, condition) = match request {
             RegisterRequest::Get => return RegisterResponse::Item(self.item.clone()),
@@ -46,11 +48,15 @@ impl Register {
     }
 }
 
-/// Returns true if some order of the operations is a valid linearization, using versions up to
+/// Returns true if some order of the operations is a valid linearization, using item versions up to
 /// `max_version`.
-fn is_linearizable(register: &Register, remaining: &[&Operation], max_version: u64) -> bool {
+fn is_linearizable(
+    register: &Register,
+    remaining_operations: &[&Operation],
+    max_version: u64,
+) -> bool {
     let Some(earliest_completion) =
-        remaining.iter().filter_map(|recorded| recorded.completed_at()).min()
+        remaining_operations.iter().filter_map(|recorded| recorded.completed_at()).min()
     else {
         return true;
     };
@@ -58,15 +64,16 @@ fn is_linearizable(register: &Register, remaining: &[&Operation], max_version: u
     let later_versions = observable_versions.filter(|version| *version > register.last_version);
     let versions: Vec<u64> = later_versions.chain([register.last_version + 1]).collect();
     let can_be_next = |position: usize| {
-        let (operation, mut rest) = (remaining[position], remaining.to_vec());
-        rest.remove(position);
+        let (operation, mut other_operations) =
+            (remaining_operations[position], remaining_operations.to_vec());
+        other_operations.remove(position);
         for version in &versions {
             let mut next_register = register.clone();
             let response = next_register.execute(&operation.request, Version(*version));
             let has_changed = next_register.last_version != register.last_version;
             let matches_response = (operation.response.as_ref())
                 .map_or(has_changed, |(_, recorded)| *recorded == response);
-            if matches_response && is_linearizable(&next_register, &rest, max_version) {
+            if matches_response && is_linearizable(&next_register, &other_operations, max_version) {
                 return true;
             }
             if !has_changed {
@@ -75,15 +82,16 @@ fn is_linearizable(register: &Register, remaining: &[&Operation], max_version: u
         }
         false
     };
-    (0..remaining.len()).any(|position| {
-        remaining[position].invoked_at <= earliest_completion && can_be_next(position)
+    (0..remaining_operations.len()).any(|position| {
+        remaining_operations[position].invoked_at <= earliest_completion && can_be_next(position)
     })
 }
 
 /// The random bytes from which one operation is generated.
 type OperationSeed = [u8; 5];
 
-/// Generates a request. Its condition can refer only to a version that a client has observed.
+/// Generates a request. A version condition always names an item version that a client has
+/// observed.
 fn generate_request(
     number: u64,
     observed_version: Version,
@@ -106,25 +114,27 @@ fn generate_request(
 /// Generates a history of a correct register in which half of the writes get no response.
 fn generate_history(seed: &[OperationSeed]) -> Vec<Operation> {
     let (mut register, mut observed_version) = (Register::default(), Version(0));
-    let operation = |(number, seed): (u64, &OperationSeed)| {
-        let [_, _, before, after, loss_seed] = seed.map(u64::from);
+    let generate_operation = |(number, seed): (u64, &OperationSeed)| {
+        let [_, _, invocation_lead, response_delay, loss_seed] = seed.map(u64::from);
         let request = generate_request(number, observed_version, *seed);
-        let is_lost = request != RegisterRequest::Get && loss_seed % 2 == 0;
-        let is_executed = !is_lost || loss_seed % 8 != 0;
+        let is_response_lost = request != RegisterRequest::Get && loss_seed % 2 == 0;
+        let is_executed = !is_response_lost || loss_seed % 8 != 0;
         let response =
             is_executed.then(|| register.execute(&request, Version(number * VERSION_GAP)));
-        if !is_lost && let Some((version, _)) = &register.item {
+        if !is_response_lost && let Some((version, _)) = &register.item {
             observed_version = *version;
         }
-        let at = 30 + 10 * number;
+        let linearization_time = 30 + 10 * number;
         Operation {
             client: "someone".into(),
-            invoked_at: at - before % 30,
+            invoked_at: linearization_time - invocation_lead % 30,
             request,
-            response: response.filter(|_| !is_lost).map(|response| (at + after % 15, response)),
+            response: response
+                .filter(|_| !is_response_lost)
+                .map(|response| (linearization_time + response_delay % 15, response)),
         }
     };
-    (1..).zip(seed).map(operation).collect()
+    (1..).zip(seed).map(generate_operation).collect()
 }
 
 proptest! {

@@ -17,11 +17,12 @@ pub struct DiskWrite {
     /// A snapshot to install: its log position, its membership, and whether later log entries are
     /// retained.
     pub snapshot: Option<((Index, Term), Membership, bool)>,
-    /// Sets whether the replica has full state. `None` leaves it unchanged.
+    /// Sets whether the replica holds all of its partition's items. `None` leaves the flag
+    /// unchanged.
     pub has_full_state: Option<bool>,
     pub hard_state: Option<HardState>,
-    pub append: Vec<Arc<Entry>>,
-    pub apply: Vec<Arc<Entry>>,
+    pub entries_to_append: Vec<Arc<Entry>>,
+    pub entries_to_apply: Vec<Arc<Entry>>,
     pub compact_before: Index,
 }
 
@@ -29,7 +30,7 @@ pub struct DiskWrite {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct SimulatedDisk {
     pub hard_state: HardState,
-    pub applied: (Index, Term),
+    pub last_applied: (Index, Term),
     pub members: Membership,
     pub log: VecDeque<Arc<Entry>>,
     pub first_index: Index,
@@ -44,7 +45,7 @@ impl SimulatedDisk {
         let members = Membership { voters, ..Membership::default() };
         SimulatedDisk {
             hard_state: HardState::default(),
-            applied: (0, 0),
+            last_applied: (0, 0),
             members,
             log: VecDeque::new(),
             first_index: 1,
@@ -57,31 +58,31 @@ impl SimulatedDisk {
     /// no id or no write is pending.
     pub fn complete_next_write(&mut self) -> Option<u64> {
         let write = self.pending_writes.pop_front()?;
-        if let Some((applied, members, keeps_log_tail)) = write.snapshot {
-            self.log.retain(|entry| keeps_log_tail && entry.index > applied.0);
-            self.first_index = applied.0 + 1;
-            self.applied = applied;
+        if let Some((snapshot_position, members, keeps_log_tail)) = write.snapshot {
+            self.log.retain(|entry| keeps_log_tail && entry.index > snapshot_position.0);
+            self.first_index = snapshot_position.0 + 1;
+            self.last_applied = snapshot_position;
             self.members = members;
         }
         self.has_full_state = write.has_full_state.unwrap_or(self.has_full_state);
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
-        if let Some(first) = write.append.first() {
-            while self.log.pop_back_if(|entry| entry.index >= first.index).is_some() {}
-            self.log.extend(write.append);
+        if let Some(first_new_entry) = write.entries_to_append.first() {
+            while self.log.pop_back_if(|entry| entry.index >= first_new_entry.index).is_some() {}
+            self.log.extend(write.entries_to_append);
         }
-        for entry in write.apply {
-            self.applied = (entry.index, entry.term);
+        for entry in write.entries_to_apply {
+            self.last_applied = (entry.index, entry.term);
             if let Command::SetMembership(members) = &entry.command {
                 self.members = members.clone();
             }
         }
-        self.compact(write.compact_before.min(self.applied.0));
+        self.compact(write.compact_before.min(self.last_applied.0));
         write.write_id
     }
 
-    fn compact(&mut self, before: Index) {
-        while self.log.pop_front_if(|entry| entry.index < before).is_some() {}
-        self.first_index = self.first_index.max(before);
+    fn compact(&mut self, first_retained_index: Index) {
+        while self.log.pop_front_if(|entry| entry.index < first_retained_index).is_some() {}
+        self.first_index = self.first_index.max(first_retained_index);
     }
 
     /// Simulates power loss: the first `completed_writes` pending writes survive, and the rest are
@@ -104,11 +105,11 @@ impl SimulatedDisk {
     }
 
     /// Deletes the replica, keeping only the hard state and the last known committed position.
-    pub fn leave(&mut self, last_committed: (Index, Term)) {
+    pub fn leave_group(&mut self, last_committed: (Index, Term)) {
         self.crash(usize::MAX);
         *self = SimulatedDisk {
             hard_state: self.hard_state,
-            applied: last_committed,
+            last_applied: last_committed,
             first_index: last_committed.0 + 1,
             has_full_state: false,
             ..SimulatedDisk::new(Vec::new())
@@ -117,17 +118,17 @@ impl SimulatedDisk {
 
     /// Returns the state from which the member restarts.
     pub fn stored_group(&self) -> StoredGroup {
-        let tail = self.log.iter().filter(|entry| entry.index > self.applied.0);
+        let tail = self.log.iter().filter(|entry| entry.index > self.last_applied.0);
         StoredGroup {
             group: Partition(0),
             hard_state: self.hard_state,
             members: self.members.clone(),
             version_offset: 0,
             dedup_horizon_us: 0,
-            applied: self.applied,
+            applied: self.last_applied,
             unapplied_entries: tail.map(|entry| Entry::clone(entry)).collect(),
             first_index: self.first_index,
-            missing: (!self.has_full_state).then_some(MissingState::Everything),
+            missing_state: (!self.has_full_state).then_some(MissingState::Everything),
             tracked_tables: Default::default(),
             derivations: Default::default(),
             dropped_tables: Default::default(),

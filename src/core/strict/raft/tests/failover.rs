@@ -5,8 +5,8 @@ use kinfold_causality::planted_bugs;
 
 use super::simulation::RaftSimulation;
 
-/// Injects a fault into the leader of an active or quiescent group. Returns the longest time until
-/// another member serves, over 200 seeds.
+/// Injects a fault into the leader of an active or idle Raft group. Returns the longest time until
+/// a new leader can serve requests, over 200 random seeds.
 fn max_failover_ms(is_active: bool, inject_fault: impl Fn(&mut RaftSimulation, usize)) -> u64 {
     planted_bugs::clear();
     let failover_ms = |seed| {
@@ -48,13 +48,15 @@ fn writes_resume_quickly_after_leader_failure() {
                 raft.transfer_leadership(now, None, actions)
             });
         });
-        let kill_ms = max_failover_ms(is_active, |sim, leader| sim.kill(leader));
-        let hang_ms = max_failover_ms(is_active, |sim, leader| {
-            sim.nodes[leader].frozen_until = sim.now + 100_000;
+        let failover_after_kill_ms = max_failover_ms(is_active, |sim, leader| sim.kill(leader));
+        let failover_after_hang_ms = max_failover_ms(is_active, |sim, leader| {
+            sim.nodes[leader].paused_until_ms = sim.now + 100_000;
         });
         println!(
-            "at most {transfer_ms} ms after a stop, {kill_ms} after a kill, {hang_ms} after a hang"
+            "at most {transfer_ms} ms after a stop, {failover_after_kill_ms} after a kill, {failover_after_hang_ms} after a hang"
         );
-        assert!(transfer_ms < 250 && kill_ms < 1500 && hang_ms < 3500);
+        assert!(
+            transfer_ms < 250 && failover_after_kill_ms < 1500 && failover_after_hang_ms < 3500
+        );
     }
 }

@@ -17,8 +17,8 @@ pub struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    pub fn check(&mut self, holds: bool, message: impl FnOnce() -> String) {
-        if !holds && self.violation.is_none() {
+    pub fn check(&mut self, invariant_holds: bool, message: impl FnOnce() -> String) {
+        if !invariant_holds && self.violation.is_none() {
             self.violation = Some(message());
         }
     }
@@ -50,16 +50,16 @@ impl InvariantChecker {
     }
 
     /// Checks that every newly promoted voter, except a witness, is among `full_replicas`.
-    pub fn on_voters(&mut self, entry: &Entry, full_replicas: &[Member]) {
-        let is_first = entry.index as usize > self.committed_entries.len();
+    pub fn check_new_voters(&mut self, entry: &Entry, full_replicas: &[Member]) {
+        let is_newly_committed = entry.index as usize > self.committed_entries.len();
         let Command::SetMembership(members) = &entry.command else {
             return;
         };
-        let is_new = |voter: &&Member| {
+        let is_new_full_voter = |voter: &&Member| {
             !members.outgoing_voters.contains(voter) && !members.witnesses.contains(voter)
         };
-        let mut new_voters = members.voters.iter().filter(is_new);
-        if is_first && !members.outgoing_voters.is_empty() {
+        let mut new_voters = members.voters.iter().filter(is_new_full_voter);
+        if is_newly_committed && !members.outgoing_voters.is_empty() {
             let voter_without_items =
                 new_voters.find(|voter| !full_replicas.contains(voter)).copied();
             self.check(voter_without_items.is_none(), || {
@@ -68,17 +68,17 @@ impl InvariantChecker {
         }
     }
 
-    /// Returns the size of the committed entries after `applied` that are missing from a log. The
-    /// log may hold uncommitted entries of an earlier leader at those indexes.
+    /// Returns the total size of the committed entries after `applied_index` that `log` lacks. An
+    /// entry with the same index but another term counts as missing.
     pub fn missing_bytes<'e>(
         &self,
-        applied: Index,
+        applied_index: Index,
         log: impl Iterator<Item = &'e Entry> + Clone,
     ) -> usize {
-        let later_entries = self.committed_entries.iter().skip(applied as usize);
+        let later_entries = self.committed_entries.iter().skip(applied_index as usize);
         let is_missing = |entry: &&Arc<Entry>| {
             let position = (entry.term, entry.index);
-            !log.clone().any(|present| (present.term, present.index) == position)
+            !log.clone().any(|log_entry| (log_entry.term, log_entry.index) == position)
         };
         let missing_entries = later_entries.filter(is_missing);
         missing_entries.map(|entry| log::entry_size_bytes(entry)).sum()

@@ -32,20 +32,20 @@ const NOW_MS: u64 = 1_000_000;
 struct ModelBounds {
     /// The nodes that campaign, in order. The members start out symmetric, so a few orders cover
     /// all cases.
-    elections: &'static [usize],
+    campaign_order: &'static [usize],
     /// The number of nodes. The first three are the initial members.
-    nodes: u8,
+    node_count: u8,
     /// A node that receives no messages.
     isolated_node: Option<usize>,
     /// True if all AppendEntries messages are dropped, so that only elections are explored.
     elections_only: bool,
     /// The maximum number of crashes.
-    crashes: u8,
+    max_crashes: u8,
     /// The node that may propose one write.
-    writer: Option<usize>,
-    reader: Option<usize>,
+    writer_node: Option<usize>,
+    reader_node: Option<usize>,
     /// The node that may issue one read through batched ReadIndex.
-    batched_reader: Option<usize>,
+    batched_reader_node: Option<usize>,
 }
 
 /// The `stateright` model of a Raft group, optionally with a planted bug.
@@ -80,8 +80,9 @@ struct ModelNode {
     term_changes: TermChangeCounter,
     term: Term,
     leadership_ack: Option<LeadershipAck>,
-    /// A read waiting for a batched ReadIndex probe: the follower's acknowledgement, the commit
-    /// index at which the read was served, and the lowest index that the read must observe.
+    /// A read waiting for a batched ReadIndex probe. Holds a follower's acknowledgement of the
+    /// leader's term, the commit index at which the read was served, and the lowest log index that
+    /// the read must observe.
     pending_batched_read: Option<(LeadershipAck, Index, Index)>,
 }
 
@@ -93,14 +94,15 @@ enum ModelMessage {
     ProbeAck(TermChangeCount),
 }
 
-/// An in-flight message: its hash, which is the sort key, then sender, recipient and payload.
+/// An in-flight message as `(hash, sender, recipient, payload)`. The hash gives the messages a
+/// canonical order.
 type InFlightMessage = (u64, Member, usize, ModelMessage);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct State {
     nodes: Vec<Arc<ModelNode>>,
-    network: Vec<Arc<InFlightMessage>>,
-    budget: ModelBounds,
+    in_flight_messages: Vec<Arc<InFlightMessage>>,
+    remaining_events: ModelBounds,
     invariants: InvariantChecker,
 }
 
@@ -132,9 +134,9 @@ impl ModelNode {
 }
 
 impl State {
-    fn new(budget: ModelBounds) -> Self {
+    fn new(remaining_events: ModelBounds) -> Self {
         let member = |node: u64| Member { node: NodeId(node), store_id: 1 };
-        let nodes: Vec<Member> = (0..u64::from(budget.nodes)).map(member).collect();
+        let nodes: Vec<Member> = (0..u64::from(remaining_events.node_count)).map(member).collect();
         let node = |me: &Member| {
             let mut disk = SimulatedDisk::new(nodes[..3].to_vec());
             if !nodes[..3].contains(me) {
@@ -155,8 +157,8 @@ impl State {
         };
         State {
             nodes: nodes.iter().map(node).collect(),
-            network: Vec::new(),
-            budget,
+            in_flight_messages: Vec::new(),
+            remaining_events,
             invariants: InvariantChecker::default(),
         }
     }
@@ -165,25 +167,25 @@ impl State {
     /// event remains.
     fn run(&mut self, active_nodes: &[usize], is_done: impl Fn(&State) -> bool) {
         while !is_done(self) {
-            let is_writing =
+            let has_pending_writes =
                 |node_index: &&usize| !self.nodes[**node_index].disk.pending_writes.is_empty();
             let message = |in_flight: &Arc<InFlightMessage>| active_nodes.contains(&in_flight.2);
-            let next = active_nodes
+            let next_action = active_nodes
                 .iter()
-                .find(is_writing)
+                .find(has_pending_writes)
                 .map(|node_index| ModelAction::CompleteWrites(*node_index));
-            let message = self.network.iter().position(message);
-            let Some(next) = next.or(message.map(ModelAction::Deliver)) else {
+            let message = self.in_flight_messages.iter().position(message);
+            let Some(next_action) = next_action.or(message.map(ModelAction::Deliver)) else {
                 return;
             };
-            self.apply_action(&next);
+            self.apply_action(&next_action);
         }
     }
 
     fn apply_action(&mut self, action: &ModelAction) {
         let mut raft_actions = Vec::new();
         let node_index = match *action {
-            ModelAction::Deliver(message) => self.network[message].2,
+            ModelAction::Deliver(message) => self.in_flight_messages[message].2,
             ModelAction::CompleteWrites(node_index)
             | ModelAction::Campaign(node_index)
             | ModelAction::Crash(node_index) => node_index,
@@ -194,19 +196,21 @@ impl State {
         let acknowledged_index = self.invariants.acknowledged_index();
         let node = Arc::make_mut(&mut self.nodes[node_index]);
         node.term_changes.begin_step();
-        let mut probed_by = None;
+        let mut probe_sender = None;
         match *action {
             ModelAction::Deliver(payload) => {
-                let (_, from, _, payload) = Arc::unwrap_or_clone(self.network.remove(payload));
+                let (_, from, _, payload) =
+                    Arc::unwrap_or_clone(self.in_flight_messages.remove(payload));
                 match payload {
-                    ModelMessage::Raft(message, count) => {
-                        node.on_message(from, message, count, &mut raft_actions);
+                    ModelMessage::Raft(message, term_change_count) => {
+                        node.on_message(from, message, term_change_count, &mut raft_actions);
                     }
-                    ModelMessage::Probe => probed_by = Some(from),
-                    ModelMessage::ProbeAck(count) => {
+                    ModelMessage::Probe => probe_sender = Some(from),
+                    ModelMessage::ProbeAck(term_change_count) => {
                         let pending_read = node.pending_batched_read.take();
-                        let pending_read = pending_read
-                            .filter(|(leadership_ack, ..)| leadership_ack.term_changes == count);
+                        let pending_read = pending_read.filter(|(leadership_ack, ..)| {
+                            leadership_ack.term_changes == term_change_count
+                        });
                         if let Some((_, read_index, acknowledged_index)) = pending_read {
                             self.invariants.on_read(node.me, read_index, acknowledged_index);
                         }
@@ -220,35 +224,36 @@ impl State {
                 }
             }
             ModelAction::Campaign(_) => {
-                self.budget.elections = &self.budget.elections[1..];
+                self.remaining_events.campaign_order = &self.remaining_events.campaign_order[1..];
                 node.raft.start_election(false, &mut raft_actions);
                 node.raft.advance(&mut raft_actions);
             }
             ModelAction::Crash(_) => {
-                self.budget.crashes -= 1;
+                self.remaining_events.max_crashes -= 1;
                 node.disk.crash(0);
                 node.proposed_indexes.clear();
                 node.pending_read = None;
                 (node.leadership_ack, node.pending_batched_read) = (None, None);
                 // The term change counter must not repeat a value after a restart.
-                node.term_changes =
-                    TermChangeCounter::new(1_000 * (1 + u64::from(self.budget.crashes)));
+                node.term_changes = TermChangeCounter::new(
+                    1_000 * (1 + u64::from(self.remaining_events.max_crashes)),
+                );
                 node.raft = Raft::new(node.me, &node.disk.stored_group(), NOW_MS, 0);
             }
             ModelAction::Propose(_) => {
-                self.budget.writer = None;
+                self.remaining_events.writer_node = None;
                 // The entry is large enough to need its own AppendEntries message.
                 let command = put(1, 300 * 1024);
                 let index = node.raft.propose(NOW_MS, command, &mut raft_actions);
                 node.proposed_indexes.extend(index);
             }
             ModelAction::Read(_) => {
-                self.budget.reader = None;
+                self.remaining_events.reader_node = None;
                 let round = node.raft.request_read_index(NOW_MS, &mut raft_actions);
                 node.pending_read = round.map(|round| (round, acknowledged_index));
             }
             ModelAction::BatchedRead(_) => {
-                self.budget.batched_reader = None;
+                self.remaining_events.batched_reader_node = None;
                 let read_index = node.raft.log.commit_index();
                 node.pending_batched_read = node
                     .leadership_ack
@@ -261,9 +266,9 @@ impl State {
         if let Some(leadership_ack) = probe_target {
             self.enqueue(node_index, leadership_ack.follower, ModelMessage::Probe);
         }
-        if let Some(prober) = probed_by {
-            let count = self.nodes[node_index].term_changes.reported_count();
-            self.enqueue(node_index, prober, ModelMessage::ProbeAck(count));
+        if let Some(prober) = probe_sender {
+            let term_change_count = self.nodes[node_index].term_changes.reported_count();
+            self.enqueue(node_index, prober, ModelMessage::ProbeAck(term_change_count));
         }
     }
 
@@ -275,12 +280,12 @@ impl State {
         }
         for raft_action in raft_actions {
             match raft_action {
-                Action::Persist { write_id, hard_state, append } => {
+                Action::Persist { write_id, hard_state, append: entries_to_append } => {
                     let node = Arc::make_mut(&mut self.nodes[node_index]);
                     node.disk.pending_writes.push_back(DiskWrite {
                         write_id: Some(write_id),
                         hard_state,
-                        append,
+                        entries_to_append,
                         ..DiskWrite::default()
                     });
                 }
@@ -318,30 +323,34 @@ impl State {
             ModelMessage::Probe => true,
             ModelMessage::ProbeAck(_) => nodes[in_flight.2].pending_batched_read.is_some(),
         };
-        self.network.retain(is_relevant);
+        self.in_flight_messages.retain(is_relevant);
     }
 
     fn send(&mut self, from: usize, to: Member, message: Message) {
-        if self.budget.elections_only && message.is_append_entries() {
+        if self.remaining_events.elections_only && message.is_append_entries() {
             return;
         }
-        // Omit the counter when no batched read needs it, to keep the state space small.
-        let is_needed = self.budget.batched_reader.is_some();
-        let count = is_needed.then(|| self.nodes[from].term_changes.reported_count());
-        self.enqueue(from, to, ModelMessage::Raft(message, count.unwrap_or(0)));
+        // Omit the term change counter when no batched read needs it, to keep the state space
+        // small.
+        let needs_term_counter = self.remaining_events.batched_reader_node.is_some();
+        let term_change_count =
+            needs_term_counter.then(|| self.nodes[from].term_changes.reported_count());
+        self.enqueue(from, to, ModelMessage::Raft(message, term_change_count.unwrap_or(0)));
     }
 
     fn enqueue(&mut self, from: usize, to: Member, payload: ModelMessage) {
         let from = self.nodes[from].me;
         let to = to.node.0 as usize;
-        if self.budget.isolated_node == Some(to) {
+        if self.remaining_events.isolated_node == Some(to) {
             return;
         }
         let mut hasher = DefaultHasher::new();
         (from, to, &payload).hash(&mut hasher);
         let hash = hasher.finish();
-        if let Err(position) = self.network.binary_search_by_key(&hash, |in_flight| in_flight.0) {
-            self.network.insert(position, Arc::new((hash, from, to, payload)));
+        if let Err(position) =
+            self.in_flight_messages.binary_search_by_key(&hash, |in_flight| in_flight.0)
+        {
+            self.in_flight_messages.insert(position, Arc::new((hash, from, to, payload)));
         }
     }
 
@@ -355,7 +364,8 @@ impl State {
         }
     }
 
-    /// Makes a new leader without full state transfer leadership, as the real runtime does.
+    /// Transfers leadership away from a new leader that lacks the partition's items, as the real
+    /// runtime does.
     fn on_became_leader(&mut self, node_index: usize) {
         let node = Arc::make_mut(&mut self.nodes[node_index]);
         if !node.disk.has_full_state
@@ -382,18 +392,18 @@ impl State {
 
 /// Returns false if delivering the message can no longer change the receiver's state.
 fn can_affect_state(message: &Message, raft: &Raft) -> bool {
-    let is_current = message.term == raft.hard_state.term;
-    let is_later = message.term > raft.hard_state.term;
+    let is_current_term = message.term == raft.hard_state.term;
+    let is_later_term = message.term > raft.hard_state.term;
     match message.body {
-        MessageBody::AppendEntries { .. } => is_current || is_later,
+        MessageBody::AppendEntries { .. } => is_current_term || is_later_term,
         MessageBody::AppendResponse { .. } => {
-            is_current && matches!(raft.role, Role::Leader(_)) || is_later
+            is_current_term && matches!(raft.role, Role::Leader(_)) || is_later_term
         }
         MessageBody::RequestVote { .. } => {
-            is_current && raft.hard_state.voted_for.is_none() || is_later
+            is_current_term && raft.hard_state.voted_for.is_none() || is_later_term
         }
         MessageBody::VoteResponse { granted, .. } => {
-            is_current && granted && matches!(raft.role, Role::Candidate { .. })
+            is_current_term && granted && matches!(raft.role, Role::Candidate { .. })
         }
         MessageBody::TimeoutNow | MessageBody::ProbeLeader | MessageBody::Removed { .. } => false,
     }
@@ -404,7 +414,7 @@ fn can_affect_state(message: &Message, raft: &Raft) -> bool {
 fn normalize_time(mut raft: Raft) -> Raft {
     raft.now_ms = NOW_MS;
     raft.deadline_ms = None;
-    raft.rng = 0;
+    raft.rng_state = 0;
     match &mut raft.role {
         Role::Follower(follower) => {
             follower.last_contact_ms = 0;
@@ -433,26 +443,32 @@ impl Model for RaftModel {
         if state.invariants.violation.is_some() {
             return;
         }
-        actions.extend((0..state.network.len()).map(ModelAction::Deliver));
-        let budget = &state.budget;
+        actions.extend((0..state.in_flight_messages.len()).map(ModelAction::Deliver));
+        let budget = &state.remaining_events;
         for (node_index, node) in state.nodes.iter().enumerate() {
             let is_leader = matches!(node.raft.role, Role::Leader(_));
             let can_serve = match self.planted_bug {
                 Some(bug) => planted_bugs::with_bug(bug, || node.raft.can_serve()),
                 None => node.raft.can_serve(),
             };
-            let may_campaign = budget.elections.first() == Some(&node_index) && !is_leader;
+            let may_campaign = budget.campaign_order.first() == Some(&node_index) && !is_leader;
             let members = node.raft.members();
             let can_batch_read = can_serve
                 && node.leadership_ack.is_some_and(|ack| ack.forms_quorum(node.me, members));
             let candidate_actions = [
                 (!node.disk.pending_writes.is_empty(), ModelAction::CompleteWrites(node_index)),
                 (may_campaign, ModelAction::Campaign(node_index)),
-                (budget.crashes > 0, ModelAction::Crash(node_index)),
-                (budget.writer == Some(node_index) && can_serve, ModelAction::Propose(node_index)),
-                (budget.reader == Some(node_index) && can_serve, ModelAction::Read(node_index)),
+                (budget.max_crashes > 0, ModelAction::Crash(node_index)),
                 (
-                    budget.batched_reader == Some(node_index) && can_batch_read,
+                    budget.writer_node == Some(node_index) && can_serve,
+                    ModelAction::Propose(node_index),
+                ),
+                (
+                    budget.reader_node == Some(node_index) && can_serve,
+                    ModelAction::Read(node_index),
+                ),
+                (
+                    budget.batched_reader_node == Some(node_index) && can_batch_read,
                     ModelAction::BatchedRead(node_index),
                 ),
             ];

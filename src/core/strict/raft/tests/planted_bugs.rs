@@ -1,20 +1,23 @@
-//! Planted Raft bugs that the randomized tests must detect. The model checker covers the others.
+//! Deliberately injected Raft bugs that the randomized tests must detect. The model checker covers
+//! the remaining injected bugs.
 
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::randomized::{Fault, FaultPlan, run};
+use super::randomized::{Fault, FaultPlan, run_simulation};
 use crate::tests::assert_bug_detected;
 
-/// The maximum number of runs per bug. Each bug is usually detected within the first 200.
+/// The maximum number of simulation runs per injected bug. Each bug is usually detected within the
+/// first 200 runs.
 const MAX_SEEDS: u64 = 3000;
 
 /// Asserts that some seed detects the planted bug with the expected message, and passes without the
 /// bug.
-fn assert_detected(bug: PlantedBug, faults: &[Fault], reason: &str) {
-    let plan = FaultPlan { nodes: 4, voters: 3, faults: faults.to_vec() };
+fn assert_detected(bug: PlantedBug, faults: &[Fault], expected_message: &str) {
+    let plan = FaultPlan { node_count: 4, voter_count: 3, faults: faults.to_vec() };
     assert_bug_detected(bug, 0..MAX_SEEDS, |seed| {
         // In the control run without the bug, any violation counts as a failure.
-        run(seed, &plan, false).filter(|text| text.contains(reason) || !is_planted(bug))
+        run_simulation(seed, &plan, false)
+            .filter(|text| text.contains(expected_message) || !is_planted(bug))
     });
 }
 
@@ -42,7 +45,7 @@ fn each_planted_bug_is_detected() {
             "",
         ),
     ];
-    for (bug, faults, reason) in cases {
-        assert_detected(bug, faults, reason);
+    for (bug, faults, expected_message) in cases {
+        assert_detected(bug, faults, expected_message);
     }
 }

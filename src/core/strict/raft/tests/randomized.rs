@@ -61,15 +61,15 @@ fn inject_fault(sim: &mut RaftSimulation, target_nodes: &mut Vec<usize>, fault: 
     let other = sim.random_node();
     match fault {
         Fault::Crash => sim.crash(node_index),
-        Fault::Freeze => sim.nodes[node_index].frozen_until = sim.now + sim.random_below(4000),
+        Fault::Freeze => sim.nodes[node_index].paused_until_ms = sim.now + sim.random_below(4000),
         Fault::OneWayLinkFailure => {
             sim.failed_links.insert((node_index, other));
         }
         Fault::LinkFailure => sim.disconnect(node_index, other),
         Fault::NetworkPartition => {
-            let sides = sim.random_below(32);
-            for (one, other) in sim.pairs() {
-                if (sides >> one) & 1 != (sides >> other) & 1 {
+            let side_bitmask = sim.random_below(32);
+            for (one, other) in sim.node_pairs() {
+                if (side_bitmask >> one) & 1 != (side_bitmask >> other) & 1 {
                     sim.disconnect(one, other);
                 }
             }
@@ -83,18 +83,18 @@ fn inject_fault(sim: &mut RaftSimulation, target_nodes: &mut Vec<usize>, fault: 
         Fault::LeadershipTransfer => sim.with_raft(node_index, |raft, now, actions| {
             raft.transfer_leadership(now, None, actions);
         }),
-        Fault::DiskLoss => sim.wipe(node_index),
+        Fault::DiskLoss => sim.wipe_disk(node_index),
         Fault::Wake => sim.with_raft(node_index, |raft, now, actions| raft.wake(now, actions)),
         Fault::MembershipChange => {
-            let count = 1 + sim.random_node();
-            let all = 0..sim.nodes.len();
-            *target_nodes = all.cycle().skip(node_index).take(count).collect();
+            let voter_count = 1 + sim.random_node();
+            let all_nodes = 0..sim.nodes.len();
+            *target_nodes = all_nodes.cycle().skip(node_index).take(voter_count).collect();
         }
     }
 }
 
-/// Issues a few reads and writes on a random node, and repeats the membership request as the
-/// runtime does.
+/// Issues a few reads and writes on a random node. Also re-requests the change to the target
+/// membership, as the real runtime does.
 fn run_workload(sim: &mut RaftSimulation, target_nodes: &[usize]) {
     let node_index = sim.random_node();
     for _ in 0..sim.random_below(4) {
@@ -115,25 +115,25 @@ fn request_membership(sim: &mut RaftSimulation, node_index: usize, target_nodes:
 /// Heals all faults, and checks that all members catch up and the group then quiesces.
 fn check_convergence(sim: &mut RaftSimulation, target_nodes: &[usize]) {
     sim.heal();
-    let end = sim.now + RECOVERY_MS;
-    let mut is_written = false;
-    while sim.now < end && sim.invariants.violation.is_none() {
+    let deadline_ms = sim.now + RECOVERY_MS;
+    let mut has_proposed_write = false;
+    while sim.now < deadline_ms && sim.invariants.violation.is_none() {
         for node_index in 0..sim.nodes.len() {
             request_membership(sim, node_index, target_nodes);
-            is_written |= sim.propose(node_index);
+            has_proposed_write |= sim.propose(node_index);
         }
-        if !is_written && sim.now.is_multiple_of(1000) {
+        if !has_proposed_write && sim.now.is_multiple_of(1000) {
             let node_index = sim.random_node();
             sim.with_raft(node_index, |raft, now, actions| raft.wake(now, actions));
         }
         sim.run_until(sim.now / 100 * 100 + 100);
     }
-    sim.run_until(end + 20_000);
+    sim.run_until(deadline_ms + 20_000);
     let commit_index = sim.invariants.commit_index();
     for node_index in target_nodes {
-        let applied = sim.applied_index(*node_index);
-        sim.invariants.check(applied == commit_index && is_written, || {
-            format!("stuck: node {node_index} has {applied} of {commit_index} entries")
+        let applied_index = sim.applied_index(*node_index);
+        sim.invariants.check(applied_index == commit_index && has_proposed_write, || {
+            format!("stuck: node {node_index} has {applied_index} of {commit_index} entries")
         });
     }
     let messages_before = sim.message_count;
@@ -144,9 +144,9 @@ fn check_convergence(sim: &mut RaftSimulation, target_nodes: &[usize]) {
 
 /// The cluster size and the fault types of one randomized run.
 pub struct FaultPlan {
-    pub nodes: usize,
+    pub node_count: usize,
     /// The number of nodes that are initial voters.
-    pub voters: usize,
+    pub voter_count: usize,
     pub faults: Vec<Fault>,
 }
 
@@ -162,18 +162,18 @@ impl FaultPlan {
         });
         FaultPlan {
             faults: faults.collect(),
-            nodes: nodes as usize,
-            voters: 1 + (seed / 5 % nodes) as usize,
+            node_count: nodes as usize,
+            voter_count: 1 + (seed / 5 % nodes) as usize,
         }
     }
 }
 
 /// Runs one simulation, and returns its first invariant violation, if any. A verbose run prints
 /// every event.
-pub fn run(seed: u64, plan: &FaultPlan, is_verbose: bool) -> Option<String> {
-    let mut sim = RaftSimulation::new(seed, plan.nodes, plan.voters);
+pub fn run_simulation(seed: u64, plan: &FaultPlan, is_verbose: bool) -> Option<String> {
+    let mut sim = RaftSimulation::new(seed, plan.node_count, plan.voter_count);
     sim.is_verbose = is_verbose;
-    let mut target_nodes: Vec<usize> = (0..plan.voters).collect();
+    let mut target_nodes: Vec<usize> = (0..plan.voter_count).collect();
     sim.run_until(1000 + seed % 2000);
     while sim.now < FAULT_PERIOD_MS && sim.invariants.violation.is_none() {
         match sim.random_below(16) {
@@ -202,8 +202,8 @@ fn invariants_hold_under_random_faults(seeds: Range<u64>) {
     planted_bugs::clear();
     for seed in seeds {
         let plan = FaultPlan::from_seed(seed);
-        if let Some(violation) = run(seed, &plan, false) {
-            run(seed, &plan, true);
+        if let Some(violation) = run_simulation(seed, &plan, false) {
+            run_simulation(seed, &plan, true);
             panic!("seed {seed}, {violation}");
         }
     }

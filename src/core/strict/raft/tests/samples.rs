@@ -37,7 +37,7 @@ pub(crate) fn messages() -> Vec<Message> {
     sample_message_bodies().into_iter().map(message).collect()
 }
 
-pub(crate) fn add_samples(pins: &mut PinnedSamples) {
-    pins.add_variants("raft-body", &sample_message_bodies());
-    pins.add_values("raft-message", &messages());
+pub(crate) fn add_samples(golden_samples: &mut PinnedSamples) {
+    golden_samples.add_variants("raft-body", &sample_message_bodies());
+    golden_samples.add_values("raft-message", &messages());
 }

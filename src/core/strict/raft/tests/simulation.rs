@@ -19,13 +19,13 @@ use crate::request::{StrictRequestId, WriteOutcome};
 static LARGE_VALUE: [u8; 300 * 1024] = [0; 300 * 1024];
 
 /// Creates a write command of the given size, made unique by `number`.
-pub fn put(number: u64, size: usize) -> Command {
+pub fn put(number: u64, value_bytes: usize) -> Command {
     let request_id = StrictRequestId([0; 16]);
     let key = ItemKey::new(TableId(1), b"key", None);
     Command::Write(Arc::new(entry::Write {
         key,
         change: Change::Put {
-            value: Bytes::from_static(&LARGE_VALUE[..size]),
+            value: Bytes::from_static(&LARGE_VALUE[..value_bytes]),
             content_type: Arc::default(),
             expires_at_us: None,
             state: None,
@@ -49,15 +49,15 @@ pub struct SimulatedNode {
     incarnation: u64,
     pub is_up: bool,
     /// The node is paused until this time.
-    pub frozen_until: u64,
+    pub paused_until_ms: u64,
     /// The maximum latency of a disk write.
     pub max_disk_latency_ms: u64,
-    disk_free_at: u64,
-    tick_at: Option<u64>,
+    disk_idle_at_ms: u64,
+    next_tick_ms: Option<u64>,
     applied_index: Index,
     /// The index of the last installed snapshot.
     snapshot_index: Index,
-    /// Whether the leader has designated this member a witness, or `None` if unknown.
+    /// Whether the leader has made this member a witness (log-only voter), or `None` if unknown.
     is_witness: Option<bool>,
     /// The number of snapshot transfers that this node has started.
     snapshot_count: u64,
@@ -80,13 +80,14 @@ pub enum Event {
     Tick,
     NodeDown(NodeId),
     NodeUp(NodeId),
-    /// The node starts fetching a snapshot from `from`, unless its log has reached `required_entry`
-    /// by now.
+    /// The node starts fetching a snapshot from the node with index `from`, unless its own log
+    /// already contains `required_entry`.
     StartSnapshot {
         from: usize,
         required_entry: (Index, Term),
     },
-    /// The node's snapshot transfer with this number completes.
+    /// A snapshot transfer completes. The event is ignored if the node has started a later
+    /// transfer.
     SnapshotDone {
         snapshot_count: u64,
     },
@@ -116,13 +117,13 @@ pub struct RaftSimulation {
 }
 
 impl RaftSimulation {
-    /// Creates a freshly bootstrapped group on the first `voters` of `nodes` nodes.
-    pub fn new(seed: u64, nodes: usize, voters: usize) -> Self {
+    /// Creates `node_count` nodes, and bootstraps a Raft group on the first `voter_count` of them.
+    pub fn new(seed: u64, node_count: usize, voter_count: usize) -> Self {
         let member = |node_index: usize| Member {
             node: NodeId(node_index as u64 + 1),
             store_id: node_index as u64 + 1,
         };
-        let initial_voters: Vec<Member> = (0..voters).map(member).collect();
+        let initial_voters: Vec<Member> = (0..voter_count).map(member).collect();
         let mut sim = RaftSimulation {
             now: 0,
             rng: seed,
@@ -132,14 +133,14 @@ impl RaftSimulation {
             failed_links: BTreeSet::new(),
             loss_percent: 0,
             invariants: InvariantChecker::default(),
-            last_store_id: nodes as u64,
+            last_store_id: node_count as u64,
             next_value: 0,
             message_count: 0,
             is_verbose: false,
             recorder: None,
         };
-        for node_index in 0..nodes {
-            let is_initial_voter = node_index < voters;
+        for node_index in 0..node_count {
+            let is_initial_voter = node_index < voter_count;
             sim.nodes.push(SimulatedNode {
                 me: member(node_index),
                 raft: None,
@@ -150,10 +151,10 @@ impl RaftSimulation {
                 }),
                 incarnation: 0,
                 is_up: true,
-                frozen_until: 0,
+                paused_until_ms: 0,
                 max_disk_latency_ms: 3,
-                disk_free_at: 0,
-                tick_at: None,
+                disk_idle_at_ms: 0,
+                next_tick_ms: None,
                 applied_index: 0,
                 snapshot_index: 0,
                 is_witness: None,
@@ -181,10 +182,10 @@ impl RaftSimulation {
     }
 
     /// Returns all unordered pairs of nodes.
-    pub fn pairs(&self) -> Vec<(usize, usize)> {
-        let count = self.nodes.len();
-        let pairs = (0..count).flat_map(|one| (0..one).map(move |other| (one, other)));
-        pairs.collect()
+    pub fn node_pairs(&self) -> Vec<(usize, usize)> {
+        let node_count = self.nodes.len();
+        let node_pairs = (0..node_count).flat_map(|one| (0..one).map(move |other| (one, other)));
+        node_pairs.collect()
     }
 
     fn trace(&self, node_index: usize, event: &impl std::fmt::Debug) {
@@ -206,7 +207,7 @@ impl RaftSimulation {
         let now = self.now;
         let node = &mut self.nodes[node_index];
         node.raft = Some(Raft::new(node.me, &node.disk.stored_group(), now, rng));
-        node.applied_index = node.disk.applied.0;
+        node.applied_index = node.disk.last_applied.0;
         if !node.disk.has_full_state {
             let from = self.random_node();
             let required_entry = (0, 0);
@@ -215,8 +216,8 @@ impl RaftSimulation {
         self.execute_actions(node_index, Vec::new());
     }
 
-    /// Crashes a node. Peers detect it either quickly, as with a broken connection, or slowly, as
-    /// with a timeout.
+    /// Crashes a node. Peers detect the crash either quickly, as with a broken connection, or
+    /// slowly, as with a timeout.
     pub fn crash(&mut self, node_index: usize) {
         self.stop(node_index);
         let detection_ms = if self.random_below(4) == 0 { 3000 } else { 30 };
@@ -238,8 +239,8 @@ impl RaftSimulation {
         node.raft = None;
         node.incarnation += 1;
         node.is_up = false;
-        node.tick_at = None;
-        node.frozen_until = 0;
+        node.next_tick_ms = None;
+        node.paused_until_ms = 0;
         node.proposed_indexes.clear();
         node.pending_reads.clear();
     }
@@ -279,7 +280,7 @@ impl RaftSimulation {
             return;
         }
         self.nodes[node_index].is_up = true;
-        self.nodes[node_index].disk_free_at = 0;
+        self.nodes[node_index].disk_idle_at_ms = 0;
         if self.nodes[node_index].disk != SimulatedDisk::new(Vec::new()) {
             self.start(node_index);
         }
@@ -301,14 +302,14 @@ impl RaftSimulation {
         self.loss_percent = 0;
         for node_index in 0..self.nodes.len() {
             self.nodes[node_index].max_disk_latency_ms = 3;
-            self.nodes[node_index].frozen_until = 0;
+            self.nodes[node_index].paused_until_ms = 0;
             self.restart(node_index);
             self.notify_peers(node_index, 500, Event::NodeUp);
         }
     }
 
     /// Restarts a node with an empty disk, unless that could destroy a majority of the replicas.
-    pub fn wipe(&mut self, node_index: usize) {
+    pub fn wipe_disk(&mut self, node_index: usize) {
         let full_replicas = self.nodes.iter().filter(|node| node.disk.has_full_state);
         let intact_members: Vec<Member> = full_replicas.map(|node| node.me).collect();
         let wiped_member = self.nodes[node_index].me;
@@ -317,7 +318,7 @@ impl RaftSimulation {
                 |voter: &&Member| **voter == wiped_member || !intact_members.contains(voter);
             voters.iter().filter(is_lost).count() * 2 < voters.len().max(1)
         };
-        let is_safe = self.nodes.iter().all(|node| {
+        let keeps_current_majorities = self.nodes.iter().all(|node| {
             let latest_membership = node.raft.iter().map(Raft::members);
             latest_membership.chain([&node.disk.members]).all(|members| {
                 // Do not wipe a learner, which may be promoted to voter at any moment.
@@ -326,7 +327,7 @@ impl RaftSimulation {
                     && keeps_majority(&members.outgoing_voters)
             })
         });
-        let is_target_safe =
+        let keeps_target_majorities =
             self.nodes.iter().all(|node| match node.raft.as_ref().map(|raft| &raft.role) {
                 Some(Role::Leader(leader_state)) => leader_state
                     .target_membership
@@ -335,7 +336,7 @@ impl RaftSimulation {
                 _ => true,
             });
         let all_up = self.nodes.iter().all(|node| node.is_up);
-        if !is_safe || !is_target_safe || !all_up {
+        if !keeps_current_majorities || !keeps_target_majorities || !all_up {
             return;
         }
         self.crash(node_index);
@@ -347,13 +348,15 @@ impl RaftSimulation {
         self.restart(node_index);
     }
 
-    /// Processes events until time `end`, or until an invariant is violated.
-    pub fn run_until(&mut self, end: u64) {
+    /// Processes events until time `end_ms`, or until an invariant is violated.
+    pub fn run_until(&mut self, end_ms: u64) {
         while self.invariants.violation.is_none() {
-            let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end) else {
+            let Some(next_event) =
+                self.events.first_entry().filter(|next_event| next_event.key().0 <= end_ms)
+            else {
                 break;
             };
-            let ((time_ms, _), (node_index, incarnation, event)) = next.remove_entry();
+            let ((time_ms, _), (node_index, incarnation, event)) = next_event.remove_entry();
             self.now = time_ms;
             let node = &self.nodes[node_index];
             if node.incarnation != incarnation && !matches!(event, Event::Message { .. })
@@ -361,14 +364,14 @@ impl RaftSimulation {
             {
                 continue;
             }
-            if node.frozen_until > time_ms {
-                let delay_ms = node.frozen_until - time_ms;
+            if node.paused_until_ms > time_ms {
+                let delay_ms = node.paused_until_ms - time_ms;
                 self.schedule(delay_ms, node_index, event);
                 continue;
             }
             self.handle_event(node_index, event);
         }
-        self.now = end;
+        self.now = end_ms;
     }
 
     fn handle_event(&mut self, node_index: usize, event: Event) {
@@ -397,8 +400,8 @@ impl RaftSimulation {
                 if let Some(write_id) = node.disk.complete_next_write() {
                     raft.on_persisted(now, write_id, &mut actions);
                 }
-                // Report full state only if the node has not started another snapshot transfer in
-                // the meantime.
+                // Tell Raft that the replica has all items, unless the node has started another
+                // snapshot transfer in the meantime.
                 let mut pending_writes = node.disk.pending_writes.iter();
                 let has_restarted_snapshot =
                     pending_writes.any(|write| write.has_full_state == Some(false));
@@ -411,7 +414,7 @@ impl RaftSimulation {
                 raft.on_entries(now, from, entries, &mut actions);
             }
             Event::Tick => {
-                node.tick_at = None;
+                node.next_tick_ms = None;
                 raft.tick(now, &mut actions);
             }
             Event::NodeDown(id) => {
@@ -430,13 +433,14 @@ impl RaftSimulation {
     /// Proposes a client write on a node. Returns false if the node does not accept it.
     pub fn propose(&mut self, node_index: usize) -> bool {
         self.next_value += 1;
-        // Some values are large enough to need their own message and to overflow the log cache.
+        // Make one value in four large enough to need its own message and to overflow the log
+        // cache.
         let size = if self.random_below(4) == 0 { 200 * 1024 } else { 0 };
         let command = put(self.next_value, size);
         let now = self.now;
         let mut actions = Vec::new();
         let node = &mut self.nodes[node_index];
-        let may_serve = node.frozen_until <= now && node.disk.has_full_state;
+        let may_serve = node.paused_until_ms <= now && node.disk.has_full_state;
         let raft = node.raft.as_mut().filter(|_| may_serve);
         let index = raft.and_then(|raft| raft.propose(now, command, &mut actions));
         node.proposed_indexes.extend(index);
@@ -444,13 +448,14 @@ impl RaftSimulation {
         index.is_some()
     }
 
-    /// Starts a ReadIndex read on a node, if it can serve.
+    /// Starts a ReadIndex read on a node. Does nothing unless the node is a leader that can serve
+    /// reads.
     pub fn read(&mut self, node_index: usize) {
         let now = self.now;
         let acknowledged_index = self.invariants.acknowledged_index();
         let mut actions = Vec::new();
         let node = &mut self.nodes[node_index];
-        let may_serve = node.frozen_until <= now && node.disk.has_full_state;
+        let may_serve = node.paused_until_ms <= now && node.disk.has_full_state;
         let raft = node.raft.as_mut().filter(|_| may_serve);
         if let Some(round) = raft.and_then(|raft| raft.request_read_index(now, &mut actions)) {
             node.pending_reads.push_back((round, acknowledged_index));
@@ -468,7 +473,7 @@ impl RaftSimulation {
         let now = self.now;
         let node = &mut self.nodes[node_index];
         let mut actions = Vec::new();
-        if let Some(raft) = node.raft.as_mut().filter(|_| node.frozen_until <= now) {
+        if let Some(raft) = node.raft.as_mut().filter(|_| node.paused_until_ms <= now) {
             callback(raft, now, &mut actions);
             self.execute_actions(node_index, actions);
         }
@@ -482,11 +487,11 @@ impl RaftSimulation {
         for action in actions {
             self.trace(node_index, &action);
             match action {
-                Action::Persist { write_id, hard_state, append } => {
+                Action::Persist { write_id, hard_state, append: entries_to_append } => {
                     let write = DiskWrite {
                         write_id: Some(write_id),
                         hard_state,
-                        append,
+                        entries_to_append,
                         ..DiskWrite::default()
                     };
                     self.write(node_index, write);
@@ -498,7 +503,7 @@ impl RaftSimulation {
                     }
                     let raft = self.nodes[node_index].raft.as_ref();
                     let write = DiskWrite {
-                        apply: entries,
+                        entries_to_apply: entries,
                         compact_before: raft.map_or(0, Raft::compaction_index),
                         ..DiskWrite::default()
                     };
@@ -524,7 +529,7 @@ impl RaftSimulation {
                 Action::NeedsSnapshot { member } => self.on_needs_snapshot(node_index, member),
             }
         }
-        self.after_step(node_index);
+        self.after_event(node_index);
     }
 
     fn write(&mut self, node_index: usize, write: DiskWrite) {
@@ -532,8 +537,8 @@ impl RaftSimulation {
         let latency_ms = self.random_below(max_latency_ms) + 1;
         let node = &mut self.nodes[node_index];
         node.disk.pending_writes.push_back(write);
-        node.disk_free_at = node.disk_free_at.max(self.now + latency_ms);
-        let delay_ms = node.disk_free_at - self.now;
+        node.disk_idle_at_ms = node.disk_idle_at_ms.max(self.now + latency_ms);
+        let delay_ms = node.disk_idle_at_ms - self.now;
         self.schedule(delay_ms, node_index, Event::DiskWriteDone);
     }
 
@@ -557,7 +562,7 @@ impl RaftSimulation {
 
     fn on_applied(&mut self, node_index: usize, entry: &Arc<Entry>) {
         let node = &mut self.nodes[node_index];
-        let expected = node.applied_index + 1;
+        let expected_index = node.applied_index + 1;
         node.applied_index = entry.index;
         if node.proposed_indexes.remove(&entry.index) {
             self.invariants.on_acknowledged(entry.index);
@@ -566,39 +571,40 @@ impl RaftSimulation {
             .filter(|node| node.disk.has_full_state)
             .map(|node| node.me)
             .collect();
-        self.invariants.on_voters(entry, &full_replicas);
-        self.invariants.check(entry.index == expected, || {
-            format!("node {node_index} applies {entry:?} instead of {expected}")
+        self.invariants.check_new_voters(entry, &full_replicas);
+        self.invariants.check(entry.index == expected_index, || {
+            format!("node {node_index} applies {entry:?} instead of {expected_index}")
         });
         self.invariants.on_applied(self.nodes[node_index].me, entry);
     }
 
     fn on_read_ready(&mut self, node_index: usize, round: u64, index: Index) {
         let node = &mut self.nodes[node_index];
-        let applied = node.applied_index;
+        let applied_index = node.applied_index;
         while let Some((_, acknowledged_index)) =
             node.pending_reads.pop_front_if(|(requested_round, _)| *requested_round <= round)
         {
-            self.invariants.on_read(node.me, index.min(applied), acknowledged_index);
+            self.invariants.on_read(node.me, index.min(applied_index), acknowledged_index);
         }
     }
 
-    /// Checks that the term has at most one leader after a member has handled an event, and
-    /// schedules the member's next tick or its removal.
-    fn after_step(&mut self, node_index: usize) {
+    /// Runs after a member has handled an event. Checks Election Safety, and schedules the member's
+    /// next tick and, if it was removed, the deletion of its replica.
+    fn after_event(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         let Some(raft) = &node.raft else { return };
         let deadline = raft.next_deadline_ms();
-        let is_sooner = deadline
-            .is_some_and(|time_ms| node.tick_at.is_none_or(|scheduled| time_ms < scheduled));
+        let needs_earlier_tick = deadline.is_some_and(|time_ms| {
+            node.next_tick_ms.is_none_or(|scheduled_tick_ms| time_ms < scheduled_tick_ms)
+        });
         if matches!(raft.role, Role::Leader(_)) {
             self.invariants.on_leader(raft.hard_state.term, node.me);
         }
         if raft.is_removed() {
             self.schedule(20, node_index, Event::Leave);
         }
-        if let Some(time_ms) = deadline.filter(|_| is_sooner) {
-            self.nodes[node_index].tick_at = deadline;
+        if let Some(time_ms) = deadline.filter(|_| needs_earlier_tick) {
+            self.nodes[node_index].next_tick_ms = deadline;
             let delay_ms = time_ms.saturating_sub(self.now);
             self.schedule(delay_ms, node_index, Event::Tick);
         }

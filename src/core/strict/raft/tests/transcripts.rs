@@ -26,8 +26,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Records a member's state if the state has changed, and the actions that the member emitted
-    /// for its last event.
+    /// Appends transcript lines for one event: the member's state if it changed, then the actions
+    /// that the member emitted.
     pub fn record_step(
         &mut self,
         raft: &Raft,
@@ -41,9 +41,9 @@ impl Recorder {
         self.lines.extend(actions.iter().filter_map(|action| match action {
             Action::Send { to, message } => {
                 let is_dropped = failed_links.contains(&(node_index(raft.me), node_index(*to)));
-                let (message, dropped) =
+                let (message, dropped_suffix) =
                     (format_message(message), text_if(is_dropped, " (dropped)"));
-                Some(format!("  {me} -> {} {message}{dropped}", node_name(*to)))
+                Some(format!("  {me} -> {} {message}{dropped_suffix}", node_name(*to)))
             }
             Action::Apply { entries } => {
                 Some(format!("{me} applies {}", format_list(entries, |entry| format_entry(entry))))
@@ -80,8 +80,8 @@ fn format_state(raft: &Raft) -> String {
         Role::Candidate { .. } => "candidate",
         Role::Leader(_) => "leader",
     };
-    let snapshot = text_if(!raft.has_full_state, ", receiving a snapshot");
-    format!("{role} in term {}{snapshot}", raft.hard_state.term)
+    let snapshot_suffix = text_if(!raft.has_full_state, ", receiving a snapshot");
+    format!("{role} in term {}{snapshot_suffix}", raft.hard_state.term)
 }
 
 fn format_position(entry: &Entry) -> String {
@@ -116,9 +116,9 @@ fn format_message(Message { term, body }: &Message) -> String {
             text_if(*quiesce, " quiesce"),
         ),
         MessageBody::AppendResponse { match_index, rejected_index, .. } => {
-            let rejected = rejected_index.map(|index| format!(" rejected={index}"));
-            let rejected = rejected.unwrap_or_default();
-            format!("AppendResponse term={term} match={match_index}{rejected}")
+            let rejected_suffix = rejected_index.map(|index| format!(" rejected={index}"));
+            let rejected_suffix = rejected_suffix.unwrap_or_default();
+            format!("AppendResponse term={term} match={match_index}{rejected_suffix}")
         }
         MessageBody::RequestVote { last_log: (index, last_term), pre_vote, transfer } => format!(
             "RequestVote term={term} last={index}@{last_term}{}{}",

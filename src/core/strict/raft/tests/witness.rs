@@ -1,5 +1,5 @@
-//! Tests that a witness and one full replica preserve all data after the other two replicas fail in
-//! turn.
+//! Tests that a witness (log-only voter) and one full replica preserve all data after the other two
+//! replicas fail in turn.
 
 use kinfold_causality::planted_bugs;
 
@@ -16,13 +16,13 @@ fn leader(sim: &RaftSimulation) -> Option<usize> {
 
 /// Runs reads and writes while the leader moves towards the target membership. Returns the number
 /// of accepted writes.
-fn run_workload(sim: &mut RaftSimulation, target: &Membership, duration_ms: u64) -> u64 {
-    let end = sim.now + duration_ms;
+fn run_workload(sim: &mut RaftSimulation, target_membership: &Membership, duration_ms: u64) -> u64 {
+    let end_ms = sim.now + duration_ms;
     let mut write_count = 0;
-    while sim.now < end && sim.invariants.violation.is_none() {
+    while sim.now < end_ms && sim.invariants.violation.is_none() {
         if let Some(node_index) = leader(sim) {
             sim.with_raft(node_index, |raft, now, actions| {
-                raft.change_members(now, target, actions)
+                raft.change_members(now, target_membership, actions)
             });
             write_count += u64::from(sim.propose(node_index));
             sim.read(node_index);
@@ -42,15 +42,15 @@ fn witness_and_one_replica_preserve_all_writes() {
         let [a, b, c, d] = [0, 1, 2, 3].map(|node_index| sim.nodes[node_index].me);
         let full_membership = Membership::from_voters(vec![a, b, c]);
         run_workload(&mut sim, &full_membership, 3_000);
-        // In half of the runs the replaced member stays up, and later fails together with the
-        // leader.
+        // Kill node 2, which the witness will replace, in about half of the runs. In the other
+        // runs, node 2 fails later, together with the leader.
         if seed % 2 > 0 || leader(&sim) == Some(2) {
             sim.kill(2);
         }
         run_workload(&mut sim, &full_membership, 1_500);
         let first_leader = leader(&sim).expect("two members are left");
         let lagging_replica = 1 - first_leader;
-        let with_witness = Membership {
+        let witness_membership = Membership {
             voters: vec![a, b, d],
             learners: vec![c],
             witnesses: vec![d],
@@ -59,7 +59,7 @@ fn witness_and_one_replica_preserve_all_writes() {
         let is_witness_voting = |sim: &RaftSimulation| {
             let raft = sim.nodes[first_leader].raft.as_ref();
             raft.is_some_and(|raft| {
-                raft.members().has_same_roles(&with_witness)
+                raft.members().has_same_roles(&witness_membership)
                     && raft.members().outgoing_voters.is_empty()
             })
         };
@@ -75,19 +75,19 @@ fn witness_and_one_replica_preserve_all_writes() {
             if step == 50 {
                 sim.heal_network();
             }
-            run_workload(&mut sim, &with_witness, 20);
+            run_workload(&mut sim, &witness_membership, 20);
         }
         assert!(is_witness_voting(&sim), "seed {seed}: the witness did not become a voter");
         if seed % 2 > 0 {
             sim.disconnect(first_leader, lagging_replica);
-            run_workload(&mut sim, &with_witness, 1_000);
+            run_workload(&mut sim, &witness_membership, 1_000);
         }
         sim.kill(first_leader);
         if sim.nodes[2].is_up {
             sim.kill(2);
         }
         sim.heal_network();
-        let write_count = run_workload(&mut sim, &with_witness, 10_000);
+        let write_count = run_workload(&mut sim, &witness_membership, 10_000);
         assert_eq!(sim.invariants.violation, None, "seed {seed}");
         assert!(write_count > 20, "seed {seed}: {write_count} writes");
         assert_eq!(

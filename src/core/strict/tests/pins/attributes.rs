@@ -178,13 +178,13 @@ fn attribute_errors() -> Vec<AttributeError> {
     ]
 }
 
-pub(super) fn add_samples(pins: &mut PinnedSamples) {
+pub(super) fn add_samples(golden_samples: &mut PinnedSamples) {
     use Comparison::*;
     use ReturnValues::*;
 
-    pins.add_variants("attribute-value", &values());
-    pins.add_variants("path-step", &path_segments());
-    pins.add_variants("operand", &operands());
+    golden_samples.add_variants("attribute-value", &values());
+    golden_samples.add_variants("path-step", &path_segments());
+    golden_samples.add_variants("operand", &operands());
     let comparisons = [
         Equal,
         NotEqual,
@@ -196,13 +196,13 @@ pub(super) fn add_samples(pins: &mut PinnedSamples) {
         Contains,
         HasType,
     ];
-    pins.add_variants("comparison", &comparisons);
-    pins.add_variants("condition-expression", &conditions());
-    pins.add_variants("update-term", &set_operands());
-    pins.add_variants("update-action", &update_actions());
-    pins.add_variants("edit-action", &write_actions());
+    golden_samples.add_variants("comparison", &comparisons);
+    golden_samples.add_variants("condition-expression", &conditions());
+    golden_samples.add_variants("update-term", &set_operands());
+    golden_samples.add_variants("update-action", &update_actions());
+    golden_samples.add_variants("edit-action", &write_actions());
     let return_value_options = [Nothing, AllOld, UpdatedOld, AllNew, UpdatedNew];
-    pins.add_variants("return-values", &return_value_options);
+    golden_samples.add_variants("return-values", &return_value_options);
     let item_write = |action| ItemWrite {
         schema: item_schema(),
         condition: Some(Condition::All(conditions())),
@@ -210,22 +210,23 @@ pub(super) fn add_samples(pins: &mut PinnedSamples) {
         return_values: UpdatedOld,
         returns_capacity: true,
     };
-    pins.add_values("edit", &write_actions().into_iter().map(item_write).collect::<Vec<_>>());
+    golden_samples
+        .add_values("edit", &write_actions().into_iter().map(item_write).collect::<Vec<_>>());
     let report = WriteReport {
         attributes: Some("{}".into()),
         consumed_capacity: WriteCapacity { table: 100, indexes: vec![("ByState".into(), 40)] },
     };
-    pins.add_value("edit-report", &report);
+    golden_samples.add_value("edit-report", &report);
 
     // Schemas and attribute errors are serialized as JSON, so their variant and field names must
     // not change.
     let json = serde_json::to_string(&schema()).expect("JSON");
     assert_eq!(serde_json::from_str(&json).ok(), Some(schema()));
-    pins.add_text("schema", json);
+    golden_samples.add_text("schema", json);
     assert_covers_variants("fault", &attribute_errors());
     for (number, error) in attribute_errors().into_iter().enumerate() {
         let json = serde_json::to_string(&error).expect("JSON");
         assert_eq!(AttributeError::decode(&json), error);
-        pins.add_text(&format!("fault {number}"), json);
+        golden_samples.add_text(&format!("fault {number}"), json);
     }
 }

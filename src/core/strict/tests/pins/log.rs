@@ -88,9 +88,9 @@ pub(crate) fn entries() -> Vec<Entry> {
     (11..).zip(commands()).map(entry).collect()
 }
 
-fn state() -> GroupState {
+fn group_state() -> GroupState {
     let mut dropped_tables = DroppedTables::default();
-    dropped_tables.record(&table_drop());
+    dropped_tables.record_drop(&table_drop());
     GroupState {
         members: members(),
         version_offset: 8,
@@ -114,7 +114,7 @@ pub(crate) fn page() -> SnapshotPage {
         kind: ChangeKind::Written(Version(300)),
     };
     SnapshotPage {
-        state: state(),
+        state: group_state(),
         items: vec![(key(), item())],
         dedup_records: vec![dedup_record()],
         change_records: vec![change_record],
@@ -123,27 +123,27 @@ pub(crate) fn page() -> SnapshotPage {
     }
 }
 
-pub(super) fn add_samples(pins: &mut PinnedSamples) {
-    pins.add_variants("change", &changes());
-    pins.add_variants("command", &commands());
-    pins.add_values("entry", &entries());
+pub(super) fn add_samples(golden_samples: &mut PinnedSamples) {
+    golden_samples.add_variants("change", &changes());
+    golden_samples.add_variants("command", &commands());
+    golden_samples.add_values("entry", &entries());
     let hard_state = HardState { term: 2, voted_for: Some(member(1)) };
-    pins.add_value("hard-state", &hard_state);
-    pins.add_value("group-state", &state());
+    golden_samples.add_value("hard-state", &hard_state);
+    golden_samples.add_value("group-state", &group_state());
     let kinds = [ChangeKind::Written(Version(300)), ChangeKind::Deleted, ChangeKind::Expired];
-    pins.add_variants("change-kind", &kinds);
+    golden_samples.add_variants("change-kind", &kinds);
     let progress = [
         MissingState::Everything,
         MissingState::Items { after: Some(key()), catch_up_index: 1 },
         MissingState::DedupRecords { catch_up_index: 2 },
         MissingState::Entries { catch_up_index: 3 },
     ];
-    pins.add_variants("snapshot-progress", &progress);
+    golden_samples.add_variants("snapshot-progress", &progress);
     let cursors = [
         snapshot_cursor(),
         SnapshotCursor::DedupRecords { after: 1 << 100 },
         SnapshotCursor::StateOnly,
     ];
-    pins.add_variants("snapshot-cursor", &cursors);
-    pins.add_value("snapshot-page", &page());
+    golden_samples.add_variants("snapshot-cursor", &cursors);
+    golden_samples.add_value("snapshot-page", &page());
 }

@@ -118,19 +118,19 @@ impl<'de> Deserializer<'de> for VariantNames<'_> {
 
 #[test]
 fn strict_formats_match_release_0_3() {
-    let mut pins = PinnedSamples::default();
-    attributes::add_samples(&mut pins);
-    requests::add_samples(&mut pins);
-    log::add_samples(&mut pins);
-    rows::add_samples(&mut pins);
-    crate::raft::tests::samples::add_samples(&mut pins);
-    crate::groups::tests::samples::add_samples(&mut pins);
+    let mut golden_samples = PinnedSamples::default();
+    attributes::add_samples(&mut golden_samples);
+    requests::add_samples(&mut golden_samples);
+    log::add_samples(&mut golden_samples);
+    rows::add_samples(&mut golden_samples);
+    crate::raft::tests::samples::add_samples(&mut golden_samples);
+    crate::groups::tests::samples::add_samples(&mut golden_samples);
 
     let lines = PINNED_ENCODINGS.lines();
     let mut expected_encodings: BTreeMap<&str, &str> =
         lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
     let mut missing_lines = String::new();
-    for (name, encoded) in &pins.0 {
+    for (name, encoded) in &golden_samples.0 {
         match expected_encodings.remove(name.as_str()) {
             Some(expected) => assert_eq!(
                 encoded, expected,

@@ -168,38 +168,38 @@ pub(crate) fn responses() -> Vec<Response> {
     ]
 }
 
-pub(super) fn add_samples(pins: &mut PinnedSamples) {
+pub(super) fn add_samples(golden_samples: &mut PinnedSamples) {
     let expiries =
         [ExpiryPolicy::Never, ExpiryPolicy::At(1), ExpiryPolicy::After(2), ExpiryPolicy::Unchanged];
-    pins.add_variants("expiry", &expiries);
+    golden_samples.add_variants("expiry", &expiries);
     let conditions = [
         Condition::None,
         Condition::Exists,
         Condition::Absent,
         Condition::VersionIn(vec![Version(1), Version(300)]),
     ];
-    pins.add_variants("precondition", &conditions);
-    pins.add_variants(
+    golden_samples.add_variants("precondition", &conditions);
+    golden_samples.add_variants(
         "list-projection",
         &[ScanProjection::Metadata, ScanProjection::Values, ScanProjection::ValuesAndState],
     );
-    let starts =
+    let query_starts =
         [ChangeQueryStart::Now, ChangeQueryStart::Oldest, ChangeQueryStart::After(Version(9))];
-    pins.add_variants("feed-start", &starts);
-    let images = [
+    golden_samples.add_variants("feed-start", &query_starts);
+    let new_item_states = [
         ItemAfterChange::Item(Box::new(item())),
         ItemAfterChange::Deleted,
         ItemAfterChange::Expired,
     ];
-    pins.add_variants("new-image", &images);
+    golden_samples.add_variants("new-image", &new_item_states);
     let requesters =
         [StatusRequester::Reader, StatusRequester::Coordinator, StatusRequester::BlockedWriter];
-    pins.add_variants("transaction-caller", &requesters);
-    pins.add_variants("transaction-step", &transaction_steps());
-    pins.add_variants("operation", &request_kinds());
+    golden_samples.add_variants("transaction-caller", &requesters);
+    golden_samples.add_variants("transaction-step", &transaction_steps());
+    golden_samples.add_variants("operation", &request_kinds());
     let requests: Vec<Request> = request_kinds().into_iter().map(request).collect();
-    pins.add_values("request", &requests);
-    pins.add_variants("outcome", &outcomes());
-    pins.add_variants("rejection", &rejections());
-    pins.add_variants("response", &responses());
+    golden_samples.add_values("request", &requests);
+    golden_samples.add_variants("outcome", &outcomes());
+    golden_samples.add_variants("rejection", &rejections());
+    golden_samples.add_variants("response", &responses());
 }

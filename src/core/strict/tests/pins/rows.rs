@@ -1,5 +1,5 @@
-//! Samples of the internal rows that groups store beside items: write intents, transaction records,
-//! outbox records, index entries and history records. Their keys are pinned too.
+//! Encoding samples for the keys and values of internal rows that Raft groups store beside items:
+//! write intents, transaction records, outbox records, index entries and history records.
 
 use bytes::Bytes;
 use kinfold_causality::id::Partition;
@@ -68,30 +68,31 @@ pub(super) fn index_tasks() -> Vec<IndexTask> {
     ]
 }
 
-fn add_transaction_samples(pins: &mut PinnedSamples) {
+fn add_transaction_samples(golden_samples: &mut PinnedSamples) {
     let intent_effects = [IntentEffect::Keep, IntentEffect::Delete, IntentEffect::Put(item())];
-    pins.add_variants("intent-result", &intent_effects);
+    golden_samples.add_variants("intent-result", &intent_effects);
     let intents = intent_effects.map(|after| WriteIntent {
         txn: transaction_attempt(),
         before: Some(item()),
         after,
     });
-    pins.add_values("intent", &intents);
-    pins.add_value("intent-row", &intents[0].to_change(Some(1)));
-    pins.add_value("intent-request-id", &transaction_attempt().intent_request_id(1));
-    pins.add_value("transaction-record", &transaction_record());
-    pins.add_bytes("transaction-record-key", transaction_attempt().record_key().as_bytes());
+    golden_samples.add_values("intent", &intents);
+    golden_samples.add_value("intent-row", &intents[0].to_change(Some(1)));
+    golden_samples.add_value("intent-request-id", &transaction_attempt().intent_request_id(1));
+    golden_samples.add_value("transaction-record", &transaction_record());
+    golden_samples
+        .add_bytes("transaction-record-key", transaction_attempt().record_key().as_bytes());
 }
 
-fn add_index_samples(pins: &mut PinnedSamples) {
-    pins.add_variants("background-task", &index_tasks());
-    pins.add_values("outbox-record", &outbox_records());
-    pins.add_bytes("outbox-key", OutboxRecord::key(Version(16)).as_bytes());
+fn add_index_samples(golden_samples: &mut PinnedSamples) {
+    golden_samples.add_variants("background-task", &index_tasks());
+    golden_samples.add_values("outbox-record", &outbox_records());
+    golden_samples.add_bytes("outbox-key", OutboxRecord::key(Version(16)).as_bytes());
     let watermark_key = outbox::watermark_key(Partition(6));
-    pins.add_bytes("outbox-cursor-key", watermark_key.as_bytes());
-    pins.add_value("key-prefix", &KeyPrefix::from_parts(&[b"index", b"by_email"]));
+    golden_samples.add_bytes("outbox-cursor-key", watermark_key.as_bytes());
+    golden_samples.add_value("key-prefix", &KeyPrefix::from_parts(&[b"index", b"by_email"]));
     let entry = index::IndexEntry { key: key(), item: Some(item()) };
-    pins.add_value("index-entry", &entry);
+    golden_samples.add_value("index-entry", &entry);
     let document = Item {
         value: Bytes::from_static(br#"{"email":"a@example.org","day":-1.5}"#),
         content_type: "application/json".into(),
@@ -101,16 +102,16 @@ fn add_index_samples(pins: &mut PinnedSamples) {
         let definition = secondary_index(is_local);
         let entry = definition.entry_key(&key(), &document);
         let entry = entry.expect("valid fields").expect("the item is indexed");
-        pins.add_bytes(&format!("index-key {name}"), entry.as_bytes());
+        golden_samples.add_bytes(&format!("index-key {name}"), entry.as_bytes());
         if !is_local {
-            pins.add_value("index-partition", &index::entry_partition(&entry, 256));
+            golden_samples.add_value("index-partition", &index::entry_partition(&entry, 256));
         }
     }
 }
 
-pub(super) fn add_samples(pins: &mut PinnedSamples) {
-    add_transaction_samples(pins);
-    add_index_samples(pins);
+pub(super) fn add_samples(golden_samples: &mut PinnedSamples) {
+    add_transaction_samples(golden_samples);
+    add_index_samples(golden_samples);
     let record = HistoryRecord {
         key: key(),
         version: Version(301),
@@ -118,7 +119,7 @@ pub(super) fn add_samples(pins: &mut PinnedSamples) {
         new: ItemAfterChange::Deleted,
         transaction: Some(transaction_attempt().request_id),
     };
-    pins.add_value("history-record", &record);
+    golden_samples.add_value("history-record", &record);
     let history_key = KEY_PREFIX.history_key(TABLE, Version(301));
-    pins.add_bytes("history-key", history_key.as_bytes());
+    golden_samples.add_bytes("history-key", history_key.as_bytes());
 }

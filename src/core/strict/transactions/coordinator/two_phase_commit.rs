@@ -14,8 +14,8 @@ use crate::request::{
 };
 use crate::transactions::{TransactionRecord, TransactionStep};
 
-/// How long a coordinator tries to clean up after responding to the client, in milliseconds. The
-/// group leaders take over afterwards.
+/// How long a transaction coordinator tries to resolve write intents after responding to the
+/// client, in milliseconds. The Raft group leaders resolve any intents that remain.
 const CLEANUP_TIMEOUT_MS: u64 = 10_000;
 /// The maximum backoff before the second attempt, in milliseconds. Doubles with each attempt, up to
 /// `MAX_BACKOFF_DOUBLINGS` times.
@@ -68,12 +68,14 @@ impl Coordinator {
         env: &CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
     ) -> bool {
-        let unrequested = (0..self.parts.len())
+        let unrequested_positions = (0..self.parts.len())
             .filter(|position| self.intents[*position] == IntentStatus::NotRequested);
-        let Some(next) = unrequested.min_by_key(|position| &self.parts[*position].key) else {
+        let Some(next_position) =
+            unrequested_positions.min_by_key(|position| &self.parts[*position].key)
+        else {
             return false;
         };
-        self.request_intent(next, env, actions);
+        self.request_intent(next_position, env, actions);
         true
     }
 
@@ -88,8 +90,8 @@ impl Coordinator {
             return;
         }
         self.intents[position] = match response {
-            // A deduplicated response omits the item, so a read-only transaction has to start
-            // another attempt.
+            // Treat a response without the item as a conflict, so that the read-only transaction
+            // retries. A response replayed from the deduplication table omits the item.
             Response::Written { outcome: WriteOutcome::Done { version }, returned_item: None }
                 if self.is_read_only && version > Version(0) =>
             {
@@ -129,29 +131,33 @@ impl Coordinator {
             return;
         }
         if any_intent(|intent| matches!(intent, IntentStatus::Rejected(_))) {
-            self.decide(ProposedDecision::Reject, env, actions);
+            self.record_decision(ProposedDecision::Reject, env, actions);
         } else if any_intent(|intent| *intent == IntentStatus::Conflict) {
             self.had_conflict = true;
-            self.decide(ProposedDecision::Retry, env, actions);
+            self.record_decision(ProposedDecision::Retry, env, actions);
         } else if !self.request_next_intent(env, actions) {
-            self.decide(ProposedDecision::Commit, env, actions);
+            self.record_decision(ProposedDecision::Commit, env, actions);
         }
     }
 
-    /// Writes the transaction record, unless a rejected attempt has left no intents and needs no
-    /// record.
-    pub(super) fn decide(
+    /// Writes the commit or abort decision to the transaction record. Skips the write for a
+    /// rejected attempt that left no write intents and has no responses to store for retries.
+    pub(super) fn record_decision(
         &mut self,
-        proposal: ProposedDecision,
+        proposed_decision: ProposedDecision,
         env: &mut CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
     ) {
-        // A transient rejection, such as a lost quorum, is not recorded, because a retry may
-        // succeed.
+        // Do not store transient rejections, such as a lost quorum, in the transaction record: a
+        // retry may succeed.
         let is_transient = |intent: &IntentStatus| matches!(intent, IntentStatus::Rejected(reason) if !matches!(reason, Response::Written { .. }));
-        let is_final = !self.intents.iter().any(is_transient);
-        let must_record_responses = self.has_idempotency_key && self.is_client_retry && is_final;
-        if proposal == ProposedDecision::Reject && self.is_client_retry && !is_final {
+        let is_outcome_final = !self.intents.iter().any(is_transient);
+        let must_record_responses =
+            self.has_idempotency_key && self.is_client_retry && is_outcome_final;
+        if proposed_decision == ProposedDecision::Reject
+            && self.is_client_retry
+            && !is_outcome_final
+        {
             // Report the outcome as unknown: an earlier attempt by the client may still commit.
             self.respond(self.indeterminate_response(), actions);
         }
@@ -161,18 +167,22 @@ impl Coordinator {
         let is_rejected = |intent: &IntentStatus| matches!(intent, IntentStatus::Rejected(reason) if *reason != timeout_response());
         let wrote_no_intents =
             (self.intents.iter()).all(|intent| holds_no_intent(intent) || is_rejected(intent));
-        if proposal == ProposedDecision::Reject && wrote_no_intents && !must_record_responses {
+        if proposed_decision == ProposedDecision::Reject
+            && wrote_no_intents
+            && !must_record_responses
+        {
             return self.finish_with(self.aborted_response(), actions);
         }
-        if proposal != ProposedDecision::Commit && is_planted(PlantedBug::AbortNotRecorded) {
+        if proposed_decision != ProposedDecision::Commit && is_planted(PlantedBug::AbortNotRecorded)
+        {
             self.respond(self.aborted_response(), actions);
             return self.resolve_intents(false, false, env, actions);
         }
-        let items = self.parts.iter();
-        let items = items.map(|part| (part.partition, part.key.clone()));
+        let item_locations = self.parts.iter();
+        let item_locations = item_locations.map(|part| (part.partition, part.key.clone()));
         let decision = TransactionRecord {
-            committed: proposal == ProposedDecision::Commit,
-            responses: match proposal {
+            committed: proposed_decision == ProposedDecision::Commit,
+            responses: match proposed_decision {
                 ProposedDecision::Commit => {
                     self.has_idempotency_key.then(|| trim_for_record(self.responses()))
                 }
@@ -181,14 +191,14 @@ impl Coordinator {
                 }
                 ProposedDecision::Retry => None,
             },
-            unresolved_items: match proposal {
-                ProposedDecision::Commit => items.collect(),
+            unresolved_items: match proposed_decision {
+                ProposedDecision::Commit => item_locations.collect(),
                 _ => Vec::new(),
             },
             ..TransactionRecord::aborted(&self.txn)
         };
-        self.phase = CoordinatorPhase::Deciding(proposal);
-        let timeout_ms = match proposal {
+        self.phase = CoordinatorPhase::Deciding(proposed_decision);
+        let timeout_ms = match proposed_decision {
             ProposedDecision::Commit => self.remaining_ms(env),
             _ => self.remaining_ms(env).max(CLEANUP_TIMEOUT_MS),
         };
@@ -208,12 +218,12 @@ impl Coordinator {
     /// failure.
     pub(super) fn on_decide_response(
         &mut self,
-        proposal: ProposedDecision,
+        proposed_decision: ProposedDecision,
         response: Response,
         env: &mut CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
     ) {
-        match (response, proposal) {
+        match (response, proposed_decision) {
             (Response::TransactionStatus(Some(decision)), _) => {
                 self.on_existing_decision(*decision, env, actions)
             }
@@ -273,7 +283,7 @@ impl Coordinator {
     /// Resolves every write intent that this attempt may have written.
     pub(super) fn resolve_intents(
         &mut self,
-        committed: bool,
+        is_committed: bool,
         should_retry: bool,
         env: &mut CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
@@ -285,16 +295,17 @@ impl Coordinator {
             let holds_no_intent = |intent: &IntentStatus| {
                 matches!(intent, IntentStatus::NotRequested | IntentStatus::Conflict)
             };
-            committed || intent.is_some_and(|intent| !holds_no_intent(intent))
+            is_committed || intent.is_some_and(|intent| !holds_no_intent(intent))
         };
-        let unresolved: BTreeSet<usize> = (0..self.parts.len()).filter(may_have_intent).collect();
-        for position in &unresolved {
+        let unresolved_positions: BTreeSet<usize> =
+            (0..self.parts.len()).filter(may_have_intent).collect();
+        for position in &unresolved_positions {
             let part = &self.parts[*position];
-            let step = TransactionStep::ResolveIntent { txn: self.txn, committed };
+            let step = TransactionStep::ResolveIntent { txn: self.txn, committed: is_committed };
             let item_location = (part.partition, part.key.clone());
             // Generated request ids start with a timestamp, so that stores insert them in append
             // order.
-            let request_id = u128::from(env.time_us) << 64 | u128::from((env.rng)());
+            let request_id = u128::from(env.cluster_time_us) << 64 | u128::from((env.rng)());
             let step = (step, StrictRequestId(request_id.to_be_bytes()));
             self.send_step(
                 StepKind::ResolveIntent(*position),
@@ -304,14 +315,14 @@ impl Coordinator {
                 actions,
             );
         }
-        let is_empty = unresolved.is_empty();
+        let has_no_intents = unresolved_positions.is_empty();
         self.phase = CoordinatorPhase::ResolvingIntents {
-            unresolved,
-            committed,
+            unresolved_positions,
+            is_committed,
             all_succeeded: true,
             should_retry,
         };
-        if is_empty {
+        if has_no_intents {
             self.on_intents_resolved(env, actions);
         }
     }
@@ -321,8 +332,9 @@ impl Coordinator {
         env: &mut CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
     ) {
-        let CoordinatorPhase::ResolvingIntents { committed, all_succeeded, should_retry, .. } =
-            self.phase
+        let CoordinatorPhase::ResolvingIntents {
+            is_committed, all_succeeded, should_retry, ..
+        } = self.phase
         else {
             return;
         };
@@ -333,10 +345,10 @@ impl Coordinator {
             self.phase = CoordinatorPhase::BackingOff {
                 until_ms: env.now_ms + 1 + (env.rng)() % max_backoff_ms,
             };
-        } else if committed && all_succeeded {
+        } else if is_committed && all_succeeded {
             self.phase = CoordinatorPhase::MarkingResolved;
             let record_location = (self.txn.record_partition, self.txn.record_key());
-            let request_id = u128::from(env.time_us) << 64 | u128::from((env.rng)());
+            let request_id = u128::from(env.cluster_time_us) << 64 | u128::from((env.rng)());
             let step = (
                 TransactionStep::MarkResolved { txn: self.txn },
                 StrictRequestId(request_id.to_be_bytes()),

@@ -39,10 +39,10 @@ impl Model for TransactionModel {
         if state.violation.is_some() {
             return;
         }
-        let budget = &state.budget;
-        for (position, (_, reply_to, _)) in state.in_flight.iter().enumerate() {
+        let budget = &state.remaining_events;
+        for (position, (_, reply_to, _)) in state.in_flight_requests.iter().enumerate() {
             actions.push(ModelAction::Deliver(position));
-            if budget.duplicates > 0 && reply_to.is_some() {
+            if budget.max_duplicates > 0 && reply_to.is_some() {
                 actions.push(ModelAction::DeliverAndDuplicate(position));
             }
         }
@@ -50,16 +50,18 @@ impl Model for TransactionModel {
             if coordinator.is_some() && budget.coordinator_crashes > 0 {
                 actions.push(ModelAction::CrashCoordinator(coordinator_id));
             }
-            if coordinator.as_ref().is_some_and(Coordinator::is_backing_off) && budget.retries > 0 {
+            if coordinator.as_ref().is_some_and(Coordinator::is_backing_off)
+                && budget.max_retries > 0
+            {
                 actions.push(ModelAction::BackoffElapsed(coordinator_id));
             }
         }
         for item in 0..ITEM_COUNT {
             let has_intent = state.row(item).and_then(WriteIntent::from_row).is_some();
-            if has_intent && budget.forced_aborts > 0 {
+            if has_intent && budget.max_forced_aborts > 0 {
                 actions.push(ModelAction::ForceAbort(item));
             }
-            if budget.writes > 0
+            if budget.max_writes > 0
                 && (!has_intent || self.planted_bug == Some(PlantedBug::WriteIgnoresIntent))
             {
                 actions.push(ModelAction::Write(item));
@@ -85,10 +87,10 @@ impl Model for TransactionModel {
 /// is none.
 fn find_violation(bounds: ModelBounds, planted_bug: Option<PlantedBug>) -> Option<String> {
     let checker = TransactionModel { bounds, planted_bug }.checker().spawn_bfs().join();
-    let (states, depth) = (checker.unique_state_count(), checker.max_depth());
+    let (state_count, depth) = (checker.unique_state_count(), checker.max_depth());
     let violation = checker.discovery("invariants hold");
     let violation = violation.and_then(|path| path.last_state().violation.clone());
-    println!("{planted_bug:?}: {states} states, {depth} deep: {violation:?}");
+    println!("{planted_bug:?}: {state_count} states, {depth} deep: {violation:?}");
     violation
 }
 
@@ -104,7 +106,7 @@ fn assert_invariants_and_detect_bugs(bounds: ModelBounds, bugs: &[PlantedBug]) {
 #[test]
 #[ignore = "full tier"]
 fn two_transactions_and_a_reader_are_linearizable() {
-    let bounds = ModelBounds { retries: 1, has_slow_reader: true, ..DEFAULT_BOUNDS };
+    let bounds = ModelBounds { max_retries: 1, has_slow_reader: true, ..DEFAULT_BOUNDS };
     assert_invariants_and_detect_bugs(
         bounds,
         &[PlantedBug::IntentReadAsAborted, PlantedBug::IntentReadAsCommitted],
@@ -115,10 +117,10 @@ fn two_transactions_and_a_reader_are_linearizable() {
 #[ignore = "full tier"]
 fn single_writes_and_forced_aborts_preserve_atomicity() {
     let bounds = ModelBounds {
-        plans: &[(1, TransactionPlan::CheckFirstWriteSecond("a"))],
-        forced_aborts: 1,
-        writes: 1,
-        duplicates: 1,
+        transaction_plans: &[(1, TransactionPlan::CheckFirstWriteSecond("a"))],
+        max_forced_aborts: 1,
+        max_writes: 1,
+        max_duplicates: 1,
         coordinator_crashes: 1,
         ..DEFAULT_BOUNDS
     };
@@ -134,7 +136,7 @@ fn single_writes_and_forced_aborts_preserve_atomicity() {
 #[test]
 #[ignore = "full tier"]
 fn intent_is_resolved_only_for_its_own_transaction() {
-    let bounds = ModelBounds { duplicates: 1, ..DEFAULT_BOUNDS };
+    let bounds = ModelBounds { max_duplicates: 1, ..DEFAULT_BOUNDS };
     assert_invariants_and_detect_bugs(bounds, &[PlantedBug::ForeignIntentResolved]);
 }
 
@@ -142,7 +144,7 @@ fn intent_is_resolved_only_for_its_own_transaction() {
 #[ignore = "full tier"]
 fn two_coordinators_of_one_transaction_agree() {
     let bounds = ModelBounds {
-        plans: &[
+        transaction_plans: &[
             (3, TransactionPlan::WriteBoth("a")),
             (3, TransactionPlan::WriteBoth("a")),
             (4, TransactionPlan::WriteBoth("b")),
@@ -152,12 +154,12 @@ fn two_coordinators_of_one_transaction_agree() {
     assert_invariants_and_detect_bugs(bounds, &[PlantedBug::AbortNotRecorded]);
     // The first transaction has one item, so it commits without write intents.
     let bounds = ModelBounds {
-        plans: &[
+        transaction_plans: &[
             (3, TransactionPlan::WriteFirst("a")),
             (3, TransactionPlan::WriteFirst("a")),
             (4, TransactionPlan::WriteBoth("b")),
         ],
-        writes: 1,
+        max_writes: 1,
         ..DEFAULT_BOUNDS
     };
     assert_invariants_and_detect_bugs(bounds, &[]);
@@ -167,8 +169,8 @@ fn two_coordinators_of_one_transaction_agree() {
 #[ignore = "full tier"]
 fn transaction_is_not_decided_again_after_its_record_expires() {
     let bounds = ModelBounds {
-        plans: &[(1, TransactionPlan::WriteBoth("a"))],
-        forced_aborts: 2,
+        transaction_plans: &[(1, TransactionPlan::WriteBoth("a"))],
+        max_forced_aborts: 2,
         coordinator_crashes: 1,
         expires_dedup_records: true,
         ..DEFAULT_BOUNDS
@@ -183,8 +185,8 @@ fn transaction_is_not_decided_again_after_its_record_expires() {
 #[ignore = "full tier"]
 fn read_only_transactions_see_consistent_snapshots() {
     let bounds = ModelBounds {
-        plans: &[(1, TransactionPlan::WriteBoth("a")), (2, TransactionPlan::ReadBoth)],
-        writes: 1,
+        transaction_plans: &[(1, TransactionPlan::WriteBoth("a")), (2, TransactionPlan::ReadBoth)],
+        max_writes: 1,
         ..DEFAULT_BOUNDS
     };
     let bugs = [PlantedBug::ReadOnlySkipsValidation, PlantedBug::ReadOnlyIgnoresIntents];

@@ -45,27 +45,30 @@ pub enum TransactionPlan {
 pub struct ModelBounds {
     /// The transactions with their ids. A repeated id models a client retry with a second
     /// coordinator.
-    pub plans: &'static [(u8, TransactionPlan)],
+    pub transaction_plans: &'static [(u8, TransactionPlan)],
     /// The maximum number of duplicated requests.
-    pub duplicates: u8,
+    pub max_duplicates: u8,
     pub coordinator_crashes: u8,
-    pub forced_aborts: u8,
-    pub writes: u8,
-    pub retries: u8,
-    /// True if a reader fetches the first item's row and queries the transaction record in a later
-    /// step.
+    pub max_forced_aborts: u8,
+    pub max_writes: u8,
+    pub max_retries: u8,
+    /// True to model a slow reader, which fetches the first item's row and only later looks up the
+    /// transaction record.
     pub has_slow_reader: bool,
     /// True if the clock may advance far enough for deduplication records to expire.
     pub expires_dedup_records: bool,
 }
 
 pub const DEFAULT_BOUNDS: ModelBounds = ModelBounds {
-    plans: &[(1, TransactionPlan::WriteBoth("a")), (2, TransactionPlan::WriteBoth("b"))],
-    duplicates: 0,
+    transaction_plans: &[
+        (1, TransactionPlan::WriteBoth("a")),
+        (2, TransactionPlan::WriteBoth("b")),
+    ],
+    max_duplicates: 0,
     coordinator_crashes: 0,
-    forced_aborts: 0,
-    writes: 0,
-    retries: 0,
+    max_forced_aborts: 0,
+    max_writes: 0,
+    max_retries: 0,
     has_slow_reader: false,
     expires_dedup_records: false,
 };
@@ -89,7 +92,8 @@ impl Hash for HashableDedupRecord {
 /// The values of all items at one point in time.
 type ItemValues = Vec<Option<Bytes>>;
 
-/// An in-flight request, with its hash as sort key and the coordinator that awaits the response.
+/// An in-flight request as `(hash, waiting coordinator, request)`. The hash gives the requests a
+/// canonical order.
 type InFlightRequest = (u64, Option<(usize, StepId)>, Arc<Request>);
 
 /// The row that a slow reader fetched, and every value that the item has had since.
@@ -97,13 +101,13 @@ type SlowRead = (Option<Item>, Vec<Option<Bytes>>);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct State {
-    pub budget: ModelBounds,
+    pub remaining_events: ModelBounds,
     rows: BTreeMap<ItemKey, Row>,
-    version: u64,
+    last_item_version: u64,
     dedup_horizon_us: u64,
     now_ms: u64,
     pub coordinators: Vec<Option<Coordinator>>,
-    pub in_flight: Vec<InFlightRequest>,
+    pub in_flight_requests: Vec<InFlightRequest>,
     /// The item values implied by all commits so far.
     expected_values: ItemValues,
     /// Every past state of `expected_values`. A read-only transaction must return one of them.
@@ -162,7 +166,7 @@ impl TransactionPlan {
 }
 
 impl State {
-    pub fn new(budget: ModelBounds) -> Self {
+    pub fn new(remaining_events: ModelBounds) -> Self {
         let initial_row = |item: usize| {
             let row = Row {
                 item: Some(Item {
@@ -179,13 +183,13 @@ impl State {
         };
         let expected_values = vec![Some(Bytes::from_static(b"0")); ITEM_COUNT];
         let mut state = State {
-            budget,
+            remaining_events,
             rows: (0..ITEM_COUNT).map(initial_row).collect(),
-            version: 1,
+            last_item_version: 1,
             dedup_horizon_us: 0,
             now_ms: 0,
             coordinators: Vec::new(),
-            in_flight: Vec::new(),
+            in_flight_requests: Vec::new(),
             value_history: vec![expected_values.clone()],
             expected_values,
             slow_read: None,
@@ -193,8 +197,12 @@ impl State {
             rejected_txns: Vec::new(),
             violation: None,
         };
-        for (coordinator_id, (txn_id, plan)) in budget.plans.iter().enumerate() {
-            let is_first = budget.plans[..coordinator_id].iter().all(|(other, _)| other != txn_id);
+        for (coordinator_id, (txn_id, plan)) in
+            remaining_events.transaction_plans.iter().enumerate()
+        {
+            let is_first = remaining_events.transaction_plans[..coordinator_id]
+                .iter()
+                .all(|(other, _)| other != txn_id);
             let attempt = RequestAttempt {
                 request_id: StrictRequestId([*txn_id; 16]),
                 digest: u64::from(*txn_id),
@@ -219,8 +227,8 @@ impl State {
         let mut hasher = DefaultHasher::new();
         (&reply_to, &request).hash(&mut hasher);
         let in_flight = (hasher.finish(), reply_to, request);
-        let position = self.in_flight.partition_point(|other| other.0 < in_flight.0);
-        self.in_flight.insert(position, in_flight);
+        let position = self.in_flight_requests.partition_point(|other| other.0 < in_flight.0);
+        self.in_flight_requests.insert(position, in_flight);
     }
 
     fn execute_actions(&mut self, coordinator_id: usize, actions: Vec<CoordinatorAction>) {
@@ -240,18 +248,18 @@ impl State {
     }
 
     fn check_response(&mut self, coordinator_id: usize, response: &Response) {
-        let (txn_id, plan) = self.budget.plans[coordinator_id];
+        let (txn_id, plan) = self.remaining_events.transaction_plans[coordinator_id];
         let Response::Transaction { is_committed, responses } = response else {
             return;
         };
         if plan == TransactionPlan::ReadBoth {
-            let value = |response: &Option<Response>| match response {
+            let value_of = |response: &Option<Response>| match response {
                 Some(Response::Item(item)) => item.as_ref().map(|item| item.value.clone()),
                 other => panic!("a read-only transaction returned {other:?}"),
             };
-            let observed: ItemValues = responses.iter().map(value).collect();
-            if !self.value_history.contains(&observed) {
-                self.violation = Some(format!("the snapshot {observed:?} never existed"));
+            let observed_values: ItemValues = responses.iter().map(value_of).collect();
+            if !self.value_history.contains(&observed_values) {
+                self.violation = Some(format!("the snapshot {observed_values:?} never existed"));
             }
         } else if *is_committed && !self.committed_txns.contains(&txn_id) {
             self.violation = Some(format!("{txn_id} was acknowledged but is not committed"));
@@ -271,7 +279,7 @@ impl State {
             dedup_record: record.map(|record| &record.0),
             dedup_horizon_us: self.dedup_horizon_us,
             now_us: if self.dedup_horizon_us == 0 { START_US } else { AFTER_EXPIRY_US },
-            next_version: Version(self.version + 1),
+            next_version: Version(self.last_item_version + 1),
             module_run: None,
             coordinator_timed_out: true,
         };
@@ -293,8 +301,8 @@ impl State {
     }
 
     fn apply(&mut self, write: &Write) {
-        self.version += 1;
-        let new_item = write.resulting_item(Version(self.version));
+        self.last_item_version += 1;
+        let new_item = write.resulting_item(Version(self.last_item_version));
         let row = self.rows.entry(write.key.clone()).or_default();
         if let Some(item) = new_item {
             row.item = item;
@@ -303,14 +311,14 @@ impl State {
         row.dedup_records.insert(write.dedup_record.request_id, record);
     }
 
-    /// Returns the transaction's record, or `None` if it is undecided.
+    /// Returns the transaction's commit or abort record, or `None` if the transaction is undecided.
     fn decision(&self, txn: &TransactionAttempt) -> Option<TransactionRecord> {
         let record = self.rows.get(&txn.record_key())?.item.as_ref()?;
         postcard::from_bytes(&record.value).ok()
     }
 
-    /// Returns the value that a reader sees for this row, consulting the transaction record if it
-    /// is a write intent.
+    /// Returns the value that a reader sees for this row. If the row is a write intent, the
+    /// transaction record determines the value.
     fn visible_value(&self, row: Option<&Item>) -> Option<Bytes> {
         let item = match row.and_then(WriteIntent::from_row) {
             None => row.cloned(),
@@ -328,12 +336,12 @@ impl State {
 
     /// Delivers the in-flight request at `position`, and passes the response to its coordinator.
     fn deliver(&mut self, position: usize, is_duplicated: bool) {
-        let (_, reply_to, request) = self.in_flight[position].clone();
+        let (_, reply_to, request) = self.in_flight_requests[position].clone();
         let step = match &request.kind {
             RequestKind::TransactionStep(step) => &**step,
             RequestKind::Transact(transaction) => {
                 let response = self.execute_single_group(&request, transaction);
-                self.in_flight.remove(position);
+                self.in_flight_requests.remove(position);
                 return self.deliver_response(reply_to, response);
             }
             other => panic!("coordinators do not send {other:?}"),
@@ -349,7 +357,7 @@ impl State {
                     Some(intent) => participant::visible_item(intent, None),
                     None => row,
                 };
-                let group_version = Version(self.version);
+                let group_version = Version(self.last_item_version);
                 Some(Response::VersionedRead { item: value, group_version })
             }
             TransactionStep::Decide { txn, decision } => {
@@ -366,9 +374,9 @@ impl State {
         let Some(response) = response else {
             return;
         };
-        self.in_flight.remove(position);
+        self.in_flight_requests.remove(position);
         if is_duplicated {
-            self.budget.duplicates -= 1;
+            self.remaining_events.max_duplicates -= 1;
             self.send(None, request);
         }
         self.deliver_response(reply_to, response);
@@ -426,7 +434,7 @@ impl State {
             // all its writes were deduplicated.
             return;
         }
-        let plans = self.budget.plans.iter();
+        let plans = self.remaining_events.transaction_plans.iter();
         let coordinator_count = plans.clone().filter(|(other, _)| *other == txn_id).count();
         let mut plans = plans.filter(|(other, _)| *other == txn_id);
         let (_, plan) = plans.next().expect("the transaction has a plan");
@@ -456,33 +464,34 @@ impl State {
             ModelAction::Deliver(position) => self.deliver(position, false),
             ModelAction::DeliverAndDuplicate(position) => self.deliver(position, true),
             ModelAction::CrashCoordinator(coordinator_id) => {
-                self.budget.coordinator_crashes -= 1;
+                self.remaining_events.coordinator_crashes -= 1;
                 self.coordinators[coordinator_id] = None;
             }
             ModelAction::ForceAbort(item) => self.force_abort(item),
             ModelAction::Write(item) => {
                 let request = request(item, put("w"));
                 if self.execute_request(&request, false).is_some() {
-                    self.budget.writes -= 1;
+                    self.remaining_events.max_writes -= 1;
                     self.expected_values[item] = Some(Bytes::from_static(b"w"));
                 }
             }
             ModelAction::BackoffElapsed(coordinator_id) => {
-                self.budget.retries -= 1;
+                self.remaining_events.max_retries -= 1;
                 self.now_ms += 10;
                 self.with_coordinator(coordinator_id, Coordinator::tick);
             }
             ModelAction::ReadBegins => {
-                self.budget.has_slow_reader = false;
+                self.remaining_events.has_slow_reader = false;
                 self.slow_read =
                     Some((self.row(0).cloned(), vec![self.expected_values[0].clone()]));
             }
             ModelAction::ReadEnds => {
-                let (row, values) = self.slow_read.take().expect("a slow read is pending");
-                let observed = self.visible_value(row.as_ref());
-                if !values.contains(&observed) {
-                    self.violation =
-                        Some(format!("read {observed:?}, but the item only held {values:?}"));
+                let (row, allowed_values) = self.slow_read.take().expect("a slow read is pending");
+                let observed_value = self.visible_value(row.as_ref());
+                if !allowed_values.contains(&observed_value) {
+                    self.violation = Some(format!(
+                        "read {observed_value:?}, but the item only held {allowed_values:?}"
+                    ));
                 }
             }
             ModelAction::ExpireDedupRecords => self.expire_dedup_records(),
@@ -496,26 +505,27 @@ impl State {
         let Some(intent) = self.row(item).and_then(WriteIntent::from_row) else {
             return;
         };
-        self.budget.forced_aborts -= 1;
+        self.remaining_events.max_forced_aborts -= 1;
         let (txn, requester) = (intent.txn, StatusRequester::BlockedWriter);
         let mut query = request(
             item,
             RequestKind::TransactionStep(Box::new(TransactionStep::QueryStatus { txn, requester })),
         );
         query.key = txn.record_key();
-        // Model a recent coordinator heartbeat, which leaves the transaction undecided.
+        // With the planted bug enabled, report the transaction as undecided, as if its coordinator
+        // had just sent a heartbeat.
         let response = if planted_bugs::is_planted(PlantedBug::PendingIntentDropped) {
             Some(Response::TransactionStatus(None))
         } else {
             self.execute_request(&query, false)
         };
-        if let Some(committed_txns) =
+        if let Some(is_committed) =
             response.and_then(|response| participant::commit_status(&txn, &response))
         {
-            let resolve = TransactionStep::ResolveIntent { txn, committed: committed_txns };
+            let resolve_step = TransactionStep::ResolveIntent { txn, committed: is_committed };
             self.send(
                 None,
-                Arc::new(request(item, RequestKind::TransactionStep(Box::new(resolve)))),
+                Arc::new(request(item, RequestKind::TransactionStep(Box::new(resolve_step)))),
             );
         }
     }
@@ -523,8 +533,8 @@ impl State {
     /// Advances time past the retention periods: expires deduplication records and eligible
     /// transaction records, and drops all in-flight requests except those of paused coordinators.
     fn expire_dedup_records(&mut self) {
-        self.budget.expires_dedup_records = false;
-        self.in_flight.retain(|(_, reply_to, _)| reply_to.is_some());
+        self.remaining_events.expires_dedup_records = false;
+        self.in_flight_requests.retain(|(_, reply_to, _)| reply_to.is_some());
         self.slow_read = None;
         self.dedup_horizon_us = START_US + 1;
         for row in self.rows.values_mut() {
@@ -565,7 +575,7 @@ impl State {
 }
 
 fn coordinator_env(now_ms: u64, rng: &mut dyn FnMut() -> u64) -> CoordinatorEnv<'_> {
-    CoordinatorEnv { now_ms, time_us: START_US, rng }
+    CoordinatorEnv { now_ms, cluster_time_us: START_US, rng }
 }
 
 /// Builds a request that does not come from a coordinator.
@@ -574,7 +584,8 @@ fn request(item: usize, kind: RequestKind) -> Request {
         partition: Partition(item as u32),
         key: key(item),
         attempt: RequestAttempt {
-            // Only single writes need a distinct request id.
+            // Give non-transactional puts their own request id. All other requests here can share
+            // id 0.
             request_id: StrictRequestId([u8::from(matches!(kind, RequestKind::Put { .. })); 16]),
             digest: 0,
             sent_us: AFTER_EXPIRY_US,

@@ -10,9 +10,10 @@ use crate::laws::tests::LawCheckFixture;
 use crate::laws::{Counterexample, Law, Verdict};
 use crate::wasm::SandboxLimits;
 
-/// Every bug must be found with each of these seeds. The first is used for the generated page.
+/// Random seeds for the property tests. Every example bug must be found with each seed. The
+/// documentation page is generated with the first seed.
 const SEEDS: [u64; 2] = [1, 1 << 40];
-/// Enough test cases to find every bug.
+/// Number of random test cases per module: enough to find the bug in every example module.
 const CASE_COUNT: u64 = 400;
 /// Fuel limit per call, kept low so that infinite loops are detected quickly.
 const FUEL_LIMIT: u64 = 60_000_000;
@@ -22,7 +23,8 @@ const MEMORY_HOG_FUEL_LIMIT: u64 = 2_000_000_000;
 /// A deliberately buggy example module, and the law violation expected from it.
 struct BuggyModule {
     name: &'static str,
-    /// The laws that the module violates. The seed determines which violation is found first.
+    /// The merge laws (such as idempotence) that the module violates. The seed determines which
+    /// violation is found first.
     violated_laws: &'static [Law],
     /// A substring expected in the counterexample's hint or error message.
     expected_text: &'static str,
@@ -109,8 +111,9 @@ fn every_merge_bug_yields_small_reproducible_counterexample() {
             let text = counterexample.to_string();
             assert!(text.contains(buggy_module.expected_text), "{context}");
             assert!(counterexample.siblings.len() <= 3, "{context}");
-            let sizes = counterexample.siblings.iter().filter_map(|sibling| sibling.value.as_ref());
-            assert!(sizes.map(Vec::len).max() <= Some(48), "{context}");
+            let sibling_values =
+                counterexample.siblings.iter().filter_map(|sibling| sibling.value.as_ref());
+            assert!(sibling_values.map(Vec::len).max() <= Some(48), "{context}");
             // The same seed reproduces exactly the same counterexample.
             assert_eq!(
                 buggy_module.find_counterexample(&module, seed, counterexample.case + 1),
@@ -120,7 +123,8 @@ fn every_merge_bug_yields_small_reproducible_counterexample() {
     }
 }
 
-/// Generates the documentation page from the modules' doc comments and law check reports.
+/// Generates the page on common merge mistakes from the example modules' doc comments and their
+/// counterexamples.
 fn render_page() -> String {
     let mut page = String::from(
         "# Common merge mistakes

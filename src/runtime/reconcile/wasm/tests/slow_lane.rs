@@ -9,17 +9,17 @@ use crate::wasm::scheduler::MAX_SLOW_CALLS;
 /// shutdown.
 fn single_worker_pool() -> WorkerPool {
     let limits =
-        SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, workers: 1, ..limits() };
+        SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, workers: 1, ..test_limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
-    sandbox.load(built_in("lww")).expect("a module");
+    sandbox.load(built_in_module("lww")).expect("a module");
     WorkerPool::start(sandbox).expect("a thread")
 }
 
 /// Returns the misbehaving test module with an extra custom section, which gives it a distinct
 /// digest.
-fn misbehaving_module_copy(number: u8) -> Vec<u8> {
+fn misbehaving_module_copy(copy_index: u8) -> Vec<u8> {
     let mut module = MISBEHAVING_MODULE.to_vec();
-    module.extend([0, 2, 1, b'a' + number]);
+    module.extend([0, 2, 1, b'a' + copy_index]);
     module
 }
 
@@ -35,25 +35,25 @@ fn submit_infinite_loop(workers: &WorkerPool, module: &[u8]) -> mpsc::Receiver<M
 
 fn run_lww_merge(workers: &WorkerPool) -> ModuleResponse {
     let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 2, 2, 1)];
-    submit_and_wait(workers, request(built_in("lww"), siblings))
+    submit_and_wait(workers, request(built_in_module("lww"), siblings))
 }
 
 #[test]
 fn infinite_loop_does_not_block_other_modules() {
     let workers = single_worker_pool();
     workers.sandbox().load(MISBEHAVING_MODULE).expect("a module");
-    let first = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
-    let second = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
-    // These merges complete although the pool has one fast-lane thread and the first call never
-    // returns.
-    assert_eq!(run_lww_merge(&workers), success("b"));
-    assert_eq!(run_lww_merge(&workers), success("b"));
-    assert_eq!((workers.slow_calls(), workers.queue_depth()), (1, 1));
-    assert!(first.try_recv().is_err() && second.try_recv().is_err());
+    let first_response_rx = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
+    let second_response_rx = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
+    // These merges complete although the pool is configured with one worker and the first module
+    // call loops forever.
+    assert_eq!(run_lww_merge(&workers), success_response("b"));
+    assert_eq!(run_lww_merge(&workers), success_response("b"));
+    assert_eq!((workers.slow_call_count(), workers.queue_depth()), (1, 1));
+    assert!(first_response_rx.try_recv().is_err() && second_response_rx.try_recv().is_err());
     // Shutdown aborts the infinite loop instead of waiting for it.
     workers.close();
-    assert_eq!(first.recv(), Ok(ModuleResponse::Overloaded));
-    assert_eq!(second.recv(), Ok(ModuleResponse::Overloaded));
+    assert_eq!(first_response_rx.recv(), Ok(ModuleResponse::Overloaded));
+    assert_eq!(second_response_rx.recv(), Ok(ModuleResponse::Overloaded));
 }
 
 #[test]
@@ -66,10 +66,10 @@ fn full_slow_lane_does_not_block_fast_lane() {
         looping_call_receivers.push(submit_infinite_loop(&workers, module));
     }
     // The last call is aborted, because the slow lane (the threads for long-running calls) is full.
-    let last = looping_call_receivers.pop().expect("five");
-    assert_eq!(last.recv(), Ok(ModuleResponse::Overloaded));
-    assert_eq!(workers.slow_calls(), MAX_SLOW_CALLS as u64);
-    assert_eq!(run_lww_merge(&workers), success("b"));
+    let last_response_rx = looping_call_receivers.pop().expect("five");
+    assert_eq!(last_response_rx.recv(), Ok(ModuleResponse::Overloaded));
+    assert_eq!(workers.slow_call_count(), MAX_SLOW_CALLS as u64);
+    assert_eq!(run_lww_merge(&workers), success_response("b"));
     assert!(looping_call_receivers.iter().all(|rx| rx.try_recv().is_err()));
     workers.close();
     for rx in looping_call_receivers {
@@ -80,10 +80,11 @@ fn full_slow_lane_does_not_block_fast_lane() {
 #[test]
 fn recovered_module_returns_to_fast_lane() {
     let limits = SandboxLimits {
-        // Fuel for a few hundred milliseconds, which is many time slices.
+        // Enough fuel to run for a few hundred milliseconds, so that the scheduler demotes the call
+        // to low priority.
         fuel: 300_000_000,
         workers: 1,
-        ..limits()
+        ..test_limits()
     };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
@@ -91,14 +92,18 @@ fn recovered_module_returns_to_fast_lane() {
     let looping_call_rx = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
     // These requests queue behind the slow call. On a very busy host they may time out with
     // `Overloaded`.
-    let responses = [(); 3].map(|()| run_misbehaving(&workers, "fine"));
-    let allowed = [success("finex"), ModuleResponse::Overloaded];
-    assert!(responses.iter().all(|reply| allowed.contains(reply)), "{responses:?}");
-    assert_eq!(looping_call_rx.try_recv(), Ok(failed("ran out of fuel (limit 300000000)")));
-    // The slow-lane thread exits shortly after sending its last response.
-    while workers.slow_calls() > 0 {
+    let responses = [(); 3].map(|()| merge_with_misbehaving_module(&workers, "fine"));
+    let allowed_responses = [success_response("finex"), ModuleResponse::Overloaded];
+    assert!(responses.iter().all(|reply| allowed_responses.contains(reply)), "{responses:?}");
+    assert_eq!(
+        looping_call_rx.try_recv(),
+        Ok(failure_response("ran out of fuel (limit 300000000)"))
+    );
+    // Wait for the low-priority worker thread to exit, which happens shortly after its last
+    // response.
+    while workers.slow_call_count() > 0 {
         thread::yield_now();
     }
-    assert_eq!(run_misbehaving(&workers, "fine"), success("finex"));
+    assert_eq!(merge_with_misbehaving_module(&workers, "fine"), success_response("finex"));
     assert_eq!(workers.queue_depth(), 0);
 }

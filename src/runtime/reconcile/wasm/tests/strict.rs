@@ -4,9 +4,10 @@ use super::*;
 
 #[test]
 fn malformed_operation_is_distinguished_from_constraint_violation() {
-    let (counter, pn_counter) = (built_in("counter"), built_in("pn-counter"));
-    // Append a custom section to change the digest, so that the sandbox runs the originally
-    // released `pn-counter` binary, which does not export the `strict` interface.
+    let (counter, pn_counter) = (built_in_module("counter"), built_in_module("pn-counter"));
+    // Test the originally released `pn-counter` binary, which lacks the `strict` interface.
+    // Appending a custom section changes its digest, so that the sandbox does not substitute the
+    // latest build.
     let legacy_counter = [pn_counter, &[0, 2, 1, b'x']].concat();
     let workers = start_worker_pool(&[counter, pn_counter, &legacy_counter]);
     let stock = operation(r#"{"set":2,"min":0}"#, 1);

@@ -14,8 +14,8 @@ use super::{file, repair};
 use crate::sqlite::files::open::lock_data_dir;
 use crate::sqlite::{OpenError, strict};
 
-/// Moves the store's files from `dir` into a new subdirectory named after `name`, and returns its
-/// path.
+/// Moves the store's files from `dir` into a new subdirectory named after `name`, and returns the
+/// subdirectory's path.
 pub fn archive_store(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     let _lock = lock_data_dir(dir)?;
     let io_error = |source| OpenError::io(dir, source);
@@ -47,8 +47,8 @@ pub fn archive_store(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     Ok(archive_dir)
 }
 
-/// Moves the strict-table store back out of a store that was just archived. Does nothing if there
-/// is none.
+/// Moves the strict-table store from `archive_dir` back into `dir`. Does nothing if the archive has
+/// no strict-table store.
 pub fn restore_strict_store(dir: &Path, archive_dir: &Path) -> Result<(), OpenError> {
     let _lock = lock_data_dir(dir)?;
     let strict_dir = strict::store_dir(archive_dir);
@@ -57,7 +57,8 @@ pub fn restore_strict_store(dir: &Path, archive_dir: &Path) -> Result<(), OpenEr
     }
     let io_error = |source| OpenError::io(dir, source);
     fs::rename(&strict_dir, strict::store_dir(dir)).map_err(io_error)?;
-    // Leave a placeholder: opening the archived store requires the strict store's directory.
+    // Leave a placeholder strict-table directory in the archive, because the archived store cannot
+    // be opened without one.
     fs::create_dir(&strict_dir).map_err(io_error)?;
     repair::mark_suspect(&strict_dir, 0).map_err(io_error)?;
     sync_dir(dir).map_err(io_error)
@@ -104,14 +105,15 @@ fn move_database_files(
     directory: &Path,
 ) -> Result<(), OpenError> {
     for suffix in suffixes {
-        let mut from = path.as_os_str().to_owned();
-        from.push(suffix);
-        let from = PathBuf::from(from);
-        let to = directory.join(from.file_name().expect("a file's path has a name"));
-        match fs::rename(&from, &to) {
+        let mut source_path = path.as_os_str().to_owned();
+        source_path.push(suffix);
+        let source_path = PathBuf::from(source_path);
+        let target_path =
+            directory.join(source_path.file_name().expect("a file's path has a name"));
+        match fs::rename(&source_path, &target_path) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(OpenError::io(&from, error)),
+            Err(error) => return Err(OpenError::io(&source_path, error)),
         }
     }
     Ok(())
@@ -123,7 +125,7 @@ mod tests {
     use crate::Store;
     use crate::sqlite::{SqliteStore, StoreOptions, peek_metadata};
 
-    fn open(dir: &Path, incarnation: u64) -> std::sync::Arc<SqliteStore> {
+    fn open_store(dir: &Path, incarnation: u64) -> std::sync::Arc<SqliteStore> {
         let options = StoreOptions { file_count: Some(3), ..StoreOptions::new(dir, incarnation) };
         SqliteStore::open(options).expect("open store")
     }
@@ -133,7 +135,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let mut archive_dirs = Vec::new();
         for incarnation in [7, 8] {
-            let store = open(dir.path(), incarnation);
+            let store = open_store(dir.path(), incarnation);
             assert_eq!(store.incarnation(), incarnation, "a new store is created");
             assert!(!store.needs_rebuild());
             store.close();
@@ -141,7 +143,7 @@ mod tests {
         }
         assert!(peek_metadata(dir.path()).expect("the store is not locked").is_empty());
         for (directory, incarnation) in archive_dirs.iter().zip([7, 8]) {
-            let store = open(directory, 9);
+            let store = open_store(directory, 9);
             assert_eq!(store.incarnation(), incarnation);
             store.close();
         }
@@ -150,15 +152,16 @@ mod tests {
     #[test]
     fn interrupted_archiving_leaves_store_needing_rebuild() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        open(dir.path(), 7).close();
-        // Simulate a crash during archiving, just before file 0 is moved.
+        open_store(dir.path(), 7).close();
+        // Simulate a crash during archiving, after every database file except the first has been
+        // moved.
         for file_index in 0..3 {
             repair::mark_suspect(dir.path(), file_index).expect("create marker");
         }
         for file_index in [1, 2] {
             fs::remove_file(file::path(dir.path(), file_index)).expect("remove file");
         }
-        let store = open(dir.path(), 8);
+        let store = open_store(dir.path(), 8);
         assert!(store.needs_rebuild());
         store.close();
     }

@@ -18,7 +18,7 @@ use rusqlite::ErrorCode;
 
 use super::{file, repair};
 use crate::row::RowDecodeError;
-use crate::sqlite::SharedState;
+use crate::sqlite::SharedStoreState;
 
 /// Maximum number of corrupt rows tracked to suppress duplicate log lines. Further rows are logged
 /// on every access.
@@ -28,7 +28,7 @@ const MAX_TRACKED_ROWS: usize = 1024;
 pub struct CorruptionTracker {
     data_dir: PathBuf,
     /// Per database file: whether it has been marked for an integrity check.
-    marked_suspect: Vec<AtomicBool>,
+    needs_integrity_check: Vec<AtomicBool>,
     reported_rows: Mutex<BTreeSet<(Partition, ItemKey)>>,
 }
 
@@ -37,7 +37,7 @@ impl CorruptionTracker {
     pub fn new(data_dir: &Path, file_count: usize) -> Self {
         CorruptionTracker {
             data_dir: data_dir.to_owned(),
-            marked_suspect: (0..file_count).map(|_| AtomicBool::new(false)).collect(),
+            needs_integrity_check: (0..file_count).map(|_| AtomicBool::new(false)).collect(),
             reported_rows: Mutex::default(),
         }
     }
@@ -62,9 +62,9 @@ pub fn is_corruption(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
 }
 
-impl SharedState {
+impl SharedStoreState {
     pub fn file_count(&self) -> usize {
-        self.corruption.marked_suspect.len()
+        self.corruption_tracker.needs_integrity_check.len()
     }
 
     /// Records a row that failed to decode, because it is corrupt or was written by a newer
@@ -73,12 +73,16 @@ impl SharedState {
         &self,
         partition: Partition,
         key: &ItemKey,
-        corruption: &RowDecodeError,
+        decode_error: &RowDecodeError,
     ) {
-        if !corruption.is_newer_format() {
-            self.record_corrupt_row(partition, key, corruption);
-        } else if self.corruption.is_first_report(partition, key) {
-            tracing::warn!(partition = partition.0, ?key, "cannot decode stored row: {corruption}");
+        if !decode_error.is_newer_format() {
+            self.record_corrupt_row(partition, key, decode_error);
+        } else if self.corruption_tracker.is_first_report(partition, key) {
+            tracing::warn!(
+                partition = partition.0,
+                ?key,
+                "cannot decode stored row: {decode_error}"
+            );
         }
     }
 
@@ -90,21 +94,21 @@ impl SharedState {
         corruption: &dyn Display,
     ) {
         self.count_corrupt_row();
-        self.state_hashes.set(partition, key, None);
-        if self.corruption.is_first_report(partition, key) {
+        self.state_hash_cache.set(partition, key, None);
+        if self.corruption_tracker.is_first_report(partition, key) {
             tracing::error!(partition = partition.0, ?key, damage = %corruption, "a stored row is corrupt");
         }
     }
 
     /// Records that a row is intact, and logs the repair if it was known to be corrupt.
     pub fn record_repaired_row(&self, partition: Partition, key: &ItemKey) {
-        if self.corruption.reported_rows().remove(&(partition, key.clone())) {
+        if self.corruption_tracker.reported_rows().remove(&(partition, key.clone())) {
             tracing::info!(partition = partition.0, ?key, "repaired a corrupt row");
         }
     }
 
-    /// Converts a SQLite error to a [`StoreError`], and marks the file as suspect if the error
-    /// indicates corruption.
+    /// Converts a SQLite error to a [`StoreError`]. If the error indicates corruption, also
+    /// schedules an integrity check of the file.
     pub fn handle_sqlite_error(&self, file: u32, error: &rusqlite::Error) -> StoreError {
         self.mark_suspect_if_corrupt(file, error);
         file::to_store_error(error)
@@ -113,19 +117,19 @@ impl SharedState {
     /// Marks the database file for an integrity check if the error indicates corruption.
     pub fn mark_suspect_if_corrupt(&self, file: u32, error: &rusqlite::Error) {
         if is_corruption(error) {
-            self.mark_suspect(file, &error.to_string());
+            self.schedule_integrity_check(file, &error.to_string());
         }
     }
 
     /// Marks the database file for an integrity check at the next startup and logs `reason`, once
     /// per file.
-    pub fn mark_suspect(&self, file: u32, reason: &str) {
-        let tracker = &self.corruption;
-        if tracker.marked_suspect[file as usize].swap(true, Ordering::SeqCst) {
+    pub fn schedule_integrity_check(&self, file: u32, reason: &str) {
+        let tracker = &self.corruption_tracker;
+        if tracker.needs_integrity_check[file as usize].swap(true, Ordering::SeqCst) {
             return;
         }
         let path = file::path(&tracker.data_dir, file);
-        let marker = file::suspect_marker_path(&tracker.data_dir, file);
+        let marker_path = file::suspect_marker_path(&tracker.data_dir, file);
         let mark_result = repair::mark_suspect(&tracker.data_dir, file);
         tracing::error!(
             path = %path.display(),
@@ -134,7 +138,7 @@ impl SharedState {
         );
         if let Err(error) = mark_result {
             tracing::error!(
-                mark = %marker.display(),
+                mark = %marker_path.display(),
                 %error,
                 "failed to create the suspect marker; create it manually before restarting"
             );

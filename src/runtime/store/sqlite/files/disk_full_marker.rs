@@ -15,8 +15,8 @@ use crate::ReplyCallback;
 
 const MARKER_FILE_NAME: &str = "was-full";
 
-/// Returns whether a metadata write has failed on a full disk since the node's lease was last
-/// stored.
+/// Returns whether the disk-full marker file exists, which means that a full disk may have left the
+/// node's metadata stale.
 pub fn has_disk_full_marker(dir: &Path) -> bool {
     dir.join(MARKER_FILE_NAME).exists()
 }
@@ -24,14 +24,14 @@ pub fn has_disk_full_marker(dir: &Path) -> bool {
 /// Wraps the callback of a metadata write to maintain the disk-full marker file. The marker is
 /// created when a write fails on a full disk. It is removed only when the node's lease record is
 /// stored again, because until then the stale lease makes the node look restored from a backup.
-pub fn track_disk_full(dir: &Path, name: &str, callback: ReplyCallback) -> ReplyCallback {
-    let (marker, is_lease) = (dir.join(MARKER_FILE_NAME), name == LEASE_RECORD);
+pub fn track_disk_full(dir: &Path, record_name: &str, callback: ReplyCallback) -> ReplyCallback {
+    let (marker_path, is_lease_record) = (dir.join(MARKER_FILE_NAME), record_name == LEASE_RECORD);
     Box::new(move |reply: StoreResult| {
         // Ignore errors in updating the marker file. Without the marker, the node is treated as
         // restored from a backup, which is safe.
         let _ignored = match &reply {
-            Ok(_) if is_lease => fs::remove_file(marker),
-            Err(StoreError::Full) => fs::write(marker, ""),
+            Ok(_) if is_lease_record => fs::remove_file(marker_path),
+            Err(StoreError::Full) => fs::write(marker_path, ""),
             _ => Ok(()),
         };
         callback(reply);

@@ -32,11 +32,12 @@ use crate::sqlite::{Durability, OpenError};
 
 /// Schema version of newly created files. Older files are migrated when opened.
 pub const SCHEMA_VERSION: i64 = 2;
-/// Schema version of a file that contains rows that release 0.1 cannot decode. The tables are
-/// unchanged; the version makes 0.1 reject the file instead of treating those rows as corrupt.
+/// Schema version set once a file contains rows that kinfold 0.1 cannot decode. The SQL tables are
+/// unchanged; the higher version makes 0.1 reject the file instead of reporting the rows as
+/// corrupt.
 pub const SCHEMA_VERSION_EXTENDED_ROWS: i64 = 3;
-/// Schema version of file 0 in a store with strict tables. The tables are unchanged; the version
-/// makes release 0.2, which cannot participate in Raft groups, reject the store.
+/// Schema version of the first database file in a store with strict tables. The SQL tables are
+/// unchanged; the higher version makes kinfold 0.2, which lacks Raft, reject the store.
 pub const SCHEMA_VERSION_STRICT_TABLES: i64 = 4;
 
 /// SQLite `application_id` of kinfold's databases: ASCII `knfd`.
@@ -60,7 +61,8 @@ pub const READER_CACHE_KIB: i64 = 2 * 1024;
 /// Size to which the WAL file is truncated after a checkpoint.
 const MAX_WAL_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Timeout for acquiring a file lock. Only an external tool such as `sqlite3` can hold one.
+/// Timeout for acquiring a database file lock. Only an external tool such as `sqlite3` can hold a
+/// conflicting lock.
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SCHEMA: &str = "
@@ -131,7 +133,8 @@ impl Database {
         path: &Path,
         open: impl FnOnce() -> rusqlite::Result<Connection>,
     ) -> Result<Self, OpenError> {
-        let descriptor = SharedFile::open(path).map_err(|source| OpenError::io(path, source))?;
+        let descriptor =
+            SharedFile::descriptors(path).map_err(|source| OpenError::io(path, source))?;
         Database::with_descriptor(descriptor, path, open)
     }
 
@@ -205,9 +208,9 @@ pub fn open_writer(
         ))
         .map_err(sqlite_error)?;
     if let Some(max_bytes) = max_bytes {
-        let pages = (max_bytes / PAGE_BYTES).max(1);
+        let max_pages = (max_bytes / PAGE_BYTES).max(1);
         connection
-            .execute_batch(&format!("PRAGMA max_page_count = {pages}"))
+            .execute_batch(&format!("PRAGMA max_page_count = {max_pages}"))
             .map_err(sqlite_error)?;
     }
     if let SchemaStatus::Outdated = status {
@@ -400,8 +403,8 @@ pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
     }
 }
 
-/// Returns whether the error is an fsync failure. After one, cached pages may be lost even though a
-/// second fsync would succeed.
+/// Returns whether the error is an fsync failure. After such a failure, dirty pages may be lost
+/// even if a second fsync succeeds.
 pub fn is_fsync_failure(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
         matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)

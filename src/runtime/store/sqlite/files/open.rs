@@ -31,10 +31,10 @@ const MAX_DEFAULT_FILES: usize = 8;
 
 /// Capacity of each file's write queue; further writes are rejected. It holds a few batches, which
 /// limits queueing delay to a few fsyncs.
-pub const MAX_QUEUED_CHANGES: usize = 4096;
+pub const MAX_QUEUED_WRITES: usize = 4096;
 
 /// Capacity of each file's write queue in bytes.
-pub const MAX_QUEUED_CHANGE_BYTES: usize = 64 * 1024 * 1024;
+pub const MAX_QUEUED_WRITE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Capacity of the read queue. At a few microseconds per read, a full queue drains well within a
 /// request timeout.
@@ -52,7 +52,7 @@ pub enum Durability {
 
 /// Callback invoked with the error when a commit failure makes a database file reject all further
 /// writes.
-pub type OnFailedCommit = Arc<dyn Fn(&StoreError) + Send + Sync>;
+pub type FailedCommitCallback = Arc<dyn Fn(&StoreError) + Send + Sync>;
 
 /// Options for opening a SQLite store.
 #[derive(Clone)]
@@ -66,9 +66,9 @@ pub struct StoreOptions {
     /// A new random number, used as the incarnation if the store is new or may have lost data.
     pub fresh_incarnation: u64,
     /// Maximum number of queued writes per database file.
-    pub max_queued_changes: usize,
+    pub max_queued_writes: usize,
     /// Maximum total size of the queued writes per database file.
-    pub max_queued_change_bytes: usize,
+    pub max_queued_write_bytes: usize,
     pub max_queued_reads: usize,
     /// Maximum number of rows per database file that are not yet in the on-disk key index.
     pub max_unindexed_rows: usize,
@@ -77,7 +77,7 @@ pub struct StoreOptions {
     pub max_file_bytes: Option<u64>,
     /// Called on a store thread when an fsync fails, before any client gets a response. A server
     /// can exit here to be restarted by its supervisor.
-    pub on_failed_commit: Option<OnFailedCommit>,
+    pub on_failed_commit: Option<FailedCommitCallback>,
 }
 
 impl StoreOptions {
@@ -88,8 +88,8 @@ impl StoreOptions {
             file_count: None,
             durability: Durability::Commit,
             fresh_incarnation,
-            max_queued_changes: MAX_QUEUED_CHANGES,
-            max_queued_change_bytes: MAX_QUEUED_CHANGE_BYTES,
+            max_queued_writes: MAX_QUEUED_WRITES,
+            max_queued_write_bytes: MAX_QUEUED_WRITE_BYTES,
             max_queued_reads: MAX_QUEUED_READS,
             max_unindexed_rows: unindexed::MAX_UNINDEXED_ROWS,
             max_file_bytes: None,
@@ -151,7 +151,7 @@ impl OpenError {
     }
 }
 
-/// Lifecycle states of the store, persisted as the `state` property of file 0.
+/// Lifecycle states of the store, persisted as the `state` property of the first database file.
 mod state {
     /// The database files are still being created, so the store has never held an item.
     pub const CREATING: u64 = 0;
@@ -166,21 +166,21 @@ mod state {
 /// Locks the data directory, creating it if necessary.
 pub fn lock_data_dir(dir: &Path) -> Result<File, OpenError> {
     let io_error = |source| OpenError::io(dir, source);
-    let is_new = !dir.exists();
+    let is_new_dir = !dir.exists();
     std::fs::create_dir_all(dir).map_err(io_error)?;
     let path = dir.join("lock");
-    let lock = File::create(&path).map_err(|source| OpenError::io(&path, source))?;
-    match lock.try_lock() {
+    let lock_file = File::create(&path).map_err(|source| OpenError::io(&path, source))?;
+    match lock_file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Err(OpenError::InUse { path: dir.into() }),
         Err(TryLockError::Error(source)) => return Err(OpenError::io(&path, source)),
     }
     // Fsync the parent, or power loss could drop the new directory and the store with it. SQLite
     // fsyncs the data directory itself.
-    if is_new && let Some(parent) = dir.canonicalize().map_err(io_error)?.parent() {
+    if is_new_dir && let Some(parent) = dir.canonicalize().map_err(io_error)?.parent() {
         sync_dir(parent).map_err(|source| OpenError::io(parent, source))?;
     }
-    Ok(lock)
+    Ok(lock_file)
 }
 
 /// The store's database files, opened and validated.
@@ -234,8 +234,8 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
                 (connection, RecoveredIndexState::empty(limits))
             }
         };
-        // Backfill the file count. Earlier releases stored it only in file 0, so it was lost with
-        // that file.
+        // Record the file count in every database file that lacks it. Earlier releases stored the
+        // count only in the first file, which could be lost.
         let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
         if file::get_property(&connection, "files").map_err(sqlite_error)?.is_none() {
             file::set_property(&connection, "files", u64::from(manifest.file_count))
@@ -243,16 +243,16 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
         }
         files.push((connection, index_state));
     }
-    let first_file = file::path(dir, 0);
-    let sqlite_error = |source| OpenError::sqlite_error(&first_file, source);
+    let first_file_path = file::path(dir, 0);
+    let sqlite_error = |source| OpenError::sqlite_error(&first_file_path, source);
     let needs_rebuild =
         file::get_property(&files[0].0, "replaced").map_err(sqlite_error)? == Some(1);
     repair::clear_suspect_markers(dir, manifest.file_count)?;
     Ok(OpenedFiles { files, needs_rebuild })
 }
 
-/// Returns whether any file lost commits that were acknowledged as durable, and the files to
-/// replace, each with a reason.
+/// Assesses the database files at startup. Returns (whether any acknowledged durable commit was
+/// lost, the files that must be replaced and why).
 fn assess_data_loss(
     dir: &Path,
     manifest: &StoreManifest,
@@ -265,10 +265,13 @@ fn assess_data_loss(
             FileStatus::Intact { lost_commits, .. } => {
                 // Ignore lost commits if the store ran without fsync: such losses are expected, and
                 // anti-entropy restores the data from peers.
-                any_lost_commits |= *lost_commits && manifest.state != state::OPEN_WITHOUT_FSYNC;
+                any_lost_commits |=
+                    *lost_commits && manifest.lifecycle_state != state::OPEN_WITHOUT_FSYNC;
                 continue;
             }
-            FileStatus::Missing | FileStatus::Empty if manifest.state == state::CREATING => {
+            FileStatus::Missing | FileStatus::Empty
+                if manifest.lifecycle_state == state::CREATING =>
+            {
                 continue;
             }
             FileStatus::Missing if !file::suspect_marker_path(dir, file).exists() => {
@@ -290,8 +293,9 @@ fn assess_data_loss(
 struct StoreManifest {
     store_id: u64,
     file_count: u32,
-    /// The lifecycle state recorded in file 0.
-    state: u64,
+    /// The store's lifecycle state (being created, open or cleanly shut down), as recorded in the
+    /// first database file.
+    lifecycle_state: u64,
 }
 
 /// Starts creating a new store by creating database file 0.
@@ -338,7 +342,7 @@ fn read_manifest(
         return Ok(StoreManifest {
             store_id: options.fresh_incarnation,
             file_count: file_status.len() as u32,
-            state: state::OPEN_WITH_FSYNC,
+            lifecycle_state: state::OPEN_WITH_FSYNC,
         });
     };
     let path = file::path(dir, file);
@@ -351,9 +355,9 @@ fn read_manifest(
         property("store")?.ok_or_else(|| OpenError::NotKinfoldDatabase { path: path.clone() })?;
     let file_count = match property("files")? {
         None if file > 0 => file_status.len() as u32,
-        files => files
-            .and_then(|files| u32::try_from(files).ok())
-            .filter(|files| (1..=MAX_FILES).contains(files))
+        stored_file_count => stored_file_count
+            .and_then(|stored_file_count| u32::try_from(stored_file_count).ok())
+            .filter(|stored_file_count| (1..=MAX_FILES).contains(stored_file_count))
             .ok_or_else(wrong_store_error)?,
     };
     if options.file_count.is_some_and(|configured_count| configured_count != file_count) {
@@ -362,15 +366,15 @@ fn read_manifest(
             "ignoring the configured file count: it is fixed at creation"
         );
     }
-    let state = match file {
+    let lifecycle_state = match file {
         0 => property("state")?.ok_or_else(wrong_store_error)?,
         _ => state::OPEN_WITH_FSYNC,
     };
-    Ok(StoreManifest { store_id, file_count, state })
+    Ok(StoreManifest { store_id, file_count, lifecycle_state })
 }
 
-/// Checks that every intact file has this store's id, and that its recorded index matches its file
-/// name.
+/// Checks that every intact database file has this store's id and records the same file number as
+/// in its name.
 fn check_file_identities(
     dir: &Path,
     manifest: &StoreManifest,
@@ -427,28 +431,31 @@ fn default_file_count() -> u32 {
     (cores / 2).clamp(1, MAX_DEFAULT_FILES) as u32
 }
 
-/// The property name and value written to file 0 once the store has been rebuilt from peers.
+/// The (name, value) of the store property that records a completed rebuild from peers.
 pub const REBUILT_PROPERTY: (&str, u64) = ("replaced", 0);
 
 /// Durably records that the store is open and in which durability mode. Returns the store's
 /// incarnation.
-pub fn record_startup(first_file: &Connection, options: &StoreOptions) -> rusqlite::Result<u64> {
-    let transaction = first_file.unchecked_transaction()?;
-    let stored_incarnation = file::get_property(first_file, "incarnation")?;
+pub fn record_startup(
+    first_file_connection: &Connection,
+    options: &StoreOptions,
+) -> rusqlite::Result<u64> {
+    let transaction = first_file_connection.unchecked_transaction()?;
+    let stored_incarnation = file::get_property(first_file_connection, "incarnation")?;
     // Commits may be lost if the previous run did not fsync and did not shut down cleanly. The
     // current durability setting is irrelevant.
     let may_have_lost_commits =
-        file::get_property(first_file, "state")? == Some(state::OPEN_WITHOUT_FSYNC);
+        file::get_property(first_file_connection, "state")? == Some(state::OPEN_WITHOUT_FSYNC);
     let incarnation = match stored_incarnation {
         Some(incarnation) if !may_have_lost_commits => incarnation,
         _ => options.fresh_incarnation,
     };
-    file::set_property(first_file, "incarnation", incarnation)?;
+    file::set_property(first_file_connection, "incarnation", incarnation)?;
     let open_state = match options.durability {
         Durability::Commit => state::OPEN_WITH_FSYNC,
         Durability::Os => state::OPEN_WITHOUT_FSYNC,
     };
-    file::set_property(first_file, "state", open_state)?;
+    file::set_property(first_file_connection, "state", open_state)?;
     transaction.commit()?;
     Ok(incarnation)
 }
@@ -459,8 +466,8 @@ pub fn record_clean_shutdown(connections: &[Database]) -> rusqlite::Result<()> {
     for connection in connections {
         file::checkpoint(connection, true)?;
     }
-    let first_file = &connections[0];
-    file::set_durability(first_file, Durability::Commit)?;
-    file::set_property(first_file, "state", state::CLEAN_SHUTDOWN)?;
-    file::checkpoint(first_file, true).map(drop)
+    let first_file_connection = &connections[0];
+    file::set_durability(first_file_connection, Durability::Commit)?;
+    file::set_property(first_file_connection, "state", state::CLEAN_SHUTDOWN)?;
+    file::checkpoint(first_file_connection, true).map(drop)
 }

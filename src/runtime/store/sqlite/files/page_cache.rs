@@ -20,7 +20,7 @@ use kinfold_base::shared_file::SharedFile;
 /// Flushes a file's dirty pages and evicts all of its pages from the OS page cache. Does nothing if
 /// the file does not exist.
 pub fn evict(path: &Path) -> io::Result<()> {
-    let file = match SharedFile::open(path) {
+    let file = match SharedFile::descriptors(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),

@@ -5,7 +5,7 @@
 //! in a second or two.
 //!
 //! Guarantees: requests at most [`MAX_PREFETCH_BYTES`], backwards from the end of each file, at one
-//! chunk per [`CHUNK_INTERVAL`]. Stops when the store is dropped. The OS may ignore the requests or
+//! chunk per [`PREFETCH_INTERVAL`]. Stops when the store is dropped. The OS may ignore the requests or
 //! evict the pages again.
 
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use kinfold_base::shared_file::SharedFile;
 
 use super::file;
-use crate::sqlite::SharedState;
+use crate::sqlite::SharedStoreState;
 
 /// Maximum total bytes prefetched at startup. This is about half a million 900-byte rows, and a
 /// host that serves that many rows has the memory to cache them.
@@ -25,20 +25,20 @@ const MAX_PREFETCH_BYTES: u64 = 512 << 20;
 const CHUNK_BYTES: u64 = 4 << 20;
 /// Delay between prefetch requests. Limits the rate to 200 MB/s, leaving disk bandwidth for
 /// commits.
-const CHUNK_INTERVAL: Duration = Duration::from_millis(20);
+const PREFETCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Prefetches the database files on a background thread, which stops if the store is dropped. Does
 /// nothing for a small store.
-pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
-    let descriptors = (0..file_count).map(|file| SharedFile::open(&file::path(dir, file)));
+pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedStoreState>) {
+    let descriptors = (0..file_count).map(|file| SharedFile::descriptors(&file::path(dir, file)));
     let Ok(descriptors) = descriptors.collect::<Result<Vec<SharedFile>, _>>() else {
         return;
     };
-    let lengths = descriptors
+    let file_sizes = descriptors
         .iter()
         .map(|file| file.metadata().map_or(0, |metadata| metadata.len()))
         .collect();
-    let chunks = plan_chunks(lengths);
+    let chunks = plan_prefetch_chunks(file_sizes);
     if chunks.len() <= descriptors.len() {
         return;
     }
@@ -48,7 +48,7 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
             if store.strong_count() == 0 || !prefetch_chunk(&descriptors[file], offset) {
                 return;
             }
-            thread::sleep(CHUNK_INTERVAL);
+            thread::sleep(PREFETCH_INTERVAL);
         }
     });
     if let Err(error) = spawn_result {
@@ -58,9 +58,9 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
 
 /// Returns the (file, offset) of each chunk in prefetch order: round-robin over the files, last
 /// chunk first.
-fn plan_chunks(lengths: Vec<u64>) -> Vec<(usize, u64)> {
+fn plan_prefetch_chunks(file_sizes: Vec<u64>) -> Vec<(usize, u64)> {
     let mut remaining_chunks: Vec<u64> =
-        lengths.iter().map(|bytes| bytes.div_ceil(CHUNK_BYTES)).collect();
+        file_sizes.iter().map(|bytes| bytes.div_ceil(CHUNK_BYTES)).collect();
     let mut chunks = Vec::new();
     while remaining_chunks.iter().any(|remaining_chunks| *remaining_chunks > 0) {
         for (file, remaining_chunks) in remaining_chunks
@@ -98,13 +98,20 @@ mod tests {
 
     #[test]
     fn prefetch_starts_at_file_tails_and_is_bounded() {
-        let chunk = CHUNK_BYTES;
+        let chunk_bytes = CHUNK_BYTES;
         assert_eq!(
-            plan_chunks(vec![2 * chunk, 0, 3 * chunk + 5]),
-            [(0, chunk), (2, 3 * chunk), (0, 0), (2, 2 * chunk), (2, chunk), (2, 0)]
+            plan_prefetch_chunks(vec![2 * chunk_bytes, 0, 3 * chunk_bytes + 5]),
+            [
+                (0, chunk_bytes),
+                (2, 3 * chunk_bytes),
+                (0, 0),
+                (2, 2 * chunk_bytes),
+                (2, chunk_bytes),
+                (2, 0)
+            ]
         );
-        let large_file_chunks = plan_chunks(vec![1 << 40, 1 << 40]);
-        assert_eq!(large_file_chunks.len() as u64 * chunk, MAX_PREFETCH_BYTES);
-        assert!(large_file_chunks.contains(&(1, (1 << 40) - chunk)));
+        let large_file_chunks = plan_prefetch_chunks(vec![1 << 40, 1 << 40]);
+        assert_eq!(large_file_chunks.len() as u64 * chunk_bytes, MAX_PREFETCH_BYTES);
+        assert!(large_file_chunks.contains(&(1, (1 << 40) - chunk_bytes)));
     }
 }

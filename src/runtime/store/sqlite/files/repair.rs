@@ -73,8 +73,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// Opens a database file and returns its status. Runs an integrity check if the file is marked as
-/// suspect or its WAL is corrupt.
+/// Opens a database file and returns its status. Runs an integrity check if a marker file requests
+/// one or if the WAL is corrupt.
 pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, OpenError> {
     let dir = &options.data_dir;
     let path = file::path(dir, file);
@@ -96,8 +96,8 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
     }
     let wal_corruption = wal::find_corruption(&wal_path).map_err(io_error)?;
     if let Some(corruption) = wal_corruption {
-        // Keep a copy, because SQLite replays the valid prefix of the WAL and then overwrites the
-        // file.
+        // Save a copy of the corrupt WAL, because SQLite replays the valid prefix and then
+        // overwrites the file.
         let quarantine_path = with_suffix(&wal_path, &quarantine_suffix(options.fresh_incarnation));
         fs::copy(&wal_path, &quarantine_path).map_err(io_error)?;
         tracing::error!(
@@ -109,7 +109,7 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
     }
     let lost_commits = wal_corruption.is_some();
     let (connection, schema_status) = match file::open_writer(&path, options.max_file_bytes) {
-        Ok(opened) => opened,
+        Ok(opened_database) => opened_database,
         Err(OpenError::Sqlite { source, .. }) if is_corruption(&source) => {
             return Ok(FileStatus::Corrupt(source.to_string()));
         }
@@ -118,9 +118,9 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
     if let SchemaStatus::Empty = schema_status {
         return Ok(FileStatus::Empty);
     }
-    let is_suspect = lost_commits || file::suspect_marker_path(dir, file).exists();
+    let needs_integrity_check = lost_commits || file::suspect_marker_path(dir, file).exists();
     let check_and_load = || -> rusqlite::Result<Result<RecoveredIndexState, FileCorruption>> {
-        if is_suspect {
+        if needs_integrity_check {
             tracing::warn!(path = %path.display(), "running a full integrity check");
             if let Some(corruption) = check_integrity(&connection)? {
                 return Ok(Err(FileCorruption::IntegrityCheck(corruption)));
@@ -184,26 +184,27 @@ pub fn mark_suspect(dir: &Path, file: u32) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Removes all suspect markers. Called once every file has been verified or replaced.
+/// Removes the marker files that request integrity checks. Called once every database file has been
+/// verified or replaced.
 pub fn clear_suspect_markers(dir: &Path, file_count: u32) -> Result<(), OpenError> {
     for file in 0..file_count {
-        let marker = file::suspect_marker_path(dir, file);
-        match fs::remove_file(&marker) {
-            Ok(()) => tracing::info!(mark = %marker.display(), "removed suspect marker"),
+        let marker_path = file::suspect_marker_path(dir, file);
+        match fs::remove_file(&marker_path) {
+            Ok(()) => tracing::info!(mark = %marker_path.display(), "removed suspect marker"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(OpenError::io(&marker, error)),
+            Err(error) => return Err(OpenError::io(&marker_path, error)),
         }
     }
     sync_dir(dir).map_err(|error| OpenError::io(dir, error))
 }
 
-/// Renames a corrupt database and its WAL files. The file must already be marked as suspect, so
-/// that the next startup can resume after a crash here.
+/// Renames a corrupt database and its WAL files to take them out of use. Call [`mark_suspect`]
+/// first, so that the next startup can finish the replacement after a crash.
 pub fn quarantine_file(
     dir: &Path,
     file: u32,
     incarnation: u64,
-    corruption: &str,
+    corruption_reason: &str,
 ) -> Result<(), OpenError> {
     let path = file::path(dir, file);
     let quarantine_path = with_suffix(&path, &quarantine_suffix(incarnation));
@@ -220,7 +221,7 @@ pub fn quarantine_file(
     tracing::error!(
         path = %path.display(),
         aside = %quarantine_path.display(),
-        damage = corruption,
+        damage = corruption_reason,
         "a database file is beyond repair and was quarantined; delete it once the node is rebuilt from peers"
     );
     Ok(())

@@ -25,8 +25,8 @@ pub type OpenFileFn = unsafe extern "C" fn(
 
 /// The I/O method tables of the default VFS and of the shim.
 struct IoMethods {
-    base: &'static ffi::sqlite3_io_methods,
-    shim: ffi::sqlite3_io_methods,
+    base_methods: &'static ffi::sqlite3_io_methods,
+    shim_methods: ffi::sqlite3_io_methods,
 }
 
 /// A shim over SQLite's default VFS. Must be a static, because SQLite keeps pointers to it
@@ -94,21 +94,23 @@ impl VfsShim {
             }
             let default_vfs = ffi::sqlite3_vfs_find(std::ptr::null()).as_ref()?;
             let file_struct_bytes = usize::try_from(default_vfs.szOsFile).ok()?;
-            let base = BaseVfs {
+            let base_vfs = BaseVfs {
                 open: default_vfs.xOpen?,
                 file_struct_bytes: file_struct_bytes
                     .next_multiple_of(align_of::<FileExtension<()>>()),
             };
-            let shim = ffi::sqlite3_vfs {
-                szOsFile: c_int::try_from(base.file_struct_bytes + size_of::<FileExtension<()>>())
-                    .ok()?,
+            let shim_vfs = ffi::sqlite3_vfs {
+                szOsFile: c_int::try_from(
+                    base_vfs.file_struct_bytes + size_of::<FileExtension<()>>(),
+                )
+                .ok()?,
                 pNext: std::ptr::null_mut(),
                 zName: self.name.as_ptr(),
                 xOpen: Some(self.open),
                 ..*default_vfs
             };
-            let code = ffi::sqlite3_vfs_register(Box::leak(Box::new(shim)), 0);
-            (code == ffi::SQLITE_OK).then_some(base)
+            let result_code = ffi::sqlite3_vfs_register(Box::leak(Box::new(shim_vfs)), 0);
+            (result_code == ffi::SQLITE_OK).then_some(base_vfs)
         }
     }
 
@@ -120,31 +122,32 @@ impl VfsShim {
     /// Returns the I/O methods of the default VFS.
     fn base_methods(&self) -> &'static ffi::sqlite3_io_methods {
         let io_methods = self.methods.get().and_then(Option::as_ref);
-        io_methods.expect("I/O methods are initialized when a file is opened").base
+        io_methods.expect("I/O methods are initialized when a file is opened").base_methods
     }
 
-    /// Returns the shim's I/O method table that wraps `base`. Returns `None` if `base` lacks
-    /// required methods or is not the table passed on the first call.
+    /// Returns the shim's I/O method table, which wraps the default VFS's table `base`. Returns
+    /// `None` if `base` lacks required methods or differs from the table that the shim already
+    /// wraps.
     fn shim_methods(
         &'static self,
-        base: &'static ffi::sqlite3_io_methods,
+        base_methods: &'static ffi::sqlite3_io_methods,
     ) -> Option<&'static ffi::sqlite3_io_methods> {
         let io_methods = self.methods.get_or_init(|| {
-            let has_required_methods = base.xClose.is_some()
-                && base.xRead.is_some()
-                && base.xWrite.is_some()
-                && base.xTruncate.is_some()
-                && base.xSync.is_some()
-                && base.xFileSize.is_some();
+            let has_required_methods = base_methods.xClose.is_some()
+                && base_methods.xRead.is_some()
+                && base_methods.xWrite.is_some()
+                && base_methods.xTruncate.is_some()
+                && base_methods.xSync.is_some()
+                && base_methods.xFileSize.is_some();
             if !has_required_methods {
                 return None;
             }
-            let mut shim = *base;
-            (self.override_methods)(&mut shim);
-            Some(IoMethods { base, shim })
+            let mut shim_methods = *base_methods;
+            (self.override_methods)(&mut shim_methods);
+            Some(IoMethods { base_methods, shim_methods })
         });
         let io_methods = io_methods.as_ref()?;
-        std::ptr::eq(io_methods.base, base).then_some(&io_methods.shim)
+        std::ptr::eq(io_methods.base_methods, base_methods).then_some(&io_methods.shim_methods)
     }
 
     /// Opens a file through the default VFS, and attaches the shim's state and methods if the file
@@ -166,17 +169,19 @@ impl VfsShim {
         init_state: impl FnOnce() -> T,
     ) -> c_int {
         unsafe {
-            let code = (self.base_vfs().open)(vfs, name, file, flags, out_flags);
-            if code != ffi::SQLITE_OK || flags & self.file_type_flag == 0 {
-                return code;
+            let result_code = (self.base_vfs().open)(vfs, name, file, flags, out_flags);
+            if result_code != ffi::SQLITE_OK || flags & self.file_type_flag == 0 {
+                return result_code;
             }
-            let base = (*file).pMethods.as_ref();
-            if let Some(methods) = base.and_then(|base| self.shim_methods(base)) {
+            let base_methods = (*file).pMethods.as_ref();
+            if let Some(methods) =
+                base_methods.and_then(|base_methods| self.shim_methods(base_methods))
+            {
                 (*self.file_extension::<T>(file)).shim_state =
                     Box::into_raw(Box::new(init_state()));
                 (*file).pMethods = methods;
             }
-            code
+            result_code
         }
     }
 
@@ -218,15 +223,15 @@ impl VfsShim {
         let io_methods = self.methods.get().and_then(Option::as_ref)?;
         let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
         unsafe {
-            let code = ffi::sqlite3_file_control(
+            let result_code = ffi::sqlite3_file_control(
                 connection.handle(),
                 c"main".as_ptr(),
                 ffi::SQLITE_FCNTL_FILE_POINTER,
                 (&raw mut file).cast(),
             );
             let methods = file.as_ref()?.pMethods;
-            let uses_shim =
-                code == ffi::SQLITE_OK && std::ptr::eq(methods, &raw const io_methods.shim);
+            let uses_shim = result_code == ffi::SQLITE_OK
+                && std::ptr::eq(methods, &raw const io_methods.shim_methods);
             uses_shim.then(|| self.shim_state(file))
         }
     }

@@ -31,11 +31,14 @@ fn read_u32(bytes: &[u8], offset: usize) -> u32 {
 /// Extends a checksum over `bytes`, processed as pairs of 32-bit words.
 fn update_checksum(mut checksum: Checksum, bytes: &[u8], big_endian: bool) -> Checksum {
     for pair in bytes.chunks_exact(8) {
-        let (first, second) = (read_u32(pair, 0), read_u32(pair, 4));
-        let (first, second) =
-            if big_endian { (first, second) } else { (first.swap_bytes(), second.swap_bytes()) };
-        checksum.0 = checksum.0.wrapping_add(first).wrapping_add(checksum.1);
-        checksum.1 = checksum.1.wrapping_add(second).wrapping_add(checksum.0);
+        let (first_word, second_word) = (read_u32(pair, 0), read_u32(pair, 4));
+        let (first_word, second_word) = if big_endian {
+            (first_word, second_word)
+        } else {
+            (first_word.swap_bytes(), second_word.swap_bytes())
+        };
+        checksum.0 = checksum.0.wrapping_add(first_word).wrapping_add(checksum.1);
+        checksum.1 = checksum.1.wrapping_add(second_word).wrapping_add(checksum.0);
     }
     checksum
 }
@@ -53,8 +56,8 @@ fn try_read_exact(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool>
     }
 }
 
-/// Returns a description of the WAL's corruption, or `None` if it is intact or missing. The WAL
-/// must not be in use.
+/// Returns a description of any corruption in the WAL, or `None` if the WAL is intact or missing.
+/// The WAL must not be in use.
 pub fn find_corruption(path: &Path) -> io::Result<Option<&'static str>> {
     match File::open(path) {
         Ok(wal) => find_corruption_in(BufReader::new(wal)),
@@ -99,7 +102,7 @@ fn find_corruption_in(mut wal: impl Read) -> io::Result<Option<&'static str>> {
             Some(true) if is_valid => {
                 return Ok(Some("committed transactions follow a corrupt WAL frame"));
             }
-            Some(ended) => Some(ended || is_commit_frame),
+            Some(has_ended) => Some(has_ended || is_commit_frame),
             None if is_valid => None,
             None => Some(is_commit_frame),
         };
@@ -128,16 +131,16 @@ mod tests {
             )
             .expect("create table");
         // Fill and restart the WAL first, so that stale frames follow the current ones.
-        let insert = |count| {
+        let insert_rows = |count| {
             for _ in 0..count {
                 connection.execute("INSERT INTO t VALUES(zeroblob(5000))", []).expect("inserts");
             }
         };
-        insert(20);
+        insert_rows(20);
         let busy_flag =
             connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |row| row.get::<_, i64>(0));
         assert_eq!(busy_flag, Ok(0));
-        insert(4);
+        insert_rows(4);
         let wal = std::fs::read(dir.path().join("a.db-wal")).expect("reads");
         (dir, wal)
     }
@@ -168,10 +171,10 @@ mod tests {
     #[test]
     fn bit_flip_before_last_transaction_is_detected() {
         let (_dir, wal) = sample_wal();
-        let commits: Vec<usize> = (0..current_frame_count(&wal))
+        let commit_frame_indexes: Vec<usize> = (0..current_frame_count(&wal))
             .filter(|frame| read_u32(&wal, HEADER_BYTES + frame * FRAME_BYTES + 4) != 0)
             .collect();
-        assert_eq!(commits.len(), 4);
+        assert_eq!(commit_frame_indexes.len(), 4);
         let check_with_bit_flip = |offset: usize| {
             let mut wal = wal.clone();
             wal[offset] ^= 1;
@@ -184,7 +187,8 @@ mod tests {
             // These offsets hit the frame's page number, salts, checksums and page data.
             for offset in [3, 9, 14, 17, 22, 24, 3000] {
                 // A frame with a corrupt salt is not recognized as a commit frame.
-                let is_detectable = frame < commits[2] + usize::from(!(8..16).contains(&offset));
+                let is_detectable =
+                    frame < commit_frame_indexes[2] + usize::from(!(8..16).contains(&offset));
                 let offset = HEADER_BYTES + frame * FRAME_BYTES + offset;
                 assert_eq!(
                     check_with_bit_flip(offset).is_some(),

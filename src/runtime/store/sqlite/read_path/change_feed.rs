@@ -17,7 +17,7 @@ use rusqlite::{Connection, OptionalExtension};
 use crate::row;
 use crate::sqlite::files::file::Database;
 use crate::sqlite::write_path::change_log::{hash_prefix, retention_start};
-use crate::sqlite::{SharedState, file_for_partition};
+use crate::sqlite::{SharedStoreState, file_for_partition};
 
 /// Maximum number of change records scanned per response, including superseded ones. Takes a reader
 /// thread tens of milliseconds.
@@ -26,11 +26,11 @@ const MAX_SCANNED_CHANGES: usize = 16_384;
 /// Reads one page of a table's change feed from all database files.
 pub struct ChangeFeedReader<'r> {
     connections: &'r [Database],
-    shared: &'r SharedState,
+    shared: &'r SharedStoreState,
     request: &'r ChangeLogRead,
     replication_factor: ReplicationFactor,
     rows: Vec<ChangedRow>,
-    bytes: usize,
+    response_bytes: usize,
     scanned_count: usize,
 }
 
@@ -38,7 +38,7 @@ impl<'r> ChangeFeedReader<'r> {
     /// Creates a reader. The connections must not have an open read transaction.
     pub fn new(
         connections: &'r [Database],
-        shared: &'r SharedState,
+        shared: &'r SharedStoreState,
         request: &'r ChangeLogRead,
         replication_factor: ReplicationFactor,
     ) -> Self {
@@ -48,7 +48,7 @@ impl<'r> ChangeFeedReader<'r> {
             request,
             replication_factor,
             rows: Vec::new(),
-            bytes: 0,
+            response_bytes: 0,
             scanned_count: 0,
         }
     }
@@ -65,10 +65,10 @@ impl<'r> ChangeFeedReader<'r> {
         let log_id = self.shared.incarnation.load(Ordering::SeqCst);
         let mut sequences = Vec::with_capacity(file_count);
         for (connection, file) in self.connections.iter().zip(0..) {
-            let start =
+            let start_sequence =
                 self.start_sequence(connection, file, head_sequences[file as usize], log_id);
-            match start.map_err(|error| self.shared.handle_sqlite_error(file, &error))? {
-                Some(start) => sequences.push(start),
+            match start_sequence.map_err(|error| self.shared.handle_sqlite_error(file, &error))? {
+                Some(start_sequence) => sequences.push(start_sequence),
                 None => return Ok(None),
             }
         }
@@ -77,7 +77,7 @@ impl<'r> ChangeFeedReader<'r> {
             if self.request.start == ChangeLogStart::Now {
                 break;
             }
-            let reached_end = self.read_file(connection, sequence, max_bytes);
+            let reached_end = self.read_file_changes(connection, sequence, max_bytes);
             if !reached_end.map_err(|error| self.shared.handle_sqlite_error(file, &error))? {
                 done = false;
                 break;
@@ -101,7 +101,7 @@ impl<'r> ChangeFeedReader<'r> {
         log_id: u64,
     ) -> rusqlite::Result<Option<u64>> {
         let _snapshot = connection.unchecked_transaction()?;
-        let Some((since_us, truncated_through)) =
+        let Some((retained_since_us, truncated_through)) =
             retention_start(connection, self.request.table.0.cast_signed())?
         else {
             return Ok(None);
@@ -112,7 +112,7 @@ impl<'r> ChangeFeedReader<'r> {
             ChangeLogStart::Start => return Ok(Some(truncated_through)),
             ChangeLogStart::After(cursor) => cursor,
         };
-        let mut start = None;
+        let mut resume_sequence = None;
         let is_in_file =
             |partition: &Partition| file_for_partition(*partition, self.connections.len()) == file;
         for partition in self.request.partitions.iter().filter(is_in_file) {
@@ -124,22 +124,23 @@ impl<'r> ChangeFeedReader<'r> {
             } else {
                 let local_sequence =
                     self.translate_sequence(connection, partition, cursor.log_id, sequence)?;
-                let covers_feed_start = since_us.cast_unsigned() <= self.request.subscribed_at_us;
-                let can_replay_all = covers_feed_start && self.request.is_within_retention;
+                let covers_subscription =
+                    retained_since_us.cast_unsigned() <= self.request.subscribed_at_us;
+                let can_replay_all = covers_subscription && self.request.is_within_retention;
                 let replay_start = can_replay_all.then_some(truncated_through);
                 local_sequence.filter(|sequence| *sequence >= truncated_through).or(replay_start)
             };
             let Some(sequence) = sequence else {
                 return Ok(None);
             };
-            start = Some(start.map_or(sequence, |min: u64| min.min(sequence)));
+            resume_sequence = Some(resume_sequence.map_or(sequence, |min: u64| min.min(sequence)));
         }
-        Ok(Some(start.unwrap_or(head_sequence)))
+        Ok(Some(resume_sequence.unwrap_or(head_sequence)))
     }
 
-    /// Translates a position in another replica's change log to a local one. Uses the latest point
-    /// at or before `sequence` at which the two replicas of the partition were in sync. Returns
-    /// `None` if there is no such point.
+    /// Translates a position in another replica's change log to a position in the local log, using
+    /// the last time that the two replicas were in sync at or before `sequence`. Returns `None` if
+    /// no such time is recorded.
     fn translate_sequence(
         &self,
         connection: &Connection,
@@ -173,9 +174,9 @@ impl<'r> ChangeFeedReader<'r> {
         unindexed_rows.row_id(partition, key).is_some()
     }
 
-    /// Reads a file's changes after `sequence` and advances it. Returns false if the page filled up
-    /// before the end of the log.
-    fn read_file(
+    /// Reads one database file's changes after `sequence`, advancing `sequence`. Returns false if
+    /// the response filled up before the end of the change log.
+    fn read_file_changes(
         &mut self,
         connection: &Connection,
         sequence: &mut u64,
@@ -192,10 +193,10 @@ impl<'r> ChangeFeedReader<'r> {
         let table = self.request.table.0.cast_signed();
         let mut changes = changes.query((table, sequence.cast_signed()))?;
         while let Some(change) = changes.next()? {
-            let is_full = self.rows.len() >= self.request.limit as usize
-                || self.bytes >= max_bytes
+            let is_page_full = self.rows.len() >= self.request.limit as usize
+                || self.response_bytes >= max_bytes
                 || self.scanned_count >= MAX_SCANNED_CHANGES;
-            if is_full {
+            if is_page_full {
                 return Ok(false);
             }
             self.scanned_count += 1;
@@ -221,15 +222,15 @@ impl<'r> ChangeFeedReader<'r> {
                 None => Ok((StateHash::EMPTY, SiblingSet::new())),
                 Some(bytes) => match row::state_hash(&key, bytes) {
                     // Skip this superseded change: a later change record reports the item.
-                    Ok(state) if hash_prefix(state) != logged_hash => continue,
-                    Ok(state) => row::decode(&key, bytes).map(|row| (state, row.set)),
+                    Ok(state_hash) if hash_prefix(state_hash) != logged_hash => continue,
+                    Ok(state_hash) => row::decode(&key, bytes).map(|row| (state_hash, row.set)),
                     Err(corruption) => Err(corruption),
                 },
             };
             match decode_result {
-                Ok((state, set)) => {
-                    self.bytes += set.max_encoded_bytes();
-                    self.rows.push(ChangedRow { key, state, set });
+                Ok((state_hash, set)) => {
+                    self.response_bytes += set.max_encoded_bytes();
+                    self.rows.push(ChangedRow { key, state: state_hash, set });
                 }
                 // Skip the corrupt row. Repairing it logs a new change, which returns the item to
                 // the feed.

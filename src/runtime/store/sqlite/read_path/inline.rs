@@ -19,14 +19,14 @@ use kinfold_strict::storage::StrictStoreReply;
 
 use super::reader::RowProjection;
 use crate::sqlite::files::file::{self, Database};
-use crate::sqlite::{OpenError, SharedState, file_for_partition};
+use crate::sqlite::{OpenError, SharedStoreState, file_for_partition};
 
-/// Maximum number of concurrent inline reads. Each slot costs one connection and page cache per
-/// file. If all are busy, the read goes to the reader threads.
+/// Maximum number of concurrent reads on callers' threads. Each needs its own connection and page
+/// cache per database file. Further reads go to the reader threads.
 const READER_SLOTS: usize = 4;
 
-/// Page cache size of each inline connection. It holds the interior B-tree pages of a few million
-/// rows and stays valid until the next write.
+/// Page cache size of each connection used for reads on the caller's thread. Enough for the
+/// interior B-tree pages of a few million rows.
 const CACHE_KIB: i64 = 8 * 1024;
 
 /// A read slower than this is assumed to have blocked on the disk. Even a large cached row takes a
@@ -44,36 +44,37 @@ const COOLDOWN_READS: u32 = 2_000;
 /// Circuit breaker that suspends inline reads when too many of them are slow.
 #[derive(Default)]
 struct SlowReadBreaker {
-    penalty: AtomicU32,
-    cooldown_reads: AtomicU32,
+    slow_read_score: AtomicU32,
+    cooldown_reads_left: AtomicU32,
 }
 
 impl SlowReadBreaker {
-    /// Returns whether the next read may run inline. Otherwise counts it toward the cooldown.
+    /// Returns whether the next read may run on the calling thread. While the circuit breaker is
+    /// open, counts the read toward the cooldown and returns false.
     fn allows_inline_read(&self) -> bool {
-        let remaining_reads = self.cooldown_reads.load(Ordering::Relaxed);
+        let remaining_reads = self.cooldown_reads_left.load(Ordering::Relaxed);
         if remaining_reads == 0 {
             return true;
         }
         // This decrement is racy, but a lost update only changes the cooldown by one read.
-        self.cooldown_reads.store(remaining_reads - 1, Ordering::Relaxed);
+        self.cooldown_reads_left.store(remaining_reads - 1, Ordering::Relaxed);
         false
     }
 
-    /// Records the latency of an inline read, and trips the breaker if the penalty reaches the
-    /// threshold.
+    /// Records the latency of a read on the calling thread, and trips the circuit breaker if too
+    /// many recent reads were slow.
     fn record_latency(&self, latency_us: u64) {
-        let penalty = self.penalty.load(Ordering::Relaxed);
+        let penalty = self.slow_read_score.load(Ordering::Relaxed);
         let penalty = if latency_us > SLOW_READ_THRESHOLD_US {
             penalty + SLOW_READ_PENALTY
         } else {
             penalty.saturating_sub(1)
         };
         if penalty < PENALTY_THRESHOLD {
-            self.penalty.store(penalty, Ordering::Relaxed);
+            self.slow_read_score.store(penalty, Ordering::Relaxed);
         } else {
-            self.penalty.store(0, Ordering::Relaxed);
-            self.cooldown_reads.store(COOLDOWN_READS, Ordering::Relaxed);
+            self.slow_read_score.store(0, Ordering::Relaxed);
+            self.cooldown_reads_left.store(COOLDOWN_READS, Ordering::Relaxed);
         }
     }
 }
@@ -104,12 +105,12 @@ impl Reader {
         // Load the commit count before opening the snapshot, so that the snapshot is at least as
         // recent as the count.
         let commit_count = epoch.commit_count.load(Ordering::SeqCst);
-        let may_reuse = !epoch.reuse_disabled.load(Ordering::SeqCst);
-        if may_reuse && self.snapshot_epoch == Some(commit_count) {
+        let may_reuse_snapshot = !epoch.reuse_disabled.load(Ordering::SeqCst);
+        if may_reuse_snapshot && self.snapshot_epoch == Some(commit_count) {
             return Ok(());
         }
         self.release_snapshot()?;
-        if may_reuse {
+        if may_reuse_snapshot {
             self.execute("BEGIN")?;
             self.snapshot_epoch = Some(commit_count);
         }
@@ -132,17 +133,22 @@ pub struct SnapshotEpoch {
 
 /// Connection pool for reads that run on the calling thread.
 pub struct InlineReaders {
-    shared: Arc<SharedState>,
+    shared: Arc<SharedStoreState>,
     /// Per database file: the commit counter that tells readers when their snapshots are stale.
-    epochs: Vec<SnapshotEpoch>,
-    /// Each slot holds one reader per database file, or `None` once the store is closed.
-    slots: Vec<Mutex<Option<Vec<Reader>>>>,
+    snapshot_epochs: Vec<SnapshotEpoch>,
+    /// The connection pool. Each slot holds one read connection per database file, or `None` once
+    /// the store is closed.
+    reader_slots: Vec<Mutex<Option<Vec<Reader>>>>,
     breaker: SlowReadBreaker,
 }
 
 impl InlineReaders {
     /// Opens the connection pool for a store with `file_count` database files.
-    pub fn open(dir: &Path, file_count: u32, shared: Arc<SharedState>) -> Result<Self, OpenError> {
+    pub fn open(
+        dir: &Path,
+        file_count: u32,
+        shared: Arc<SharedStoreState>,
+    ) -> Result<Self, OpenError> {
         let open_reader = |file| -> Result<Reader, OpenError> {
             Ok(Reader {
                 connection: file::open_reader(&file::path(dir, file), CACHE_KIB)?,
@@ -155,8 +161,8 @@ impl InlineReaders {
         };
         Ok(InlineReaders {
             shared,
-            epochs: (0..file_count).map(|_| SnapshotEpoch::default()).collect(),
-            slots: (0..READER_SLOTS).map(open_slot).collect::<Result<_, _>>()?,
+            snapshot_epochs: (0..file_count).map(|_| SnapshotEpoch::default()).collect(),
+            reader_slots: (0..READER_SLOTS).map(open_slot).collect::<Result<_, _>>()?,
             breaker: SlowReadBreaker::default(),
         })
     }
@@ -170,16 +176,18 @@ impl InlineReaders {
     ) -> Option<Result<StoreReply, StoreError>> {
         let cache_miss = match projection {
             RowProjection::Full | RowProjection::ForIdempotentWrite { .. } => None,
-            RowProjection::StateHash => match self.shared.state_hashes.get(partition, key) {
-                Ok(state) => return Some(Ok(StoreReply::StateHash(Some(state)))),
+            RowProjection::StateHash => match self.shared.state_hash_cache.get(partition, key) {
+                Ok(state_hash) => return Some(Ok(StoreReply::StateHash(Some(state_hash)))),
                 Err(cache_miss) => Some(cache_miss),
             },
         };
         let reply = self.with_reader(partition, key, |connection, item| {
             self.shared.read(connection, item, projection)
         })?;
-        if let (Some(cache_miss), Ok(StoreReply::StateHash(Some(state)))) = (cache_miss, &reply) {
-            self.shared.state_hashes.fill_after_miss(&cache_miss, *state);
+        if let (Some(cache_miss), Ok(StoreReply::StateHash(Some(state_hash)))) =
+            (cache_miss, &reply)
+        {
+            self.shared.state_hash_cache.fill_after_miss(&cache_miss, *state_hash);
         }
         Some(reply)
     }
@@ -191,11 +199,11 @@ impl InlineReaders {
         (group, key): (Partition, &ItemKey),
         request_id: Option<StrictRequestId>,
     ) -> Option<StoreResult> {
-        // Fast path for inserts: if the in-memory filters show that neither the item key nor the
-        // request id is stored, skip SQLite, whose cache is cold after each commit. Plain reads
-        // have no request id and bypass this check, since they usually find their item.
-        let unindexed_rows =
-            &self.shared.unindexed_rows[file_for_partition(group, self.epochs.len()) as usize];
+        // Skip the SQLite lookup for a write if the in-memory indexes prove that both the item key
+        // and the request id are new. Reads have no request id and do not take this shortcut, since
+        // their item usually exists.
+        let unindexed_rows = &self.shared.unindexed_rows
+            [file_for_partition(group, self.snapshot_epochs.len()) as usize];
         let is_new_item = || {
             unindexed_rows.row_id(group, key).is_none()
                 && unindexed_rows.is_absent_from_index(group, key)
@@ -222,10 +230,11 @@ impl InlineReaders {
         if !self.breaker.allows_inline_read() {
             return None;
         }
-        for slot in &self.slots {
+        for slot in &self.reader_slots {
             let mut readers = match slot.try_lock() {
                 Ok(readers) => readers,
-                // Skip busy slots, and poisoned ones, whose connections are in an unknown state.
+                // Skip a connection pool slot if it is in use or its mutex is poisoned (a panic
+                // left its connections in an unknown state).
                 Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => continue,
             };
             let readers = readers.as_mut()?;
@@ -235,7 +244,7 @@ impl InlineReaders {
             // Look up the item among the rows not yet in the key index before opening the snapshot.
             // In the reverse order, a row that is being indexed concurrently could be missed.
             let unindexed_row_id = self.shared.unindexed_rows[file as usize].row_id(partition, key);
-            let reply = match reader.refresh_snapshot(&self.epochs[file as usize]) {
+            let reply = match reader.refresh_snapshot(&self.snapshot_epochs[file as usize]) {
                 Ok(()) => read(&reader.connection, (partition, key, unindexed_row_id)),
                 Err(error) => Err(self.shared.handle_sqlite_error(file, &error)),
             };
@@ -248,7 +257,7 @@ impl InlineReaders {
     /// Invalidates the file's snapshots and re-enables snapshot reuse. The writer calls this before
     /// acknowledging a commit.
     pub fn advance_epoch(&self, file: u32) {
-        let epoch = &self.epochs[file as usize];
+        let epoch = &self.snapshot_epochs[file as usize];
         epoch.commit_count.fetch_add(1, Ordering::SeqCst);
         epoch.reuse_disabled.store(false, Ordering::SeqCst);
     }
@@ -256,21 +265,21 @@ impl InlineReaders {
     /// Releases all snapshots of the file, and disables their reuse until the next
     /// [`InlineReaders::advance_epoch`].
     pub fn suspend_snapshot_reuse(&self, file: u32) {
-        self.epochs[file as usize].reuse_disabled.store(true, Ordering::SeqCst);
+        self.snapshot_epochs[file as usize].reuse_disabled.store(true, Ordering::SeqCst);
         self.release_snapshots_if(file, |_| true);
     }
 
     /// Releases the file's stale snapshots. An idle reader would otherwise keep its snapshot and
     /// block WAL checkpoints.
     pub fn release_stale_snapshots(&self, file: u32) {
-        let commit_count = &self.epochs[file as usize].commit_count;
+        let commit_count = &self.snapshot_epochs[file as usize].commit_count;
         self.release_snapshots_if(file, |snapshot_epoch| {
             snapshot_epoch != commit_count.load(Ordering::SeqCst)
         });
     }
 
     fn release_snapshots_if(&self, file: u32, should_release: impl Fn(u64) -> bool) {
-        for slot in &self.slots {
+        for slot in &self.reader_slots {
             let mut readers = slot.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(reader) = readers.as_mut().and_then(|readers| readers.get_mut(file as usize))
             else {
@@ -287,7 +296,7 @@ impl InlineReaders {
 
     /// Closes all pooled connections.
     pub fn close(&self) {
-        for slot in &self.slots {
+        for slot in &self.reader_slots {
             *slot.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
     }

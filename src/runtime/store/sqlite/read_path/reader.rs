@@ -27,10 +27,10 @@ use super::scanner::PartitionScanner;
 use crate::row;
 use crate::sqlite::files::file::{Database, to_store_error};
 use crate::sqlite::queue::Queue;
-use crate::sqlite::{Responder, SharedState, evicted_keys as keys, file_for_partition};
+use crate::sqlite::{Responder, SharedStoreState, evicted_keys as keys, file_for_partition};
 
-/// Maximum number of point reads that share a snapshot, so that it does not delay WAL checkpoints
-/// for long.
+/// Maximum number of point reads that share a SQLite snapshot. Bounded because an open snapshot
+/// delays WAL checkpoints.
 pub const MAX_READ_BATCH_SIZE: usize = 64;
 
 /// A request queued for the reader threads.
@@ -59,7 +59,7 @@ pub enum ReadQuery {
     StrictRead {
         group: Partition,
         key: ItemKey,
-        name: Option<StrictRequestId>,
+        request_id: Option<StrictRequestId>,
         responder: Responder,
     },
     /// Reads a table's change feed from all database files.
@@ -70,7 +70,7 @@ pub enum ReadQuery {
         responder: Responder,
     },
     Meta {
-        name: String,
+        request_id: String,
         responder: SyncSender<Result<Option<Vec<u8>>, StoreError>>,
     },
 }
@@ -81,9 +81,9 @@ pub enum RowProjection {
     Full,
     /// Only the state hash from the row header (a digest read).
     StateHash,
-    /// The row, plus the record of this idempotency key if it was evicted from the row, for
-    /// deduplicating a retried write. Used only if the database file stores evicted idempotency
-    /// keys.
+    /// Returns the data needed to deduplicate a retried write: the row, plus the idempotency key's
+    /// record if that was evicted from the row. Used only if the database file stores evicted
+    /// idempotency keys.
     ForIdempotentWrite {
         idempotency: IdempotencyRecord,
         hash_only: bool,
@@ -135,20 +135,20 @@ pub struct ReaderThread {
     /// One read-only connection per database file.
     pub connections: Vec<Database>,
     pub queue: Arc<Queue<ReadQuery>>,
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedStoreState>,
     /// Maximum number of queries that share a snapshot.
-    pub max_batch: usize,
+    pub max_batch_size: usize,
 }
 
 impl ReaderThread {
     /// Executes queries until the queue is closed and empty.
     pub fn run(self) {
-        let mut queries = VecDeque::with_capacity(self.max_batch);
-        // One slot per database file, `Some` while a read snapshot is open. The slot holds
-        // `eviction_count()` of the file's unindexed rows from when the snapshot was opened; a
-        // different count means that the snapshot is stale.
+        let mut queries = VecDeque::with_capacity(self.max_batch_size);
+        // Track the open read snapshot of each database file (`None` if there is none). Each entry
+        // holds the in-memory key index's eviction count when the snapshot was opened; the snapshot
+        // is stale once that count changes.
         let mut snapshots = vec![None; self.connections.len()];
-        while self.queue.pop_batch(self.max_batch, &mut queries) {
+        while self.queue.pop_batch(self.max_batch_size, &mut queries) {
             let share_snapshot = queries.len() > 1;
             for query in queries.drain(..) {
                 self.execute(query, share_snapshot, &mut snapshots);
@@ -198,13 +198,13 @@ impl ReaderThread {
                     .and_then(|()| self.shared.read(connection, item, projection));
                 responder.send(reply);
             }
-            ReadQuery::StrictRead { group, key, name, responder } => {
+            ReadQuery::StrictRead { group, key, request_id, responder } => {
                 let unindexed_row_id = self.shared.unindexed_rows[0].row_id(group, &key);
                 let item = (group, &key, unindexed_row_id);
                 let connection = &self.connections[0];
                 responder.send(
                     prepare_snapshot(0)
-                        .and_then(|()| self.shared.read_strict(connection, item, name)),
+                        .and_then(|()| self.shared.read_strict(connection, item, request_id)),
                 );
             }
             ReadQuery::BulkRead { partition, bulk_read, responder } => {
@@ -233,8 +233,8 @@ impl ReaderThread {
             ReadQuery::CountHints { responder } => {
                 responder.send(self.count_hints().map(StoreReply::HintCounts));
             }
-            ReadQuery::Meta { name, responder } => {
-                if responder.send(self.read_metadata(&name)).is_err() {
+            ReadQuery::Meta { request_id, responder } => {
+                if responder.send(self.read_metadata(&request_id)).is_err() {
                     tracing::debug!("caller stopped waiting for a metadata record");
                 }
             }
@@ -243,9 +243,9 @@ impl ReaderThread {
 
     /// Reads a metadata record from file 0. Returns `None` if it does not exist.
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        let select = "SELECT bytes FROM meta WHERE name = ?1";
+        let select_sql = "SELECT bytes FROM meta WHERE name = ?1";
         self.connections[0]
-            .query_row(select, [name], |row| row.get(0))
+            .query_row(select_sql, [name], |row| row.get(0))
             .optional()
             .map_err(|error| self.shared.handle_sqlite_error(0, &error))
     }
@@ -314,8 +314,8 @@ impl ReaderThread {
         }
     }
 
-    /// Reads up to `limit` hints without their rows, and advances the per-file sequence cursors in
-    /// `after`.
+    /// Reads up to `limit` hints without their rows, and advances each database file's cursor in
+    /// `sequence_cursors`.
     fn read_hint_refs(
         &self,
         target: NodeId,
@@ -397,7 +397,7 @@ fn decode_hint(
     Ok((sql_row.get(0)?, partition.zip(key)))
 }
 
-impl SharedState {
+impl SharedStoreState {
     /// Executes a point read. The third element of `item` is the row id if the row is not in the
     /// on-disk key index yet. The caller must look up that id before opening or validating the
     /// connection's snapshot.
@@ -420,8 +420,8 @@ impl SharedState {
         }
     }
 
-    /// Chooses the projection for deduplicating a write. Skips the lookup of evicted idempotency
-    /// keys if the file has none.
+    /// Chooses which parts of a row to read in order to deduplicate a write. Omits the lookup of
+    /// evicted idempotency keys if the database file has none.
     pub fn projection_for_write(
         &self,
         partition: Partition,
@@ -460,15 +460,17 @@ impl SharedState {
                 .map_err(|error| self.handle_sqlite_error(file, &error))?;
         }
         if hash_only && evicted_records.is_empty() {
-            return Ok(StoreReply::StateHash(row.map(|(_, state)| state)));
+            return Ok(StoreReply::StateHash(row.map(|(_, state_hash)| state_hash)));
         }
-        let row =
-            row.map(|(row, state)| evicted_keys::with_evicted_keys(row, state, &evicted_records));
+        let row = row.map(|(row, state_hash)| {
+            evicted_keys::with_evicted_keys(row, state_hash, &evicted_records)
+        });
         Ok(StoreReply::Row(row))
     }
 
-    /// Reads a row and decodes it with `decode`. Returns `None` if it does not exist. See
-    /// [`SharedState::read`] for the row id.
+    /// Reads a row and decodes it with `decode`. Returns `None` if the row does not exist.
+    /// `unindexed_row_id` is set if the row is not in the on-disk key index yet (see
+    /// [`SharedStoreState::read`]).
     pub fn read_row<T>(
         &self,
         connection: &Connection,
@@ -508,7 +510,7 @@ impl SharedState {
         let row = read().map_err(|error| self.handle_sqlite_error(file, &error))?;
         row.transpose().map_err(|corruption| {
             if matches!(corruption, row::RowDecodeError::MissingRow) {
-                self.mark_suspect(file, "an index entry points to a missing row");
+                self.schedule_integrity_check(file, "an index entry points to a missing row");
             }
             self.record_unreadable_row(partition, key, &corruption);
             StoreError::unreadable(key, &corruption)

@@ -22,17 +22,16 @@ use rusqlite::{CachedStatement, Connection, ErrorCode, OptionalExtension};
 use crate::row::{self, RowDecodeError};
 use crate::sqlite::unindexed::UnindexedRows;
 use crate::sqlite::write_path::write_op::sibling_value_bytes;
-use crate::sqlite::{SharedState, file_for_partition};
+use crate::sqlite::{SharedStoreState, file_for_partition};
 
-/// Approximate limit on the row bytes read per Merkle tree rebuild request, which blocks the
-/// writer. A thousand 900-byte rows take about 4 ms of CPU time; a full batch takes tens of
-/// milliseconds with a cold cache.
+/// Approximate limit on the row bytes read per request while rebuilding a Merkle tree. The request
+/// blocks the writer thread, for tens of milliseconds at this size with a cold cache.
 const MAX_LEAF_SCAN_BYTES: usize = 4 * 1024 * 1024;
 
 /// Executes multi-row reads on one partition.
 pub struct PartitionScanner<'c> {
     pub(super) connection: &'c Connection,
-    pub(super) shared: &'c SharedState,
+    pub(super) shared: &'c SharedStoreState,
     pub(super) partition: Partition,
     select_row: CachedStatement<'c>,
 }
@@ -40,7 +39,7 @@ pub struct PartitionScanner<'c> {
 /// A row's id in the `items` table, and where that id was found.
 #[derive(Clone, Copy)]
 pub(super) struct RowLocation {
-    id: i64,
+    row_id: i64,
     /// Whether the row id came from the on-disk key index. If false, the id came from memory before
     /// the snapshot was opened, and the row may have been deleted since.
     is_indexed: bool,
@@ -87,7 +86,7 @@ impl<'c> PartitionScanner<'c> {
     /// open transaction, because each read opens its own snapshot.
     pub fn new(
         connection: &'c Connection,
-        shared: &'c SharedState,
+        shared: &'c SharedStoreState,
         partition: Partition,
     ) -> rusqlite::Result<Self> {
         Ok(PartitionScanner {
@@ -100,7 +99,7 @@ impl<'c> PartitionScanner<'c> {
 
     fn mark_suspect(&self, reason: &str) {
         let file = file_for_partition(self.partition, self.shared.file_count());
-        self.shared.mark_suspect(file, reason);
+        self.shared.schedule_integrity_check(file, reason);
     }
 
     pub(super) fn unindexed_rows(&self) -> &'c UnindexedRows {
@@ -108,9 +107,9 @@ impl<'c> PartitionScanner<'c> {
             [file_for_partition(self.partition, self.shared.file_count()) as usize]
     }
 
-    /// Calls `visit` for each key in `range`. Returns true at the end of the range, or false if
-    /// `visit` breaks, leaving that key unprocessed. `visit` must break no later than at key number
-    /// `limit + 1`.
+    /// Calls `visit` for each item key in `range`. Returns true at the end of the range, or false
+    /// if `visit` stops the scan by returning `Break`. `visit` may process at most `limit` keys and
+    /// must stop at the next one.
     pub(super) fn for_each_key(
         &mut self,
         range: &KeyRange,
@@ -131,21 +130,21 @@ impl<'c> PartitionScanner<'c> {
         let mut last_key: Option<ItemKey> = None;
         let mut index_entries = index_entries.query((self.partition.0, start_key))?;
         while let Some(entry) = index_entries.next()? {
-            let bytes = entry.get_ref(1)?.as_blob()?;
+            let key_bytes = entry.get_ref(1)?.as_blob()?;
             let is_past_range = if reverse {
-                bytes < range.start()
+                key_bytes < range.start()
             } else {
-                range.end().is_some_and(|end_key| bytes >= end_key)
+                range.end().is_some_and(|end_key| key_bytes >= end_key)
             };
             if is_past_range {
                 break;
             }
-            let key = ItemKey::decode(bytes);
+            let key = ItemKey::decode(key_bytes);
             let is_in_order = |key: &ItemKey| {
                 last_key.as_ref().is_none_or(|last_key| comes_before(last_key, key))
             };
             let Some(key) = key.filter(is_in_order) else {
-                let escaped_key = bytes.escape_ascii();
+                let escaped_key = key_bytes.escape_ascii();
                 self.shared.count_corrupt_row();
                 self.mark_suspect(&format!(
                     "the index of partition {} has the invalid or out-of-order key {escaped_key}",
@@ -153,22 +152,22 @@ impl<'c> PartitionScanner<'c> {
                 ));
                 continue;
             };
-            while let Some((key, id)) =
+            while let Some((key, row_id)) =
                 unindexed_rows.next_if(|unindexed_rows| comes_before(&unindexed_rows.0, &key))
             {
-                if visit(self, RowLocation { id, is_indexed: false }, key)?.is_break() {
+                if visit(self, RowLocation { row_id, is_indexed: false }, key)?.is_break() {
                     return Ok(false);
                 }
             }
             unindexed_rows.next_if(|unindexed_rows| unindexed_rows.0 == key);
-            let location = RowLocation { id: entry.get(0)?, is_indexed: true };
+            let location = RowLocation { row_id: entry.get(0)?, is_indexed: true };
             if visit(self, location, key.clone())?.is_break() {
                 return Ok(false);
             }
             last_key = Some(key);
         }
-        for (key, id) in unindexed_rows {
-            if visit(self, RowLocation { id, is_indexed: false }, key)?.is_break() {
+        for (key, row_id) in unindexed_rows {
+            if visit(self, RowLocation { row_id, is_indexed: false }, key)?.is_break() {
                 return Ok(false);
             }
         }
@@ -183,8 +182,8 @@ impl<'c> PartitionScanner<'c> {
         parse: impl FnOnce(&[u8]) -> Result<T, RowDecodeError>,
     ) -> rusqlite::Result<RowLookup<T>> {
         let large_rows = &self.shared.large_rows;
-        let read = || -> rusqlite::Result<Option<Result<T, RowDecodeError>>> {
-            let mut rows = self.select_row.query([location.id])?;
+        let read_and_parse = || -> rusqlite::Result<Option<Result<T, RowDecodeError>>> {
+            let mut rows = self.select_row.query([location.row_id])?;
             let Some(columns) = rows.next()? else {
                 return Ok(None);
             };
@@ -192,12 +191,12 @@ impl<'c> PartitionScanner<'c> {
             large_rows.record_read(key, bytes.len());
             Ok(Some(parse(bytes)))
         };
-        match read() {
-            Ok(Some(Ok(parsed))) => return Ok(RowLookup::Row(parsed)),
+        match read_and_parse() {
+            Ok(Some(Ok(parsed_row))) => return Ok(RowLookup::Row(parsed_row)),
             Ok(Some(Err(corruption))) => {
                 self.shared.record_unreadable_row(self.partition, key, &corruption);
                 if !corruption.is_newer_format() {
-                    self.check_index_entry(location.id, key)?;
+                    self.check_index_entry(location.row_id, key)?;
                 }
             }
             Ok(None) if !location.is_indexed => return Ok(RowLookup::Deleted),
@@ -215,7 +214,7 @@ impl<'c> PartitionScanner<'c> {
     }
 
     /// Checks whether a row with a bad checksum belongs to another item. If so, the key index is
-    /// corrupt and the file is marked as suspect.
+    /// corrupt, and an integrity check of the file is scheduled.
     fn check_index_entry(&self, id: i64, key: &ItemKey) -> rusqlite::Result<()> {
         let key_matches = self
             .connection
@@ -258,16 +257,16 @@ impl<'c> PartitionScanner<'c> {
         limit: usize,
     ) -> rusqlite::Result<StoreReply> {
         let mut leaves = Vec::new();
-        let mut bytes = 0;
+        let mut scanned_bytes = 0;
         let limit = limit.max(1);
         let done =
             self.for_each_key(&KeyRange::after(after), false, limit, |scanner, location, key| {
-                if leaves.len() >= limit || bytes > MAX_LEAF_SCAN_BYTES {
+                if leaves.len() >= limit || scanned_bytes > MAX_LEAF_SCAN_BYTES {
                     return Ok(ControlFlow::Break(()));
                 }
-                if let Some((leaf, size)) = scanner.read_leaf(location, key)? {
+                if let Some((leaf, row_bytes)) = scanner.read_leaf(location, key)? {
                     leaves.push(leaf);
-                    bytes += size;
+                    scanned_bytes += row_bytes;
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -313,7 +312,8 @@ impl<'c> PartitionScanner<'c> {
             return self.scan_until_corruption(scan);
         }
         let (mut rows, mut live_count, mut bytes) = (Vec::new(), 0, 0);
-        // Skipped rows do not count toward the limit, so the number of visited keys is unbounded.
+        // Do not limit the number of keys visited, because skipped (corrupt or deleted) rows do not
+        // count toward the scan's row limit.
         let limit = usize::MAX;
         let done =
             self.for_each_key(&scan.range, scan.reverse, limit, |scanner, location, key| {
@@ -333,7 +333,7 @@ impl<'c> PartitionScanner<'c> {
 
     /// Executes a range scan that stops at the first corrupt row instead of skipping it.
     fn scan_until_corruption(&mut self, scan: &StoreScan) -> rusqlite::Result<StoreResult> {
-        let (mut rows, mut live_count, mut bytes, mut visited_count) = (Vec::new(), 0, 0, 0);
+        let (mut rows, mut live_row_count, mut bytes, mut visited_count) = (Vec::new(), 0, 0, 0);
         let mut corrupt_key = None;
         let limit = scan.max_rows.max(1);
         // Items outside the requested Merkle buckets do not count toward the limit.
@@ -347,7 +347,9 @@ impl<'c> PartitionScanner<'c> {
                 if !is_in_buckets(&key) {
                     return Ok(ControlFlow::Continue(()));
                 }
-                if visited_count >= limit || scan.is_limit_reached(rows.len(), live_count, bytes) {
+                if visited_count >= limit
+                    || scan.is_limit_reached(rows.len(), live_row_count, bytes)
+                {
                     return Ok(ControlFlow::Break(()));
                 }
                 visited_count += 1;
@@ -365,15 +367,15 @@ impl<'c> PartitionScanner<'c> {
                             summary.value_bytes,
                         ));
                     }
-                    let (Row { set, .. }, state) = row::decode_with_hash(&key, row)?;
+                    let (Row { set, .. }, state_hash) = row::decode_with_hash(&key, row)?;
                     let (visible_until_us, bytes) =
                         (set.visible_until_us(), sibling_value_bytes(&set));
-                    Ok((state, Some(set), visible_until_us, bytes))
+                    Ok((state_hash, Some(set), visible_until_us, bytes))
                 })?;
                 match lookup {
                     RowLookup::Row((state_hash, set, visible_until_us, value_bytes)) => {
                         bytes += value_bytes;
-                        live_count += usize::from(visible_until_us != Some(0));
+                        live_row_count += usize::from(visible_until_us != Some(0));
                         rows.push(scan::ScanRow { key, state_hash, set, visible_until_us });
                     }
                     RowLookup::Corrupt => {
@@ -400,7 +402,7 @@ impl<'c> PartitionScanner<'c> {
         keys: &[ItemKey],
         max_bytes: usize,
     ) -> rusqlite::Result<StoreReply> {
-        let unindexed: Vec<Option<i64>> =
+        let unindexed_row_id: Vec<Option<i64>> =
             keys.iter().map(|key| self.unindexed_rows().row_id(self.partition, key)).collect();
         let _snapshot = self.connection.unchecked_transaction()?;
         let mut index_lookup = self
@@ -408,21 +410,21 @@ impl<'c> PartitionScanner<'c> {
             .prepare_cached("SELECT id FROM places WHERE partition = ?1 AND key = ?2")?;
         let mut rows: Vec<(ItemKey, SiblingSet)> = Vec::new();
         let mut bytes = 0;
-        for (key, unindexed) in keys.iter().zip(unindexed) {
+        for (key, unindexed_row_id) in keys.iter().zip(unindexed_row_id) {
             if bytes > max_bytes {
                 return Ok(StoreReply::Rows { rows, done: false });
             }
             let mut row = None;
-            if let Some(id) = unindexed {
-                let location = RowLocation { id, is_indexed: false };
+            if let Some(row_id) = unindexed_row_id {
+                let location = RowLocation { row_id, is_indexed: false };
                 row = self.read_row(location, key, |bytes| row::decode(key, bytes))?.into_row();
             }
             if row.is_none() {
                 let id = index_lookup
                     .query_row((self.partition.0, key.as_bytes()), |row| row.get(0))
                     .optional()?;
-                if let Some(id) = id {
-                    let location = RowLocation { id, is_indexed: true };
+                if let Some(row_id) = id {
+                    let location = RowLocation { row_id, is_indexed: true };
                     row = self.read_row(location, key, |bytes| row::decode(key, bytes))?.into_row();
                 }
             }

@@ -30,8 +30,8 @@ impl PartitionScanner<'_> {
         Ok(state.and_then(|state| state.ok_or_else(|| unknown_group_error(self.partition))))
     }
 
-    /// Reads the snapshot page that starts at `from`: items first, then deduplicated responses,
-    /// then change records.
+    /// Reads the Raft snapshot page that starts at the cursor `from`. A snapshot consists of items,
+    /// then deduplication records, then change records.
     pub fn read_snapshot_page(
         &mut self,
         from: &SnapshotCursor,
@@ -56,14 +56,14 @@ impl PartitionScanner<'_> {
                 if change_records::is_change_record_cursor(*after) =>
             {
                 let change_feed_tables = &page.state.tracked_tables;
-                let (records, next) = change_records::read_snapshot_page(
+                let (records, next_cursor) = change_records::read_snapshot_page(
                     self.connection,
                     self.partition,
                     change_feed_tables,
                     *after,
                 )?;
                 page.change_records = records;
-                page.next = next.map(|after| SnapshotCursor::DedupRecords { after });
+                page.next = next_cursor.map(|after| SnapshotCursor::DedupRecords { after });
                 Ok(())
             }
             SnapshotCursor::DedupRecords { after } => {
@@ -111,25 +111,29 @@ impl PartitionScanner<'_> {
 
     fn add_dedup_records(
         &mut self,
-        after: u128,
+        after_row_id: u128,
         max_bytes: usize,
         page: &mut SnapshotPage,
     ) -> rusqlite::Result<Result<(), StoreError>> {
-        let after = i64::try_from(after).unwrap_or(i64::MAX);
+        let after_row_id = i64::try_from(after_row_id).unwrap_or(i64::MAX);
         let dedup_table = &self.shared.dedup_table;
-        let result = dedup_table.read_page(self.connection, self.partition, after, max_bytes)?;
-        Ok(result.map(|(dedup_records, next)| {
+        let result =
+            dedup_table.read_page(self.connection, self.partition, after_row_id, max_bytes)?;
+        Ok(result.map(|(dedup_records, next_cursor)| {
             page.dedup_records = dedup_records;
-            let next = next.map(|after| u128::from(after.cast_unsigned()));
-            let next = next.or_else(|| change_records::first_cursor(&page.state.tracked_tables));
-            page.next = next.map(|after| SnapshotCursor::DedupRecords { after });
+            let next_cursor =
+                next_cursor.map(|after_row_id| u128::from(after_row_id.cast_unsigned()));
+            let next_cursor =
+                next_cursor.or_else(|| change_records::first_cursor(&page.state.tracked_tables));
+            page.next = next_cursor
+                .map(|after_row_id| SnapshotCursor::DedupRecords { after: after_row_id });
         }))
     }
 
-    /// Checks one batch of rows following `after`, and returns the corrupt keys and the key at
-    /// which to resume.
+    /// Checks one batch of rows after the key `after` for corruption. Returns the keys of the
+    /// corrupt rows and the key at which to resume.
     pub fn find_corrupt_keys(&mut self, after: Option<&ItemKey>) -> rusqlite::Result<StoreReply> {
-        let (mut keys, mut scanned_count, mut scanned_bytes, mut last_key) =
+        let (mut corrupt_keys, mut scanned_count, mut scanned_bytes, mut last_key) =
             (Vec::new(), 0, 0, None);
         let range = KeyRange::after(after);
         let limit = MAX_PAGE_ITEMS as usize;
@@ -147,13 +151,13 @@ impl PartitionScanner<'_> {
                 }
             })?;
             if let RowLookup::Corrupt = lookup {
-                keys.push(key.clone());
+                corrupt_keys.push(key.clone());
             }
             last_key = Some(key);
             Ok(ControlFlow::Continue(()))
         })?;
         let resume_after = last_key.filter(|_| !is_done);
-        Ok(StoreReply::Strict(StrictStoreReply::CorruptRows { keys, resume_after }))
+        Ok(StoreReply::Strict(StrictStoreReply::CorruptRows { keys: corrupt_keys, resume_after }))
     }
 
     /// Returns the first `limit` item keys of the Raft group.

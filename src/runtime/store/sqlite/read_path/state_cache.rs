@@ -26,8 +26,8 @@ pub const CACHE_BYTES: usize = 32 << 20;
 /// oldest entry.
 const CACHE_WAYS: usize = 3;
 /// Number of independently locked cache shards.
-const SHARDS: usize = 64;
-const LINES_PER_SHARD: usize = CACHE_BYTES / SHARDS / size_of::<CacheLine>();
+const SHARD_COUNT: usize = 64;
+const LINES_PER_SHARD: usize = CACHE_BYTES / SHARD_COUNT / size_of::<CacheLine>();
 
 /// Three 128-bit state hashes followed by their 32-bit tags. A plain integer array can be allocated
 /// as zero pages, which use no memory until touched.
@@ -36,7 +36,7 @@ type CacheLine = [u64; 8];
 /// The tag of an unused cache entry.
 const EMPTY_TAG: u32 = 0;
 
-fn tag(line: &CacheLine, way: usize) -> u32 {
+fn entry_tag(line: &CacheLine, way: usize) -> u32 {
     (line[2 * CACHE_WAYS + way / 2] >> (32 * (way % 2))) as u32
 }
 
@@ -51,9 +51,9 @@ fn entry_state_hash(line: &CacheLine, way: usize) -> StateHash {
     StateHash((u128::from(high) << 64 | u128::from(low)).to_be_bytes())
 }
 
-fn set_entry(line: &mut CacheLine, way: usize, tag: u32, state: StateHash) {
-    let state = u128::from_be_bytes(state.0);
-    (line[2 * way], line[2 * way + 1]) = ((state >> 64) as u64, state as u64);
+fn set_entry(line: &mut CacheLine, way: usize, tag: u32, state_hash: StateHash) {
+    let state_hash = u128::from_be_bytes(state_hash.0);
+    (line[2 * way], line[2 * way + 1]) = ((state_hash >> 64) as u64, state_hash as u64);
     set_tag(line, way, tag);
 }
 
@@ -78,42 +78,46 @@ pub struct CacheMiss {
 
 impl Default for StateHashCache {
     fn default() -> Self {
-        let shard = |_| {
+        let new_shard = |_| {
             let lines = vec![[0; 8]; LINES_PER_SHARD];
             Mutex::new(Shard { lines, write_count: 0 })
         };
-        StateHashCache { hasher: RandomState::default(), shards: (0..SHARDS).map(shard).collect() }
+        StateHashCache {
+            hasher: RandomState::default(),
+            shards: (0..SHARD_COUNT).map(new_shard).collect(),
+        }
     }
 }
 
 /// Returns the cache line for a key hash. The lowest bits select the shard, the next bits the line,
 /// and the upper 32 bits are the tag.
 fn line_index(key_hash: u64) -> usize {
-    (key_hash as u32 as usize / SHARDS) % LINES_PER_SHARD
+    (key_hash as u32 as usize / SHARD_COUNT) % LINES_PER_SHARD
 }
 
-fn tag_of(key_hash: u64) -> u32 {
+fn tag_for_key_hash(key_hash: u64) -> u32 {
     ((key_hash >> 32) as u32).max(EMPTY_TAG + 1)
 }
 
 impl Shard {
-    /// Returns the key's cache line, and its position in the line if it is cached.
+    /// Returns the cache line for a key hash and, on a cache hit, the entry's position in that
+    /// line.
     fn find(&mut self, key_hash: u64) -> (&mut CacheLine, Option<usize>) {
         let line = &mut self.lines[line_index(key_hash)];
-        let way = (0..CACHE_WAYS).find(|way| tag(line, *way) == tag_of(key_hash));
+        let way = (0..CACHE_WAYS).find(|way| entry_tag(line, *way) == tag_for_key_hash(key_hash));
         (line, way)
     }
 
-    fn insert(&mut self, key_hash: u64, new_state: StateHash) {
+    fn insert(&mut self, key_hash: u64, new_state_hash: StateHash) {
         let (line, way) = self.find(key_hash);
         let way = way.unwrap_or_else(|| {
             for way in (1..CACHE_WAYS).rev() {
-                let (tag, state) = (tag(line, way - 1), entry_state_hash(line, way - 1));
-                set_entry(line, way, tag, state);
+                let (tag, state_hash) = (entry_tag(line, way - 1), entry_state_hash(line, way - 1));
+                set_entry(line, way, tag, state_hash);
             }
             0
         });
-        set_entry(line, way, tag_of(key_hash), new_state);
+        set_entry(line, way, tag_for_key_hash(key_hash), new_state_hash);
     }
 }
 
@@ -123,7 +127,7 @@ impl StateHashCache {
     }
 
     fn shard(&self, key_hash: u64) -> MutexGuard<'_, Shard> {
-        let shard = &self.shards[key_hash as usize % SHARDS];
+        let shard = &self.shards[key_hash as usize % SHARD_COUNT];
         shard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -141,21 +145,21 @@ impl StateHashCache {
     /// Caches a state hash that was read after a cache miss, unless the shard has been written
     /// since the miss. The writer updates the cache only once its commit is visible, so a stale
     /// hash is either overwritten or rejected.
-    pub fn fill_after_miss(&self, miss: &CacheMiss, state: StateHash) {
+    pub fn fill_after_miss(&self, miss: &CacheMiss, state_hash: StateHash) {
         let mut shard = self.shard(miss.key_hash);
         if shard.write_count == miss.write_count {
-            shard.insert(miss.key_hash, state);
+            shard.insert(miss.key_hash, state_hash);
         }
     }
 
     /// Updates the item's cached hash. Pass `None` to invalidate it when the row is deleted or
     /// unreadable.
-    pub fn set(&self, partition: Partition, key: &ItemKey, state: Option<StateHash>) {
+    pub fn set(&self, partition: Partition, key: &ItemKey, state_hash: Option<StateHash>) {
         let key_hash = self.key_hash(partition, key);
         let mut shard = self.shard(key_hash);
         shard.write_count += 1;
-        match state {
-            Some(state) => shard.insert(key_hash, state),
+        match state_hash {
+            Some(state_hash) => shard.insert(key_hash, state_hash),
             None => {
                 if let (line, Some(way)) = shard.find(key_hash) {
                     set_tag(line, way, EMPTY_TAG);
@@ -171,8 +175,8 @@ mod tests {
 
     use super::*;
 
-    fn key(number: u64) -> ItemKey {
-        ItemKey::new(TableId(1), &number.to_be_bytes(), None)
+    fn key(key_number: u64) -> ItemKey {
+        ItemKey::new(TableId(1), &key_number.to_be_bytes(), None)
     }
 
     fn state_hash(number: u64) -> StateHash {
@@ -187,14 +191,14 @@ mod tests {
         let cache = StateHashCache::default();
         let partition = Partition(7);
         let capacity = CACHE_WAYS * CACHE_BYTES / size_of::<CacheLine>();
-        for number in 0..2 * capacity as u64 {
-            cache.set(partition, &key(number), Some(state_hash(0)));
-            cache.set(partition, &key(number), Some(state_hash(number)));
+        for key_number in 0..2 * capacity as u64 {
+            cache.set(partition, &key(key_number), Some(state_hash(0)));
+            cache.set(partition, &key(key_number), Some(state_hash(key_number)));
         }
         let cached_count = (0..2 * capacity as u64)
-            .filter(|number| match cache.get(partition, &key(*number)) {
+            .filter(|key_number| match cache.get(partition, &key(*key_number)) {
                 Ok(cached_hash) => {
-                    assert_eq!(cached_hash, state_hash(*number));
+                    assert_eq!(cached_hash, state_hash(*key_number));
                     true
                 }
                 Err(_) => false,
@@ -204,10 +208,10 @@ mod tests {
             (capacity / 10 * 9..=capacity).contains(&cached_count),
             "{cached_count} of {capacity}"
         );
-        let last_number = 2 * capacity as u64 - 1;
-        assert!(cache.get(Partition(8), &key(last_number)).is_err());
-        cache.set(partition, &key(last_number), None);
-        assert!(cache.get(partition, &key(last_number)).is_err());
+        let last_key_number = 2 * capacity as u64 - 1;
+        assert!(cache.get(Partition(8), &key(last_key_number)).is_err());
+        cache.set(partition, &key(last_key_number), None);
+        assert!(cache.get(partition, &key(last_key_number)).is_err());
     }
 
     #[test]

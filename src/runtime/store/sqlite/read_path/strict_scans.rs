@@ -93,14 +93,14 @@ impl PartitionScanner<'_> {
         let applied_version = Version(state.applied.0 + state.version_offset);
         let mut page =
             ChangeBatch { changes: Vec::new(), cursor: after, is_caught_up: reached_end };
-        let latest_by_key: BTreeMap<&ItemKey, Version> =
+        let latest_version_by_key: BTreeMap<&ItemKey, Version> =
             records.iter().map(|record| (&record.key, record.version)).collect();
         let mut page_bytes = 0;
         for record in &records {
-            if latest_by_key[&record.key] == record.version {
-                let is_full =
+            if latest_version_by_key[&record.key] == record.version {
+                let is_page_full =
                     page.changes.len() >= limit as usize || page_bytes >= max_bytes as usize;
-                if is_full && !page.changes.is_empty() {
+                if is_page_full && !page.changes.is_empty() {
                     page.is_caught_up = false;
                     return Ok(Ok(StoreReply::Strict(StrictStoreReply::Changes(Some(page)))));
                 }

@@ -27,7 +27,7 @@ const GROUPS_PER_BLOCK: u32 = 64;
 /// its entries take precedence when loading.
 const RECENT_ROW_ID: u32 = u32::MAX;
 
-/// A Raft group's last applied log entry and version offset.
+/// A Raft group's last applied log entry, and the offset between its log indexes and item versions.
 #[derive(Clone, Copy, Debug)]
 pub struct AppliedPosition {
     /// Index and term of the last applied log entry.
@@ -49,20 +49,20 @@ impl AppliedPosition {
 
 /// One row of the `applied` table: the applied positions of several Raft groups, sorted by group.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct AppliedRow {
+struct AppliedIndexRow {
     entries: Vec<(Partition, (Index, Term))>,
-    /// The version offset of each group in `entries`. Rows that omit this field decode with all
-    /// offsets 0.
+    /// For each Raft group in `entries`: the item version minus the log index. Defaults to 0 in
+    /// rows that omit this field.
     offsets: Vec<u64>,
 }
 
-impl AppliedRow {
+impl AppliedIndexRow {
     fn decode(row_id: u32, bytes: &[u8]) -> Result<Self, RowDecodeError> {
         let checksum_context = row_id.to_le_bytes();
         decode(&checksum_context, bytes).or_else(|_| {
             let entries: Vec<_> = decode(&checksum_context, bytes)?;
             let offsets = vec![0; entries.len()];
-            Ok(AppliedRow { entries, offsets })
+            Ok(AppliedIndexRow { entries, offsets })
         })
     }
 
@@ -94,10 +94,10 @@ impl AppliedRow {
 /// cost more in CPU cache misses than writing the row.
 #[derive(Debug, Default)]
 pub struct AppliedIndexTable {
-    blocks: BTreeMap<u32, AppliedRow>,
-    /// The applied positions that have changed since their groups' regular rows (`blocks`) were
-    /// last written to disk.
-    recent_positions: AppliedRow,
+    blocks: BTreeMap<u32, AppliedIndexRow>,
+    /// The recently advanced applied indexes. These are persisted in one shared row until that row
+    /// fills up and is flushed to the rows in `blocks`.
+    recent_positions: AppliedIndexRow,
 }
 
 impl AppliedIndexTable {
@@ -121,7 +121,7 @@ impl AppliedIndexTable {
     ) -> rusqlite::Result<()> {
         let mut insert = connection
             .prepare_cached("INSERT OR REPLACE INTO applied(block, places) VALUES(?1, ?2)")?;
-        let mut write = |row_id: u32, row: &AppliedRow| {
+        let mut write_row = |row_id: u32, row: &AppliedIndexRow| {
             encode(&row_id.to_le_bytes(), row, buffer);
             insert.execute((row_id, &buffer[..])).map(drop)
         };
@@ -131,14 +131,14 @@ impl AppliedIndexTable {
         }
         if self.recent_positions.entries.len() > GROUPS_PER_BLOCK as usize {
             let unflushed_entries = std::mem::take(&mut self.recent_positions).entries;
-            let mut blocks: Vec<u32> =
+            let mut dirty_block_ids: Vec<u32> =
                 unflushed_entries.iter().map(|(group, _)| group.0 / GROUPS_PER_BLOCK).collect();
-            blocks.dedup();
-            for block in blocks {
-                write(block, &self.blocks[&block])?;
+            dirty_block_ids.dedup();
+            for block in dirty_block_ids {
+                write_row(block, &self.blocks[&block])?;
             }
         }
-        write(RECENT_ROW_ID, &self.recent_positions)
+        write_row(RECENT_ROW_ID, &self.recent_positions)
     }
 }
 
@@ -151,7 +151,7 @@ pub fn load(
     let mut rows = select.query([])?;
     while let Some(sql_row) = rows.next()? {
         let row_id = sql_row.get(0)?;
-        let row = match AppliedRow::decode(row_id, sql_row.get_ref(1)?.as_blob()?) {
+        let row = match AppliedIndexRow::decode(row_id, sql_row.get_ref(1)?.as_blob()?) {
             Ok(row) => row,
             Err(corruption) => return Ok(Err(corruption)),
         };
@@ -175,7 +175,7 @@ pub fn read(
     for row_id in [RECENT_ROW_ID, group.0 / GROUPS_PER_BLOCK] {
         let mut rows = select.query([row_id])?;
         let Some(sql_row) = rows.next()? else { continue };
-        let row = match AppliedRow::decode(row_id, sql_row.get_ref(0)?.as_blob()?) {
+        let row = match AppliedIndexRow::decode(row_id, sql_row.get_ref(0)?.as_blob()?) {
             Ok(row) => row,
             Err(corruption) => return Ok(Err(corruption)),
         };
@@ -195,7 +195,7 @@ mod tests {
         let mut bytes = Vec::new();
         let entries: Vec<(Partition, (Index, Term))> = vec![(Partition(3), (7, 2))];
         encode(&0_u32.to_le_bytes(), &entries, &mut bytes);
-        let row = AppliedRow::decode(0, &bytes).expect("decode row");
+        let row = AppliedIndexRow::decode(0, &bytes).expect("decode row");
         assert_eq!((row.entries, row.offsets), (entries, vec![0]));
     }
 }

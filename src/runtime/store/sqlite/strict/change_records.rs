@@ -81,12 +81,12 @@ fn decode_record(row: &Row<'_>) -> rusqlite::Result<Option<ChangeRecord>> {
         _ => ChangeKind::Written(Version(get_u64(3)?)),
     };
     let key = ItemKey::decode(row.get_ref(4)?.as_blob()?);
-    let (position, changed_at_us) = (Version(get_u64(0)?), get_u64(1)?);
-    Ok(key.map(|key| ChangeRecord { key, version: position, changed_at_us, kind }))
+    let (change_version, changed_at_us) = (Version(get_u64(0)?), get_u64(1)?);
+    Ok(key.map(|key| ChangeRecord { key, version: change_version, changed_at_us, kind }))
 }
 
-/// Returns up to `limit` change records of a table that follow the given version, and whether the
-/// end was reached.
+/// Returns up to `limit` of a table's change records with item versions above `after`, and whether
+/// the last record was reached.
 pub fn read(
     connection: &Connection,
     group: Partition,
@@ -104,8 +104,8 @@ pub fn read(
     Ok((records.into_iter().flatten().collect(), reached_end))
 }
 
-/// Snapshot cursors with this bit set refer to change records. The remaining bits hold the table id
-/// and the version of the last record sent.
+/// Flag bit that marks a Raft snapshot cursor as pointing into the change records. The other bits
+/// hold the table id and the item version of the last record sent.
 const CHANGE_RECORD_CURSOR_BASE: u128 = 1 << 127;
 const VERSION_BITS: u32 = 56;
 
@@ -153,11 +153,11 @@ pub fn expire_records(
 ) -> rusqlite::Result<()> {
     let groups = logs.groups.range(Partition(*next_group)..);
     let groups_with_feeds =
-        groups.filter(|(_, group_log)| !group_log.group.state.tracked_tables.is_empty());
+        groups.filter(|(_, group_log)| !group_log.group_record.state.tracked_tables.is_empty());
     let batch: Vec<Partition> =
         groups_with_feeds.map(|(group, _)| *group).take(EXPIRY_GROUPS_PER_STEP).collect();
     *next_group = match batch.last() {
-        Some(last) if batch.len() == EXPIRY_GROUPS_PER_STEP => last.0 + 1,
+        Some(last_in_batch) if batch.len() == EXPIRY_GROUPS_PER_STEP => last_in_batch.0 + 1,
         _ => 0,
     };
     for group in batch {
@@ -165,23 +165,26 @@ pub fn expire_records(
             continue;
         };
         let mut deleted_any = false;
-        for (table, feed_start) in &mut group_log.group.state.tracked_tables {
-            let configured = retention.tables.iter().find(|(configured, _)| configured == table);
+        for (table, feed_start) in &mut group_log.group_record.state.tracked_tables {
+            let configured_table = retention
+                .retention_us_by_table
+                .iter()
+                .find(|(configured_table, _)| configured_table == table);
             let retention_us =
-                configured.map_or(MAX_RETENTION_US, |(_, retention_us)| *retention_us);
+                configured_table.map_or(MAX_RETENTION_US, |(_, retention_us)| *retention_us);
             let cutoff_us = retention.now_us.saturating_sub(retention_us);
             let (records, _) = read(connection, group, (*table, Version(0)), RECORD_BATCH_SIZE)?;
             let expired_records =
                 records.iter().take_while(|record| record.changed_at_us < cutoff_us);
-            let Some(last) = expired_records.last() else {
+            let Some(last_in_batch) = expired_records.last() else {
                 continue;
             };
             connection
                 .prepare_cached(
                     "DELETE FROM notes WHERE table_id = ?1 AND partition = ?2 AND at <= ?3",
                 )?
-                .execute((table.0.cast_signed(), group.0, last.version.0.cast_signed()))?;
-            *feed_start = last.version.max(*feed_start);
+                .execute((table.0.cast_signed(), group.0, last_in_batch.version.0.cast_signed()))?;
+            *feed_start = last_in_batch.version.max(*feed_start);
             deleted_any = true;
         }
         if deleted_any {

@@ -30,12 +30,12 @@ use crate::sqlite::write_path::statements::PreparedStatements;
 
 /// Maximum number of responses packed into one row. A lookup decodes the entire row.
 const MAX_RESPONSES_PER_ROW: usize = 128;
-/// Row id distance at which a corrupt deduplication row is assumed to have expired: the corrupt row
-/// is deleted once a row at least this many ids later has fully expired.
+/// Determines when a corrupt deduplication row, whose timestamps are unreadable, is deleted: once a
+/// row written at least this many rows later has expired.
 const CORRUPT_ROW_EXPIRY_DISTANCE: i64 = 64;
-/// Maximum row bytes read per snapshot page, including other groups' responses. A long read delays
-/// WAL checkpoints, but each page costs the receiver an fsync, so the limit is in bytes rather than
-/// rows.
+/// Maximum bytes of the deduplication table scanned per Raft snapshot page, including other Raft
+/// groups' records. Larger pages delay WAL checkpoints; smaller pages cost the receiver more
+/// fsyncs.
 const MAX_PAGE_READ_BYTES: usize = 2 << 20;
 /// Maximum number of in-memory index entries examined per snapshot page. Bounds how long the index
 /// lock blocks the writer thread.
@@ -55,9 +55,10 @@ type ResponseBatch = Vec<(Partition, DedupRecord)>;
 struct DedupIndex {
     /// Expiry cutoff time of each Raft group in the file. A stored response has expired if its
     /// request was first sent before the cutoff.
-    cutoff_us: BTreeMap<Partition, u64>,
-    /// Number of times that the expiry cutoffs have been updated.
-    cutoff_updates: u64,
+    expiry_cutoffs_us: BTreeMap<Partition, u64>,
+    /// Counts updates to the expiry cutoffs of stored responses. A change in this count triggers
+    /// garbage collection.
+    cutoff_update_count: u64,
     /// The row id of each stored response, by hash of Raft group and request id.
     row_by_hash: HashMap<u64, i64>,
     /// Row ids displaced from `row_by_hash` by a later row with the same hash, usually earlier
@@ -113,11 +114,11 @@ impl DedupIndex {
         }
     }
 
-    /// Records which Raft groups a row contains. The bits are merged, because a row id can be
-    /// reused after a rollback.
+    /// Records which Raft groups have responses in a deduplication row. Adds to any existing bitmap
+    /// for the row id, because an id can be reused after a rollback.
     fn add_row(&mut self, row_id: i64, batch: &[(Partition, DedupRecord)]) {
-        let bits = batch.iter().fold(0, |bitmap, (group, _)| bitmap | group_bit(*group));
-        *self.groups_by_row.entry(row_id).or_default() |= bits;
+        let group_bitmap = batch.iter().fold(0, |bitmap, (group, _)| bitmap | group_bit(*group));
+        *self.groups_by_row.entry(row_id).or_default() |= group_bitmap;
     }
 
     fn remove_row(&mut self, row_id: i64) {
@@ -125,16 +126,17 @@ impl DedupIndex {
         self.corrupt_rows.remove(&row_id);
     }
 
-    /// Returns the next row ids that may contain the group's responses, and the row id to resume
-    /// after, or `None` at the end.
-    fn candidate_rows(&self, group: Partition, after: i64) -> (Vec<i64>, Option<i64>) {
-        let later_rows = self.groups_by_row.range((Bound::Excluded(after), Bound::Unbounded));
+    /// Returns the ids of the next deduplication rows that may hold responses of the Raft group.
+    /// Also returns the row id to resume after (`None` at the end).
+    fn candidate_rows(&self, group: Partition, after_row_id: i64) -> (Vec<i64>, Option<i64>) {
+        let later_rows =
+            self.groups_by_row.range((Bound::Excluded(after_row_id), Bound::Unbounded));
         let mut rows = Vec::new();
-        for (count, (row, bits)) in (1..).zip(later_rows) {
-            if bits & group_bit(group) != 0 {
+        for (scanned_count, (row, group_bitmap)) in (1..).zip(later_rows) {
+            if group_bitmap & group_bit(group) != 0 {
                 rows.push(*row);
             }
-            if count == MAX_PAGE_SCANNED_ROWS {
+            if scanned_count == MAX_PAGE_SCANNED_ROWS {
                 return (rows, Some(*row));
             }
         }
@@ -142,7 +144,7 @@ impl DedupIndex {
     }
 
     fn is_unexpired(&self, group: Partition, response: &DedupRecord) -> bool {
-        let cutoff_us = self.cutoff_us.get(&group);
+        let cutoff_us = self.expiry_cutoffs_us.get(&group);
         cutoff_us.is_none_or(|cutoff_us| response.sent_us >= *cutoff_us)
     }
 }
@@ -211,27 +213,27 @@ impl DedupTable {
     pub fn update_cutoffs(&self, groups: Vec<(Partition, u64)>) {
         if !groups.is_empty() {
             let mut index = self.write();
-            index.cutoff_us.extend(groups);
-            index.cutoff_updates += 1;
+            index.expiry_cutoffs_us.extend(groups);
+            index.cutoff_update_count += 1;
         }
     }
 
     /// Returns whether the store contains the Raft group.
     pub fn has_group(&self, group: Partition) -> bool {
-        self.read().cutoff_us.contains_key(&group)
+        self.read().expiry_cutoffs_us.contains_key(&group)
     }
 
-    /// Returns true if the Raft group exists and the in-memory index proves that it has no response
-    /// for this request id.
+    /// Returns true if the Raft group exists and definitely has no stored response for this request
+    /// id. Checks only the in-memory index.
     pub fn is_new_request(&self, group: Partition, request_id: StrictRequestId) -> bool {
         let index = self.read();
-        index.cutoff_us.contains_key(&group)
+        index.expiry_cutoffs_us.contains_key(&group)
             && index.corrupt_rows.is_empty()
             && !index.row_by_hash.contains_key(&self.hash(group, request_id))
     }
 
-    /// Returns the stored response for a request id, or `None` if there is none or it has expired.
-    /// Read the item first, so that this result is at least as recent.
+    /// Returns the stored response for a request id, or `None` if there is no unexpired response.
+    /// Call this after reading the item, so that the result is at least as recent as the item.
     pub fn find(
         &self,
         connection: &Connection,
@@ -286,7 +288,7 @@ impl DedupTable {
     ) -> rusqlite::Result<Result<ResponsePage, StoreError>> {
         let _snapshot = connection.unchecked_transaction()?;
         let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
-        let (row_ids, next) = self.read().candidate_rows(group, after);
+        let (row_ids, resume_after_row_id) = self.read().candidate_rows(group, after);
         let (mut responses, mut scanned_bytes, mut page_bytes) = (Vec::new(), 0, 0);
         for row_id in row_ids {
             // Skip a missing row: it was either committed after this page's snapshot or
@@ -311,7 +313,7 @@ impl DedupTable {
                 return Ok(Ok((responses, Some(row_id))));
             }
         }
-        Ok(Ok((responses, next)))
+        Ok(Ok((responses, resume_after_row_id)))
     }
 }
 
@@ -320,18 +322,18 @@ impl DedupTable {
 pub struct DedupWriter {
     next_row_id: i64,
     gc_pass: Option<DedupGcPass>,
-    /// The value of `DedupIndex::cutoff_updates` when the last garbage collection pass started. A
-    /// different value triggers the next pass.
-    cutoff_updates: u64,
+    /// The value of `DedupIndex::cutoff_update_count` when the last garbage collection pass
+    /// started. The next pass starts when that count changes.
+    last_cutoff_update_count: u64,
 }
 
 /// Progress of a garbage collection pass that removes expired responses, oldest row first.
 #[derive(Debug, Default)]
 pub struct DedupGcPass {
     /// Id of the last row that this garbage collection pass has visited.
-    last_visited_row: i64,
+    last_visited_row_id: i64,
     /// Id of the first corrupt row found and not yet deleted by this garbage collection pass.
-    corrupt_row: Option<i64>,
+    corrupt_row_id: Option<i64>,
 }
 
 impl DedupWriter {
@@ -366,8 +368,9 @@ impl DedupWriter {
             for (group, response) in batch {
                 index.add(table.hash(*group, response.request_id), row_id);
             }
-            if self.gc_pass.is_none() && self.cutoff_updates != index.cutoff_updates {
-                self.cutoff_updates = index.cutoff_updates;
+            if self.gc_pass.is_none() && self.last_cutoff_update_count != index.cutoff_update_count
+            {
+                self.last_cutoff_update_count = index.cutoff_update_count;
                 self.gc_pass = Some(DedupGcPass::default());
             }
             drop(index);
@@ -393,16 +396,16 @@ impl DedupGcPass {
         table: &DedupTable,
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<bool> {
-        let next = statements.select_next_dedup_row.get()?;
-        let next: Option<(i64, Vec<u8>)> = next
-            .query_row([self.last_visited_row], |row| Ok((row.get(0)?, row.get(1)?)))
+        let next_row = statements.select_next_dedup_row.get()?;
+        let next_row: Option<(i64, Vec<u8>)> = next_row
+            .query_row([self.last_visited_row_id], |row| Ok((row.get(0)?, row.get(1)?)))
             .optional()?;
-        let Some((row, bytes)) = next else {
+        let Some((row, bytes)) = next_row else {
             return Ok(false);
         };
-        self.last_visited_row = row;
+        self.last_visited_row_id = row;
         let Ok(batch) = decode::<ResponseBatch>(&checksum_context(row), &bytes) else {
-            self.corrupt_row = self.corrupt_row.or(Some(row));
+            self.corrupt_row_id = self.corrupt_row_id.or(Some(row));
             return Ok(true);
         };
         let mut index = table.write();
@@ -422,8 +425,9 @@ impl DedupGcPass {
                 .execute((row, &buffer[..]))
                 .map(|_| true);
         }
-        let expired_corrupt_row =
-            self.corrupt_row.take_if(|corrupt_id| *corrupt_id + CORRUPT_ROW_EXPIRY_DISTANCE <= row);
+        let expired_corrupt_row = self
+            .corrupt_row_id
+            .take_if(|corrupt_id| *corrupt_id + CORRUPT_ROW_EXPIRY_DISTANCE <= row);
         let mut delete = connection.prepare_cached("DELETE FROM answers WHERE id = ?1")?;
         for row in expired_corrupt_row.into_iter().chain([row]) {
             delete.execute([row])?;
@@ -439,17 +443,17 @@ mod tests {
 
     #[test]
     fn paging_returns_each_row_of_the_group_exactly_once() {
-        let count = 3 * MAX_PAGE_SCANNED_ROWS as i64 - 1;
-        let rows = (1..=count).map(|row| (row, group_bit(Partition(row as u32 % 4))));
+        let row_count = 3 * MAX_PAGE_SCANNED_ROWS as i64 - 1;
+        let rows = (1..=row_count).map(|row| (row, group_bit(Partition(row as u32 % 4))));
         let index = DedupIndex { groups_by_row: rows.collect(), ..DedupIndex::default() };
-        let (mut returned_rows, mut next, mut pages) = (Vec::new(), Some(0), 0);
-        while let Some(after) = next {
+        let (mut returned_rows, mut next_cursor, mut page_count) = (Vec::new(), Some(0), 0);
+        while let Some(after) = next_cursor {
             let rows;
-            (rows, next) = index.candidate_rows(Partition(0), after);
+            (rows, next_cursor) = index.candidate_rows(Partition(0), after);
             returned_rows.extend(rows);
-            pages += 1;
+            page_count += 1;
         }
-        assert!(returned_rows.into_iter().eq((4..=count).step_by(4)));
-        assert_eq!(pages, 3);
+        assert!(returned_rows.into_iter().eq((4..=row_count).step_by(4)));
+        assert_eq!(page_count, 3);
     }
 }

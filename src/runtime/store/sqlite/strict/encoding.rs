@@ -32,17 +32,17 @@ fn checksum(context: &[u8], version: u8, value: &[u8]) -> u32 {
 /// Encodes a value with its header, replacing the contents of `buffer`. `context` is checksummed
 /// but not stored.
 pub fn encode<T: Serialize>(context: &[u8], value: &T, buffer: &mut Vec<u8>) {
-    let mut version = MIN_FORMAT_VERSION;
+    let mut format_version = MIN_FORMAT_VERSION;
     loop {
         buffer.clear();
-        buffer.extend_from_slice(&[version as u8, 0, 0, 0, 0]);
-        let result = format::with_version(version, || {
+        buffer.extend_from_slice(&[format_version as u8, 0, 0, 0, 0]);
+        let result = format::with_version(format_version, || {
             let encoded = postcard::to_extend(value, std::mem::take(buffer));
             *buffer = encoded.expect("encoding into a Vec cannot fail");
         });
         match result {
             Ok(()) => break,
-            Err(version_error) => version = version_error.since,
+            Err(version_error) => format_version = version_error.since,
         }
     }
     let crc = checksum(context, buffer[0], &buffer[HEADER_BYTES..]);

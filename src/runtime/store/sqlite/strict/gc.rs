@@ -23,7 +23,7 @@ const DELETE_BATCH_SIZE: u32 = 1_000;
 #[derive(Debug, Default)]
 pub struct GcProgress {
     in_progress: bool,
-    /// The pass over the deduplication table, or `None` once it has finished.
+    /// Progress of garbage-collecting the deduplication table, or `None` once that has finished.
     dedup_pass: Option<DedupGcPass>,
     /// The last (table, Raft group) checked for orphaned change records, or `None` once all have
     /// been checked.
@@ -39,27 +39,28 @@ impl StrictWriterState {
         dedup_table: &DedupTable,
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<bool> {
-        let StrictWriterState { logs, gc, .. } = self;
-        if !gc.in_progress {
-            *gc = GcProgress {
+        let StrictWriterState { raft_logs, gc_progress, .. } = self;
+        if !gc_progress.in_progress {
+            *gc_progress = GcProgress {
                 in_progress: true,
                 dedup_pass: Some(DedupGcPass::default()),
                 change_record_cursor: Some((i64::MIN, -1)),
             };
         }
         for _ in 0..DEDUP_ROWS_PER_STEP {
-            if let Some(pass) = &mut gc.dedup_pass
+            if let Some(pass) = &mut gc_progress.dedup_pass
                 && !pass.collect_next_row(statements, dedup_table, buffer)?
             {
-                gc.dedup_pass = None;
+                gc_progress.dedup_pass = None;
             }
         }
-        if let Some(after) = gc.change_record_cursor {
-            gc.change_record_cursor =
-                delete_orphaned_change_records(statements.connection, logs, after)?;
+        if let Some(after) = gc_progress.change_record_cursor {
+            gc_progress.change_record_cursor =
+                delete_orphaned_change_records(statements.connection, raft_logs, after)?;
         }
-        gc.in_progress = gc.dedup_pass.is_some() || gc.change_record_cursor.is_some();
-        Ok(gc.in_progress)
+        gc_progress.in_progress =
+            gc_progress.dedup_pass.is_some() || gc_progress.change_record_cursor.is_some();
+        Ok(gc_progress.in_progress)
     }
 }
 
@@ -82,9 +83,9 @@ fn delete_orphaned_change_records(
         let group = u32::try_from(partition).ok().map(Partition);
         let group_log = group.and_then(|group| logs.groups.get(&group));
         let table_id = TableId(i64::cast_unsigned(table));
-        if group_log
-            .is_none_or(|group_log| !group_log.group.state.tracked_tables.contains_key(&table_id))
-        {
+        if group_log.is_none_or(|group_log| {
+            !group_log.group_record.state.tracked_tables.contains_key(&table_id)
+        }) {
             let mut delete = connection.prepare_cached(
                 "DELETE FROM notes WHERE table_id = ?1 AND partition = ?2 AND at IN (
                      SELECT at FROM notes WHERE table_id = ?1 AND partition = ?2 LIMIT ?3)",

@@ -18,15 +18,15 @@ use crate::sqlite::write_path::writer::{MAX_WRITE_BATCH_SIZE, WriterJob};
 /// enough that few entries must be reapplied after a crash.
 const MAX_COMMIT_DELAY: Duration = Duration::from_millis(50);
 
-/// Adds queued jobs to the batch until one is not deferrable, the batch is full or the maximum
-/// delay has passed.
+/// Waits for more writes to share the batch's fsync. Returns when a job arrives that must not be
+/// delayed, the batch is full or the maximum delay has passed.
 pub fn wait_for_batch(queue: &Queue<WriterJob>, jobs: &mut VecDeque<WriterJob>) {
     if !jobs.iter().all(|job| job.request.is_deferrable()) {
         return;
     }
     let stopwatch = Stopwatch::start();
-    let mut bytes: usize = jobs.iter().map(|job| job.request.size_bytes()).sum();
-    while jobs.len() < MAX_WRITE_BATCH_SIZE && bytes < MAX_BATCH_BYTES {
+    let mut batch_bytes: usize = jobs.iter().map(|job| job.request.size_bytes()).sum();
+    while jobs.len() < MAX_WRITE_BATCH_SIZE && batch_bytes < MAX_BATCH_BYTES {
         let remaining_delay =
             MAX_COMMIT_DELAY.checked_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
         let previous_len = jobs.len();
@@ -39,6 +39,6 @@ pub fn wait_for_batch(queue: &Queue<WriterJob>, jobs: &mut VecDeque<WriterJob>) 
             return;
         }
         let new_jobs = jobs.range(previous_len..);
-        bytes += new_jobs.map(|job| job.request.size_bytes()).sum::<usize>();
+        batch_bytes += new_jobs.map(|job| job.request.size_bytes()).sum::<usize>();
     }
 }

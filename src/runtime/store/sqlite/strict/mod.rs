@@ -39,7 +39,7 @@ use super::read_path::reader::{BulkRead, ReadQuery};
 use super::write_path::write_op::WriteOp;
 use super::write_path::writer::{OrderedRead, WriterJob, WriterRequest};
 use super::{
-    Durability, OpenError, Responder, SharedState, SqliteStore, StoreOptions, closed_error,
+    Durability, OpenError, Responder, SharedStoreState, SqliteStore, StoreOptions, closed_error,
 };
 use crate::ReplyCallback;
 use crate::strict::unknown_group_error;
@@ -58,7 +58,7 @@ pub struct LazyStrictStore(Arc<StrictStoreCell>);
 
 struct StrictStoreCell {
     options: StoreOptions,
-    /// The write queue of the main store's file 0.
+    /// The write queue of the main store's first database file, which holds the metadata.
     main_write_queue: Arc<Queue<WriterJob>>,
     store: OnceLock<Arc<SqliteStore>>,
     state: Mutex<StrictStoreState>,
@@ -78,10 +78,12 @@ enum StrictStoreState {
     Closed,
 }
 
-/// If `kind` is `Main`, opens the nested store for strict tables, or returns `None` if there is
-/// none. If `kind` is `Strict`, prepares that store's SQL tables and returns `None`. `first_file`
-/// is database file 0 of the store being opened.
-pub fn open_or_prepare(
+/// Performs the strict-table part of opening a store. `first_file` is the store's first database
+/// file.
+///
+/// - For the main store: opens and returns the nested store for strict tables, if one exists.
+/// - For the nested store itself: prepares the SQL tables and returns `None`.
+pub fn init_strict_storage(
     first_file: &Connection,
     dedup_table: &DedupTable,
     options: &StoreOptions,
@@ -97,8 +99,8 @@ pub fn open_or_prepare(
         >= file::SCHEMA_VERSION_STRICT_TABLES;
     let store = open_if_present(options, must_exist)?;
     if store.is_some() {
-        // Raise the schema version again, in case file 0 was replaced after the strict store was
-        // created.
+        // Raise the schema version to lock out releases without strict tables. This is repeated at
+        // every startup, in case the first database file was replaced.
         file::raise_schema_version(first_file, file::SCHEMA_VERSION_STRICT_TABLES)
             .map_err(sqlite_error)?;
     }
@@ -112,10 +114,10 @@ fn open_if_present(
     must_exist: bool,
 ) -> Result<Option<Arc<SqliteStore>>, OpenError> {
     let dir = store_dir(&options.data_dir);
-    let (path, marker) = (file::path(&dir, 0), file::suspect_marker_path(&dir, 0));
-    match path.exists() || marker.exists() {
+    let (path, marker_path) = (file::path(&dir, 0), file::suspect_marker_path(&dir, 0));
+    match path.exists() || marker_path.exists() {
         true => open_or_replace(dir, options).map(Some),
-        false if must_exist => Err(OpenError::MissingFile { path, mark: marker }),
+        false if must_exist => Err(OpenError::MissingFile { path, mark: marker_path }),
         false => Ok(None),
     }
 }
@@ -124,7 +126,7 @@ fn open_or_replace(
     data_dir: PathBuf,
     options: &StoreOptions,
 ) -> Result<Arc<SqliteStore>, OpenError> {
-    let store = open_at(data_dir.clone(), options)?;
+    let store = open_strict_store(data_dir.clone(), options)?;
     let Err(StoreError::Corrupt(corruption)) = store.load_stored_node() else {
         return Ok(store);
     };
@@ -142,10 +144,13 @@ fn open_or_replace(
     drop(store);
     repair::mark_suspect(&data_dir, 0).map_err(|source| OpenError::io(&data_dir, source))?;
     repair::quarantine_file(&data_dir, 0, options.fresh_incarnation, &corruption)?;
-    open_at(data_dir, options)
+    open_strict_store(data_dir, options)
 }
 
-fn open_at(data_dir: PathBuf, options: &StoreOptions) -> Result<Arc<SqliteStore>, OpenError> {
+fn open_strict_store(
+    data_dir: PathBuf,
+    options: &StoreOptions,
+) -> Result<Arc<SqliteStore>, OpenError> {
     let store = SqliteStore::open_with_kind(
         StoreOptions {
             data_dir,
@@ -219,7 +224,7 @@ impl LazyStrictStore {
     /// Returns the strict store, blocking while it is being created. Returns `None` if there is
     /// none.
     pub fn wait_until_created(&self) -> Option<&Arc<SqliteStore>> {
-        let state = self.0.state();
+        let state = self.0.lock_state();
         let is_creating =
             |state: &mut StrictStoreState| matches!(state, StrictStoreState::Creating { .. });
         drop(self.0.creation_finished.wait_while(state, is_creating));
@@ -232,19 +237,21 @@ impl LazyStrictStore {
             return store.dispatch_strict(request, Responder(Some(callback)));
         }
         let responder = Responder(Some(callback));
-        let mut state = self.0.state();
+        let mut state = self.0.lock_state();
         let error = match &mut *state {
             StrictStoreState::NotCreated => match request {
-                StrictStoreRequest::SaveBootstrap { .. } => match self.0.clone().spawn_creation() {
-                    Ok(thread) => {
-                        *state = StrictStoreState::Creating {
-                            pending_requests: vec![(request, responder)],
-                            thread: Some(thread),
-                        };
-                        return;
+                StrictStoreRequest::SaveBootstrap { .. } => {
+                    match self.0.clone().spawn_store_creation() {
+                        Ok(thread) => {
+                            *state = StrictStoreState::Creating {
+                                pending_requests: vec![(request, responder)],
+                                thread: Some(thread),
+                            };
+                            return;
+                        }
+                        Err(error) => StoreError::Io(error.to_string()),
                     }
-                    Err(error) => StoreError::Io(error.to_string()),
-                },
+                }
                 StrictStoreRequest::Commit(Commit { group, .. })
                 | StrictStoreRequest::Read { group, .. }
                 | StrictStoreRequest::ReadEntries { group, .. }
@@ -297,7 +304,7 @@ impl LazyStrictStore {
 
     /// Shuts down the strict store. The main store keeps running.
     pub fn shut_down(&self, clean: bool) {
-        let previous_state = std::mem::replace(&mut *self.0.state(), StrictStoreState::Closed);
+        let previous_state = std::mem::replace(&mut *self.0.lock_state(), StrictStoreState::Closed);
         self.0.creation_finished.notify_all();
         if let StrictStoreState::Creating { pending_requests, thread } = previous_state {
             drop(pending_requests);
@@ -313,7 +320,7 @@ impl LazyStrictStore {
 }
 
 impl StrictStoreCell {
-    fn state(&self) -> MutexGuard<'_, StrictStoreState> {
+    fn lock_state(&self) -> MutexGuard<'_, StrictStoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -323,18 +330,19 @@ impl StrictStoreCell {
     }
 
     /// Creates the strict store on a background thread, then forwards the pending requests to it.
-    fn spawn_creation(self: Arc<Self>) -> std::io::Result<JoinHandle<()>> {
+    fn spawn_store_creation(self: Arc<Self>) -> std::io::Result<JoinHandle<()>> {
         let thread = thread::Builder::new().name("store-strict".into());
         thread.spawn(move || match self.create_store() {
-            Ok(store) => self.drain_pending(store),
+            Ok(store) => self.forward_pending_requests(store),
             Err(error) => {
                 tracing::error!(%error, "failed to create the store for strict tables");
-                let state = std::mem::replace(&mut *self.state(), StrictStoreState::NotCreated);
+                let state =
+                    std::mem::replace(&mut *self.lock_state(), StrictStoreState::NotCreated);
                 self.creation_finished.notify_all();
                 let pending_requests = match state {
                     StrictStoreState::Creating { pending_requests, .. } => pending_requests,
                     StrictStoreState::Closed => {
-                        *self.state() = StrictStoreState::Closed;
+                        *self.lock_state() = StrictStoreState::Closed;
                         return;
                     }
                     StrictStoreState::NotCreated | StrictStoreState::Open => return,
@@ -368,9 +376,9 @@ impl StrictStoreCell {
     }
 
     /// Forwards pending requests in order until none remain, then marks the store as open.
-    fn drain_pending(&self, store: Arc<SqliteStore>) {
+    fn forward_pending_requests(&self, store: Arc<SqliteStore>) {
         loop {
-            let mut state = self.state();
+            let mut state = self.lock_state();
             let pending_requests = match &mut *state {
                 StrictStoreState::Creating { pending_requests, .. } => {
                     std::mem::take(pending_requests)
@@ -445,7 +453,7 @@ impl SqliteStore {
                     return self.enqueue_read(ReadQuery::StrictRead {
                         group,
                         key,
-                        name: request_id,
+                        request_id,
                         responder,
                     });
                 }
@@ -481,9 +489,9 @@ impl SqliteStore {
     }
 }
 
-impl SharedState {
-    /// Reads a strict-table item, and the stored response for `request_id` if the request was
-    /// already applied. See [`SharedState::read`] for the row id.
+impl SharedStoreState {
+    /// Reads a strict-table item, and the stored response for `request_id` if that request was
+    /// already applied. `item` locates the row as in [`SharedStoreState::read`].
     pub fn read_strict(
         &self,
         connection: &Connection,
@@ -495,8 +503,8 @@ impl SharedState {
             return Err(unknown_group_error(group));
         }
         let item = self.read_row(connection, item, encoding::decode_item)?;
-        // Read the deduplication table after the item, so that the table reflects every write that
-        // the item does.
+        // Read the deduplication table after the item, so that any write visible in the item is
+        // also found in the table.
         let dedup_record = match request_id
             .map(|request_id| self.dedup_table.find(connection, group, request_id))
         {

@@ -7,7 +7,7 @@ use kinfold_strict::entry::Index;
 use kinfold_strict::storage::StrictStoreReply;
 
 use super::expiry;
-use crate::sqlite::SharedState;
+use crate::sqlite::SharedStoreState;
 use crate::sqlite::write_path::statements::WriterState;
 
 /// A read executed by the strict store's writer thread, in order with the writes.
@@ -31,7 +31,7 @@ impl StrictOrderedRead {
     pub fn execute(
         &self,
         writer: &mut WriterState<'_>,
-        shared: &SharedState,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<StoreResult> {
         let connection = writer.statements.connection;
         let strict_state = match writer.strict_state()? {

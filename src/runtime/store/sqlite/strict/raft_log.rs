@@ -49,9 +49,8 @@ pub const INSERT_ENTRY_SQL: &str =
 
 /// Number of compacted log entries deleted per batch, which takes a few milliseconds.
 const DELETE_BATCH_SIZE: usize = 4_096;
-/// Maximum number of live Raft log entries for which compaction truncates the SQL table and
-/// reinserts them. Up to this count, that is cheaper than deleting a batch of compacted rows
-/// individually.
+/// If at most this many Raft log entries are live, compaction empties the SQL table and reinserts
+/// the live entries, which is cheaper than deleting the compacted rows individually.
 const MAX_REWRITTEN_ENTRIES: usize = DELETE_BATCH_SIZE / 4;
 const MAX_REWRITTEN_BYTES: usize = 2 << 20;
 /// Once this many bytes of log entries have accumulated, compacted entries are deleted without
@@ -75,19 +74,23 @@ struct GroupMetadata {
 }
 
 impl GroupMetadata {
-    /// Returns the index and term of the last applied entry, and the version offset (item version
-    /// minus log index): the higher of the offsets in `position` and `self`.
-    fn applied_and_offset(&self, position: Option<AppliedPosition>) -> ((Index, Term), u64) {
-        let (entry, version_offset) =
-            position.map_or(((0, 0), 0), |applied| (applied.last_applied, applied.version_offset));
-        (entry, version_offset.max(self.version_offset))
+    /// Returns the (index, term) of the last applied log entry, and the offset from log indexes to
+    /// item versions. Both `position` and `self` store that offset; the higher value is used.
+    fn last_applied_and_version_offset(
+        &self,
+        position: Option<AppliedPosition>,
+    ) -> ((Index, Term), u64) {
+        let (last_applied, version_offset) = position.map_or(((0, 0), 0), |applied_position| {
+            (applied_position.last_applied, applied_position.version_offset)
+        });
+        (last_applied, version_offset.max(self.version_offset))
     }
 }
 
 /// A Raft group's state and the row ids of its log entries.
 #[derive(Debug)]
 pub struct GroupLog {
-    pub group: GroupRecord,
+    pub group_record: GroupRecord,
     /// Log index of the first entry in `row_ids`, or of the next entry if the log is empty.
     pub first_index: Index,
     /// The row id of each log entry, in log order.
@@ -95,8 +98,12 @@ pub struct GroupLog {
 }
 
 impl GroupLog {
-    fn new(group: GroupRecord) -> Self {
-        GroupLog { first_index: group.state.applied.0 + 1, group, row_ids: VecDeque::new() }
+    fn new(group_record: GroupRecord) -> Self {
+        GroupLog {
+            first_index: group_record.state.applied.0 + 1,
+            group_record,
+            row_ids: VecDeque::new(),
+        }
     }
 
     /// Returns the index of the last log entry.
@@ -114,11 +121,11 @@ pub struct RaftLogStore {
     pub applied_indexes: AppliedIndexTable,
     next_row_id: i64,
     /// Row ids of log entries that have been compacted but not deleted yet.
-    compacted_rows: Vec<i64>,
+    compacted_row_ids: Vec<i64>,
     compacted_bytes: usize,
 }
 
-/// Encodes a log entry's group and index, which its checksum covers.
+/// Serializes a log entry's Raft group and index, for inclusion in the entry's checksum.
 fn checksum_context(group: Partition, index: Index) -> [u8; 12] {
     let mut checksum_context = [0; 12];
     checksum_context[..4].copy_from_slice(&group.0.to_le_bytes());
@@ -154,21 +161,21 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, St
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
         let group = Partition(row.get(0)?);
-        let decoded = decode(&group.0.to_le_bytes(), row.get_ref(1)?.as_blob()?);
-        let metadata: GroupMetadata = match decoded {
+        let decode_result = decode(&group.0.to_le_bytes(), row.get_ref(1)?.as_blob()?);
+        let metadata: GroupMetadata = match decode_result {
             Ok(metadata) => metadata,
             Err(corruption) => {
                 let subject = format!("metadata of Raft group {}", group.0);
                 return Ok(Err(decode_error(&subject, &corruption)));
             }
         };
-        let (applied, version_offset) =
-            metadata.applied_and_offset(logs.applied_indexes.get(group));
+        let (last_applied, version_offset) =
+            metadata.last_applied_and_version_offset(logs.applied_indexes.get(group));
         let state = GroupState {
             members: metadata.members,
             version_offset,
             dedup_horizon_us: metadata.dedup_cutoff_us,
-            applied,
+            applied: last_applied,
             tracked_tables: metadata.change_feeds,
             dropped_tables: metadata.dropped_tables,
             derivations: metadata.derivations,
@@ -193,14 +200,14 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, St
         if log.row_ids.is_empty() {
             log.first_index = index;
         }
-        if index != log.last_index() + 1 || log.first_index > log.group.state.applied.0 + 1 {
+        if index != log.last_index() + 1 || log.first_index > log.group_record.state.applied.0 + 1 {
             return Ok(Err(missing_entry_error(group, log.last_index() + 1)));
         }
         log.row_ids.push_back(id);
     }
     logs.next_row_id += 1;
     let incomplete_group =
-        logs.groups.iter().find(|(_, log)| log.last_index() < log.group.state.applied.0);
+        logs.groups.iter().find(|(_, log)| log.last_index() < log.group_record.state.applied.0);
     if let Some((group, log)) = incomplete_group {
         return Ok(Err(missing_entry_error(*group, log.last_index() + 1)));
     }
@@ -233,21 +240,21 @@ pub fn read_group_state(
     let Some(metadata) = metadata else {
         return Ok(Ok(None));
     };
-    let read = || -> Result<GroupState, RowDecodeError> {
+    let decode_group_state = || -> Result<GroupState, RowDecodeError> {
         let metadata: GroupMetadata = decode(&group.0.to_le_bytes(), &metadata)?;
-        let (applied, version_offset) = metadata.applied_and_offset(position?);
+        let (last_applied, version_offset) = metadata.last_applied_and_version_offset(position?);
         Ok(GroupState {
             members: metadata.members,
             version_offset,
             dedup_horizon_us: metadata.dedup_cutoff_us,
-            applied,
+            applied: last_applied,
             tracked_tables: metadata.change_feeds,
             dropped_tables: metadata.dropped_tables,
             derivations: metadata.derivations,
         })
     };
     let subject = format!("metadata of Raft group {}", group.0);
-    Ok(read().map(Some).map_err(|corruption| decode_error(&subject, &corruption)))
+    Ok(decode_group_state().map(Some).map_err(|corruption| decode_error(&subject, &corruption)))
 }
 
 impl RaftLogStore {
@@ -295,7 +302,7 @@ impl RaftLogStore {
                 },
             missing_state,
             last_commit_number: _,
-        } = self.groups[&group].group.clone();
+        } = self.groups[&group].group_record.clone();
         let metadata = GroupMetadata {
             hard_state,
             members,
@@ -319,16 +326,16 @@ impl RaftLogStore {
         &mut self,
         connection: &Connection,
     ) -> rusqlite::Result<bool> {
-        if self.groups.values().any(|log| log.group.state.members.voters.len() == 1) {
+        if self.groups.values().any(|log| log.group_record.state.members.voters.len() == 1) {
             return Ok(false);
         }
         for log in self.groups.values_mut() {
-            let catch_up_index = match &log.group.missing_state {
-                None => log.group.state.applied.0,
+            let catch_up_index = match &log.group_record.missing_state {
+                None => log.group_record.state.applied.0,
                 Some(MissingState::Entries { catch_up_index }) => *catch_up_index,
                 Some(_) => continue,
             };
-            log.group.missing_state = Some(MissingState::DedupRecords { catch_up_index });
+            log.group_record.missing_state = Some(MissingState::DedupRecords { catch_up_index });
         }
         for group in self.groups.keys() {
             self.persist_metadata(connection, *group, &mut Vec::new())?;
@@ -377,21 +384,21 @@ impl RaftLogStore {
             return Ok(());
         };
         let new_first_index = index + 1;
-        let count = if keep_suffix {
+        let discard_count = if keep_suffix {
             (new_first_index.saturating_sub(log.first_index) as usize).min(log.row_ids.len())
         } else {
             log.row_ids.len()
         };
-        self.compacted_rows.extend(log.row_ids.drain(..count));
+        self.compacted_row_ids.extend(log.row_ids.drain(..discard_count));
         log.first_index = new_first_index;
-        while !self.compacted_rows.is_empty() {
+        while !self.compacted_row_ids.is_empty() {
             self.delete_compacted_rows(connection)?;
         }
         Ok(())
     }
 
-    /// Compacts a group's applied log entries below `before`. Their rows are deleted once a batch
-    /// has accumulated.
+    /// Compacts a Raft group's applied log entries below `before_index`. The SQLite rows are
+    /// deleted later, in batches.
     pub fn compact(
         &mut self,
         connection: &Connection,
@@ -401,32 +408,33 @@ impl RaftLogStore {
     ) -> rusqlite::Result<()> {
         self.compacted_bytes += bytes;
         if let Some(log) = self.groups.get_mut(&group) {
-            let before_index = before_index.min(log.group.state.applied.0 + 1);
-            let count = before_index.saturating_sub(log.first_index) as usize;
-            self.compacted_rows.extend(log.row_ids.drain(..count));
-            log.first_index += count as Index;
+            let before_index = before_index.min(log.group_record.state.applied.0 + 1);
+            let compacted_count = before_index.saturating_sub(log.first_index) as usize;
+            self.compacted_row_ids.extend(log.row_ids.drain(..compacted_count));
+            log.first_index += compacted_count as Index;
         }
-        let is_due = self.compacted_rows.len() >= DELETE_BATCH_SIZE
-            || (self.compacted_bytes >= MAX_COMPACTED_BYTES && !self.compacted_rows.is_empty());
-        if is_due && !self.try_rewrite_table(connection)? {
+        let should_delete_rows = self.compacted_row_ids.len() >= DELETE_BATCH_SIZE
+            || (self.compacted_bytes >= MAX_COMPACTED_BYTES && !self.compacted_row_ids.is_empty());
+        if should_delete_rows && !self.try_rewrite_table(connection)? {
             self.delete_compacted_rows(connection)?;
         }
         Ok(())
     }
 
-    /// Removes all compacted log entries by truncating the SQL table and reinserting the live
-    /// entries, which avoids the page writes of row-by-row deletion. Returns false, without
-    /// changes, if the live entries are too many or too large, or if the compacted entries do not
-    /// make up about one batch.
+    /// Removes all compacted Raft log entries by emptying the SQL table and reinserting the live
+    /// entries, which writes fewer pages than row-by-row deletion.
+    ///
+    /// Returns false, without changes, if the live entries are too many or too large, or if the
+    /// number of compacted entries is outside `DELETE_BATCH_SIZE..2 * DELETE_BATCH_SIZE`.
     fn try_rewrite_table(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
         let live_count: usize = self.groups.values().map(|log| log.row_ids.len()).sum();
         let is_single_batch =
-            (DELETE_BATCH_SIZE..2 * DELETE_BATCH_SIZE).contains(&self.compacted_rows.len());
+            (DELETE_BATCH_SIZE..2 * DELETE_BATCH_SIZE).contains(&self.compacted_row_ids.len());
         if live_count > MAX_REWRITTEN_ENTRIES || !is_single_batch {
             return Ok(false);
         }
         let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
-        let (mut live_entries, mut bytes) = (Vec::with_capacity(live_count), 0);
+        let (mut live_entries, mut live_bytes) = (Vec::with_capacity(live_count), 0);
         for (group, log) in &self.groups {
             for (id, index) in log.row_ids.iter().zip(log.first_index..) {
                 let result = select.query_row([id], |row| row.get::<_, Vec<u8>>(0));
@@ -435,8 +443,8 @@ impl RaftLogStore {
                 let Some(entry) = result.optional()? else {
                     return Ok(false);
                 };
-                bytes += entry.len();
-                if bytes > MAX_REWRITTEN_BYTES {
+                live_bytes += entry.len();
+                if live_bytes > MAX_REWRITTEN_BYTES {
                     return Ok(false);
                 }
                 live_entries.push((*id, group.0, index.cast_signed(), entry));
@@ -448,7 +456,7 @@ impl RaftLogStore {
         for row in live_entries {
             insert.execute(row)?;
         }
-        self.compacted_rows.clear();
+        self.compacted_row_ids.clear();
         self.compacted_bytes = 0;
         Ok(true)
     }
@@ -457,13 +465,14 @@ impl RaftLogStore {
     /// any group's log.
     fn delete_compacted_rows(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         self.compacted_bytes = 0;
-        self.compacted_rows.sort_unstable();
-        let count = self.compacted_rows.len().min(DELETE_BATCH_SIZE);
+        self.compacted_row_ids.sort_unstable();
+        let count = self.compacted_row_ids.len().min(DELETE_BATCH_SIZE);
         let mut delete = connection.prepare_cached("DELETE FROM log WHERE id BETWEEN ?1 AND ?2")?;
-        for consecutive_ids in self.compacted_rows[..count].chunk_by(|id, next| *next == id + 1) {
+        for consecutive_ids in self.compacted_row_ids[..count].chunk_by(|id, next| *next == id + 1)
+        {
             delete.execute((consecutive_ids[0], consecutive_ids[consecutive_ids.len() - 1]))?;
         }
-        self.compacted_rows.drain(..count);
+        self.compacted_row_ids.drain(..count);
         Ok(())
     }
 
@@ -483,18 +492,18 @@ impl RaftLogStore {
             return Ok(Ok(Vec::new()));
         };
         let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let (mut entries, mut total_bytes) = (Vec::new(), 0);
         for (id, index) in log.row_ids.iter().skip(skip_count as usize).zip(from..) {
             let mut rows = select.query([id])?;
             let Some(row) = rows.next()? else {
                 return Ok(Err(missing_entry_error(group, index)));
             };
-            let encoded = row.get_ref(0)?.as_blob()?;
-            bytes += encoded.len();
-            if bytes > max_bytes && !entries.is_empty() {
+            let encoded_entry = row.get_ref(0)?.as_blob()?;
+            total_bytes += encoded_entry.len();
+            if total_bytes > max_bytes && !entries.is_empty() {
                 break;
             }
-            match decode(&checksum_context(group, index), encoded) {
+            match decode(&checksum_context(group, index), encoded_entry) {
                 Ok(entry) => entries.push(entry),
                 Err(corruption) => {
                     let subject = format!("log entry {index} of Raft group {}", group.0);
@@ -527,13 +536,21 @@ impl RaftLogStore {
         };
         let mut groups = Vec::new();
         for (partition, log) in &self.groups {
-            let first_unapplied = log.group.state.applied.0 + 1;
-            let unapplied_entries =
-                match self.read_entries(connection, *partition, first_unapplied, usize::MAX)? {
-                    Ok(unapplied_entries) => unapplied_entries,
-                    Err(error) => return Ok(Err(error)),
-                };
-            groups.push(log.group.to_stored_group(*partition, log.first_index, unapplied_entries));
+            let first_unapplied_index = log.group_record.state.applied.0 + 1;
+            let unapplied_entries = match self.read_entries(
+                connection,
+                *partition,
+                first_unapplied_index,
+                usize::MAX,
+            )? {
+                Ok(unapplied_entries) => unapplied_entries,
+                Err(error) => return Ok(Err(error)),
+            };
+            groups.push(log.group_record.to_stored_group(
+                *partition,
+                log.first_index,
+                unapplied_entries,
+            ));
         }
         Ok(Ok(StoredNode { store_id, bootstrap_record, groups }))
     }

@@ -23,7 +23,7 @@ use super::encoding::encode_item;
 use super::expiry::ExpiryIndex;
 use super::gc::GcProgress;
 use super::raft_log::{self, RaftLogStore};
-use crate::sqlite::SharedState;
+use crate::sqlite::SharedStoreState;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 use crate::sqlite::write_path::statements::WriterState;
 use crate::strict::{GroupRecord, entry_size_bytes, unknown_group_error};
@@ -39,7 +39,7 @@ pub enum StrictWrite {
         commit: Commit,
         /// Approximate size of the commit. Cached because it is needed several times and summing
         /// the entries is slow.
-        bytes: usize,
+        size_bytes: usize,
     },
     /// Deletes change records that are past their retention period.
     ExpireChangeRecords(ChangeRetention),
@@ -50,12 +50,12 @@ pub enum StrictWrite {
 impl StrictWrite {
     /// Wraps a Raft group's commit and computes its size.
     pub fn commit(commit: Commit) -> Self {
-        let entries = commit.append.iter().chain(&commit.apply);
+        let entries = commit.entries_to_append.iter().chain(&commit.entries_to_apply);
         let bytes: usize = entries.map(|entry| entry_size_bytes(entry)).sum();
         let snapshot_chunk = commit.snapshot_update.as_ref();
-        let bytes =
+        let size_bytes =
             bytes + snapshot_chunk.map_or(0, |snapshot_chunk| snapshot_chunk_bytes(snapshot_chunk));
-        StrictWrite::Commit { commit, bytes }
+        StrictWrite::Commit { commit, size_bytes }
     }
 
     /// Returns the write's approximate size in memory.
@@ -64,14 +64,17 @@ impl StrictWrite {
             StrictWrite::Bootstrap { bootstrap_record, groups, .. } => {
                 bootstrap_record.len() + groups.len() * 200
             }
-            StrictWrite::Commit { bytes, .. } => *bytes,
-            StrictWrite::ExpireChangeRecords(retention) => retention.tables.len() * 16,
+            StrictWrite::Commit { size_bytes, .. } => *size_bytes,
+            StrictWrite::ExpireChangeRecords(retention) => {
+                retention.retention_us_by_table.len() * 16
+            }
             StrictWrite::CollectGarbage => 0,
         }
     }
 
-    /// Returns whether the write adds values and may therefore be rejected on a nearly full disk.
-    /// Applying logged entries is always allowed, or the log could never be compacted.
+    /// Returns whether the write stores new item values and may therefore be rejected on a nearly
+    /// full disk. Applying existing Raft log entries does not count, or the log could never be
+    /// compacted.
     pub fn adds_values(&self) -> bool {
         let StrictWrite::Commit { commit, .. } = self else {
             return false;
@@ -81,7 +84,7 @@ impl StrictWrite {
             writes.any(|write| matches!(write.change, Change::Put { .. }))
         };
         let snapshot_chunk = commit.snapshot_update.as_ref();
-        commit.append.iter().any(is_put)
+        commit.entries_to_append.iter().any(is_put)
             || snapshot_chunk.is_some_and(|snapshot_chunk| !snapshot_chunk.items.is_empty())
     }
 
@@ -99,21 +102,21 @@ impl StrictWrite {
 fn snapshot_chunk_bytes(snapshot_chunk: &SnapshotUpdate) -> usize {
     let items = snapshot_chunk.items.iter();
     let items = items.map(|(key, item)| key.as_bytes().len() + item.value.len() + 200);
-    let other_count = snapshot_chunk.deleted_keys.len()
+    let non_item_record_count = snapshot_chunk.deleted_keys.len()
         + snapshot_chunk.dedup_records.len()
         + snapshot_chunk.change_records.len();
-    items.sum::<usize>() + 100 * other_count
+    items.sum::<usize>() + 100 * non_item_record_count
 }
 
 /// State that the strict store's writer keeps between transactions.
 #[derive(Debug)]
 pub struct StrictWriterState {
-    pub(super) logs: RaftLogStore,
+    pub(super) raft_logs: RaftLogStore,
     dedup_writer: DedupWriter,
     expiry_index: ExpiryIndex,
-    /// The Raft group at which expiry of change records resumes.
+    /// The next Raft group to check for expired change records.
     next_retention_group: u32,
-    pub(super) gc: GcProgress,
+    pub(super) gc_progress: GcProgress,
 }
 
 impl StrictWriterState {
@@ -122,12 +125,12 @@ impl StrictWriterState {
         let dedup_writer = DedupWriter::new(connection)?;
         let logs = raft_log::load(connection)?;
         let expiry_index = ExpiryIndex::load(connection)?;
-        Ok(logs.map(|logs| StrictWriterState {
-            logs,
+        Ok(logs.map(|raft_logs| StrictWriterState {
+            raft_logs,
             dedup_writer,
             expiry_index,
             next_retention_group: 0,
-            gc: GcProgress::default(),
+            gc_progress: GcProgress::default(),
         }))
     }
 
@@ -137,7 +140,7 @@ impl StrictWriterState {
         let RowUpdate::Written(write, version) = update else {
             return None;
         };
-        let group = &self.logs.groups.get(&group)?.group;
+        let group = &self.raft_logs.groups.get(&group)?.group_record;
         group.state.tracked_tables.get(&write.key.table())?;
         Some(ChangeRecord::from_write(write, *version))
     }
@@ -148,13 +151,15 @@ impl StrictWriterState {
         &mut self,
         connection: &Connection,
     ) -> rusqlite::Result<bool> {
-        self.logs.mark_dedup_records_missing(connection)
+        self.raft_logs.mark_dedup_records_missing(connection)
     }
 
-    /// Returns each Raft group's expiry cutoff for deduplicated responses.
+    /// Returns, for each Raft group, the time before which deduplication records have expired.
     pub fn dedup_cutoffs(&self) -> Vec<(Partition, u64)> {
-        let groups = self.logs.groups.iter();
-        groups.map(|(group, group_log)| (*group, group_log.group.state.dedup_horizon_us)).collect()
+        let groups = self.raft_logs.groups.iter();
+        groups
+            .map(|(group, group_log)| (*group, group_log.group_record.state.dedup_horizon_us))
+            .collect()
     }
 
     /// Reads the bootstrap record and the state of all Raft groups for node startup.
@@ -163,7 +168,7 @@ impl StrictWriterState {
         connection: &Connection,
         store_id: u64,
     ) -> rusqlite::Result<Result<StoredNode, StoreError>> {
-        self.logs.stored_node(connection, store_id)
+        self.raft_logs.stored_node(connection, store_id)
     }
 
     /// Reads about `max_bytes` of a group's Raft log starting at `from`, as a store reply.
@@ -174,7 +179,7 @@ impl StrictWriterState {
         from: u64,
         max_bytes: usize,
     ) -> rusqlite::Result<StoreResult> {
-        let result = self.logs.read_entries(connection, group, from, max_bytes)?;
+        let result = self.raft_logs.read_entries(connection, group, from, max_bytes)?;
         Ok(result.map(|entries| StoreReply::Strict(StrictStoreReply::Entries(entries))))
     }
 }
@@ -190,7 +195,7 @@ enum RowUpdate {
 
 impl RowUpdate {
     /// Marks the row as repaired if it is being replaced from a snapshot.
-    fn record_repair(&self, shared: &SharedState, partition: Partition, key: &ItemKey) {
+    fn record_repair(&self, shared: &SharedStoreState, partition: Partition, key: &ItemKey) {
         if let RowUpdate::FromSnapshot(_) = self {
             shared.record_repaired_row(partition, key);
         }
@@ -210,15 +215,15 @@ impl RowUpdate {
 #[derive(Default)]
 pub struct StrictBatch {
     /// The latest pending update of each item.
-    items: BTreeMap<(Partition, ItemKey), RowUpdate>,
+    item_updates: BTreeMap<(Partition, ItemKey), RowUpdate>,
     dedup_records: Vec<(Partition, DedupRecord)>,
     /// Change records received in snapshot chunks.
     change_records: Vec<(Partition, Vec<ChangeRecord>)>,
     /// The Raft groups that applied entries, with their new applied positions, in order of
     /// application.
-    advanced_groups: Vec<(Partition, AppliedPosition)>,
-    /// The deduplication expiry cutoffs that this transaction initialized or advanced, by Raft
-    /// group.
+    new_applied_positions: Vec<(Partition, AppliedPosition)>,
+    /// For each Raft group whose cutoff this transaction set: the new time before which
+    /// deduplication records have expired.
     pub dedup_cutoffs: Vec<(Partition, u64)>,
 }
 
@@ -237,20 +242,21 @@ impl StrictBatch {
         &mut self,
         write: &StrictWrite,
         writer: &mut WriterState<'_>,
-        shared: &SharedState,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<StoreResult> {
         if let Err(error) = writer.strict_state()? {
             return Ok(Err(error));
         }
-        let WriterState { statements, strict_state: Some(strict_state), buffer, .. } = writer
+        let WriterState { statements, strict_state: Some(strict_state), encode_buffer, .. } =
+            writer
         else {
             unreachable!("the writer state was just loaded");
         };
         let done_reply = Ok(Ok(StoreReply::Strict(StrictStoreReply::Done)));
         let (commit, bytes) = match write {
-            StrictWrite::Commit { commit, bytes } => (commit, *bytes),
+            StrictWrite::Commit { commit, size_bytes } => (commit, *size_bytes),
             StrictWrite::Bootstrap { bootstrap_record, groups: new_groups, version_offset } => {
-                let logs = &mut strict_state.logs;
+                let logs = &mut strict_state.raft_logs;
                 logs.bootstrap(
                     statements.connection,
                     bootstrap_record,
@@ -261,10 +267,10 @@ impl StrictBatch {
                 return done_reply;
             }
             StrictWrite::ExpireChangeRecords(retention) => {
-                let StrictWriterState { logs, next_retention_group, .. } = strict_state;
+                let StrictWriterState { raft_logs, next_retention_group, .. } = strict_state;
                 change_records::expire_records(
                     statements.connection,
-                    logs,
+                    raft_logs,
                     next_retention_group,
                     retention,
                 )?;
@@ -272,22 +278,22 @@ impl StrictBatch {
             }
             StrictWrite::CollectGarbage => {
                 let has_more =
-                    strict_state.collect_garbage(statements, &shared.dedup_table, buffer)?;
+                    strict_state.collect_garbage(statements, &shared.dedup_table, encode_buffer)?;
                 let more_garbage_reply = Ok(Ok(StoreReply::Strict(StrictStoreReply::MoreGarbage)));
                 return if has_more { more_garbage_reply } else { done_reply };
             }
         };
         let group = commit.group;
-        let Some(group_log) = strict_state.logs.groups.get_mut(&group) else {
+        let Some(group_log) = strict_state.raft_logs.groups.get_mut(&group) else {
             return Ok(Err(unknown_group_error(group)));
         };
-        if let Err(error) = group_log.group.validate_commit(commit, group_log.last_index()) {
+        if let Err(error) = group_log.group_record.validate_commit(commit, group_log.last_index()) {
             return Ok(Err(error));
         }
-        let metadata_changed = self.apply(&mut group_log.group, commit);
-        let logs = &mut strict_state.logs;
+        let metadata_changed = self.apply(&mut group_log.group_record, commit);
+        let logs = &mut strict_state.raft_logs;
         if metadata_changed {
-            logs.persist_metadata(statements.connection, group, buffer)?;
+            logs.persist_metadata(statements.connection, group, encode_buffer)?;
         }
         let snapshot_chunk = commit.snapshot_update.as_ref();
         if let Some((state, keep_log)) =
@@ -295,13 +301,13 @@ impl StrictBatch {
         {
             logs.reset_to_snapshot(statements.connection, group, state.applied.0, *keep_log)?;
         }
-        logs.append(statements, group, &commit.append, buffer)?;
+        logs.append(statements, group, &commit.entries_to_append, encode_buffer)?;
         logs.compact(statements.connection, group, commit.compact_before, bytes)?;
         done_reply
     }
 
-    /// Applies a commit to the group's state, and buffers its item updates and responses. Returns
-    /// whether the group's metadata row must be rewritten.
+    /// Applies a commit to the Raft group's state, and buffers the resulting item updates and
+    /// deduplication records. Returns whether the group's metadata row must be rewritten.
     fn apply(&mut self, group: &mut GroupRecord, commit: &Commit) -> bool {
         let partition = commit.group;
         let mut metadata_changed = commit.hard_state.is_some() || commit.snapshot_update.is_some();
@@ -311,19 +317,19 @@ impl StrictBatch {
             group.install_snapshot_chunk(snapshot_chunk);
             self.install_snapshot_chunk(partition, snapshot_chunk);
         }
-        for entry in &commit.apply {
+        for entry in &commit.entries_to_apply {
             let apply_effect = group.apply(entry);
             metadata_changed |= apply_effect.changes_metadata();
             if let apply::ApplyEffect::Drop(dropped_rows) = apply_effect {
                 let deletions = dropped_rows.keys.iter();
                 let deletions = deletions.map(|key| ((partition, key.clone()), RowUpdate::Deleted));
-                self.items.extend(deletions);
+                self.item_updates.extend(deletions);
             }
             for (write, version) in apply_effect.writes() {
                 if !matches!(write.change, Change::Keep) {
                     let item = (partition, write.key.clone());
                     let update = RowUpdate::Written(write.clone(), version);
-                    self.items.insert(item, update);
+                    self.item_updates.insert(item, update);
                 }
                 let dedup_record = write.record_to_store().cloned();
                 self.dedup_records
@@ -333,8 +339,8 @@ impl StrictBatch {
         if group.state.dedup_horizon_us != old_cutoff_us {
             self.dedup_cutoffs.push((partition, group.state.dedup_horizon_us));
         }
-        if !commit.apply.is_empty() || commit.snapshot_update.is_some() {
-            self.advanced_groups.push((partition, AppliedPosition::from_group(group)));
+        if !commit.entries_to_apply.is_empty() || commit.snapshot_update.is_some() {
+            self.new_applied_positions.push((partition, AppliedPosition::from_group(group)));
         }
         metadata_changed
     }
@@ -345,7 +351,7 @@ impl StrictBatch {
         let items = snapshot_chunk.items.iter();
         let items = items.map(|(key, item)| (key, RowUpdate::FromSnapshot(item.clone())));
         for (key, update) in deletions.chain(items) {
-            self.items.insert((group, key.clone()), update);
+            self.item_updates.insert((group, key.clone()), update);
         }
         let responses = snapshot_chunk.dedup_records.iter().cloned();
         self.dedup_records.extend(responses.map(|response| (group, response)));
@@ -354,8 +360,8 @@ impl StrictBatch {
         }
     }
 
-    /// Writes the change records received in snapshots, and new ones for tables that have a change
-    /// feed.
+    /// Writes the change feed records of this transaction: those received in Raft snapshots, and
+    /// one per written item in a table with a change feed.
     fn write_change_records(&mut self, writer: &WriterState<'_>) -> rusqlite::Result<()> {
         let connection = writer.statements.connection;
         for (group, records) in std::mem::take(&mut self.change_records) {
@@ -364,7 +370,7 @@ impl StrictBatch {
         let Some(strict_state) = &writer.strict_state else {
             return Ok(());
         };
-        for ((group, _), update) in &self.items {
+        for ((group, _), update) in &self.item_updates {
             change_records::write(connection, *group, &strict_state.change_record(*group, update))?;
         }
         Ok(())
@@ -375,22 +381,23 @@ impl StrictBatch {
         &mut self,
         writer: &mut WriterState<'_>,
         unindexed_rows: &UnindexedRows,
-        shared: &SharedState,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<StrictRowChanges> {
-        let mut rows = StrictRowChanges::default();
-        if self.advanced_groups.is_empty() {
+        let mut row_changes = StrictRowChanges::default();
+        if self.new_applied_positions.is_empty() {
             // Write nothing if no Raft group applied an entry in this transaction.
-            return Ok(rows);
+            return Ok(row_changes);
         }
         self.write_change_records(writer)?;
-        for ((partition, key), update) in std::mem::take(&mut self.items) {
+        for ((partition, key), update) in std::mem::take(&mut self.item_updates) {
             let row_id = match unindexed_rows.row_id(partition, &key) {
                 None if unindexed_rows.is_absent_from_index(partition, &key) => None,
                 None => {
                     let statement = writer.statements.select_row_id.get()?;
-                    let mut matches = statement.query((partition.0, key.as_bytes()))?;
-                    let row_id: Option<i64> = matches.next()?.map(|row| row.get(0)).transpose()?;
-                    rows.had_index_miss |= row_id.is_none();
+                    let mut matching_rows = statement.query((partition.0, key.as_bytes()))?;
+                    let row_id: Option<i64> =
+                        matching_rows.next()?.map(|row| row.get(0)).transpose()?;
+                    row_changes.had_index_miss |= row_id.is_none();
                     row_id
                 }
                 row_id => row_id,
@@ -400,7 +407,7 @@ impl StrictBatch {
                 if let (Some(id), Some(strict_state)) = (row_id, &mut writer.strict_state) {
                     strict_state.expiry_index.set(writer.statements.connection, id, None)?;
                 }
-                rows.deleted_rows.extend(row_id.map(|id| (id, partition, key)));
+                row_changes.deleted_rows.extend(row_id.map(|id| (id, partition, key)));
                 continue;
             };
             update.record_repair(shared, partition, &key);
@@ -409,8 +416,8 @@ impl StrictBatch {
                 let connection = writer.statements.connection;
                 strict_state.expiry_index.set(connection, id, item.expires_at_us)?;
             }
-            encode_item(&key, &item, &mut writer.buffer);
-            let row = &writer.buffer[..];
+            encode_item(&key, &item, &mut writer.encode_buffer);
+            let row = &writer.encode_buffer[..];
             shared.large_rows.record_write(&key, row.len());
             let statements = &mut writer.statements;
             if row_id.is_some() && statements.update_row.get()?.execute((id, row))? == 1 {
@@ -422,16 +429,16 @@ impl StrictBatch {
             insert.execute((id, partition.0, key.as_bytes(), row))?;
             if row_id.is_none() {
                 writer.next_row_id += 1;
-                rows.inserted_rows.push(UnindexedEntry {
+                row_changes.inserted_rows.push(UnindexedEntry {
                     partition,
                     key,
-                    id,
-                    bytes: u32::try_from(row.len()).unwrap_or(u32::MAX),
+                    row_id: id,
+                    size_bytes: u32::try_from(row.len()).unwrap_or(u32::MAX),
                 });
             }
         }
         if let Some(strict_state) = &mut writer.strict_state {
-            let (statements, buffer) = (&mut writer.statements, &mut writer.buffer);
+            let (statements, buffer) = (&mut writer.statements, &mut writer.encode_buffer);
             let dedup_writer = &mut strict_state.dedup_writer;
             dedup_writer.insert_responses(
                 statements,
@@ -439,13 +446,13 @@ impl StrictBatch {
                 &self.dedup_records,
                 buffer,
             )?;
-            let advanced_groups = std::mem::take(&mut self.advanced_groups);
-            (strict_state.logs.applied_indexes).persist(
+            let new_applied_positions = std::mem::take(&mut self.new_applied_positions);
+            (strict_state.raft_logs.applied_indexes).persist(
                 statements.connection,
-                &advanced_groups,
+                &new_applied_positions,
                 buffer,
             )?;
         }
-        Ok(rows)
+        Ok(row_changes)
     }
 }

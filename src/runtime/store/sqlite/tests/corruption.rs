@@ -19,8 +19,8 @@ fn item_name(number: u32) -> String {
 
 /// Creates and closes a two-file store with items and one metadata record.
 fn populated_store_dir() -> TempDir {
-    let dir = dir();
-    let store = open(&dir, 2);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 2);
     let (sender, receiver) = mpsc::channel();
     for number in 0..2 * ITEMS_PER_PARTITION {
         let sender = sender.clone();
@@ -31,24 +31,25 @@ fn populated_store_dir() -> TempDir {
         );
     }
     drop(sender);
-    assert!(receiver.iter().all(|done| done));
-    let record =
+    assert!(receiver.iter().all(|succeeded| succeeded));
+    let put_metadata =
         StoreRequest::PutMeta { name: "record", bytes: Bytes::from_static(b"of the node") };
-    execute(&*store, record).expect("write metadata");
+    execute(&*store, put_metadata).expect("write metadata");
     // Run a no-op write per partition, so that the writer adds the rows of earlier transactions to
     // the on-disk key index.
     for partition in 0..2 {
-        let change =
+        let no_op_write =
             StoreRequest::DeleteCorruptRows { partition: Partition(partition), keys: vec![] };
-        execute(&*store, change).expect("changes nothing");
+        execute(&*store, no_op_write).expect("changes nothing");
     }
     store.close();
     dir
 }
 
-/// Reopens the store. If the store detects data loss, its incarnation number changes from 7 to 8.
+/// Reopens the store, which was created with incarnation id 7. The store switches to incarnation id
+/// 8 if it detects data loss.
 fn reopen(dir: &TempDir) -> Arc<SqliteStore> {
-    SqliteStore::open(options(dir.path(), 2, 8)).expect("opens")
+    SqliteStore::open(store_options(dir.path(), 2, 8)).expect("opens")
 }
 
 fn path(dir: &TempDir, file: u32) -> PathBuf {
@@ -72,9 +73,9 @@ fn quarantined_files(dir: &TempDir) -> Vec<String> {
 }
 
 /// Modifies the bytes of a closed database or WAL file.
-fn corrupt_file(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+fn corrupt_file(path: &Path, modify_bytes: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).expect("reads");
-    change(&mut bytes);
+    modify_bytes(&mut bytes);
     fs::write(path, bytes).expect("writes");
 }
 
@@ -103,7 +104,7 @@ fn scan_leaves(store: &SqliteStore, partition: u32) -> Result<Vec<MerkleLeaf>, S
     })
 }
 
-/// Asserts that file 1 was replaced by an empty file and that all other data is intact.
+/// Asserts that database file 1 was replaced by an empty file and that all other data is intact.
 fn assert_replaced(dir: &TempDir, store: &SqliteStore) {
     assert!(store.needs_rebuild());
     assert_eq!(store.incarnation(), 8);
@@ -119,19 +120,19 @@ fn assert_replaced(dir: &TempDir, store: &SqliteStore) {
 fn corrupt_pages_are_detected_and_file_is_quarantined_on_restart() {
     let dir = populated_store_dir();
     corrupt_file(&path(&dir, 1), |bytes| {
-        let middle = bytes.len() / 2 / 4096 * 4096;
-        bytes[middle..middle + 5 * 4096].fill(0xa5);
+        let middle_offset = bytes.len() / 2 / 4096 * 4096;
+        bytes[middle_offset..middle_offset + 5 * 4096].fill(0xa5);
     });
     let store = reopen(&dir);
     assert!(!store.needs_rebuild() && !is_marked_suspect(&dir, 1));
-    let (readable_count, corrupt) = count_items(&store, 1);
-    assert!(readable_count > 100 && corrupt > 5, "{readable_count} and {corrupt}");
+    let (readable_count, corrupt_count) = count_items(&store, 1);
+    assert!(readable_count > 100 && corrupt_count > 5, "{readable_count} and {corrupt_count}");
     assert!(is_marked_suspect(&dir, 1) && !is_marked_suspect(&dir, 0));
     // Scans continue past the corrupt rows.
     let leaves = scan_leaves(&store, 1).expect("the index is intact");
     assert_eq!(leaves.len() as u32, ITEMS_PER_PARTITION);
     let unreadable_leaf_count = leaves.iter().filter(|leaf| leaf.hash.is_none()).count();
-    assert_eq!(unreadable_leaf_count as u32, corrupt);
+    assert_eq!(unreadable_leaf_count as u32, corrupt_count);
     let scan = StoreRequest::Scan {
         partition: Partition(1),
         scan: StoreScan::after(None, usize::MAX, usize::MAX),
@@ -149,7 +150,7 @@ fn corrupt_pages_are_detected_and_file_is_quarantined_on_restart() {
     // The rebuild flag survives restarts until the store is marked as rebuilt.
     store.close();
     drop(store);
-    let store = SqliteStore::open(options(dir.path(), 2, 9)).expect("opens");
+    let store = SqliteStore::open(store_options(dir.path(), 2, 9)).expect("opens");
     assert!(store.needs_rebuild());
     assert_eq!(store.incarnation(), 8);
     store.mark_rebuilt().expect("mark as rebuilt");
@@ -167,25 +168,25 @@ fn invalid_database_file_is_quarantined() {
         |bytes| bytes[..4096].fill(0x5a),
         |bytes| bytes.truncate(700),
     ];
-    for (corrupt, number) in corruptions.into_iter().zip(1..) {
+    for (corrupt_bytes, case_number) in corruptions.into_iter().zip(1..) {
         let dir = populated_store_dir();
-        corrupt_file(&path(&dir, 1), corrupt);
-        let before = fs::read(path(&dir, 1)).expect("reads");
+        corrupt_file(&path(&dir, 1), corrupt_bytes);
+        let bytes_before = fs::read(path(&dir, 1)).expect("reads");
         let store = reopen(&dir);
         assert_replaced(&dir, &store);
         let names = quarantined_files(&dir);
-        assert_eq!(names, ["items-01.db.damaged-0000000000000008"], "{number}");
+        assert_eq!(names, ["items-01.db.damaged-0000000000000008"], "{case_number}");
         let quarantined_bytes = fs::read(dir.path().join(&names[0])).expect("reads");
-        assert_eq!(quarantined_bytes, before);
+        assert_eq!(quarantined_bytes, bytes_before);
     }
 }
 
 #[test]
 fn losing_first_file_preserves_other_files() {
     let corruptions: [fn(&mut Vec<u8>); 2] = [|bytes| bytes.clear(), |bytes| bytes[..100].fill(0)];
-    for corrupt in corruptions {
+    for corrupt_bytes in corruptions {
         let dir = populated_store_dir();
-        corrupt_file(&path(&dir, 0), corrupt);
+        corrupt_file(&path(&dir, 0), corrupt_bytes);
         let store = SqliteStore::open(StoreOptions::new(dir.path(), 8)).expect("opens");
         assert!(store.needs_rebuild());
         assert_eq!(store.incarnation(), 8);
@@ -222,10 +223,11 @@ fn store_restarts_empty_when_all_files_are_corrupt() {
     assert_eq!(values(&*store, 1, "new"), ["x"]);
 }
 
-/// Returns a crash image of a store whose WAL holds uncheckpointed commits.
+/// Returns a copy of a store's directory as a crash would leave it, with uncheckpointed commits in
+/// the WAL.
 fn crashed_store_dir() -> TempDir {
     let dir = populated_store_dir();
-    let store = open(&dir, 2);
+    let store = open_store(&dir, 2);
     for number in 0..20 {
         put(&*store, 1, &format!("late {number}"), "x");
     }
@@ -235,8 +237,8 @@ fn crashed_store_dir() -> TempDir {
 #[test]
 fn wal_corruption_renews_incarnation() {
     let wal_path = |dir: &TempDir| dir.path().join("items-01.db-wal");
-    let intact = crashed_store_dir();
-    let store = reopen(&intact);
+    let intact_dir = crashed_store_dir();
+    let store = reopen(&intact_dir);
     assert!(!store.needs_rebuild());
     assert_eq!(store.incarnation(), 7);
     assert_eq!(values(&*store, 1, "late 19"), ["x"]);
@@ -248,21 +250,21 @@ fn wal_corruption_renews_incarnation() {
             // Flip a bit in about the tenth of twenty commits, ignoring the preallocated zeros at
             // the end of the WAL.
             let preallocated_bytes = bytes.iter().rev().take_while(|byte| **byte == 0).count();
-            let middle = (bytes.len() - preallocated_bytes) / 2;
-            bytes[middle] ^= 1;
+            let middle_offset = (bytes.len() - preallocated_bytes) / 2;
+            bytes[middle_offset] ^= 1;
         }),
     ];
-    for (max_survivors, corrupt) in corruptions {
+    for (max_surviving_writes, corrupt_bytes) in corruptions {
         let dir = crashed_store_dir();
-        corrupt_file(&wal_path(&dir), corrupt);
+        corrupt_file(&wal_path(&dir), corrupt_bytes);
         let store = reopen(&dir);
         assert!(store.needs_rebuild());
         assert_eq!(store.incarnation(), 8);
         // Checkpointed items are intact, but some of the commits in the WAL are lost.
         assert_eq!(count_items(&store, 1), (ITEMS_PER_PARTITION, 0));
-        let survivors =
+        let surviving_writes =
             (0..20).filter(|number| !values(&*store, 1, &format!("late {number}")).is_empty());
-        assert!(survivors.count() as u32 <= max_survivors);
+        assert!(surviving_writes.count() as u32 <= max_surviving_writes);
         assert_eq!(quarantined_files(&dir), ["items-01.db-wal.damaged-0000000000000008"]);
     }
 }
@@ -272,16 +274,16 @@ fn corrupt_index_key(path: &Path, item: &str, offset: usize) {
     corrupt_file(path, |bytes| {
         // Corrupt every B-tree leaf page that contains the item key, because a page split can leave
         // a stale copy behind.
-        let mut hits = 0;
+        let mut corrupted_page_count = 0;
         for page in bytes.chunks_exact_mut(4096).filter(|page| page[0] == 0x0a) {
             let name = item.as_bytes();
             let key_start = page.windows(name.len()).position(|window| window == name);
             if let Some(key_start) = key_start {
                 page[key_start + offset] ^= 1;
-                hits += 1;
+                corrupted_page_count += 1;
             }
         }
-        assert!(hits > 0, "it is in a leaf of the index");
+        assert!(corrupted_page_count > 0, "it is in a leaf of the index");
     });
 }
 
@@ -289,7 +291,7 @@ fn corrupt_index_key(path: &Path, item: &str, offset: usize) {
 fn index_corruption_is_detected_by_merkle_scan() {
     // Test two bit flips in the item key: at the end, which preserves the index's sort order, and
     // at the start, which breaks the order.
-    for (offset, in_order) in [(8, true), (0, false)] {
+    for (offset, preserves_order) in [(8, true), (0, false)] {
         let dir = populated_store_dir();
         let corrupt_name = item_name(77);
         corrupt_index_key(&path(&dir, 1), &corrupt_name, offset);
@@ -298,8 +300,8 @@ fn index_corruption_is_detected_by_merkle_scan() {
         assert!(!is_marked_suspect(&dir, 1));
         let leaves = scan_leaves(&store, 1).expect("derives");
         assert!(leaves.iter().all(|leaf| leaf.key != key(&corrupt_name)));
-        let unreadable = leaves.iter().filter(|leaf| leaf.hash.is_none()).count();
-        assert_eq!(unreadable, usize::from(in_order));
+        let unreadable_count = leaves.iter().filter(|leaf| leaf.hash.is_none()).count();
+        assert_eq!(unreadable_count, usize::from(preserves_order));
         assert!(leaves.len() as u32 >= ITEMS_PER_PARTITION - 1);
         assert!(is_marked_suspect(&dir, 1));
         store.close();
@@ -338,15 +340,16 @@ fn incarnation_is_renewed_before_quarantine() {
     let dir = populated_store_dir();
     corrupt_file(&path(&dir, 1), |bytes| bytes[..100].fill(0));
     // Make the quarantine fail by creating a directory at its target path.
-    let obstacle = dir.path().join("items-01.db.damaged-0000000000000008");
-    fs::create_dir(&obstacle).expect("makes");
-    let open_error = SqliteStore::open(options(dir.path(), 2, 8)).err();
+    let blocking_dir = dir.path().join("items-01.db.damaged-0000000000000008");
+    fs::create_dir(&blocking_dir).expect("makes");
+    let open_error = SqliteStore::open(store_options(dir.path(), 2, 8)).err();
     assert!(matches!(open_error, Some(OpenError::Io { .. })), "{open_error:?}");
-    let property = |name| file::get_property(&external_connection(&dir, 0), name).expect("reads");
-    assert_eq!(property("incarnation"), Some(8));
-    assert_eq!(property("replaced"), Some(1));
+    let read_property =
+        |name| file::get_property(&external_connection(&dir, 0), name).expect("reads");
+    assert_eq!(read_property("incarnation"), Some(8));
+    assert_eq!(read_property("replaced"), Some(1));
     assert!(path(&dir, 1).exists() && is_marked_suspect(&dir, 1));
-    let store = SqliteStore::open(options(dir.path(), 2, 9)).expect("opens");
+    let store = SqliteStore::open(store_options(dir.path(), 2, 9)).expect("opens");
     assert!(store.needs_rebuild());
     assert_eq!(store.incarnation(), 9);
     assert_eq!(count_items(&store, 1), (0, 0));
@@ -360,7 +363,7 @@ fn io_error_is_not_treated_as_corruption() {
     fs::rename(&original_path, &backup_path).expect("moves");
     repair::mark_suspect(dir.path(), 1).expect("marks");
     fs::create_dir(&original_path).expect("makes");
-    let open_error = SqliteStore::open(options(dir.path(), 2, 8)).err();
+    let open_error = SqliteStore::open(store_options(dir.path(), 2, 8)).err();
     let message = open_error.expect("no file is there").to_string();
     assert!(message.contains("check the disk"), "{message}");
     assert_eq!(quarantined_files(&dir), Vec::<String>::new());

@@ -99,32 +99,32 @@ fn item(number: u8) -> ItemKey {
 /// One database file with the writer's state, driven directly without threads.
 struct TestDatabase {
     connection: file::Database,
-    shared: SharedState,
+    shared: SharedStoreState,
     next_row_id: i64,
     _dir: TempDir,
 }
 
 impl TestDatabase {
     fn new(max_rows: usize) -> TestDatabase {
-        let dir = dir();
-        let opened = file::open_writer(&file::path(dir.path(), 0), None);
-        let (connection, _) = opened.expect("opens");
+        let dir = new_temp_dir();
+        let open_result = file::open_writer(&file::path(dir.path(), 0), None);
+        let (connection, _) = open_result.expect("opens");
         file::create_schema(&connection, &[]).expect("makes");
         TestDatabase {
             connection,
-            shared: SharedState {
+            shared: SharedStoreState {
                 file_count: 1,
                 incarnation: AtomicU64::new(7),
-                commits: AtomicU64::new(0),
+                commit_count: AtomicU64::new(0),
                 committed_changes: AtomicU64::new(0),
-                corrupt_rows: AtomicU64::new(0),
+                corrupt_row_count: AtomicU64::new(0),
                 large_rows: LargeRowTracker::default(),
                 disk_space: DiskSpaceMonitor::new(dir.path()),
-                batch_sizes: Default::default(),
-                commit_times: Default::default(),
+                batch_size_histogram: Default::default(),
+                commit_latencies: Default::default(),
                 on_failed_commit: None,
-                corruption: CorruptionTracker::new(dir.path(), 1),
-                state_hashes: StateHashCache::default(),
+                corruption_tracker: CorruptionTracker::new(dir.path(), 1),
+                state_hash_cache: StateHashCache::default(),
                 unindexed_rows: vec![UnindexedRows::new(UnindexedLimits { max_rows })],
                 last_change_sequences: vec![AtomicU64::new(0)],
                 evicted_key_generations: vec![AtomicU64::new(0)],
@@ -138,17 +138,17 @@ impl TestDatabase {
         }
     }
 
-    fn unindexed(&self) -> &UnindexedRows {
+    fn unindexed_rows(&self) -> &UnindexedRows {
         &self.shared.unindexed_rows[0]
     }
 
     /// Simulates a restart by rebuilding the in-memory state from the file.
     fn reopen(&mut self) {
-        let limits = self.unindexed().limits();
-        let recovered = unindexed::load(&self.connection, limits).expect("reads");
-        let recovered = recovered.expect("all keys are valid");
-        self.shared.unindexed_rows = vec![recovered.unindexed_rows];
-        self.next_row_id = recovered.next_row_id;
+        let limits = self.unindexed_rows().limits();
+        let recovered_index = unindexed::load(&self.connection, limits).expect("reads");
+        let recovered_index = recovered_index.expect("all keys are valid");
+        self.shared.unindexed_rows = vec![recovered_index.unindexed_rows];
+        self.next_row_id = recovered_index.next_row_id;
     }
 
     /// Returns the raw contents of all rows and hints.
@@ -164,18 +164,20 @@ impl TestDatabase {
     /// Returns the item keys in the on-disk index and the item keys not yet indexed. Asserts that
     /// each row is in exactly one of the two lists.
     fn index_state(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-        let keys = |sql| -> Vec<Vec<u8>> {
+        let query_keys = |sql| -> Vec<Vec<u8>> {
             let mut statement = self.connection.prepare(sql).expect("prepares");
             let rows = statement.query_map([], |row| row.get(0)).expect("reads");
             rows.map(|row| row.expect("reads")).collect()
         };
-        let indexed = keys("SELECT key FROM places ORDER BY key");
-        let unindexed = self.unindexed().scan(PARTITION, &KeyRange::default(), false, usize::MAX);
-        let unindexed: Vec<_> = unindexed.iter().map(|row| row.0.as_bytes().to_vec()).collect();
-        let mut all = [&indexed[..], &unindexed[..]].concat();
-        all.sort();
-        assert_eq!(all, keys("SELECT key FROM items ORDER BY key"));
-        (indexed, unindexed)
+        let indexed_keys = query_keys("SELECT key FROM places ORDER BY key");
+        let unindexed_keys =
+            self.unindexed_rows().scan(PARTITION, &KeyRange::default(), false, usize::MAX);
+        let unindexed_keys: Vec<_> =
+            unindexed_keys.iter().map(|row| row.0.as_bytes().to_vec()).collect();
+        let mut all_keys = [&indexed_keys[..], &unindexed_keys[..]].concat();
+        all_keys.sort();
+        assert_eq!(all_keys, query_keys("SELECT key FROM items ORDER BY key"));
+        (indexed_keys, unindexed_keys)
     }
 
     fn leaves(&self) -> StoreReply {
@@ -185,10 +187,10 @@ impl TestDatabase {
     }
 
     fn state(&self, key: &ItemKey) -> Option<StateHash> {
-        let row_id = self.unindexed().row_id(PARTITION, key);
+        let row_id = self.unindexed_rows().row_id(PARTITION, key);
         let item = (PARTITION, key, row_id);
-        let read = self.shared.read_row(&self.connection, item, row::state_hash);
-        read.ok().flatten()
+        let read_result = self.shared.read_row(&self.connection, item, row::state_hash);
+        read_result.ok().flatten()
     }
 
     fn change(&self, step: &TestOperation) -> Option<WriteOp> {
@@ -223,21 +225,24 @@ impl TestDatabase {
     }
 
     /// Executes the writes in one transaction and returns their replies.
-    fn transact(&mut self, changes: &[WriteOp]) -> Vec<Result<StoreReply, StoreError>> {
+    fn transact(&mut self, write_ops: &[WriteOp]) -> Vec<Result<StoreReply, StoreError>> {
         let mut writer = WriterState::new(&self.connection, self.next_row_id, 0);
         self.connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
         let mut batch = WriteBatch::new(&mut writer, &self.shared.unindexed_rows[0]);
-        let replies = changes
+        let replies = write_ops
             .iter()
-            .map(|change| batch.execute(change, &self.shared).expect("SQLite works"))
+            .map(|write_op| batch.execute(write_op, &self.shared).expect("SQLite works"))
             .collect();
         let effects = batch.flush(&self.shared).expect("writes");
         self.connection.execute_batch("COMMIT").expect("commits");
         self.next_row_id = writer.next_row_id;
         if effects.had_index_miss {
-            self.unindexed().filter().load_next_batch(&self.connection).expect("reads");
+            self.unindexed_rows()
+                .lock_bloom_filter()
+                .load_next_batch(&self.connection)
+                .expect("reads");
         }
-        effects.publish(self.unindexed(), || {});
+        effects.publish(self.unindexed_rows(), || {});
         replies
     }
 

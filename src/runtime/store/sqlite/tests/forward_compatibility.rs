@@ -22,15 +22,15 @@ fn set_future_format_version(dir: &TempDir, key: &ItemKey) {
 
 #[test]
 fn row_from_newer_release_is_reported_and_preserved() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     put(&*store, 0, "a", "one");
-    let original_state =
+    let original_hash_reply =
         execute(&*store, StoreRequest::ReadStateHash { partition: Partition(0), key: key("a") });
     store.close();
     set_future_format_version(&dir, &key("a"));
 
-    let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
+    let store = SqliteStore::open(store_options(dir.path(), 1, 8)).expect("opens");
     let assert_newer_format_error = |reply: Result<StoreReply, StoreError>| match reply {
         Err(StoreError::Io(message)) => {
             assert!(message.contains("a newer kinfold wrote it"), "{message}")
@@ -42,40 +42,41 @@ fn row_from_newer_release_is_reported_and_preserved() {
         StoreRequest::Read { partition: Partition(0), key: key("a") },
     ));
     let repair = Mutation::Repair { set: peer_delta(3, "theirs"), max_actors: 20 };
-    for change in [blind_write("two", 1), repair] {
-        assert_newer_format_error(execute(&*store, update(0, "a", change, vec![])));
+    for mutation in [blind_write("two", 1), repair] {
+        assert_newer_format_error(execute(&*store, update(0, "a", mutation, vec![])));
     }
-    let purge = StoreRequest::DeleteCorruptRows { partition: Partition(0), keys: vec![key("a")] };
-    execute(&*store, purge).expect("the purge is a no-op");
+    let purge_request =
+        StoreRequest::DeleteCorruptRows { partition: Partition(0), keys: vec![key("a")] };
+    execute(&*store, purge_request).expect("the purge is a no-op");
     assert_newer_format_error(execute(
         &*store,
         StoreRequest::Read { partition: Partition(0), key: key("a") },
     ));
     // The state hash of the undecodable row is still readable, so peers with the same hash need not
     // resend the row.
-    let state =
+    let hash_reply =
         execute(&*store, StoreRequest::ReadStateHash { partition: Partition(0), key: key("a") });
-    assert_eq!(state, original_state);
+    assert_eq!(hash_reply, original_hash_reply);
     assert_eq!(store.stats().corrupt_rows, 0);
     put(&*store, 0, "b", "unaffected");
 }
 
-/// The schema version, which makes release 0.1 reject a file, rises only once the file contains a
-/// row that 0.1 cannot decode.
+/// A file's schema version rises only once the file contains a row that kinfold 0.1 cannot decode.
+/// The higher version makes 0.1 reject the file.
 #[test]
 fn schema_version_rises_with_rows_that_0_1_cannot_read() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     put(&*store, 0, "a", "lasts");
-    let schema = || -> i64 {
+    let read_schema_version = || -> i64 {
         let row = |row: &rusqlite::Row<'_>| row.get(0);
         external_connection(&dir, 0).query_row("PRAGMA user_version", [], row).expect("a number")
     };
-    assert_eq!(schema(), 2);
+    assert_eq!(read_schema_version(), 2);
     let expiring_write =
         Mutation::Sync { set: kinfold_protocol::format::samples::expiring_set(), max_actors: 20 };
     execute(&*store, update(0, "b", expiring_write, vec![])).expect("it is stored");
-    assert_eq!(schema(), 3);
+    assert_eq!(read_schema_version(), 3);
     store.close();
-    open(&dir, 1).close();
+    open_store(&dir, 1).close();
 }

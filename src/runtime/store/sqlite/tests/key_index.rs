@@ -23,7 +23,7 @@ fn query_integer(dir: &TempDir, sql: &str) -> i64 {
 
 /// Creates a single-file store whose newest rows are still unindexed.
 fn populated_store(dir: &TempDir) -> Arc<SqliteStore> {
-    let store = open(dir, 1);
+    let store = open_store(dir, 1);
     (0..ITEM_COUNT).for_each(|number| {
         put(&*store, 0, &item_name(number), "x");
     });
@@ -51,12 +51,12 @@ fn downgrade_to_schema_1(dir: &TempDir) {
 #[test]
 fn schema_1_is_migrated_on_open() {
     for is_empty in [false, true] {
-        let dir = dir();
-        let store = if is_empty { open(&dir, 1) } else { populated_store(&dir) };
+        let dir = new_temp_dir();
+        let store = if is_empty { open_store(&dir, 1) } else { populated_store(&dir) };
         store.close();
         drop(store);
         downgrade_to_schema_1(&dir);
-        let store = open(&dir, 1);
+        let store = open_store(&dir, 1);
         assert_eq!(query_integer(&dir, "PRAGMA user_version"), 2);
         if is_empty {
             (0..ITEM_COUNT).for_each(|number| {
@@ -74,29 +74,29 @@ fn schema_1_is_migrated_on_open() {
 
 #[test]
 fn migration_on_full_disk_leaves_file_unchanged() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = populated_store(&dir);
     store.close();
     drop(store);
     downgrade_to_schema_1(&dir);
-    let pages = query_integer(&dir, "PRAGMA page_count");
+    let page_count = query_integer(&dir, "PRAGMA page_count");
     external_connection(&dir, 0).execute_batch("VACUUM").expect("packs");
     let vacuumed_pages = query_integer(&dir, "PRAGMA page_count");
-    assert!(vacuumed_pages < pages);
+    assert!(vacuumed_pages < page_count);
     let full_disk_options = StoreOptions {
         max_file_bytes: Some(vacuumed_pages as u64 * file::PAGE_BYTES),
-        ..options(dir.path(), 1, 8)
+        ..store_options(dir.path(), 1, 8)
     };
     let error_message =
         SqliteStore::open(full_disk_options).err().expect("the disk is full").to_string();
     assert!(error_message.contains("free disk space, then start again"), "{error_message}");
     assert_eq!(query_integer(&dir, "PRAGMA user_version"), 1);
-    assert_all_items_readable(&open(&dir, 1));
+    assert_all_items_readable(&open_store(&dir, 1));
 }
 
 #[test]
 fn recovery_scans_only_rows_above_watermark() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = populated_store(&dir);
     store.close();
     drop(store);
@@ -104,7 +104,7 @@ fn recovery_scans_only_rows_above_watermark() {
     let min_unindexed_sql = "SELECT min(id) FROM items i WHERE NOT EXISTS
                    (SELECT 1 FROM places p WHERE p.key = i.key)";
     assert!(watermark > 1 && watermark <= query_integer(&dir, min_unindexed_sql));
-    let store = open(&dir, 1);
+    let store = open_store(&dir, 1);
     assert_all_items_readable(&store);
     // Row ids continue from the previous maximum after a restart.
     let max_id = query_integer(&dir, "SELECT max(id) FROM items");
@@ -114,16 +114,16 @@ fn recovery_scans_only_rows_above_watermark() {
 
 #[test]
 fn readers_see_acknowledged_writes_during_indexing() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     let acked_write_count = AtomicUsize::new(0);
     let writer_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        for reader in 0..3 {
+        for reader_index in 0..3 {
             let (store, acked_write_count, writer_finished) =
                 (&store, &acked_write_count, &writer_finished);
             scope.spawn(move || {
-                let mut position = reader;
+                let mut position = reader_index;
                 while !writer_finished.load(Ordering::SeqCst) {
                     let written_count = acked_write_count.load(Ordering::SeqCst);
                     if written_count == 0 {
@@ -139,7 +139,7 @@ fn readers_see_acknowledged_writes_during_indexing() {
                     };
                     let name = item_name(number);
                     let request = StoreRequest::Read { partition: Partition(0), key: key(&name) };
-                    let found = match reader {
+                    let found = match reader_index {
                         // Try to read on the calling thread, and fall back to the reader threads:
                         // the store suspends inline reads on a slow machine.
                         0 => match store.try_read_inline(&request) {
@@ -148,13 +148,13 @@ fn readers_see_acknowledged_writes_during_indexing() {
                         },
                         1 => {
                             // Queue two reads together, so that they share a snapshot.
-                            let first = submit_async(store, request.clone());
-                            let second = submit_async(store, request);
+                            let first_reply = submit_async(store, request.clone());
+                            let second_reply = submit_async(store, request);
                             assert!(matches!(
-                                first.recv().expect("a reply"),
+                                first_reply.recv().expect("a reply"),
                                 Ok(StoreReply::Row(Some(_)))
                             ));
-                            second.recv().expect("a reply")
+                            second_reply.recv().expect("a reply")
                         }
                         _ => {
                             let request = StoreRequest::ReadMany {
@@ -186,13 +186,13 @@ fn readers_see_acknowledged_writes_during_indexing() {
 
 #[test]
 fn loaded_bloom_filter_skips_index_lookup_for_new_keys() {
-    let dir = dir();
+    let dir = new_temp_dir();
     drop(populated_store(&dir));
-    let store = open(&dir, 1);
+    let store = open_store(&dir, 1);
     // Insert three new items to load the Bloom filter: each index miss loads one batch of item
     // keys, and two batches cover the whole index.
-    for new in ["new", "newer", "newest"] {
-        put(&*store, 0, new, "y");
+    for new_key in ["new", "newer", "newest"] {
+        put(&*store, 0, new_key, "y");
     }
     // Rename the index table, so that any index lookup would fail.
     let connection = external_connection(&dir, 0);
@@ -206,8 +206,8 @@ fn loaded_bloom_filter_skips_index_lookup_for_new_keys() {
 
 #[test]
 fn stale_index_entry_is_replaced_and_file_marked_suspect() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     put(&*store, 0, "b", "newer");
     let sql = "INSERT INTO items SELECT 0, partition, key, row FROM items;
                  INSERT INTO places SELECT partition, key, 0 FROM items WHERE id = 0;";
@@ -225,31 +225,31 @@ fn stale_index_entry_is_replaced_and_file_marked_suspect() {
 
 #[test]
 fn integrity_check_detects_missing_index_entry() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = populated_store(&dir);
     store.close();
     drop(store);
     external_connection(&dir, 0)
         .execute("DELETE FROM places WHERE id = 77", [])
         .expect("corrupt index");
-    assert!(!open(&dir, 1).needs_rebuild());
+    assert!(!open_store(&dir, 1).needs_rebuild());
     repair::mark_suspect(dir.path(), 0).expect("marks");
-    assert!(open(&dir, 1).needs_rebuild());
+    assert!(open_store(&dir, 1).needs_rebuild());
 }
 
 #[test]
 fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = populated_store(&dir);
     let lost_item_name = item_name(77);
-    let id = query_integer(&dir, "SELECT id FROM items ORDER BY id LIMIT 1 OFFSET 77");
+    let row_id = query_integer(&dir, "SELECT id FROM items ORDER BY id LIMIT 1 OFFSET 77");
     external_connection(&dir, 0)
-        .execute("DELETE FROM items WHERE id = ?1", [id])
+        .execute("DELETE FROM items WHERE id = ?1", [row_id])
         .expect("delete row");
     store.inline_readers.advance_epoch(0);
     assert!(matches!(read(&*store, 0, &lost_item_name), Err(StoreError::Corrupt(_))));
-    let rejected = execute(&*store, update(0, &lost_item_name, blind_write("y", 1), vec![]));
-    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+    let write_result = execute(&*store, update(0, &lost_item_name, blind_write("y", 1), vec![]));
+    assert!(matches!(write_result, Err(StoreError::Corrupt(_))), "{write_result:?}");
     assert!(is_marked_suspect(&dir));
     let repair = kinfold_protocol::replica::Mutation::Repair {
         set: crate::tests::suite::peer_delta(9, "x"),

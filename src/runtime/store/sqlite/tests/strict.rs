@@ -27,8 +27,8 @@ fn strict_connection(dir: &TempDir) -> Connection {
 
 #[test]
 fn strict_store_is_created_only_on_bootstrap() {
-    let dir = dir();
-    let store = open(&dir, 2);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 2);
     put(&*store, 0, "a", "one");
     assert_eq!(store.load_strict_state().expect("reads").groups, []);
     assert!(read_item(&*store, 0, "a", None).is_err());
@@ -38,29 +38,29 @@ fn strict_store_is_created_only_on_bootstrap() {
     // Release 0.2 supports schema versions up to 3, so it rejects this store.
     assert_eq!(schema_version(&dir), 4);
     store.close();
-    let store = open(&dir, 2);
+    let store = open_store(&dir, 2);
     assert_eq!(store.load_strict_state().expect("reads").groups.len(), 3);
     assert_eq!(values(&*store, 0, "a"), ["one"]);
 }
 
 #[test]
 fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     bootstrap_groups(&*store, 0..1);
     store.close();
     let strict_dir = store_dir(dir.path());
     std::fs::rename(&strict_dir, dir.path().join("elsewhere")).expect("it moves");
-    let marker = match SqliteStore::open(options(dir.path(), 1, 8)) {
-        Err(OpenError::MissingFile { path, mark: marker }) => {
+    let marker_path = match SqliteStore::open(store_options(dir.path(), 1, 8)) {
+        Err(OpenError::MissingFile { path, mark: marker_path }) => {
             assert!(path.starts_with(&strict_dir));
-            marker
+            marker_path
         }
         other => panic!("{:?}", other.map(drop)),
     };
     std::fs::create_dir(&strict_dir).expect("made");
-    std::fs::write(marker, "").expect("made");
-    let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
+    std::fs::write(marker_path, "").expect("made");
+    let store = SqliteStore::open(store_options(dir.path(), 1, 8)).expect("opens");
     let stored_state = store.load_strict_state().expect("reads");
     assert_eq!(
         (stored_state.store_id, stored_state.groups, stored_state.bootstrap_record),
@@ -73,25 +73,25 @@ fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
 #[test]
 #[ignore = "full tier"]
 fn acknowledged_strict_commits_survive_crash() {
-    const GROUPS: u32 = 5;
-    const ENTRIES: u64 = 1_500;
-    let dir = dir();
-    let store = open(&dir, 1);
-    bootstrap_groups(&*store, 0..GROUPS);
+    const GROUP_COUNT: u32 = 5;
+    const MIN_ENTRY_COUNT: u64 = 1_500;
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
+    bootstrap_groups(&*store, 0..GROUP_COUNT);
     let (sender, receiver) = mpsc::channel();
     let value = "x".repeat(5_000);
     let writer = std::thread::spawn(move || {
         for index in 1.. {
-            for group in 0..GROUPS {
+            for group in 0..GROUP_COUNT {
                 let entry = [put_entry(index, &format!("item {}", index % 40), &value)];
                 let mut commit = commit(group, &entry, &entry);
                 commit.compact_before = index.saturating_sub(3);
                 let reply = execute_strict(&*store, StrictStoreRequest::Commit(commit));
                 assert_eq!(reply, Ok(StrictStoreReply::Done));
             }
-            // Keep writing until all crash images are taken and the Raft log is long enough to be
-            // compacted.
-            if sender.send(index).is_err() && index >= ENTRIES {
+            // Keep writing until the test has finished copying the store's files (to simulate
+            // crashes) and the Raft log is long enough to be compacted.
+            if sender.send(index).is_err() && index >= MIN_ENTRY_COUNT {
                 break;
             }
         }
@@ -104,36 +104,41 @@ fn acknowledged_strict_commits_survive_crash() {
         let write_lock = strict_connection(&dir);
         write_lock.execute_batch("BEGIN IMMEDIATE").expect("locks");
         let last_acked_index = receiver.try_iter().last().unwrap_or(crash_point);
-        let image = crash_image(&dir);
-        let strict_image_dir = store_dir(image.path());
+        let crash_image_dir = crash_image(&dir);
+        let strict_image_dir = store_dir(crash_image_dir.path());
         std::fs::create_dir(&strict_image_dir).expect("made");
         copy_files(&store_dir(dir.path()), &strict_image_dir);
         drop(write_lock);
-        let recovered_store = SqliteStore::open(options(image.path(), 1, 8)).expect("opens");
+        let recovered_store =
+            SqliteStore::open(store_options(crash_image_dir.path(), 1, 8)).expect("opens");
         let stored_state = recovered_store.load_strict_state().expect("reads");
         assert_eq!(stored_state.store_id, 7);
         for stored_group in stored_state.groups {
-            let applied = stored_group.applied.0;
-            assert!((last_acked_index..=last_acked_index + 1).contains(&applied), "{applied}");
+            let applied_index = stored_group.applied.0;
             assert!(
-                stored_group.first_index <= applied && stored_group.unapplied_entries.is_empty()
+                (last_acked_index..=last_acked_index + 1).contains(&applied_index),
+                "{applied_index}"
             );
-            let last_item_name = format!("item {}", applied % 40);
-            let request = Some(request_id(applied));
+            assert!(
+                stored_group.first_index <= applied_index
+                    && stored_group.unapplied_entries.is_empty()
+            );
+            let last_item_name = format!("item {}", applied_index % 40);
+            let request = Some(request_id(applied_index));
             let (item, response) =
                 read_item(&*recovered_store, stored_group.group.0, &last_item_name, request)
                     .expect("reads");
             let version = item.expect("it is there").version.0;
-            assert_eq!(version, applied + stored_group.version_offset);
-            assert_eq!(response.expect("the response is stored").digest, applied);
+            assert_eq!(version, applied_index + stored_group.version_offset);
+            assert_eq!(response.expect("the response is stored").digest, applied_index);
         }
     }
     drop(receiver);
     let store = writer.join().expect("the writer ends");
-    let entries: i64 = strict_connection(&dir)
+    let log_entry_count: i64 = strict_connection(&dir)
         .query_row("SELECT count(*) FROM log", [], |row| row.get(0))
         .expect("counts");
-    assert!(entries < 5_000, "{entries} entries were never compacted");
+    assert!(log_entry_count < 5_000, "{log_entry_count} entries were never compacted");
     store.close();
 }
 
@@ -141,21 +146,22 @@ fn acknowledged_strict_commits_survive_crash() {
 /// deleting rows otherwise.
 #[test]
 fn compaction_preserves_other_groups_log_entries() {
-    for live_entries in [40, 2_000] {
-        let dir = dir();
-        let log: Vec<_> = (1..=live_entries).map(|index| put_entry(index, "a", "kept")).collect();
+    for live_entry_count in [40, 2_000] {
+        let dir = new_temp_dir();
+        let log: Vec<_> =
+            (1..=live_entry_count).map(|index| put_entry(index, "a", "kept")).collect();
         let store = replicated_store(&dir, &[0, 1], &[]);
         for (round, chunk) in (0..).zip(log.chunks(log.len() / 10)) {
             assert_committed(&*store, commit(0, chunk, chunk));
             let other_group_entries =
                 (1..=1_000).map(|index| put_entry(round * 1_000 + index, "b", "gone"));
             let other_group_entries: Vec<_> = other_group_entries.collect();
-            let mut compaction = commit(1, &other_group_entries, &other_group_entries);
-            compaction.compact_before = (round + 1) * 1_000;
-            assert_committed(&*store, compaction);
+            let mut compaction_commit = commit(1, &other_group_entries, &other_group_entries);
+            compaction_commit.compact_before = (round + 1) * 1_000;
+            assert_committed(&*store, compaction_commit);
         }
         store.close();
-        let store = open(&dir, 1);
+        let store = open_store(&dir, 1);
         let stored_state = store.load_strict_state().expect("reads").groups;
         let first_indexes = (stored_state[0].first_index, stored_state[1].first_index);
         assert!(first_indexes.0 == 1 && first_indexes.1 > 8_000, "{first_indexes:?}");
@@ -174,7 +180,7 @@ fn compaction_preserves_other_groups_log_entries() {
 
 #[test]
 fn expired_responses_are_collected_during_writes() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = replicated_store(&dir, &[0], &[]);
     // Each commit adds one row to the deduplication table, with the log index as the request's send
     // time.
@@ -189,37 +195,41 @@ fn expired_responses_are_collected_during_writes() {
         assert_committed(&*store, commit(0, &log, &log));
     }
     let count_sql = "SELECT count(*) FROM answers";
-    let rows = strict_connection(&dir).query_row(count_sql, [], |row| row.get::<_, i64>(0));
-    assert_eq!(rows, Ok(50));
+    let dedup_row_count =
+        strict_connection(&dir).query_row(count_sql, [], |row| row.get::<_, i64>(0));
+    assert_eq!(dedup_row_count, Ok(50));
 }
 
 #[test]
 fn raft_storage_corruption_is_reported_not_ignored() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     bootstrap_groups(&*store, 4..5);
     let log = [put_entry(1, "a", "one"), put_entry(2, "a", "two")];
     execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &log, &log[..1])))
         .expect("commits");
-    let corrupt = |sql: &str| {
+    let corrupt_with_sql = |sql: &str| {
         let updated_row_count = strict_connection(&dir).execute(sql, []);
         assert_eq!(updated_row_count, Ok(1), "{sql}");
     };
-    let assert_corrupt = |store: &SqliteStore, expected: &str| match store.load_strict_state() {
-        Err(StoreError::Corrupt(message)) => assert!(message.contains(expected), "{message}"),
-        other => panic!("{other:?}"),
-    };
-    corrupt("UPDATE log SET entry = zeroblob(length(entry)) WHERE place = 2");
+    let assert_corrupt =
+        |store: &SqliteStore, expected_message: &str| match store.load_strict_state() {
+            Err(StoreError::Corrupt(message)) => {
+                assert!(message.contains(expected_message), "{message}")
+            }
+            other => panic!("{other:?}"),
+        };
+    corrupt_with_sql("UPDATE log SET entry = zeroblob(length(entry)) WHERE place = 2");
     assert_corrupt(&store, "entry 2 of Raft group 4");
-    corrupt("DELETE FROM log WHERE place = 2");
+    corrupt_with_sql("DELETE FROM log WHERE place = 2");
     assert_corrupt(&store, "entry 2 of Raft group 4");
-    corrupt("UPDATE answers SET answers = zeroblob(length(answers))");
+    corrupt_with_sql("UPDATE answers SET answers = zeroblob(length(answers))");
     let rejected_result = read_item(&*store, 4, "a", Some(request_id(1)));
     assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))), "{rejected_result:?}");
     assert!(read_item(&*store, 4, "a", None).is_ok());
-    corrupt("UPDATE groups SET state = zeroblob(length(state))");
+    corrupt_with_sql("UPDATE groups SET state = zeroblob(length(state))");
     store.close();
-    let store = open(&dir, 1);
+    let store = open_store(&dir, 1);
     assert_corrupt(&store, "metadata of Raft group 4");
     let rejected_result = execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &log)));
     assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))), "{rejected_result:?}");
@@ -230,8 +240,8 @@ fn raft_storage_corruption_is_reported_not_ignored() {
 
 #[test]
 fn corrupt_replicated_raft_log_resets_strict_store() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     let bootstrap = StrictStoreRequest::SaveBootstrap {
         bootstrap_record: bytes::Bytes::from_static(b"founded"),
         groups: vec![(Partition(4), members(&[1, 2]))],
@@ -244,7 +254,7 @@ fn corrupt_replicated_raft_log_resets_strict_store() {
     let corrupt_sql = "UPDATE log SET entry = zeroblob(length(entry))";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
-    let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
+    let store = SqliteStore::open(store_options(dir.path(), 1, 8)).expect("opens");
     let stored_state = store.load_strict_state().expect("reads");
     assert_eq!(
         (stored_state.store_id, stored_state.groups, stored_state.bootstrap_record),
@@ -255,7 +265,7 @@ fn corrupt_replicated_raft_log_resets_strict_store() {
 
 /// Opens a store with the given two-member Raft groups, and applies `log` to each.
 fn replicated_store(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<SqliteStore> {
-    let store = open(dir, 1);
+    let store = open_store(dir, 1);
     let groups = groups.iter();
     let memberships = groups.clone().map(|group| (Partition(*group), members(&[1, 2])));
     let request = StrictStoreRequest::SaveBootstrap {
@@ -273,7 +283,7 @@ fn replicated_store(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<Sq
 
 #[test]
 fn corrupt_strict_rows_are_listed_and_repaired() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let log: Vec<_> =
         (1..=30).map(|index| put_entry(index, &format!("item {index:02}"), "value")).collect();
     let store = replicated_store(&dir, &[4], &log);
@@ -283,52 +293,55 @@ fn corrupt_strict_rows_are_listed_and_repaired() {
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(4));
     // Commit an empty write, so that readers drop their cached snapshots and see the corruption.
     execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &[]))).expect("commits");
-    let corrupt_keys = || {
+    let find_corrupt_keys = || {
         let request = StrictStoreRequest::FindCorruptRows { group: Partition(4), after: None };
         match execute_strict(&*store, request) {
             Ok(StrictStoreReply::CorruptRows { keys, resume_after: None }) => keys,
             other => panic!("{other:?}"),
         }
     };
-    let keys = corrupt_keys();
+    let keys = find_corrupt_keys();
     assert_eq!(keys.len(), 4);
     for key in keys {
         let name = String::from_utf8_lossy(key.as_bytes()).into_owned();
         let offset = name.find("item").expect("it is one of these");
         let rejected_result = read(&name[offset..offset + 7]);
         assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))), "{rejected_result:?}");
-        let mut repair = commit(4, &[], &[]);
-        repair.snapshot_update = Some(Box::new(SnapshotUpdate {
+        let mut repair_commit = commit(4, &[], &[]);
+        repair_commit.snapshot_update = Some(Box::new(SnapshotUpdate {
             items: vec![(key, intact_item.clone().expect("it is there"))],
             ..SnapshotUpdate::default()
         }));
-        execute_strict(&*store, StrictStoreRequest::Commit(repair)).expect("commits");
+        execute_strict(&*store, StrictStoreRequest::Commit(repair_commit)).expect("commits");
         assert_eq!(read(&name[offset..offset + 7]).expect("reads").0, intact_item);
     }
-    assert!(corrupt_keys().is_empty());
-    assert_eq!(store.load_strict_state().expect("reads").groups[0].missing, None);
+    assert!(find_corrupt_keys().is_empty());
+    assert_eq!(store.load_strict_state().expect("reads").groups[0].missing_state, None);
 }
 
 #[test]
 fn corrupt_dedup_table_is_marked_for_transfer_from_peers() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = replicated_store(&dir, &[0, 4], &[put_entry(1, "a", "one")]);
     let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id = 1";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
-    let store = open(&dir, 1);
+    let store = open_store(&dir, 1);
     for stored_group in store.load_strict_state().expect("reads").groups {
-        assert_eq!(stored_group.missing, Some(MissingState::DedupRecords { catch_up_index: 1 }));
+        assert_eq!(
+            stored_group.missing_state,
+            Some(MissingState::DedupRecords { catch_up_index: 1 })
+        );
     }
     assert!(read_item(&*store, 4, "a", Some(request_id(9))).is_ok());
 }
 
 #[test]
 fn full_disk_rejects_log_entries_and_serves_reads() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = SqliteStore::open(StoreOptions {
         max_file_bytes: Some(512 * 1024),
-        ..options(dir.path(), 1, 7)
+        ..store_options(dir.path(), 1, 7)
     })
     .expect("opens");
     bootstrap_groups(&*store, 0..1);
@@ -344,40 +357,41 @@ fn full_disk_rejects_log_entries_and_serves_reads() {
     assert_eq!((stored_group.applied.0, stored_group.unapplied_entries), (index - 1, vec![]));
     let last_item_name = format!("item {}", index - 1);
     assert!(read_item(&*store, 0, &last_item_name, None).expect("reads").0.is_some());
-    let missing = read_item(&*store, 0, &format!("item {index}"), Some(request_id(index)));
-    assert_eq!(missing, Ok((None, None)));
+    let rejected_item_read =
+        read_item(&*store, 0, &format!("item {index}"), Some(request_id(index)));
+    assert_eq!(rejected_item_read, Ok((None, None)));
 }
 
 #[test]
 fn rollback_fails_next_pipelined_commit() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = SqliteStore::open(StoreOptions {
         max_file_bytes: Some(256 * 1024),
-        ..options(dir.path(), 1, 7)
+        ..store_options(dir.path(), 1, 7)
     })
     .expect("opens");
     bootstrap_groups(&*store, 0..1);
-    let send = |number, value: &str| {
+    let send_commit = |sequence, value: &str| {
         let mut commit = commit(0, &[put_entry(1, "a", value)], &[]);
-        (commit.sequence, commit.depends_on_previous) = (number, number > 1);
+        (commit.sequence, commit.depends_on_previous) = (sequence, sequence > 1);
         execute_strict(&*store, StrictStoreRequest::Commit(commit))
     };
-    assert!(send(1, "small").is_ok());
-    assert_eq!(send(2, &"x".repeat(300 * 1024)), Err(StoreError::Full));
-    assert!(matches!(send(3, "small"), Err(StoreError::Io(_))));
+    assert!(send_commit(1, "small").is_ok());
+    assert_eq!(send_commit(2, &"x".repeat(300 * 1024)), Err(StoreError::Full));
+    assert!(matches!(send_commit(3, "small"), Err(StoreError::Io(_))));
 }
 
 #[test]
 fn corrupt_dedup_row_is_deleted_after_its_responses_expire() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     bootstrap_groups(&*store, 0..1);
     let log = [put_entry(1, "a", "one")];
     execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log))).expect("commits");
     let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers))";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
-    let store = open(&dir, 1);
+    let store = open_store(&dir, 1);
     let can_deduplicate = || read_item(&*store, 0, "a", Some(request_id(999))).is_ok();
     assert!(!can_deduplicate());
     let mut index = 1;
@@ -399,8 +413,8 @@ fn corrupt_dedup_row_is_deleted_after_its_responses_expire() {
 
 #[test]
 fn dedup_snapshot_pages_contain_only_own_group() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     bootstrap_groups(&*store, 0..2);
     // Committing requests one at a time creates one deduplication row per request.
     for (group, count) in [(0, 20), (1, 300)] {
@@ -409,38 +423,41 @@ fn dedup_snapshot_pages_contain_only_own_group() {
             assert_committed(&*store, commit(group, &log, &log));
         }
     }
-    let pages = |store: &SqliteStore, group, max_bytes| {
-        let (mut next, mut sizes) = (Some(SnapshotCursor::DedupRecords { after: 0 }), Vec::new());
-        while let Some(from) = next {
+    let read_page_sizes = |store: &SqliteStore, group, max_bytes| {
+        let (mut next_cursor, mut page_sizes) =
+            (Some(SnapshotCursor::DedupRecords { after: 0 }), Vec::new());
+        while let Some(from) = next_cursor {
             let page =
                 StrictStoreRequest::ReadSnapshotPage { group: Partition(group), from, max_bytes };
             let Ok(StrictStoreReply::SnapshotPage(page)) = execute_strict(store, page) else {
                 panic!("not a page");
             };
-            sizes.push(page.dedup_records.len());
-            next = page.next;
+            page_sizes.push(page.dedup_records.len());
+            next_cursor = page.next;
         }
-        sizes
+        page_sizes
     };
-    let sizes = pages(&store, 1, 1_000);
-    assert_eq!(sizes.iter().sum::<usize>(), 300);
-    assert!(sizes.iter().all(|size| *size < 50), "{sizes:?}");
+    let page_sizes = read_page_sizes(&store, 1, 1_000);
+    assert_eq!(page_sizes.iter().sum::<usize>(), 300);
+    assert!(page_sizes.iter().all(|size| *size < 50), "{page_sizes:?}");
     store.close();
-    let store = open(&dir, 1);
-    assert_eq!(pages(&store, 1, 1_000), sizes);
-    // Corrupt the other group's rows, to prove that they are not read.
+    let store = open_store(&dir, 1);
+    assert_eq!(read_page_sizes(&store, 1, 1_000), page_sizes);
+    // Corrupt the deduplication rows of Raft group 1, to prove that a snapshot of group 0 does not
+    // read them.
     let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id > 20";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(300));
-    assert_eq!(pages(&store, 0, 4_000), [20]);
+    assert_eq!(read_page_sizes(&store, 0, 4_000), [20]);
 }
 
 #[test]
 fn dropped_strict_table_leaves_no_rows() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     bootstrap_groups(&*store, 0..2);
     let table = key("a").table();
-    // Write more change records and responses than one garbage collection step removes.
+    // Write more change records and deduplication records than one garbage collection request
+    // removes.
     let names: Vec<String> = (2..2_500).map(|index| format!("item {index}")).collect();
     let writes = (2..).zip(&names).map(|(index, name)| put_entry(index, name, "value"));
     let mut log = vec![entry(1, Command::TrackChanges(table))];
@@ -450,12 +467,12 @@ fn dropped_strict_table_leaves_no_rows() {
             assert_committed(&*store, commit(group, chunk, chunk));
         }
     }
-    let rows = |name: &str| -> i64 {
+    let count_rows = |name: &str| -> i64 {
         let count_sql = format!("SELECT count(*) FROM {name}");
         let row_count = strict_connection(&dir).query_row(&count_sql, [], |row| row.get(0));
         row_count.expect("it counts")
     };
-    assert_eq!((rows("items"), rows("notes")), (2 * 2_498, 2 * 2_498));
+    assert_eq!((count_rows("items"), count_rows("notes")), (2 * 2_498, 2 * 2_498));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let final_entries = [
         drop_table_entry(2_500, &names, true),
@@ -463,58 +480,58 @@ fn dropped_strict_table_leaves_no_rows() {
     ];
     assert_committed(&*store, commit(0, &final_entries, &final_entries));
     collect_all_garbage(&*store);
-    let exists = |group: u32| {
+    let item_exists = |group: u32| {
         let (item, _) = read_item(&*store, group, "item 7", None).expect("reads");
         item.is_some()
     };
-    assert_eq!((exists(0), exists(1)), (false, true));
+    assert_eq!((item_exists(0), item_exists(1)), (false, true));
 }
 
 #[test]
 fn archiving_store_includes_strict_tables() {
-    let dir = dir();
-    let store = open(&dir, 2);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 2);
     bootstrap_groups(&*store, 0..2);
     store.close();
     let archive_dir = archive_store(dir.path(), "old").expect("archive store");
-    let store = SqliteStore::open(options(dir.path(), 2, 8)).expect("opens");
+    let store = SqliteStore::open(store_options(dir.path(), 2, 8)).expect("opens");
     assert_eq!(store.load_strict_state().expect("reads").groups, []);
     assert_eq!(schema_version(&dir), 2);
     store.close();
-    let store = SqliteStore::open(options(&archive_dir, 2, 9)).expect("opens");
+    let store = SqliteStore::open(store_options(&archive_dir, 2, 9)).expect("opens");
     let stored_state = store.load_strict_state().expect("reads");
     assert_eq!((stored_state.store_id, stored_state.groups.len()), (7, 2));
 }
 
 #[test]
 fn strict_tables_can_be_restored_from_archive() {
-    let dir = dir();
-    let store = open(&dir, 2);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 2);
     bootstrap_groups(&*store, 0..2);
     store.close();
     let archive_dir = archive_store(dir.path(), "old").expect("archive store");
     crate::sqlite::restore_strict_store(dir.path(), &archive_dir).expect("restore strict store");
-    let store = SqliteStore::open(options(dir.path(), 2, 8)).expect("opens");
+    let store = SqliteStore::open(store_options(dir.path(), 2, 8)).expect("opens");
     let stored_state = store.load_strict_state().expect("reads");
     assert_eq!((stored_state.store_id, stored_state.groups.len()), (7, 2));
     store.close();
-    let store = SqliteStore::open(options(&archive_dir, 2, 9)).expect("opens");
+    let store = SqliteStore::open(store_options(&archive_dir, 2, 9)).expect("opens");
     assert_eq!(store.load_strict_state().expect("reads").groups, []);
 }
 
 #[test]
 fn version_offset_from_write_batch_survives_restart() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let writes = ["a", "b", "c"].map(|item| put_entry(1, item, "one").command.writes()[0].clone());
     let store = replicated_store(&dir, &[4], &[entry(1, Command::WriteBatch(writes.into()))]);
     store.close();
-    let store = open(&dir, 1);
+    let store = open_store(&dir, 1);
     assert_eq!(store.load_strict_state().expect("reads").groups[0].version_offset, 2);
 }
 
 #[test]
 fn dedup_response_is_found_for_never_indexed_item() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let store = replicated_store(&dir, &[4], &[put_entry(1, "a", "one")]);
     let log = [write_entry(2, "a", Change::Delete), put_entry(3, "b", "two")];
     assert_committed(&*store, commit(4, &log, &log));
@@ -535,19 +552,20 @@ fn dedup_response_is_found_for_never_indexed_item() {
 
 #[test]
 fn applied_indexes_of_many_groups_survive_restart() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let groups: Vec<u32> = (0..150).collect();
     let mut store = replicated_store(&dir, &groups, &[]);
-    let mut expected = vec![0; groups.len()];
-    // Vary the number of Raft groups updated between restarts, to stay below and to exceed the
-    // capacity of the SQLite row that stores recently updated groups.
-    for (step, count) in [(7, 10), (3, 40), (11, 30), (1, 150), (13, 5)] {
-        for group in (0..count).map(|round| round * step % 150) {
-            expected[group as usize] += 1;
-            let log = [entry(expected[group as usize], Command::Noop)];
+    let mut expected_applied_indexes = vec![0; groups.len()];
+    // Each pair is (stride between Raft group ids, number of groups updated before a restart). The
+    // counts cover both fitting in and overflowing the SQLite row that holds recently changed
+    // applied indexes.
+    for (stride, group_count) in [(7, 10), (3, 40), (11, 30), (1, 150), (13, 5)] {
+        for group in (0..group_count).map(|round| round * stride % 150) {
+            expected_applied_indexes[group as usize] += 1;
+            let log = [entry(expected_applied_indexes[group as usize], Command::Noop)];
             assert_committed(&*store, commit(group, &log, &log));
         }
-        let read = groups.iter().map(|group| {
+        let applied_indexes = groups.iter().map(|group| {
             let (group, from, max_bytes) = (Partition(*group), SnapshotCursor::StateOnly, 0);
             match execute_strict(
                 &*store,
@@ -557,11 +575,11 @@ fn applied_indexes_of_many_groups_survive_restart() {
                 other => panic!("not a page: {other:?}"),
             }
         });
-        assert_eq!(read.collect::<Vec<_>>(), expected);
+        assert_eq!(applied_indexes.collect::<Vec<_>>(), expected_applied_indexes);
         store.close();
-        store = open(&dir, 1);
+        store = open_store(&dir, 1);
         let stored_state = store.load_strict_state().expect("reads").groups;
         let stored_state: Vec<u64> = stored_state.iter().map(|group| group.applied.0).collect();
-        assert_eq!(stored_state, expected);
+        assert_eq!(stored_state, expected_applied_indexes);
     }
 }

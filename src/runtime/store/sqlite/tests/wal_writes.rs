@@ -29,23 +29,23 @@ fn file_len(wal_path: &Path) -> u64 {
 }
 
 /// Verifies the rows through a separate connection that uses the default VFS.
-fn assert_rows(dir: &TempDir, rows: i64) {
+fn assert_rows(dir: &TempDir, expected_row_count: i64) {
     let external_conn = external_connection(dir, 0);
-    assert_eq!(count_rows(&external_conn), rows);
-    let mut all = external_conn.prepare("SELECT id, row FROM items").expect("prepares");
-    let mut all = all.query([]).expect("reads");
-    while let Some(row) = all.next().expect("reads") {
+    assert_eq!(count_rows(&external_conn), expected_row_count);
+    let mut all_rows = external_conn.prepare("SELECT id, row FROM items").expect("prepares");
+    let mut all_rows = all_rows.query([]).expect("reads");
+    while let Some(row) = all_rows.next().expect("reads") {
         let (id, bytes): (i64, Vec<u8>) = (row.get(0).expect("id"), row.get(1).expect("row"));
         assert_eq!(bytes, vec![id as u8; ROW_BYTES]);
     }
-    let check: String =
+    let integrity_result: String =
         external_conn.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("checks");
-    assert_eq!(check, "ok");
+    assert_eq!(integrity_result, "ok");
 }
 
 #[test]
 fn commit_is_fully_in_wal_when_visible() {
-    let dir = dir();
+    let dir = new_temp_dir();
     let open_result = file::open_writer(&file::path(dir.path(), 0), None);
     let (connection, _) = open_result.expect("opens");
     file::create_schema(&connection, &[]).expect("makes");
@@ -54,27 +54,29 @@ fn commit_is_fully_in_wal_when_visible() {
         file::set_durability(&connection, durability).expect("sets");
         connection.execute_batch("DELETE FROM items").expect("deletes");
         let mut committed_rows = 0;
-        // Cover small transactions, and one that exceeds both the page cache and the WAL buffer.
-        for rows in [1, 2, 7, 700, 3] {
+        // Each number is the row count of one transaction. The 700-row transaction exceeds both the
+        // page cache and the WAL buffer.
+        for row_count in [1, 2, 7, 700, 3] {
             connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
-            insert_rows(&connection, committed_rows..committed_rows + rows).expect("writes");
+            insert_rows(&connection, committed_rows..committed_rows + row_count).expect("writes");
             assert_rows(&dir, committed_rows);
             connection.execute_batch("COMMIT").expect("commits");
-            committed_rows += rows;
+            committed_rows += row_count;
             assert_rows(&dir, committed_rows);
             assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
             // Rolled-back rows never reappear, even after another connection writes to the same WAL
             // offsets.
             connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
-            let bytes = file_len(&wal_path);
+            let wal_bytes = file_len(&wal_path);
             insert_rows(&connection, committed_rows..committed_rows + 700).expect("writes");
-            assert_eq!(file_len(&wal_path), bytes, "frames are written at commits only");
+            assert_eq!(file_len(&wal_path), wal_bytes, "frames are written at commits only");
             connection.execute_batch("ROLLBACK").expect("rolls back");
             let external_conn = external_connection(&dir, 0);
             external_conn.execute_batch("BEGIN IMMEDIATE").expect("begins");
-            insert_rows(&external_conn, committed_rows..committed_rows + rows).expect("writes");
+            insert_rows(&external_conn, committed_rows..committed_rows + row_count)
+                .expect("writes");
             external_conn.execute_batch("COMMIT").expect("commits");
-            committed_rows += rows;
+            committed_rows += row_count;
             assert_eq!(count_rows(&connection), committed_rows);
             assert_rows(&dir, committed_rows);
             assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
@@ -86,19 +88,19 @@ fn commit_is_fully_in_wal_when_visible() {
 
 #[test]
 fn fsynced_wal_is_preallocated_and_recoverable() {
-    const COMMITS: i64 = 200;
-    let dir = dir();
+    const COMMIT_COUNT: i64 = 200;
+    let dir = new_temp_dir();
     let open_result = file::open_writer(&file::path(dir.path(), 0), None);
     let (connection, _) = open_result.expect("opens");
     file::create_schema(&connection, &[]).expect("makes");
     let wal_path = file::wal_path(dir.path(), 0);
-    let mut lengths = BTreeSet::new();
-    for row in 0..COMMITS {
+    let mut wal_sizes = BTreeSet::new();
+    for row in 0..COMMIT_COUNT {
         insert_rows(&connection, row..row + 1).expect("writes");
-        lengths.insert(file_len(&wal_path));
+        wal_sizes.insert(file_len(&wal_path));
     }
     // Preallocation doubles the WAL at first, then extends it by 1 MiB at a time.
-    assert!(lengths.len() < 20, "{lengths:?}");
+    assert!(wal_sizes.len() < 20, "{wal_sizes:?}");
     let bytes = std::fs::read(&wal_path).expect("reads");
     let preallocated_bytes = bytes.iter().rev().take_while(|byte| **byte == 0).count();
     assert!(
@@ -107,16 +109,16 @@ fn fsynced_wal_is_preallocated_and_recoverable() {
     );
     assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
     // Crash recovery finds every commit in the preallocated WAL.
-    let crash_image_dir = self::dir();
+    let crash_image_dir = self::new_temp_dir();
     for name in ["items-00.db", "items-00.db-wal"] {
         std::fs::copy(dir.path().join(name), crash_image_dir.path().join(name)).expect("copies");
     }
-    assert_rows(&crash_image_dir, COMMITS);
+    assert_rows(&crash_image_dir, COMMIT_COUNT);
     // Without fsync, preallocation has no benefit and is skipped.
     file::checkpoint(&connection, true).expect("checkpoint");
     assert_eq!(file_len(&wal_path), 0, "the WAL is truncated");
     file::set_durability(&connection, Durability::Os).expect("sets");
-    for row in 0..COMMITS {
+    for row in 0..COMMIT_COUNT {
         insert_rows(&connection, row..row + 1).expect("writes");
     }
     let bytes = std::fs::read(&wal_path).expect("reads");
@@ -126,8 +128,8 @@ fn fsynced_wal_is_preallocated_and_recoverable() {
 
 #[test]
 fn idle_reader_does_not_block_checkpoints() {
-    let dir = dir();
-    let store = open(&dir, 1);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
     put(&*store, 0, "a", "one");
     let external_conn = external_connection(&dir, 0);
     let remaining_pages =
@@ -151,16 +153,16 @@ fn idle_reader_does_not_block_checkpoints() {
 
 #[test]
 fn stats_report_wal_size_and_unindexed_rows() {
-    let dir = dir();
-    let store = open(&dir, 2);
-    let before = store.stats();
-    assert_eq!(before.unindexed_rows, 0);
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 2);
+    let initial_stats = store.stats();
+    assert_eq!(initial_stats.unindexed_rows, 0);
     for (partition, item) in [(0, "a"), (1, "b"), (1, "c")] {
         put(&*store, partition, item, "x");
     }
     let stats = store.stats();
     assert_eq!(stats.unindexed_rows, 3, "one in one file and two in the other");
-    let wal_sizes = [0, 1].map(|number| file_len(&file::wal_path(dir.path(), number)));
+    let wal_sizes = [0, 1].map(|file_index| file_len(&file::wal_path(dir.path(), file_index)));
     assert!(wal_sizes.iter().all(|bytes| *bytes > 0));
     assert_eq!(stats.wal_bytes, wal_sizes.iter().sum::<u64>());
     store.close();
@@ -169,14 +171,15 @@ fn stats_report_wal_size_and_unindexed_rows() {
 
 #[test]
 fn stats_report_space_freed_by_deletions() {
-    let dir = dir();
-    open(&dir, 1).close();
+    let dir = new_temp_dir();
+    open_store(&dir, 1).close();
     let external_conn = external_connection(&dir, 0);
     insert_rows(&external_conn, 0..20).expect("writes");
     external_conn.execute_batch("DELETE FROM items").expect("deletes");
     drop(external_conn);
-    let store = open(&dir, 1);
-    // Wait for one write, because the writer measures free space before its first write.
+    let store = open_store(&dir, 1);
+    // Perform one write and wait for it, which ensures that the writer thread has measured the free
+    // space at startup.
     put(&*store, 0, "a", "x");
     let stats = store.stats();
     assert!(stats.reusable_bytes > 20 * ROW_BYTES as u64 / 2, "{stats:?}");

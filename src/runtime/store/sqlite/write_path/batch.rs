@@ -25,7 +25,7 @@ use crate::row::{self, RowDecodeError};
 use crate::sqlite::files::file::{self, PAGE_BYTES};
 use crate::sqlite::strict::writes::StrictBatch;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
-use crate::sqlite::{SharedState, evicted_keys as evicted_key_table};
+use crate::sqlite::{SharedStoreState, evicted_keys as evicted_key_table};
 
 /// Approximate limit on the row bytes read and written per transaction, whose dirty pages stay in
 /// memory until the commit.
@@ -38,9 +38,9 @@ const NEW_INDEX_ENTRIES_PER_PAGE: u64 = 8;
 pub struct WriteBatch<'t, 'c> {
     pub(super) writer: &'t mut WriterState<'c>,
     unindexed_rows: &'t UnindexedRows,
-    rows: BTreeMap<(Partition, ItemKey), CachedRow>,
+    row_cache: BTreeMap<(Partition, ItemKey), CachedRow>,
     /// Approximate total size of the rows that the transaction has read or written.
-    bytes: usize,
+    size_bytes: usize,
     /// Estimated number of pages dirtied by hints, metadata and other non-item writes.
     pub(super) non_item_pages: u64,
     /// Keys of the rows deleted in this transaction.
@@ -68,7 +68,8 @@ pub(super) struct UnreadableRow {
     pub(super) corruption: RowDecodeError,
 }
 
-/// Writes an encoded row under `id`. `is_update` means that the item already had this id.
+/// Writes an encoded row under row id `id`. Tries an `UPDATE` if `is_update` is set, and otherwise
+/// inserts the row.
 fn upsert_row(
     statements: &mut PreparedStatements<'_>,
     (id, is_update): (i64, bool),
@@ -90,8 +91,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         WriteBatch {
             writer,
             unindexed_rows,
-            rows: BTreeMap::new(),
-            bytes: 0,
+            row_cache: BTreeMap::new(),
+            size_bytes: 0,
             non_item_pages: 0,
             deleted_keys: Vec::new(),
             had_index_miss: false,
@@ -100,8 +101,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
     }
 
     /// Returns the approximate total size of the rows that the transaction has read or written.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
     }
 
     /// Executes one write. An inner error fails only this write; an outer error makes the
@@ -109,9 +110,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
     pub fn execute(
         &mut self,
         write_op: &WriteOp,
-        shared: &SharedState,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
-        self.bytes += write_op.size_bytes();
+        self.size_bytes += write_op.size_bytes();
         match write_op {
             WriteOp::Update { partition, key, mutation, hints } => {
                 self.update(*partition, key, mutation, hints, shared)
@@ -211,17 +212,17 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         partition: Partition,
         key: &ItemKey,
     ) -> rusqlite::Result<Result<&mut CachedRow, UnreadableRow>> {
-        let vacant = match self.rows.entry((partition, key.clone())) {
+        let vacant_entry = match self.row_cache.entry((partition, key.clone())) {
             Entry::Occupied(cached_row) => return Ok(Ok(cached_row.into_mut())),
-            Entry::Vacant(vacant) => vacant,
+            Entry::Vacant(vacant_entry) => vacant_entry,
         };
-        let item = (partition.0, key.as_bytes());
+        let key_params = (partition.0, key.as_bytes());
         let unindexed_row_id = match self.unindexed_rows.row_id(partition, key) {
-            Some(_) if self.deleted_keys.contains(vacant.key()) => None,
+            Some(_) if self.deleted_keys.contains(vacant_entry.key()) => None,
             unindexed_row_id => unindexed_row_id,
         };
         if unindexed_row_id.is_none() && self.unindexed_rows.is_absent_from_index(partition, key) {
-            return Ok(Ok(vacant.insert(CachedRow {
+            return Ok(Ok(vacant_entry.insert(CachedRow {
                 id: None,
                 row: None,
                 is_dirty: false,
@@ -232,7 +233,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let (id, bytes_column) = (0, 1);
         let mut lookup = match unindexed_row_id {
             Some(id) => statements.select_row_by_id.get()?.query([id])?,
-            None => statements.select_row_by_key.get()?.query(item)?,
+            None => statements.select_row_by_key.get()?.query(key_params)?,
         };
         let lookup = match (unindexed_row_id, lookup.next()?) {
             (None, None) => {
@@ -244,7 +245,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 let row = match columns.get_ref(bytes_column)?.as_blob_or_null()? {
                     None => Err(RowDecodeError::MissingRow),
                     Some(bytes) => {
-                        self.bytes += bytes.len();
+                        self.size_bytes += bytes.len();
                         row::decode_with_hash(key, bytes)
                     }
                 };
@@ -256,12 +257,12 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             Some((id, Ok(row))) => (Some(id), Some(row)),
             Some((id, Err(corruption))) => return Ok(Err(UnreadableRow { id, corruption })),
         };
-        Ok(Ok(vacant.insert(CachedRow { id, row, is_dirty: false, change_sequence: None })))
+        Ok(Ok(vacant_entry.insert(CachedRow { id, row, is_dirty: false, change_sequence: None })))
     }
 
     /// Evicts an unmodified row from the transaction's cache.
     fn evict_if_clean(&mut self, partition: Partition, key: &ItemKey) {
-        if let Entry::Occupied(cached_row) = self.rows.entry((partition, key.clone()))
+        if let Entry::Occupied(cached_row) = self.row_cache.entry((partition, key.clone()))
             && !cached_row.get().is_dirty
         {
             cached_row.remove();
@@ -273,34 +274,42 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         partition: Partition,
         key: &ItemKey,
         mutation: &Mutation,
-        hints: &[NodeId],
-        shared: &SharedState,
+        hint_targets: &[NodeId],
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
         let cached_row = match self.load_row(partition, key)? {
             Ok(cached_row) => cached_row,
             Err(unreadable_row) => {
                 shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
-                return self.repair_row(partition, key, mutation, hints, shared, unreadable_row);
+                return self.repair_row(
+                    partition,
+                    key,
+                    mutation,
+                    hint_targets,
+                    shared,
+                    unreadable_row,
+                );
             }
         };
-        // Look up the evicted idempotency keys that the mutation needs. Then copy the row if it is
-        // dirty: the mutation consumes the row and may return none, and a dirty row cannot be read
-        // again from disk.
+        // Look up the evicted idempotency keys needed to deduplicate the mutation.
+        //
+        // Then back up the row if it has uncommitted changes, because the mutation consumes the row
+        // and those changes cannot be reread from disk.
         let keys_to_check =
             cached_row.row.as_ref().map(|row| evicted_keys::keys_to_look_up(&row.0.set, mutation));
-        let (cached_row, evicted_records) = match keys_to_check
-            .filter(|keys_to_check| !keys_to_check.is_empty())
-        {
-            None => (cached_row, Vec::new()),
-            Some(keys_to_check) => {
-                let evicted_records = evicted_key_table::look_up_keys(self.writer, &keys_to_check)?;
-                let cached_row = self.rows.get_mut(&(partition, key.clone()));
-                (cached_row.expect("the row is cached"), evicted_records)
-            }
-        };
+        let (cached_row, evicted_records) =
+            match keys_to_check.filter(|keys_to_check| !keys_to_check.is_empty()) {
+                None => (cached_row, Vec::new()),
+                Some(keys_to_check) => {
+                    let evicted_records =
+                        evicted_key_table::look_up_evicted_keys(self.writer, &keys_to_check)?;
+                    let cached_row = self.row_cache.get_mut(&(partition, key.clone()));
+                    (cached_row.expect("the row is cached"), evicted_records)
+                }
+            };
         let dirty_row = if cached_row.is_dirty { cached_row.row.clone() } else { None };
         let (row, old_hash) = cached_row.row.take().unzip();
-        let (new_row, outcome, newly_evicted) =
+        let (new_row, outcome, newly_evicted_keys) =
             evicted_keys::apply_with_evicted_keys(row, &evicted_records, mutation.clone());
         let is_malformed = new_row.as_ref().is_some_and(|row| !row.set.is_well_formed());
         let mut new_hash = old_hash;
@@ -317,14 +326,14 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         if is_malformed {
             return Ok(Err(malformed_set_error(key)));
         }
-        if !newly_evicted.is_empty() {
-            self.non_item_pages += newly_evicted.len() as u64;
-            evicted_key_table::insert_keys(self.writer, &newly_evicted)?;
+        if !newly_evicted_keys.is_empty() {
+            self.non_item_pages += newly_evicted_keys.len() as u64;
+            evicted_key_table::insert_evicted_keys(self.writer, &newly_evicted_keys)?;
         }
         if is_accepted(&outcome) {
-            self.add_hints(partition, key, hints)?;
+            self.add_hints(partition, key, hint_targets)?;
         }
-        let leaf = (old_hash != new_hash).then(|| LeafChange {
+        let leaf_change = (old_hash != new_hash).then(|| LeafChange {
             partition,
             key: key.clone(),
             old_hash,
@@ -332,7 +341,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             replaced_corrupt_row: false,
             log_entry: self.assign_change_sequence(partition, key),
         });
-        Ok(Ok(StoreReply::Updated(outcome, leaf)))
+        Ok(Ok(StoreReply::Updated(outcome, leaf_change)))
     }
 
     /// Replaces a corrupt row with another replica's full state. Rejects every other mutation of
@@ -342,8 +351,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         partition: Partition,
         key: &ItemKey,
         mutation: &Mutation,
-        hints: &[NodeId],
-        shared: &SharedState,
+        hint_targets: &[NodeId],
+        shared: &SharedStoreState,
         UnreadableRow { id, corruption }: UnreadableRow,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
         let result = match mutation {
@@ -363,7 +372,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             return Ok(Err(malformed_set_error(key)));
         }
         let state_hash = row.set.hash();
-        self.rows.insert(
+        self.row_cache.insert(
             (partition, key.clone()),
             CachedRow {
                 id: Some(id),
@@ -373,8 +382,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             },
         );
         shared.record_repaired_row(partition, key);
-        self.add_hints(partition, key, hints)?;
-        let leaf = LeafChange {
+        self.add_hints(partition, key, hint_targets)?;
+        let leaf_change = LeafChange {
             partition,
             key: key.clone(),
             old_hash: None,
@@ -382,7 +391,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             replaced_corrupt_row: true,
             log_entry: self.assign_change_sequence(partition, key),
         };
-        Ok(Ok(StoreReply::Updated(outcome, Some(leaf))))
+        Ok(Ok(StoreReply::Updated(outcome, Some(leaf_change))))
     }
 
     /// Assigns a change log sequence number to a cached row. Returns `None` if its table has no
@@ -395,7 +404,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         if !self.writer.change_feed_tables.contains(&key.table()) {
             return None;
         }
-        let cached_row = self.rows.get_mut(&(partition, key.clone()))?;
+        let cached_row = self.row_cache.get_mut(&(partition, key.clone()))?;
         self.writer.last_change_sequence += 1;
         let sequence = self.writer.last_change_sequence;
         cached_row.change_sequence = Some(sequence);
@@ -407,9 +416,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         &mut self,
         partition: Partition,
         key: &ItemKey,
-        hints: &[NodeId],
+        target_nodes: &[NodeId],
     ) -> rusqlite::Result<()> {
-        for target in hints {
+        for target in target_nodes {
             self.non_item_pages += 3;
             let mut insert = self.connection().prepare_cached(
                 "INSERT OR REPLACE INTO hints(target, partition, key) VALUES(?1, ?2, ?3)",
@@ -419,9 +428,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         Ok(())
     }
 
-    /// Runs any pending indexing, then writes the dirty rows in key order, so that adjacent keys
-    /// share pages.
-    pub fn flush(mut self, shared: &SharedState) -> rusqlite::Result<CommitEffects> {
+    /// Adds any due batch of keys to the on-disk index, then writes the dirty rows in key order, so
+    /// that adjacent keys share pages.
+    pub fn flush(mut self, shared: &SharedStoreState) -> rusqlite::Result<CommitEffects> {
         // Update the key index before deleting rows, so that the deletions also remove index
         // entries added in this transaction.
         let indexed_rows = indexing::index_pending_rows(
@@ -433,9 +442,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let mut dirty_pages = 2
             + self.non_item_pages
             + (indexed_rows.len() as u64).div_ceil(NEW_INDEX_ENTRIES_PER_PAGE);
-        let mut inserted_rows = Vec::with_capacity(self.rows.len());
-        let mut has_extended_rows = false;
-        for ((partition, key), cached_row) in std::mem::take(&mut self.rows) {
+        let mut inserted_rows = Vec::with_capacity(self.row_cache.len());
+        let mut has_new_format_rows = false;
+        for ((partition, key), cached_row) in std::mem::take(&mut self.row_cache) {
             if !cached_row.is_dirty {
                 continue;
             }
@@ -447,24 +456,25 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 }
                 continue;
             };
-            let WriterState { statements, buffer, next_row_id, .. } = &mut *self.writer;
-            row::encode(&key, row, *state_hash, buffer);
-            has_extended_rows |= !row::is_first_format(buffer);
-            dirty_pages += 1 + buffer.len() as u64 / PAGE_BYTES;
-            shared.large_rows.record_write(&key, buffer.len());
-            let id = cached_row.id.unwrap_or(*next_row_id);
+            let WriterState { statements, encode_buffer, next_row_id, .. } = &mut *self.writer;
+            row::encode(&key, row, *state_hash, encode_buffer);
+            has_new_format_rows |= !row::is_legacy_format(encode_buffer);
+            dirty_pages += 1 + encode_buffer.len() as u64 / PAGE_BYTES;
+            shared.large_rows.record_write(&key, encode_buffer.len());
+            let row_id = cached_row.id.unwrap_or(*next_row_id);
             let is_update = cached_row.id.is_some();
-            upsert_row(statements, (id, is_update), (partition, &key), buffer)?;
+            upsert_row(statements, (row_id, is_update), (partition, &key), encode_buffer)?;
             if let Some(sequence) = cached_row.change_sequence {
-                change_log::append(statements, sequence, id, (partition, &key, *state_hash))?;
+                change_log::append(statements, sequence, row_id, (partition, &key, *state_hash))?;
             }
             if cached_row.id.is_none() {
                 *next_row_id += 1;
                 // Remove the item from the list of deletions, in case it was deleted and reinserted
                 // within this transaction.
-                self.deleted_keys.retain(|deleted| (deleted.0, &deleted.1) != (partition, &key));
-                let bytes = u32::try_from(buffer.len()).unwrap_or(u32::MAX);
-                inserted_rows.push(UnindexedEntry { partition, key, id, bytes });
+                self.deleted_keys
+                    .retain(|deleted_key| (deleted_key.0, &deleted_key.1) != (partition, &key));
+                let size_bytes = u32::try_from(encode_buffer.len()).unwrap_or(u32::MAX);
+                inserted_rows.push(UnindexedEntry { partition, key, row_id, size_bytes });
             }
         }
         let strict_changes = self.strict_batch.flush(self.writer, self.unindexed_rows, shared)?;
@@ -472,7 +482,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         for (id, partition, key) in strict_changes.deleted_rows {
             self.delete_row(id, partition, &key)?;
         }
-        if has_extended_rows {
+        if has_new_format_rows {
             file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_EXTENDED_ROWS)?;
         }
         self.writer.release_oversized_buffer();

@@ -57,7 +57,7 @@ enum LoadState {
 
 /// A blocked Bloom filter over the key index of one database file.
 pub struct BloomFilter {
-    lines: Vec<CacheLine>,
+    cache_lines: Vec<CacheLine>,
     hasher: RandomState,
     load_state: LoadState,
 }
@@ -66,7 +66,7 @@ impl Default for BloomFilter {
     fn default() -> Self {
         BloomFilter {
             // The OS allocates zeroed pages lazily, so unused parts of the filter cost no memory.
-            lines: vec![[0; 8]; CACHE_LINE_COUNT],
+            cache_lines: vec![[0; 8]; CACHE_LINE_COUNT],
             hasher: RandomState::default(),
             // Item keys are never empty, so this cursor precedes all of them.
             load_state: LoadState::LoadedThrough(0, Vec::new()),
@@ -89,13 +89,13 @@ impl BloomFilter {
 
     fn insert(&mut self, partition: u32, key: &[u8]) {
         let (line, bits) = self.line_and_mask(partition, key);
-        let words = self.lines[line].iter_mut().zip(bits);
+        let words = self.cache_lines[line].iter_mut().zip(bits);
         words.for_each(|(word, bits)| *word |= bits);
     }
 
     fn contains(&self, partition: u32, key: &[u8]) -> bool {
         let (line, bits) = self.line_and_mask(partition, key);
-        let mut words = self.lines[line].iter().zip(bits);
+        let mut words = self.cache_lines[line].iter().zip(bits);
         words.all(|(word, bits)| word & bits == bits)
     }
 
@@ -259,21 +259,21 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("index.db");
         let key = |number: usize| [&b"key-"[..], &(number as u32).to_be_bytes()].concat();
-        for corrupt_key in LOAD_BATCH_SIZE - 3..LOAD_BATCH_SIZE + 3 {
-            let (source, _) = create_index(0);
+        for corrupt_key_number in LOAD_BATCH_SIZE - 3..LOAD_BATCH_SIZE + 3 {
+            let (source_db, _) = create_index(0);
             for number in 0..1_000 {
-                source
+                source_db
                     .execute("INSERT INTO places VALUES(0, ?1, 0)", [key(number)])
                     .expect("insert index entry");
             }
-            source.execute("VACUUM INTO ?1", [path.to_str().expect("text")]).expect("copies");
+            source_db.execute("VACUUM INTO ?1", [path.to_str().expect("text")]).expect("copies");
             let mut bytes = std::fs::read(&path).expect("reads");
             // Corrupt every occurrence of the key, because SQLite pages can retain stale copies of
             // moved cells.
-            let copies = bytes.windows(8).enumerate();
-            let copies = copies.filter(|(_, bytes)| *bytes == key(corrupt_key));
-            let copies: Vec<usize> = copies.map(|(offset, _)| offset).collect();
-            copies.iter().for_each(|offset| bytes[*offset] = b'z');
+            let key_offsets = bytes.windows(8).enumerate();
+            let key_offsets = key_offsets.filter(|(_, bytes)| *bytes == key(corrupt_key_number));
+            let key_offsets: Vec<usize> = key_offsets.map(|(offset, _)| offset).collect();
+            key_offsets.iter().for_each(|offset| bytes[*offset] = b'z');
             std::fs::write(&path, bytes).expect("writes");
             let connection = Connection::open(&path).expect("opens");
             let mut filter = BloomFilter::default();

@@ -7,8 +7,8 @@
 //! changes(table_id, sequence, item, partition, state, key)
 //!     one change: the row id and a prefix of the row's state hash
 //! turns(table_id, at_us, sequence)
-//!     periodic time markers with the table's latest sequence number. All changes after
-//!     the oldest marker are retained; its time is 0 if the file was empty then
+//!     time index: the table's latest sequence number, sampled periodically. All changes
+//!     after the oldest entry are retained; its time is 0 if the file was empty then
 //! agreed(partition, class, log, theirs, mine, period)
 //!     sync points: a peer's and the local sequence number when both replicas were equal
 //! ```
@@ -57,9 +57,9 @@ const SCHEMA: &str = "
 ";
 
 /// Returns the first 64 bits of a state hash, as stored in the change log.
-pub fn hash_prefix(state: StateHash) -> i64 {
+pub fn hash_prefix(state_hash: StateHash) -> i64 {
     let mut prefix = [0; 8];
-    prefix.copy_from_slice(&state.0[..8]);
+    prefix.copy_from_slice(&state_hash.0[..8]);
     i64::from_le_bytes(prefix)
 }
 
@@ -83,10 +83,12 @@ pub fn open(connection: &Connection) -> rusqlite::Result<u64> {
     connection.execute_batch(SCHEMA)?;
     let mut last_sequence =
         file::get_property(connection, LAST_SEQUENCE_PROPERTY)?.unwrap_or_default();
-    let mut last = connection.prepare("SELECT max(sequence) FROM changes WHERE table_id = ?1")?;
+    let mut table_max_sequence =
+        connection.prepare("SELECT max(sequence) FROM changes WHERE table_id = ?1")?;
     for table in logged_tables(connection)? {
-        let last = last.query_row([table], |row| row.get::<_, i64>(0))?;
-        last_sequence = last_sequence.max(last.cast_unsigned());
+        let table_max_sequence =
+            table_max_sequence.query_row([table], |row| row.get::<_, i64>(0))?;
+        last_sequence = last_sequence.max(table_max_sequence.cast_unsigned());
     }
     Ok(last_sequence)
 }
@@ -98,30 +100,31 @@ pub fn apply_retention(
     retention: &ChangeRetention,
 ) -> rusqlite::Result<u64> {
     let connection = writer.statements.connection;
-    if writer.change_feed_tables.is_empty() && !retention.tables.is_empty() {
+    if writer.change_feed_tables.is_empty() && !retention.retention_us_by_table.is_empty() {
         // Raise the schema version to lock out older releases, which would write items without
         // recording them in the change log.
         file::raise_schema_version(connection, file::SCHEMA_VERSION_EXTENDED_ROWS)?;
     }
-    writer.change_feed_tables = retention.tables.iter().map(|(table, _)| *table).collect();
-    let marker_times = |table: i64| -> rusqlite::Result<Vec<i64>> {
-        let mut markers = connection
+    writer.change_feed_tables =
+        retention.retention_us_by_table.iter().map(|(table, _)| *table).collect();
+    let read_period_start_times = |table: i64| -> rusqlite::Result<Vec<i64>> {
+        let mut period_start_times = connection
             .prepare_cached("SELECT at_us FROM turns WHERE table_id = ?1 ORDER BY at_us")?;
-        markers.query_map([table], |row| row.get(0))?.collect()
+        period_start_times.query_map([table], |row| row.get(0))?.collect()
     };
     let now_us = retention.now_us.cast_signed();
     // If the file has never had a row, its change log is complete from time 0.
-    let is_fresh = writer.last_change_sequence == 0
+    let is_new_file = writer.last_change_sequence == 0
         && !connection.prepare("SELECT 1 FROM items")?.exists([])?;
-    let start_us = if is_fresh { 0 } else { now_us };
+    let start_us = if is_new_file { 0 } else { now_us };
     if retention.advances_sequence && writer.last_change_sequence < retention.now_us {
         writer.last_change_sequence = retention.now_us;
         file::set_property(connection, LAST_SEQUENCE_PROPERTY, writer.last_change_sequence)?;
     }
-    for (table, retention_us) in &retention.tables {
+    for (table, retention_us) in &retention.retention_us_by_table {
         let (table, retention_us) = (table.0.cast_signed(), retention_us.cast_signed());
-        let markers = marker_times(table)?;
-        match markers.last() {
+        let period_start_times = read_period_start_times(table)?;
+        match period_start_times.last() {
             None => {
                 // Skip a sequence number, so that cursors issued before the change feed was
                 // re-enabled are rejected as expired.
@@ -139,7 +142,9 @@ pub fn apply_retention(
             }
             // Record the table's latest sequence number, not the file's, so that writes to other
             // tables do not expire an up-to-date cursor.
-            Some(last_us) if now_us >= last_us + retention_us / RETENTION_PERIODS as i64 => {
+            Some(last_period_start_us)
+                if now_us >= last_period_start_us + retention_us / RETENTION_PERIODS as i64 =>
+            {
                 connection
                     .prepare_cached(
                         "INSERT INTO turns(table_id, at_us, sequence) SELECT ?1, ?2, max(
@@ -150,8 +155,9 @@ pub fn apply_retention(
             }
             Some(_) => {}
         }
-        let newest_expired = markers.iter().rfind(|at_us| **at_us + retention_us <= now_us);
-        if let Some(at_us) = newest_expired.filter(|at_us| **at_us > markers[0]) {
+        let newest_expired_period =
+            period_start_times.iter().rfind(|at_us| **at_us + retention_us <= now_us);
+        if let Some(at_us) = newest_expired_period.filter(|at_us| **at_us > period_start_times[0]) {
             connection
                 .prepare_cached("DELETE FROM turns WHERE table_id = ?1 AND at_us < ?2")?
                 .execute((table, at_us))?;
@@ -164,16 +170,17 @@ pub fn apply_retention(
     Ok(writer.last_change_sequence)
 }
 
-/// Deletes the time markers and a batch of change records of each table that no longer has a change
-/// feed.
+/// Cleans up after disabled change feeds: deletes each such table's retention timestamps and one
+/// batch of its change records.
 fn delete_disabled_feeds(writer: &mut WriterState<'_>) -> rusqlite::Result<()> {
     let connection = writer.statements.connection;
     let has_feed =
         |table: &i64| writer.change_feed_tables.contains(&TableId(table.cast_unsigned()));
-    let mut marked_tables = connection.prepare_cached("SELECT DISTINCT table_id FROM turns")?;
-    let marked_tables: Vec<i64> =
-        marked_tables.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-    for table in marked_tables.iter().filter(|table| !has_feed(table)) {
+    let mut tables_with_retention =
+        connection.prepare_cached("SELECT DISTINCT table_id FROM turns")?;
+    let tables_with_retention: Vec<i64> =
+        tables_with_retention.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+    for table in tables_with_retention.iter().filter(|table| !has_feed(table)) {
         connection.prepare_cached("DELETE FROM turns WHERE table_id = ?1")?.execute([table])?;
     }
     let mut disabled_tables = logged_tables(connection)?;
@@ -221,7 +228,7 @@ pub fn append(
     statements: &mut PreparedStatements<'_>,
     sequence: u64,
     row_id: i64,
-    (partition, key, state): (Partition, &ItemKey, StateHash),
+    (partition, key, state_hash): (Partition, &ItemKey, StateHash),
 ) -> rusqlite::Result<()> {
     let table = key.table().0.cast_signed();
     statements.insert_change.get()?.execute((
@@ -229,40 +236,54 @@ pub fn append(
         sequence.cast_signed(),
         row_id,
         partition.0,
-        hash_prefix(state),
+        hash_prefix(state_hash),
         key.as_bytes(),
     ))?;
     Ok(())
 }
 
-/// Records the peer's and the local change log positions at which partitions were in sync, and
-/// prunes old sync points.
+/// Stores sync points (pairs of peer and local change log positions at which two replicas held the
+/// same data), and prunes old ones.
 pub fn record_sync_points(
     connection: &Connection,
     peer_log_id: u64,
-    period: u64,
+    period_index: u64,
     sync_points: &[LogSyncPoint],
 ) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached(
         "INSERT OR REPLACE INTO agreed(partition, class, log, theirs, mine, period)
          VALUES(?1, ?2, ?3, ?4, ?5, ?6)",
     )?;
-    let mut prune = connection.prepare_cached(
+    let mut prune_statement = connection.prepare_cached(
         "DELETE FROM agreed WHERE partition = ?1 AND class = ?2 AND log = ?3 AND period = ?4
              AND theirs <= (SELECT theirs FROM agreed
                  WHERE partition = ?1 AND class = ?2 AND log = ?3 AND period = ?4
                  ORDER BY theirs DESC LIMIT 1 OFFSET ?5)",
     )?;
-    let (peer_log_id, period) = (peer_log_id.cast_signed(), period.cast_signed());
+    let (peer_log_id, period_index) = (peer_log_id.cast_signed(), period_index.cast_signed());
     for sync_points in sync_points {
-        let LogSyncPoint { partition, class, peer_sequence, local_sequence } = sync_points;
+        let LogSyncPoint { partition, class: replication_factor, peer_sequence, local_sequence } =
+            sync_points;
         let (peer_sequence, local_sequence) =
             (peer_sequence.cast_signed(), local_sequence.cast_signed());
-        insert.execute((partition.0, class, peer_log_id, peer_sequence, local_sequence, period))?;
-        prune.execute((partition.0, class, peer_log_id, period, SYNC_POINTS_PER_PERIOD as i64))?;
+        insert.execute((
+            partition.0,
+            replication_factor,
+            peer_log_id,
+            peer_sequence,
+            local_sequence,
+            period_index,
+        ))?;
+        prune_statement.execute((
+            partition.0,
+            replication_factor,
+            peer_log_id,
+            period_index,
+            SYNC_POINTS_PER_PERIOD as i64,
+        ))?;
     }
     connection
         .prepare_cached("DELETE FROM agreed WHERE period < ?1")?
-        .execute([period - RETENTION_PERIODS as i64 - 1])
+        .execute([period_index - RETENTION_PERIODS as i64 - 1])
         .map(drop)
 }

@@ -79,21 +79,21 @@ struct CheckpointSlot {
 }
 
 impl CheckpointSlot {
-    fn state(&self) -> MutexGuard<'_, CheckpointState> {
+    fn lock_state(&self) -> MutexGuard<'_, CheckpointState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set(&self, state: CheckpointState) {
-        *self.state() = state;
+        *self.lock_state() = state;
         self.state_changed.notify_all();
     }
 }
 
 /// A writer's handle for requesting and polling background WAL checkpoints.
 pub struct CheckpointHandle {
-    file: u32,
+    file_index: u32,
     slot: Arc<CheckpointSlot>,
-    requests: SyncSender<u32>,
+    request_sender: SyncSender<u32>,
 }
 
 /// The result of polling a background WAL checkpoint.
@@ -105,13 +105,13 @@ pub enum CheckpointProgress {
 }
 
 impl CheckpointHandle {
-    /// Starts a background checkpoint, or polls the running one. With `wait`, blocks until it
-    /// finishes, as backpressure against WAL growth.
+    /// Starts a background WAL checkpoint, or polls the running one. If `wait` is set, blocks until
+    /// the checkpoint finishes, which limits WAL growth.
     pub fn start_or_poll(&self, wait: bool) -> Result<CheckpointProgress, CheckpointError> {
-        let mut state = self.slot.state();
+        let mut state = self.slot.lock_state();
         if matches!(*state, CheckpointState::Idle) {
             // The send never blocks, because the channel has capacity for one request per file.
-            *state = match self.requests.send(self.file) {
+            *state = match self.request_sender.send(self.file_index) {
                 Ok(()) => CheckpointState::InProgress,
                 Err(_) => CheckpointState::ThreadExited,
             };
@@ -149,7 +149,7 @@ pub type ReleaseSnapshotsFn = Box<dyn Fn(u32) + Send>;
 /// The state of the WAL checkpoint thread.
 pub struct Checkpointer {
     targets: Vec<CheckpointTarget>,
-    requests: Receiver<u32>,
+    request_receiver: Receiver<u32>,
     release_snapshots: ReleaseSnapshotsFn,
 }
 
@@ -161,7 +161,7 @@ impl Checkpointer {
         file_count: u32,
         release_snapshots: ReleaseSnapshotsFn,
     ) -> Result<(Self, Vec<CheckpointHandle>), OpenError> {
-        let (sender, requests) = sync_channel(file_count as usize);
+        let (sender, request_receiver) = sync_channel(file_count as usize);
         let mut targets = Vec::new();
         let mut handles = Vec::new();
         for file_index in 0..file_count {
@@ -174,15 +174,15 @@ impl Checkpointer {
                 checkpoint_pacing::range_flusher(descriptor.clone()),
             );
             targets.push(CheckpointTarget { connection, descriptor, slot: slot.clone() });
-            handles.push(CheckpointHandle { file: file_index, slot, requests: sender.clone() });
+            handles.push(CheckpointHandle { file_index, slot, request_sender: sender.clone() });
         }
-        let checkpointer = Checkpointer { targets, requests, release_snapshots };
+        let checkpointer = Checkpointer { targets, request_receiver, release_snapshots };
         Ok((checkpointer, handles))
     }
 
     /// Runs the checkpoints that writers request, until all handles are dropped.
     pub fn run(self) {
-        while let Ok(file_index) = self.requests.recv() {
+        while let Ok(file_index) = self.request_receiver.recv() {
             let target = &self.targets[file_index as usize];
             let result = target.checkpoint(|| (self.release_snapshots)(file_index));
             target.slot.set(CheckpointState::Done(result));
@@ -200,15 +200,16 @@ impl Drop for Checkpointer {
 
 impl CheckpointTarget {
     fn checkpoint(&self, release_snapshots: impl Fn()) -> Result<(), CheckpointError> {
-        let mut previous_remaining = u64::MAX;
+        let mut previous_remaining_pages = u64::MAX;
         for _ in 0..MAX_CHECKPOINT_PASSES {
             release_snapshots();
             let remaining_pages = file::checkpoint(&self.connection, false)?.remaining_pages;
             // Stop when few pages remain, or when open snapshots prevent further progress.
-            if remaining_pages <= MAX_REMAINING_PAGES || remaining_pages >= previous_remaining {
+            if remaining_pages <= MAX_REMAINING_PAGES || remaining_pages >= previous_remaining_pages
+            {
                 break;
             }
-            previous_remaining = remaining_pages;
+            previous_remaining_pages = remaining_pages;
         }
         // SQLite fsyncs the database only when the writer completes the checkpoint. Flush now, so
         // that the writer's fsync is fast.
@@ -287,9 +288,9 @@ mod tests {
         let bytes_before = database_file_bytes(&dir);
         let (mut checkpointer, handle) = open_checkpointer(&dir);
         let flushed_ranges = Arc::new(Mutex::new(Vec::new()));
-        let recorder = flushed_ranges.clone();
+        let recorded_ranges = flushed_ranges.clone();
         let flush = move |range| {
-            recorder.lock().expect("not poisoned").push(range);
+            recorded_ranges.lock().expect("not poisoned").push(range);
             Ok(())
         };
         checkpoint_pacing::enable_pacing(&mut checkpointer.targets[0].connection, Box::new(flush));
@@ -297,11 +298,16 @@ mod tests {
         assert!(matches!(handle.start_or_poll(true), Ok(CheckpointProgress::Done)));
         let checkpointed_bytes = database_file_bytes(&dir) - bytes_before;
         let flushed_ranges = flushed_ranges.lock().expect("not poisoned");
-        let lengths = flushed_ranges.iter().map(|range| range.end - range.start);
+        let flushed_lengths = flushed_ranges.iter().map(|range| range.end - range.start);
         assert!(checkpointed_bytes > 4 * checkpoint_pacing::FLUSH_CHUNK_BYTES);
         // A flushed range can exceed the chunk size if it spans unmodified pages.
-        assert!(lengths.clone().all(|length| length >= checkpoint_pacing::FLUSH_CHUNK_BYTES));
-        assert!(lengths.sum::<u64>() + checkpoint_pacing::FLUSH_CHUNK_BYTES > checkpointed_bytes);
+        assert!(
+            flushed_lengths.clone().all(|length| length >= checkpoint_pacing::FLUSH_CHUNK_BYTES)
+        );
+        assert!(
+            flushed_lengths.sum::<u64>() + checkpoint_pacing::FLUSH_CHUNK_BYTES
+                > checkpointed_bytes
+        );
         drop(handle);
         thread.join().expect("thread exits when all handles are dropped");
     }
@@ -335,7 +341,7 @@ mod tests {
             target.connection = reader;
         };
         let fail_fsync = |target: &mut CheckpointTarget| {
-            target.descriptor = SharedFile::open(Path::new("/dev/null")).expect("opens");
+            target.descriptor = SharedFile::descriptors(Path::new("/dev/null")).expect("opens");
         };
         let simulate_full_disk = |target: &mut CheckpointTarget| {
             let disk_full_error = || std::io::Error::from(std::io::ErrorKind::StorageFull);

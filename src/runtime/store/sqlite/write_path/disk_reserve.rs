@@ -55,51 +55,51 @@ impl DiskSpaceMonitor {
     /// Computes the write budget from the free disk space and the free pages in the database file.
     pub fn check_budget(&self, free_page_bytes: u64) -> WriteBudget {
         // If free space is unknown, allow writes and rely on SQLite's disk-full error.
-        let disk = rustix::fs::statvfs(&self.dir);
-        let Some(disk) = disk.ok().filter(|disk| disk.f_blocks > 0) else {
+        let disk_stats = rustix::fs::statvfs(&self.dir);
+        let Some(disk_stats) = disk_stats.ok().filter(|disk_stats| disk_stats.f_blocks > 0) else {
             return WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS);
         };
         let wal_bytes = self.wal_bytes.load(Ordering::Relaxed);
         let (free_bytes, disk_size_bytes) =
-            (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+            (disk_stats.f_bavail * disk_stats.f_frsize, disk_stats.f_blocks * disk_stats.f_frsize);
         write_budget(free_bytes, disk_size_bytes, wal_bytes, free_page_bytes)
     }
 }
 
-/// Computes the write budget after subtracting the reserve and the growth expected from
-/// checkpoints.
+/// Computes how many bytes may be written, given the free disk space minus the space reserved for
+/// deletions and the space needed to checkpoint the WALs.
 fn write_budget(
     free_bytes: u64,
     disk_size_bytes: u64,
     wal_bytes: u64,
     free_page_bytes: u64,
 ) -> WriteBudget {
-    let reserve = (disk_size_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
-    // If the database has more free page space than the reserve, require only half the reserve: new
-    // rows then reuse those pages and grow only the WAL, temporarily.
-    let (min_free_bytes, pending_growth) = if free_page_bytes > reserve {
-        (reserve / 2, wal_bytes.saturating_sub(free_page_bytes))
+    let reserve_bytes = (disk_size_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
+    // Halve the required free disk space if the database file's free pages exceed the space
+    // reserved for deletions. New rows reuse those pages, so only the WAL grows.
+    let (min_free_bytes, pending_growth_bytes) = if free_page_bytes > reserve_bytes {
+        (reserve_bytes / 2, wal_bytes.saturating_sub(free_page_bytes))
     } else {
-        (reserve, wal_bytes)
+        (reserve_bytes, wal_bytes)
     };
     // Allow for write amplification: each row is written to the WAL and then to the database.
-    let budget = free_bytes.saturating_sub(min_free_bytes + pending_growth) / 4;
-    if budget >= reserve / 64 && budget > 0 {
-        WriteBudget::Available(budget.min(MAX_BYTES_BETWEEN_CHECKS))
+    let budget_bytes = free_bytes.saturating_sub(min_free_bytes + pending_growth_bytes) / 4;
+    if budget_bytes >= reserve_bytes / 64 && budget_bytes > 0 {
+        WriteBudget::Available(budget_bytes.min(MAX_BYTES_BETWEEN_CHECKS))
     } else {
         WriteBudget::Exhausted
     }
 }
 
-/// Returns whether a write adds values and so needs disk budget. Other writes free space or are
-/// rare.
-pub fn adds_values(change: &WriteOp) -> bool {
+/// Returns whether a write stores item values and so must be rejected when disk space is low. Other
+/// writes free space or are rare.
+pub fn adds_values(write_op: &WriteOp) -> bool {
     let has_values = |set: &kinfold_causality::siblings::SiblingSet| {
         set.siblings().any(|(_, version)| version.value.is_some())
     };
-    let mutation = match change {
+    let mutation = match write_op {
         WriteOp::Update { mutation, .. } => mutation,
-        WriteOp::Strict(change) => return change.adds_values(),
+        WriteOp::Strict(write_op) => return write_op.adds_values(),
         _ => return false,
     };
     match mutation {

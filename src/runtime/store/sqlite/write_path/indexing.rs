@@ -9,36 +9,38 @@ use kinfold_causality::id::{ItemKey, Partition};
 use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
 use crate::sqlite::files::file;
 use crate::sqlite::unindexed::{INDEXED_BELOW_PROPERTY, UnindexedRow, UnindexedRows};
-use crate::sqlite::{SharedState, file_for_partition};
+use crate::sqlite::{SharedStoreState, file_for_partition};
 
-/// Indexes a batch of rows if too many are unindexed, and returns them. `deleted` lists the rows
-/// that this transaction has deleted.
+/// Adds a batch of rows to the on-disk key index if too many are waiting, and returns the rows
+/// added. Skips `deleted_keys`, which this transaction has deleted.
 pub fn index_pending_rows(
     writer: &mut WriterState<'_>,
     unindexed_rows: &UnindexedRows,
-    deleted: &[(Partition, ItemKey)],
-    shared: &SharedState,
+    deleted_keys: &[(Partition, ItemKey)],
+    shared: &SharedStoreState,
 ) -> rusqlite::Result<Vec<UnindexedRow>> {
     let Some((mut batch, cursor)) = unindexed_rows.next_batch(&writer.indexing_cursor) else {
         return Ok(Vec::new());
     };
-    if !deleted.is_empty() {
+    if !deleted_keys.is_empty() {
         batch.retain(|row| {
-            !deleted.iter().any(|(partition, key)| *partition == row.partition && *key == row.key)
+            !deleted_keys
+                .iter()
+                .any(|(partition, key)| *partition == row.partition && *key == row.key)
         });
     }
-    let mut filter = unindexed_rows.filter();
+    let mut bloom_filter = unindexed_rows.lock_bloom_filter();
     for row in &batch {
-        filter.add(row.partition, row.key.as_bytes());
+        bloom_filter.add(row.partition, row.key.as_bytes());
     }
-    drop(filter);
+    drop(bloom_filter);
     let (chunks, remainder) = batch.as_chunks::<INDEX_ROWS_PER_STATEMENT>();
     for rows in chunks {
         let statement = writer.statements.insert_index_entries.get()?;
         for (row, position) in rows.iter().zip(0..) {
             statement.raw_bind_parameter(3 * position + 1, row.partition.0)?;
             statement.raw_bind_parameter(3 * position + 2, row.key.as_bytes())?;
-            statement.raw_bind_parameter(3 * position + 3, row.id)?;
+            statement.raw_bind_parameter(3 * position + 3, row.row_id)?;
         }
         if statement.raw_execute()? < INDEX_ROWS_PER_STATEMENT {
             for row in rows {
@@ -52,8 +54,9 @@ pub fn index_pending_rows(
     writer.indexing_cursor = cursor;
     writer.indexed_since_watermark += batch.len();
     if writer.indexed_since_watermark >= unindexed_rows.limits().rows_per_watermark_update() {
-        // Advance the watermark to the lowest row id that is still unindexed. Rows that this
-        // transaction inserts get ids of at least `next_row_id`, so none falls below the watermark.
+        // Advance the watermark (the row id below which all rows are indexed) to the lowest
+        // unindexed row id. Rows inserted by this transaction get ids of at least `next_row_id`, so
+        // none falls below the watermark.
         let watermark = unindexed_rows.min_row_id(&batch).unwrap_or(writer.next_row_id);
         file::set_property(
             writer.statements.connection,
@@ -68,9 +71,9 @@ pub fn index_pending_rows(
 fn index_row(
     writer: &mut WriterState<'_>,
     row: &UnindexedRow,
-    shared: &SharedState,
+    shared: &SharedStoreState,
 ) -> rusqlite::Result<()> {
-    let params = (row.partition.0, row.key.as_bytes(), row.id);
+    let params = (row.partition.0, row.key.as_bytes(), row.row_id);
     if writer.statements.insert_index_entry.get()?.execute(params)? == 1 {
         return Ok(());
     }
@@ -83,7 +86,7 @@ fn index_row(
         // Flag the file as corrupt: the index already had this item key under another row id, so an
         // earlier lookup must have missed that entry.
         let file = file_for_partition(row.partition, shared.file_count());
-        shared.mark_suspect(file, "an index entry points to an outdated row");
+        shared.schedule_integrity_check(file, "an index entry points to an outdated row");
     }
     Ok(())
 }

@@ -5,34 +5,34 @@ use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::effect::{HintId, LeafChange};
 
 use super::batch::{UnreadableRow, WriteBatch};
-use crate::sqlite::SharedState;
+use crate::sqlite::SharedStoreState;
 
 impl WriteBatch<'_, '_> {
-    /// Deletes a row if its state hash equals `state`. Returns the Merkle leaf change, if any, and
+    /// Deletes a row if its hash equals `state_hash`. Returns the Merkle leaf change, if any, and
     /// whether the row is now absent.
     fn delete_if_unchanged(
         &mut self,
         partition: Partition,
         key: &ItemKey,
-        state: StateHash,
-        shared: &SharedState,
+        state_hash: StateHash,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<(Option<LeafChange>, bool)> {
         let cached_row = match self.load_row(partition, key)? {
             Ok(cached_row) => cached_row,
-            // Keep the row: the expected hash came from a readable row, so an unreadable one cannot
-            // match.
+            // Do not delete an unreadable row: it cannot match the expected hash, which was
+            // computed from a readable row.
             Err(unreadable_row) => {
                 shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
                 return Ok((None, false));
             }
         };
-        let old_hash = cached_row.row.as_ref().map(|(_, state)| *state);
-        if old_hash == Some(state) {
+        let old_hash = cached_row.row.as_ref().map(|(_, state_hash)| *state_hash);
+        if old_hash == Some(state_hash) {
             cached_row.row = None;
             cached_row.is_dirty = true;
         }
         let is_absent = cached_row.row.is_none();
-        let leaf = (is_absent && old_hash.is_some()).then(|| LeafChange {
+        let leaf_change = (is_absent && old_hash.is_some()).then(|| LeafChange {
             partition,
             key: key.clone(),
             old_hash,
@@ -40,7 +40,7 @@ impl WriteBatch<'_, '_> {
             replaced_corrupt_row: false,
             log_entry: None,
         });
-        Ok((leaf, is_absent))
+        Ok((leaf_change, is_absent))
     }
 
     pub(super) fn drop_hint(
@@ -49,7 +49,7 @@ impl WriteBatch<'_, '_> {
         partition: Partition,
         key: &ItemKey,
         delivered_hash: Option<StateHash>,
-        shared: &SharedState,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<Option<LeafChange>> {
         self.non_item_pages += 3;
         if let Some(expected_hash) = delivered_hash {
@@ -59,8 +59,8 @@ impl WriteBatch<'_, '_> {
                         return Ok(None);
                     }
                 }
-                // Keep the hint: the delivered state came from a readable row, so an unreadable one
-                // cannot match.
+                // Keep the hint if the row is unreadable, because the row cannot be compared with
+                // the state that was delivered.
                 Err(unreadable_row) => {
                     shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
                     return Ok(None);
@@ -72,8 +72,8 @@ impl WriteBatch<'_, '_> {
         )?;
         let deleted_count = delete.execute((id.sequence, partition.0, key.as_bytes()))?;
         drop(delete);
-        // Delete the row only if this call removed the hint. An already deleted hint proves nothing
-        // about the current row.
+        // Delete the hinted row only if this call removed the hint. A hint that was already deleted
+        // does not show that the current row was handed off.
         let (Some(expected_hash), 1..) = (delivered_hash, deleted_count) else {
             return Ok(None);
         };
@@ -84,19 +84,20 @@ impl WriteBatch<'_, '_> {
         if has_other_hints {
             return Ok(None);
         }
-        let (leaf, _) = self.delete_if_unchanged(partition, key, expected_hash, shared)?;
-        Ok(leaf)
+        let (leaf_change, _) = self.delete_if_unchanged(partition, key, expected_hash, shared)?;
+        Ok(leaf_change)
     }
 
     pub(super) fn purge_row(
         &mut self,
         partition: Partition,
         key: &ItemKey,
-        state: StateHash,
+        expected_hash: StateHash,
         drop_hints: bool,
-        shared: &SharedState,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<Option<LeafChange>> {
-        let (leaf, is_absent) = self.delete_if_unchanged(partition, key, state, shared)?;
+        let (leaf_change, is_absent) =
+            self.delete_if_unchanged(partition, key, expected_hash, shared)?;
         if drop_hints && is_absent {
             let deleted_count = self
                 .connection()
@@ -104,7 +105,7 @@ impl WriteBatch<'_, '_> {
                 .execute((partition.0, key.as_bytes()))?;
             self.non_item_pages += 3 * deleted_count as u64;
         }
-        Ok(leaf)
+        Ok(leaf_change)
     }
 
     pub(super) fn purge_corrupt_row(

@@ -36,7 +36,7 @@ impl<'c> LazyStatement<'c> {
     pub fn get(&mut self) -> rusqlite::Result<&mut Statement<'c>> {
         match &mut self.statement {
             Some(statement) => Ok(statement),
-            unprepared => Ok(unprepared.insert(self.connection.prepare(self.sql)?)),
+            empty_slot => Ok(empty_slot.insert(self.connection.prepare(self.sql)?)),
         }
     }
 }
@@ -128,7 +128,7 @@ pub struct WriterState<'c> {
     /// indexed) was last persisted.
     pub indexed_since_watermark: usize,
     /// Reusable buffer for encoding rows.
-    pub buffer: Vec<u8>,
+    pub encode_buffer: Vec<u8>,
     /// The tables whose writes are recorded in the change log.
     pub change_feed_tables: BTreeSet<TableId>,
     pub last_change_sequence: u64,
@@ -141,8 +141,8 @@ pub struct WriterState<'c> {
 impl<'c> WriterState<'c> {
     /// Frees the encoding buffer if a very large row has grown it beyond the batch size limit.
     pub fn release_oversized_buffer(&mut self) {
-        if self.buffer.capacity() > MAX_BATCH_BYTES {
-            self.buffer = Vec::new();
+        if self.encode_buffer.capacity() > MAX_BATCH_BYTES {
+            self.encode_buffer = Vec::new();
         }
     }
 
@@ -153,7 +153,7 @@ impl<'c> WriterState<'c> {
             next_row_id,
             indexing_cursor: IndexingCursor::default(),
             indexed_since_watermark: 0,
-            buffer: Vec::new(),
+            encode_buffer: Vec::new(),
             change_feed_tables: BTreeSet::new(),
             last_change_sequence,
             evicted_keys: None,

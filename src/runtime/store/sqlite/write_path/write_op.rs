@@ -48,8 +48,8 @@ pub enum WriteOp {
         /// Whether to fsync the commit regardless of the durability setting.
         force_fsync: bool,
     },
-    /// Sets the change log retention of each table. Responds with the file's latest sequence
-    /// number.
+    /// Sets the change log retention of each table. Responds with the database file's latest change
+    /// log sequence number.
     SetChangeRetention(ChangeRetention),
     RecordSyncPoints {
         peer_log_id: u64,
@@ -97,7 +97,7 @@ impl WriteOp {
             WriteOp::RecordSyncPoints { sync_points, .. } => {
                 sync_points.len() * size_of::<LogSyncPoint>()
             }
-            WriteOp::Strict(change) => change.size_bytes(),
+            WriteOp::Strict(strict_write) => strict_write.size_bytes(),
             WriteOp::AddHints { .. }
             | WriteOp::SetProperty(..)
             | WriteOp::EnableStrictTables

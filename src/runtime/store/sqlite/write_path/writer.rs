@@ -34,7 +34,7 @@ use crate::sqlite::read_path::inline::InlineReaders;
 use crate::sqlite::read_path::scanner::PartitionScanner;
 use crate::sqlite::strict::group_commit::wait_for_batch;
 use crate::sqlite::strict::ordered_reads::StrictOrderedRead;
-use crate::sqlite::{Durability, Responder, SharedState};
+use crate::sqlite::{Durability, Responder, SharedStoreState};
 
 /// Maximum number of writes per transaction. Beyond a few hundred, sharing an fsync saves little,
 /// and a failed batch must be retried one write at a time.
@@ -78,7 +78,7 @@ impl WriterRequest {
     /// Returns the request's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         match self {
-            WriterRequest::Write(change) => change.size_bytes(),
+            WriterRequest::Write(write_op) => write_op.size_bytes(),
             WriterRequest::OrderedRead(_) => REQUEST_OVERHEAD_BYTES,
         }
     }
@@ -93,7 +93,7 @@ impl WriterRequest {
     fn needs_own_transaction(&self) -> bool {
         match self {
             WriterRequest::OrderedRead(_) => true,
-            WriterRequest::Write(change) => change.needs_own_transaction(),
+            WriterRequest::Write(write_op) => write_op.needs_own_transaction(),
         }
     }
 }
@@ -106,18 +106,19 @@ pub struct WriterJob {
 
 /// The settings and shared handles passed to a writer thread.
 pub struct WriterContext {
-    pub file: u32,
+    pub file_index: u32,
     pub durability: Durability,
     pub queue: Arc<Queue<WriterJob>>,
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedStoreState>,
     /// Row id for the next inserted item, as recovered at startup.
     pub next_row_id: i64,
     /// The file's latest change log sequence number at startup.
     pub last_change_sequence: u64,
-    /// The inline read connections, whose snapshots the writer invalidates after each commit.
+    /// The connections that serve reads on callers' threads. The writer invalidates their snapshots
+    /// after each commit.
     pub inline_readers: Arc<InlineReaders>,
     /// Handle to the background WAL checkpoint thread.
-    pub checkpoints: CheckpointHandle,
+    pub checkpoint_handle: CheckpointHandle,
 }
 
 /// Executes the queued writes of one database file.
@@ -138,7 +139,7 @@ pub struct Writer<'c> {
     /// Whether a key index lookup has missed since the Bloom filter last loaded a batch of keys.
     had_index_miss: bool,
     /// Time of the last disk-full error, or `None` once the disk has recovered.
-    last_disk_full: Option<Stopwatch>,
+    since_last_disk_full: Option<Stopwatch>,
 }
 
 /// The stage at which a transaction failed.
@@ -164,7 +165,7 @@ impl<'c> Writer<'c> {
             is_low_on_space: false,
             pinned_wal_pages: 0,
             had_index_miss: false,
-            last_disk_full: None,
+            since_last_disk_full: None,
         }
     }
 
@@ -182,7 +183,8 @@ impl<'c> Writer<'c> {
         self.fatal_error.is_none()
     }
 
-    /// Runs as many leading jobs as fit in one transaction, and responds to them.
+    /// Executes as many jobs from the front of the queue as fit in one transaction, and sends their
+    /// replies.
     fn commit_batch(&mut self, jobs: &mut VecDeque<WriterJob>) {
         if let Some(error) = &self.fatal_error {
             for job in jobs.drain(..) {
@@ -214,31 +216,33 @@ impl<'c> Writer<'c> {
 
     /// Publishes a commit's effects to the readers.
     fn publish_commit(&self, mut effects: CommitEffects) {
-        let last_change_sequence = &self.ctx.shared.last_change_sequences[self.ctx.file as usize];
+        let last_change_sequence =
+            &self.ctx.shared.last_change_sequences[self.ctx.file_index as usize];
         last_change_sequence.store(effects.last_change_sequence, Ordering::SeqCst);
-        let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file as usize];
+        let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file_index as usize];
         let evicted_key_generation = effects.evicted_key_generation;
         let dedup_table = &self.ctx.shared.dedup_table;
         dedup_table.update_cutoffs(std::mem::take(&mut effects.dedup_cutoffs));
-        effects.publish(unindexed_rows, || self.ctx.inline_readers.advance_epoch(self.ctx.file));
-        // Publish the generation (time bucket number) of evicted idempotency keys last, so that a
-        // reader that sees the new number also sees the commit that introduced it.
+        effects
+            .publish(unindexed_rows, || self.ctx.inline_readers.advance_epoch(self.ctx.file_index));
+        // Publish the current time bucket number for evicted idempotency keys last, so that a
+        // reader that sees a new number also sees the commit that created the bucket.
         if let Some(generation) = evicted_key_generation {
-            self.ctx.shared.evicted_key_generations[self.ctx.file as usize]
+            self.ctx.shared.evicted_key_generations[self.ctx.file_index as usize]
                 .store(generation, Ordering::SeqCst);
         }
     }
 
     /// Updates the state hash cache from a write's reply.
     fn update_state_cache(&self, reply: &Result<StoreReply, StoreError>) {
-        let changes = match reply {
-            Ok(StoreReply::Updated(_, Some(change))) => std::slice::from_ref(change),
-            Ok(StoreReply::RowsDeleted(changes)) => changes,
+        let leaf_changes = match reply {
+            Ok(StoreReply::Updated(_, Some(leaf_change))) => std::slice::from_ref(leaf_change),
+            Ok(StoreReply::RowsDeleted(leaf_changes)) => leaf_changes,
             _ => return,
         };
-        for change in changes {
-            let cache = &self.ctx.shared.state_hashes;
-            cache.set(change.partition, &change.key, change.new_hash);
+        for leaf_change in leaf_changes {
+            let cache = &self.ctx.shared.state_hash_cache;
+            cache.set(leaf_change.partition, &leaf_change.key, leaf_change.new_hash);
         }
     }
 
@@ -253,7 +257,7 @@ impl<'c> Writer<'c> {
             }
             Err(failure) => {
                 let error = self.handle_failure(failure);
-                self.ctx.inline_readers.advance_epoch(self.ctx.file);
+                self.ctx.inline_readers.advance_epoch(self.ctx.file_index);
                 Err(error)
             }
         }
@@ -270,11 +274,11 @@ impl<'c> Writer<'c> {
             TransactionError::BeforeCommit(error) => (error, false),
             TransactionError::DuringCommit(error) => (error, true),
         };
-        let store_error = self.ctx.shared.handle_sqlite_error(self.ctx.file, error);
+        let store_error = self.ctx.shared.handle_sqlite_error(self.ctx.file_index, error);
         if store_error == StoreError::Full {
             self.report_disk_full(error);
         } else {
-            tracing::error!(file = self.ctx.file, %error, at_commit, "a transaction failed");
+            tracing::error!(file = self.ctx.file_index, %error, at_commit, "a transaction failed");
         }
         let outcome_unknown =
             at_commit && matches!(store_error, StoreError::Io(_) | StoreError::Corrupt(_));
@@ -285,16 +289,16 @@ impl<'c> Writer<'c> {
     }
 
     fn report_disk_full(&mut self, reason: &dyn std::fmt::Display) {
-        if self.last_disk_full.replace(Stopwatch::start()).is_none() {
+        if self.since_last_disk_full.replace(Stopwatch::start()).is_none() {
             tracing::error!(
-                file = self.ctx.file, error = %reason,
+                file = self.ctx.file_index, error = %reason,
                 "the disk is full: this node rejects writes until space is freed; deletions are accepted while any space remains"
             );
         }
     }
 
-    /// Returns whether there is disk space for new values, checking the disk again if the budget is
-    /// used up.
+    /// Returns whether there is disk space for new values. Queries the file system only when the
+    /// space found by the previous check has been used up.
     fn has_disk_space(&mut self) -> bool {
         if self.disk_budget_bytes > 0 {
             return true;
@@ -326,8 +330,8 @@ impl<'c> Writer<'c> {
 
     fn set_wal_pages(&mut self, pages: u64) {
         let (old_pages, new_pages) = (self.wal_pages, pages);
-        let disk = &self.ctx.shared.disk_space;
-        disk.update_wal_bytes(old_pages * file::PAGE_BYTES, new_pages * file::PAGE_BYTES);
+        let disk_space = &self.ctx.shared.disk_space;
+        disk_space.update_wal_bytes(old_pages * file::PAGE_BYTES, new_pages * file::PAGE_BYTES);
         self.wal_pages = pages;
     }
 
@@ -335,7 +339,7 @@ impl<'c> Writer<'c> {
     fn enter_read_only_mode(&mut self, error: &dyn std::fmt::Display) {
         let error = StoreError::Io(format!(
             "file {} is read-only until the process is restarted: {error}",
-            self.ctx.file
+            self.ctx.file_index
         ));
         tracing::error!(%error, "fatal store error");
         self.ctx.shared.report_failed_commit(&error);
@@ -369,11 +373,11 @@ impl<'c> Writer<'c> {
         set_durability(Durability::Commit)?;
         self.begin().map_err(TransactionError::BeforeCommit)?;
         let shared = &self.ctx.shared;
-        let unindexed_rows = &shared.unindexed_rows[self.ctx.file as usize];
+        let unindexed_rows = &shared.unindexed_rows[self.ctx.file_index as usize];
         let mut batch = WriteBatch::new(&mut self.state, unindexed_rows);
         let mut replies = Vec::with_capacity(jobs.len());
         for WriterJob { request, .. } in jobs {
-            let is_batch_full = batch.bytes() > MAX_BATCH_BYTES;
+            let is_batch_full = batch.size_bytes() > MAX_BATCH_BYTES;
             let WriterRequest::Write(write_op) = request else { break };
             if !replies.is_empty()
                 && (force_fsync || request.needs_own_transaction() || is_batch_full)
@@ -392,8 +396,8 @@ impl<'c> Writer<'c> {
         let has_recovered = |since_disk_full: &mut Stopwatch| {
             Duration::from_nanos(since_disk_full.elapsed_ns()) >= DISK_FULL_RECOVERY_DELAY
         };
-        if self.last_disk_full.take_if(has_recovered).is_some() {
-            tracing::info!(file = self.ctx.file, "disk space is available again");
+        if self.since_last_disk_full.take_if(has_recovered).is_some() {
+            tracing::info!(file = self.ctx.file_index, "disk space is available again");
         }
         self.set_wal_pages(self.wal_pages + effects.dirty_pages);
         let written_bytes = effects.dirty_pages * file::PAGE_BYTES;
@@ -417,7 +421,7 @@ impl<'c> Writer<'c> {
         let stopwatch = Stopwatch::start();
         self.state.statements.commit.get()?.execute([])?;
         let latency_ns = stopwatch.elapsed_ns();
-        self.ctx.shared.commit_times.record(latency_ns);
+        self.ctx.shared.commit_latencies.record(latency_ns);
         Ok(())
     }
 
@@ -438,8 +442,8 @@ impl<'c> Writer<'c> {
                 .map(|count| StoreReply::Count(count.cast_unsigned())),
         };
         result.map_err(|error| {
-            tracing::error!(file = self.ctx.file, %error, "ordered read failed");
-            self.ctx.shared.handle_sqlite_error(self.ctx.file, &error)
+            tracing::error!(file = self.ctx.file_index, %error, "ordered read failed");
+            self.ctx.shared.handle_sqlite_error(self.ctx.file_index, &error)
         })
     }
 
@@ -449,9 +453,9 @@ impl<'c> Writer<'c> {
         if !std::mem::take(&mut self.had_index_miss) {
             return;
         }
-        let file = self.ctx.file;
+        let file = self.ctx.file_index;
         let unindexed_rows = &self.ctx.shared.unindexed_rows[file as usize];
-        let result = unindexed_rows.filter().load_next_batch(self.connection);
+        let result = unindexed_rows.lock_bloom_filter().load_next_batch(self.connection);
         if let Err(error) = result {
             tracing::warn!(file, %error, "failed to read the key index; disabling its Bloom filter");
             self.ctx.shared.mark_suspect_if_corrupt(file, &error);
@@ -461,8 +465,8 @@ impl<'c> Writer<'c> {
     /// Starts or completes a checkpoint if the WAL is large enough. Runs after the responses are
     /// sent; the checkpoint thread does most of the work.
     fn checkpoint_if_due(&mut self) {
-        // Do not count WAL pages pinned by a reader toward the checkpoint threshold, and wait for
-        // that reader again only once the WAL has doubled in size.
+        // Checkpoint when enough WAL pages have accumulated, not counting pages pinned by a
+        // long-running reader. Block on such a reader again only once the WAL has doubled in size.
         let threshold_pages = if self.is_low_on_space {
             LOW_SPACE_CHECKPOINT_PAGES
         } else {
@@ -474,15 +478,16 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Checkpoints the WAL. With `truncate`, waits for readers and truncates it.
+    /// Checkpoints the WAL. If `truncate` is set, waits for readers and then truncates the WAL
+    /// file.
     fn checkpoint(&mut self, truncate: bool) {
         if self.fatal_error.is_some() {
             return;
         }
-        let result = match self.ctx.checkpoints.start_or_poll(truncate) {
+        let result = match self.ctx.checkpoint_handle.start_or_poll(truncate) {
             Ok(CheckpointProgress::InProgress) => return,
             Ok(CheckpointProgress::Done) => {
-                self.ctx.inline_readers.suspend_snapshot_reuse(self.ctx.file);
+                self.ctx.inline_readers.suspend_snapshot_reuse(self.ctx.file_index);
                 let timeout = truncate.then_some(CHECKPOINT_READER_TIMEOUT);
                 file::checkpoint_with_timeout(self.connection, timeout)
                     .map_err(CheckpointError::Sqlite)
@@ -500,9 +505,9 @@ impl<'c> Writer<'c> {
             Err(failure) if failure.is_fsync_failure() => self.enter_read_only_mode(&failure),
             Err(failure) => {
                 if let CheckpointError::Sqlite(error) = &failure {
-                    self.ctx.shared.mark_suspect_if_corrupt(self.ctx.file, error);
+                    self.ctx.shared.mark_suspect_if_corrupt(self.ctx.file_index, error);
                 }
-                tracing::error!(file = self.ctx.file, error = %failure, "a checkpoint failed; the WAL keeps growing");
+                tracing::error!(file = self.ctx.file_index, error = %failure, "a checkpoint failed; the WAL keeps growing");
                 // Reset the WAL page count, so that the checkpoint is retried only when the
                 // threshold is reached again.
                 self.set_wal_pages(0);
@@ -516,20 +521,20 @@ impl<'c> Writer<'c> {
         let free_pages =
             self.connection.pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
         if let Ok(pages) = free_pages {
-            let free_bytes = &self.ctx.shared.free_bytes[self.ctx.file as usize];
+            let free_bytes = &self.ctx.shared.free_bytes[self.ctx.file_index as usize];
             free_bytes.store(u64::from(pages) * file::PAGE_BYTES, Ordering::Relaxed);
         }
     }
 
-    /// Records and logs whether a reader still pins the WAL after a checkpoint. `has_waited` is
-    /// true for a blocking checkpoint.
-    fn track_pinned_wal(&mut self, has_waited: bool) {
-        let file = self.ctx.file;
+    /// Records and logs whether a reader still pins WAL pages after a checkpoint.
+    /// `has_waited_for_readers` is true for a blocking checkpoint.
+    fn track_pinned_wal(&mut self, has_waited_for_readers: bool) {
+        let file = self.ctx.file_index;
         if self.wal_pages < CHECKPOINT_THRESHOLD_PAGES {
             if std::mem::take(&mut self.pinned_wal_pages) > 0 {
                 tracing::info!(file, "WAL checkpoints have resumed");
             }
-        } else if has_waited {
+        } else if has_waited_for_readers {
             self.pinned_wal_pages = self.wal_pages;
             tracing::warn!(
                 file,

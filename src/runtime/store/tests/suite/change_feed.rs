@@ -14,7 +14,11 @@ pub fn set_retention(
     tables: &[u64],
 ) -> ChangeLogPosition {
     let tables = tables.iter().map(|table| (TableId(*table), DAY_US));
-    let retention = ChangeRetention { now_us, tables: tables.collect(), advances_sequence: false };
+    let retention = ChangeRetention {
+        now_us,
+        retention_us_by_table: tables.collect(),
+        advances_sequence: false,
+    };
     match execute(store, StoreRequest::SetChangeRetention(retention)) {
         Ok(StoreReply::RetentionApplied(cursor)) => cursor,
         other => panic!("not the reply to retention: {other:?}"),
@@ -69,16 +73,16 @@ fn item_with_value(name: &str, value: &'static str) -> (ItemKey, Vec<Bytes>) {
 
 pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
     set_retention(store, 1, &[1]);
-    let start = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("it is kept");
-    assert_eq!((start.rows.len(), start.done), (0, true));
+    let initial_page = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("it is kept");
+    assert_eq!((initial_page.rows.len(), initial_page.done), (0, true));
     put(store, 0, "a", "old");
     put(store, 0, "b", "b");
     let overwrite = read(store, 0, "a").expect("reads").expect("a row");
     let overwrite = write_with_context(overwrite.set.context().clone(), "new", 5);
     execute(store, update(0, "a", overwrite, vec![])).expect("writes");
     put(store, 1, "elsewhere", "x");
-    let page =
-        read_feed(store, &[0], ChangeLogStart::After(start.position), 9).expect("it is kept");
+    let page = read_feed(store, &[0], ChangeLogStart::After(initial_page.position), 9)
+        .expect("it is kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b"), item_with_value("a", "new")]);
     assert!(page.done);
     let empty_page =
@@ -103,8 +107,8 @@ pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
     );
     // A purged row appears in the change feed as a deletion.
     let items = vec![(key("d"), state_hash_of(store, 0, "d"))];
-    let purge = StoreRequest::DeleteRows { partition: Partition(0), items, hints: false };
-    execute(store, purge).expect("forgets");
+    let purge_request = StoreRequest::DeleteRows { partition: Partition(0), items, hints: false };
+    execute(store, purge_request).expect("forgets");
     let full_page = read_feed(store, &[0, 1], ChangeLogStart::Start, 9).expect("kept");
     assert_eq!(full_page.rows.len(), 5);
     assert!(full_page.rows.iter().any(|row| row.key == key("d") && row.set.is_empty()));
@@ -118,26 +122,26 @@ pub fn disabled_change_feed_records_nothing(store: &impl TestStore) {
     assert_eq!(read_feed(store, &[0], ChangeLogStart::Now, 9), None);
     // Disabling and re-enabling the change feed invalidates old cursors, which have missed changes.
     set_retention(store, 2, &[1]);
-    let start = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
+    let old_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     set_retention(store, 3, &[]);
     put(store, 0, "a", "unnoticed");
     set_retention(store, 3 * DAY_US, &[1]);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(start), 9), None);
+    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(old_cursor), 9), None);
     put(store, 0, "a", "noticed");
     assert_eq!(read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept").rows.len(), 1);
 }
 
 pub fn changes_expire_after_retention_period(store: &impl TestStore) {
     set_retention(store, 1, &[1]);
-    let start = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
+    let initial_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     put(store, 0, "a", "a");
     set_retention(store, DAY_US / 2, &[1]);
     let later_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     put(store, 0, "b", "b");
     set_retention(store, DAY_US, &[1]);
-    assert!(read_feed(store, &[0], ChangeLogStart::After(start.clone()), 9).is_some());
+    assert!(read_feed(store, &[0], ChangeLogStart::After(initial_cursor.clone()), 9).is_some());
     set_retention(store, 3 * DAY_US / 2, &[1]);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(start), 9), None);
+    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(initial_cursor), 9), None);
     let page =
         read_feed(store, &[0], ChangeLogStart::After(later_cursor.clone()), 9).expect("kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b")]);
@@ -149,10 +153,10 @@ pub fn changes_expire_after_retention_period(store: &impl TestStore) {
     assert_eq!(read_feed(store, &[0], ChangeLogStart::After(later_cursor), 9), None);
     // Sequence numbers keep increasing after all change records have expired.
     let reply = execute(store, update(0, "c", blind_write("c", 1), vec![]));
-    let Ok(StoreReply::Updated(_, Some(change))) = reply else {
+    let Ok(StoreReply::Updated(_, Some(leaf_change))) = reply else {
         panic!("not a change: {reply:?}");
     };
-    assert!(change.log_entry.is_some_and(|log_entry| log_entry.sequence > 2));
+    assert!(leaf_change.log_entry.is_some_and(|log_entry| log_entry.sequence > 2));
 }
 
 pub fn caught_up_cursor_outlives_retention_period(store: &impl TestStore) {
@@ -161,10 +165,10 @@ pub fn caught_up_cursor_outlives_retention_period(store: &impl TestStore) {
     let caught_up_cursor = read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept").position;
     for day in 1..5 {
         // Writes to another table must not expire this table's cursor.
-        let other = ItemKey::new(TableId(2), b"other", None);
+        let other_table_key = ItemKey::new(TableId(2), b"other", None);
         let put = StoreRequest::Update {
             partition: Partition(0),
-            key: other,
+            key: other_table_key,
             mutation: blind_write("x", day),
             hints: vec![],
         };
@@ -185,8 +189,8 @@ pub fn caught_up_cursor_outlives_retention_period(store: &impl TestStore) {
 }
 
 pub fn peer_cursor_resumes_at_sync_point(store: &impl TestStore) {
-    // Write before enabling the change feed, so that the change log is incomplete and the store
-    // cannot serve another replica's cursor by replaying the whole log.
+    // Write an item before enabling the change feed, so that the change log is incomplete.
+    // Otherwise the store could serve any other replica's cursor by replaying the whole log.
     put(store, 0, "older", "x");
     set_retention(store, 3 * DAY_US, &[1]);
     put(store, 0, "a", "a");
@@ -204,7 +208,7 @@ pub fn peer_cursor_resumes_at_sync_point(store: &impl TestStore) {
     };
     let record_sync_point = StoreRequest::RecordSyncPoints {
         peer_log_id: 99,
-        period: 100,
+        period_index: 100,
         sync_points: vec![sync_point],
     };
     assert_eq!(execute(store, record_sync_point), Ok(StoreReply::Done));
@@ -258,12 +262,12 @@ pub fn restored_change_log_never_reuses_sequence_numbers(store: &impl TestStore)
     // Simulate a cursor that is ahead of the log, as after restoring the disk from a backup.
     let mut future_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     future_cursor.sequences.iter_mut().for_each(|sequence| *sequence += 100);
-    let restart = ChangeRetention {
+    let retention_at_restart = ChangeRetention {
         now_us: 3 * DAY_US + 1_000_000,
-        tables: vec![(TableId(1), DAY_US)],
+        retention_us_by_table: vec![(TableId(1), DAY_US)],
         advances_sequence: true,
     };
-    execute(store, StoreRequest::SetChangeRetention(restart)).expect("keeps");
+    execute(store, StoreRequest::SetChangeRetention(retention_at_restart)).expect("keeps");
     put(store, 0, "a", "a");
     let page = read_feed(store, &[0], ChangeLogStart::After(future_cursor), 9).expect("kept");
     assert_eq!(page_items(&page), [item_with_value("a", "a")]);

@@ -17,7 +17,7 @@ use super::{
     TestStore, execute, key, memory_store, peer_delta, sqlite_store, update, write_with_context,
 };
 use crate::Store;
-use crate::memory::{MemoryStore, file_of};
+use crate::memory::{MemoryStore, file_for_partition};
 
 /// One randomly generated test operation. The key space is small, so that operations hit the same
 /// items.
@@ -85,7 +85,7 @@ fn steps() -> impl Strategy<Value = Vec<TestOperation>> {
             .prop_map(|(p, b, l)| TestOperation::BucketLeaves(p, b, l)),
         (0u32..2, prop::collection::vec(0u8..4, 0..4), 0usize..30)
             .prop_map(|(p, k, b)| TestOperation::ReadMany(p, k, b)),
-        (0u32..2, scans()).prop_map(|(p, scan)| TestOperation::Scan(p, scan)),
+        (0u32..2, scan_strategy()).prop_map(|(p, scan)| TestOperation::Scan(p, scan)),
         (item(), any::<bool>(), any::<bool>())
             .prop_map(|((p, k), s, h)| TestOperation::PurgeRow(p, k, s, h)),
         (item(), 0u64..4).prop_map(|((p, k), c)| TestOperation::RepairRow(p, k, c)),
@@ -103,7 +103,7 @@ fn steps() -> impl Strategy<Value = Vec<TestOperation>> {
     prop::collection::vec(step, 1..60)
 }
 
-fn scans() -> impl Strategy<Value = StoreScan> {
+fn scan_strategy() -> impl Strategy<Value = StoreScan> {
     let bounds = || prop::option::of(0u8..3);
     let limits = (0usize..4, 0usize..4, 0usize..30);
     let flags = (any::<bool>(), any::<bool>(), any::<bool>());
@@ -122,7 +122,7 @@ fn scans() -> impl Strategy<Value = StoreScan> {
                     range = range.advance_past(&key(&item_name(number)), is_reverse);
                 }
             }
-            let buckets = buckets.map(|wanted| BucketFilter::new(4, wanted));
+            let buckets = buckets.map(|selected_buckets| BucketFilter::new(4, selected_buckets));
             StoreScan {
                 range,
                 buckets: buckets.filter(|_| stop_at_corruption),
@@ -148,7 +148,7 @@ fn idempotency_record(partition: u32, item: u8, number: u8) -> IdempotencyRecord
     IdempotencyRecord::new(&item, &[number], &[b"write"])
 }
 
-fn nodes(numbers: &[u8]) -> Vec<NodeId> {
+fn node_ids(numbers: &[u8]) -> Vec<NodeId> {
     numbers.iter().map(|n| NodeId(u64::from(*n))).collect()
 }
 
@@ -212,7 +212,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
                 *p,
                 &item_name(*k),
                 write_with_context(client_context, &value, step_number),
-                nodes(targets),
+                node_ids(targets),
             )
         }
         TestOperation::Sync(p, k, counter) => {
@@ -261,14 +261,14 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
         TestOperation::AddHints(p, k, targets) => StoreRequest::AddHints {
             partition: Partition(*p),
             key: key(&item_name(*k)),
-            hints: nodes(targets),
+            hints: node_ids(targets),
         },
         TestOperation::Hints(target, limit) => {
             StoreRequest::ReadHints { target: NodeId(u64::from(*target)), limit: *limit }
         }
         TestOperation::DropHints(p, k, sequence, delete_row) => StoreRequest::DropHints {
             hints: vec![(
-                HintId { file: file_of(Partition(*p)), sequence: *sequence },
+                HintId { file: file_for_partition(Partition(*p)), sequence: *sequence },
                 Partition(*p),
                 key(&item_name(*k)),
                 delete_row.map(|hash_matches| {
@@ -297,11 +297,11 @@ fn normalize_reply(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, 
         }
         // Zero the change log sequence number: sequence numbers are per database file, so the two
         // stores assign different ones.
-        Ok(StoreReply::Updated(outcome, Some(mut change))) => {
-            if let Some(logged) = &mut change.log_entry {
-                logged.sequence = 0;
+        Ok(StoreReply::Updated(outcome, Some(mut leaf_change))) => {
+            if let Some(log_entry) = &mut leaf_change.log_entry {
+                log_entry.sequence = 0;
             }
-            Ok(StoreReply::Updated(outcome, Some(change)))
+            Ok(StoreReply::Updated(outcome, Some(leaf_change)))
         }
         other => other,
     }
@@ -323,7 +323,8 @@ crate::tests::suite::tiered_proptest! {
     fn stores_agree(steps in steps()) {
         let (model, _) = memory_store();
         let (store, _dir) = sqlite_store(1);
-        // Change feed cursors per partition, for the SQLite store and for the model.
+        // Track two change feed cursors per partition: one for the SQLite store and one for the
+        // in-memory reference store.
         let mut cursors = [(); 2].map(|()| (ChangeLogStart::Now, ChangeLogStart::Now));
         for (step, step_number) in steps.iter().zip(1..) {
             match (request(step, &model, step_number), step) {
@@ -344,8 +345,8 @@ crate::tests::suite::tiered_proptest! {
                     let tables: &[u64] = if *enabled { &[1] } else { &[] };
                     set_retention(&*store, step_number, tables);
                     set_retention(&*model, step_number, tables);
-                    // Reconfiguring the change feed may invalidate cursors, so restart both from
-                    // the beginning.
+                    // Restart both stores' cursors from the beginning, because reconfiguring the
+                    // change feed may invalidate them.
                     cursors = [(); 2].map(|()| (ChangeLogStart::Start, ChangeLogStart::Start));
                 }
                 (None, TestOperation::ReadChangeFeed(p, limit)) => {

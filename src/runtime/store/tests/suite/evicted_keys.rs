@@ -45,14 +45,15 @@ fn read_for_retry(
     execute(store, request).expect("reads")
 }
 
-/// Returns whether the store considers an idempotency key new, already applied or reused.
+/// Returns whether the store considers an idempotency key new, already applied, or reused for a
+/// different request.
 fn idempotency_status(
     store: &(impl Store + ?Sized),
     record: IdempotencyRecord,
 ) -> IdempotencyStatus {
     match read_for_retry(store, record, false) {
-        StoreReply::Row(Some((row, state))) => {
-            assert_eq!(row.set.hash(), state);
+        StoreReply::Row(Some((row, state_hash))) => {
+            assert_eq!(row.set.hash(), state_hash);
             record.status_in(row.set.context())
         }
         other => panic!("not a row: {other:?}"),
@@ -130,11 +131,15 @@ pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
     else {
         panic!("the write must be new on the peer");
     };
-    let sync = || Mutation::Sync { set: duplicate.delta.clone(), max_actors: 20 };
-    let first = update_outcome(execute(store, update(0, "a", sync(), vec![])));
-    assert_eq!(first, MutationOutcome::Synced { changed: true }, "the context records the dot");
+    let sync_mutation = || Mutation::Sync { set: duplicate.delta.clone(), max_actors: 20 };
+    let first_outcome = update_outcome(execute(store, update(0, "a", sync_mutation(), vec![])));
+    assert_eq!(
+        first_outcome,
+        MutationOutcome::Synced { changed: true },
+        "the context records the dot"
+    );
     assert_eq!(values(store, 0, "a").len(), initial_sibling_count);
-    let duplicate = update_outcome(execute(store, update(0, "a", sync(), vec![])));
+    let duplicate = update_outcome(execute(store, update(0, "a", sync_mutation(), vec![])));
     assert_eq!(duplicate, MutationOutcome::Synced { changed: false });
 }
 
@@ -143,31 +148,31 @@ pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
 pub fn idempotency_keys_from_peers_are_retained(store: &impl TestStore) {
     (MAX_IDEMPOTENCY_KEYS..3 * MAX_IDEMPOTENCY_KEYS)
         .for_each(|number| drop(idempotent_write(store, number)));
-    let before = read(store, 0, "a");
+    let row_before = read(store, 0, "a");
     let mut set = SiblingSet::new();
     set.record_idempotency_key(idempotency_record(0), 1);
     let max_actors = 4;
     let sync = update(0, "a", Mutation::Sync { set, max_actors }, vec![]);
     assert_eq!(update_outcome(execute(store, sync)), MutationOutcome::Synced { changed: false });
-    assert_eq!(read(store, 0, "a"), before);
+    assert_eq!(read(store, 0, "a"), row_before);
     assert_eq!(idempotency_status(store, idempotency_record(0)), IdempotencyStatus::AlreadyApplied);
 }
 
 pub fn idempotency_keys_of_operations_are_retained(store: &impl TestStore) {
     for number in 0..3 * MAX_IDEMPOTENCY_KEYS {
-        let base = read(store, 0, "a").expect("reads").unwrap_or_default();
-        let expected = base.set.hash();
-        let (planned, dot, at_us) = mint_operation_dot(base, &mint_params(5));
+        let base_row = read(store, 0, "a").expect("reads").unwrap_or_default();
+        let expected_hash = base_row.set.hash();
+        let (planned_row, dot, at_us) = mint_operation_dot(base_row, &mint_params(5));
         let state = (Bytes::from_static(b"state"), "text/plain".into());
         let row = plan_operation(
-            planned,
+            planned_row,
             (dot, at_us),
             state,
             None,
             Some(idempotency_record(number)),
             20,
         );
-        let replace = Mutation::Replace { expected, row };
+        let replace = Mutation::Replace { expected: expected_hash, row };
         let outcome = update_outcome(execute(store, update(0, "a", replace, vec![])));
         assert_eq!(outcome, MutationOutcome::Replaced);
     }

@@ -12,11 +12,11 @@ fn leaf_change_of(reply: Result<StoreReply, StoreError>) -> Option<LeafChange> {
     }
 }
 
-fn sync(counter: u64) -> Mutation {
+fn sync_mutation(counter: u64) -> Mutation {
     Mutation::Sync { set: peer_delta(counter, "theirs"), max_actors: 20 }
 }
 
-fn deletion(context: Context, fresh_epoch: u64) -> Mutation {
+fn delete_mutation(context: Context, fresh_epoch: u64) -> Mutation {
     match write_with_context(context, "", fresh_epoch) {
         Mutation::Write { mut write, mint_params, limits } => {
             write.value = None;
@@ -28,29 +28,29 @@ fn deletion(context: Context, fresh_epoch: u64) -> Mutation {
 
 pub fn row_updates_report_merkle_leaf_changes(store: &impl TestStore) {
     let apply = |mutation| leaf_change_of(execute(store, update(0, "a", mutation, vec![])));
-    let hash = || Some(state_hash_of(store, 0, "a"));
-    let first = apply(blind_write("one", 1));
-    let first_hash = hash();
-    assert_eq!(first, Some(leaf_change("a", None, first_hash)));
-    let second = apply(sync(1));
-    let second_hash = hash();
-    assert_eq!(second, Some(leaf_change("a", first_hash, second_hash)));
-    assert_eq!(apply(sync(1)), None, "no new data");
-    let stale = Mutation::Replace { expected: StateHash([0; 16]), row: Row::default() };
-    assert_eq!(apply(stale), None, "the replace was rejected");
+    let current_hash = || Some(state_hash_of(store, 0, "a"));
+    let first_change = apply(blind_write("one", 1));
+    let first_hash = current_hash();
+    assert_eq!(first_change, Some(leaf_change("a", None, first_hash)));
+    let second_change = apply(sync_mutation(1));
+    let second_hash = current_hash();
+    assert_eq!(second_change, Some(leaf_change("a", first_hash, second_hash)));
+    assert_eq!(apply(sync_mutation(1)), None, "no new data");
+    let stale_replace = Mutation::Replace { expected: StateHash([0; 16]), row: Row::default() };
+    assert_eq!(apply(stale_replace), None, "the replace was rejected");
     let row = read(store, 0, "a").expect("reads").expect("is there");
     let replacement = Row { set: peer_delta(9, "folded"), ..row };
     let replace = |row| Mutation::Replace { expected: state_hash_of(store, 0, "a"), row };
-    let third = apply(replace(replacement.clone()));
-    let third_hash = hash();
-    assert_eq!(third, Some(leaf_change("a", second_hash, third_hash)));
+    let third_change = apply(replace(replacement.clone()));
+    let third_hash = current_hash();
+    assert_eq!(third_change, Some(leaf_change("a", second_hash, third_hash)));
     let without_dot_counter = Row { last_minted: None, ..replacement };
     assert_eq!(apply(replace(without_dot_counter)), None, "the state is the same");
     let repair = || Mutation::Repair { set: peer_delta(10, "more"), max_actors: 20 };
-    let fourth = apply(repair());
+    let fourth_change = apply(repair());
     assert_eq!(
-        fourth,
-        Some(leaf_change("a", third_hash, hash())),
+        fourth_change,
+        Some(leaf_change("a", third_hash, current_hash())),
         "repairing an intact row merges"
     );
     assert_eq!(apply(repair()), None);
@@ -72,8 +72,8 @@ pub fn batched_writes_report_individual_leaf_changes(store: &impl TestStore) {
     let mut last_hashes = std::collections::BTreeMap::new();
     for reply in replies {
         let leaf = leaf_change_of(reply).expect("it changed");
-        let before = last_hashes.insert(leaf.key, leaf.new_hash).flatten();
-        assert_eq!(leaf.old_hash, before);
+        let previous_hash = last_hashes.insert(leaf.key, leaf.new_hash).flatten();
+        assert_eq!(leaf.old_hash, previous_hash);
     }
     for name in ["a", "b"] {
         assert_eq!(last_hashes[&key(name)], Some(state_hash_of(store, 0, name)));
@@ -88,16 +88,16 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     let repair = |set| Mutation::Repair { set, max_actors: 20 };
     let replace = Mutation::Replace { expected: original_hash, row: Row::default() };
     let empty_repair = repair(SiblingSet::new());
-    for rejected_mutation in [blind_write("two", 1), sync(1), replace, empty_repair] {
+    for rejected_mutation in [blind_write("two", 1), sync_mutation(1), replace, empty_repair] {
         let reply = execute(store, update(0, "a", rejected_mutation, vec![target]));
         assert!(matches!(reply, Err(StoreError::Corrupt(_))), "{reply:?}");
     }
-    let purge = StoreRequest::DeleteRows {
+    let purge_request = StoreRequest::DeleteRows {
         partition: Partition(0),
         items: vec![(key("a"), original_hash)],
         hints: true,
     };
-    assert_eq!(execute(store, purge), Ok(StoreReply::RowsDeleted(vec![])));
+    assert_eq!(execute(store, purge_request), Ok(StoreReply::RowsDeleted(vec![])));
     assert!(matches!(read(store, 0, "a"), Err(StoreError::Corrupt(_))));
     assert_eq!(list_hints(store, target, 9), []);
     let corrupt_count = store.stats().corrupt_rows;
@@ -111,10 +111,10 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     assert_eq!(reply, Ok(StoreReply::Updated(outcome, Some(leaf))));
     assert_eq!(values(store, 0, "a"), ["theirs"]);
     assert_eq!(list_hints(store, target, 9).len(), 1);
-    // The corrupt row's dot counter was lost, so the next write uses a new actor id (a new epoch)
-    // and restarts at counter 1.
+    // The corrupt row's write counter was lost, so the next write uses a new actor id and restarts
+    // at counter 1.
     assert!(
-        matches!(put(store, 0, "a", "two"), MutationOutcome::Written(written) if written.dot.counter == 1)
+        matches!(put(store, 0, "a", "two"), MutationOutcome::Written(applied_write) if applied_write.dot.counter == 1)
     );
 }
 
@@ -124,10 +124,10 @@ pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
         execute(store, update(0, name, blind_write(name, epoch), vec![target])).expect("writes");
     }
     execute(store, update(1, "a", blind_write("elsewhere", 1), vec![target])).expect("writes");
-    let state = |name: &str| state_hash_of(store, 0, name);
-    let (a, b) = (state("a"), state("b"));
+    let item_hash = |name: &str| state_hash_of(store, 0, name);
+    let (hash_a, hash_b) = (item_hash("a"), item_hash("b"));
     let purge = |items: &[(&str, StateHash)], hints| {
-        let items = items.iter().map(|(name, state)| (key(name), *state));
+        let items = items.iter().map(|(name, item_hash)| (key(name), *item_hash));
         let request =
             StoreRequest::DeleteRows { partition: Partition(0), items: items.collect(), hints };
         match execute(store, request) {
@@ -137,16 +137,16 @@ pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
     };
     // Try to delete four rows: one with a matching hash, one with a wrong hash, a nonexistent one,
     // and the first one again.
-    let leaf_changes = purge(&[("a", a), ("b", a), ("x", a), ("a", a)], false);
-    assert_eq!(leaf_changes, [leaf_change("a", Some(a), None)]);
+    let leaf_changes = purge(&[("a", hash_a), ("b", hash_a), ("x", hash_a), ("a", hash_a)], false);
+    assert_eq!(leaf_changes, [leaf_change("a", Some(hash_a), None)]);
     assert_eq!(read(store, 0, "a"), Ok(None));
     assert_eq!(values(store, 0, "b"), ["b"]);
     assert_eq!(values(store, 1, "a"), ["elsewhere"]);
     assert_eq!(list_hints(store, target, 9).len(), 5, "hints are kept");
-    // With `hints` set, the purge also drops the hints of deleted and nonexistent rows, but not of
-    // surviving rows.
-    let leaf_changes = purge(&[("b", b), ("a", a), ("c", a)], true);
-    assert_eq!(leaf_changes, [leaf_change("b", Some(b), None)]);
+    // With the `hints` flag set, deleting rows also drops the hints of deleted and nonexistent
+    // rows. Hints of surviving rows are kept.
+    let leaf_changes = purge(&[("b", hash_b), ("a", hash_a), ("c", hash_a)], true);
+    assert_eq!(leaf_changes, [leaf_change("b", Some(hash_b), None)]);
     let remaining_hints: Vec<(Partition, ItemKey)> =
         list_hints(store, target, 9).into_iter().map(|hint| (hint.partition, hint.key)).collect();
     let expected = [(0, "c"), (0, "d"), (1, "a")].map(|(p, name)| (Partition(p), key(name)));
@@ -160,11 +160,11 @@ pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
 
 /// Reads all Merkle leaves of a partition in batches of `limit`.
 fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<MerkleLeaf> {
-    let mut all: Vec<MerkleLeaf> = Vec::new();
+    let mut all_leaves: Vec<MerkleLeaf> = Vec::new();
     loop {
         let request = StoreRequest::ScanLeaves {
             partition: Partition(partition),
-            after: all.last().map(|leaf| leaf.key.clone()),
+            after: all_leaves.last().map(|leaf| leaf.key.clone()),
             limit,
         };
         let Ok(StoreReply::Leaves { leaves, done }) = execute(store, request) else {
@@ -172,9 +172,9 @@ fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<
         };
         assert!(leaves.len() <= limit);
         assert!(done || !leaves.is_empty());
-        all.extend(leaves);
+        all_leaves.extend(leaves);
         if done {
-            return all;
+            return all_leaves;
         }
     }
 }
@@ -185,15 +185,17 @@ pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
         put(store, 0, &format!("item {number}"), "x");
     }
     put(store, 1, "elsewhere", "x");
-    // A tombstone with a live sibling does not make the item deleted. With two tombstones, the
-    // newer one sets the deletion time.
-    let current = read(store, 0, "item 1").expect("reads").expect("is there");
-    let causal_delete = deletion(current.set.context().clone(), 1);
+    // Give item 1 two tombstones; the later one determines its deletion time. Give item 2 a
+    // tombstone and a live sibling, so that item 2 does not count as deleted.
+    let current_row = read(store, 0, "item 1").expect("reads").expect("is there");
+    let causal_delete = delete_mutation(current_row.set.context().clone(), 1);
     execute(store, update(0, "item 1", causal_delete, vec![])).expect("writes");
-    execute(store, update(0, "item 1", deletion(Context::new(), 1), vec![])).expect("writes");
-    execute(store, update(0, "item 2", deletion(Context::new(), 1), vec![])).expect("writes");
+    execute(store, update(0, "item 1", delete_mutation(Context::new(), 1), vec![]))
+        .expect("writes");
+    execute(store, update(0, "item 2", delete_mutation(Context::new(), 1), vec![]))
+        .expect("writes");
     store.corrupt_row(Partition(0), &key("item 3"));
-    let expected: Vec<MerkleLeaf> = (0..10)
+    let expected_leaves: Vec<MerkleLeaf> = (0..10)
         .map(|number| {
             let name = format!("item {number}");
             let row = read(store, 0, &name).ok().flatten();
@@ -206,10 +208,10 @@ pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
             }
         })
         .collect();
-    assert_eq!(expected[3].hash, None);
+    assert_eq!(expected_leaves[3].hash, None);
     let corrupt_count = store.stats().corrupt_rows;
     for limit in [1, 3, 10, 11] {
-        assert_eq!(scan_all_leaves(store, 0, limit), expected, "{limit} at a time");
+        assert_eq!(scan_all_leaves(store, 0, limit), expected_leaves, "{limit} at a time");
     }
     assert_eq!(store.stats().corrupt_rows, corrupt_count + 4);
     assert_eq!(scan_all_leaves(store, 1, 9).len(), 1);
@@ -303,9 +305,9 @@ pub fn bulk_reads_respect_row_and_byte_limits(store: &impl TestStore) {
         put(store, 0, name, "0123456789");
     }
     put(store, 1, "elsewhere", "x");
-    let all = keys(&["a", "b", "c", "d"]);
-    assert_eq!(scan(store, None, 9, 999), (all.clone(), true));
-    assert_eq!(scan(store, None, 4, 40), (all.clone(), true));
+    let all_keys = keys(&["a", "b", "c", "d"]);
+    assert_eq!(scan(store, None, 9, 999), (all_keys.clone(), true));
+    assert_eq!(scan(store, None, 4, 40), (all_keys.clone(), true));
     assert_eq!(scan(store, None, 3, 999), (keys(&["a", "b", "c"]), false));
     assert_eq!(scan(store, None, 9, 11), (keys(&["a", "b"]), false));
     assert_eq!(scan(store, Some("a"), 9, 1), (keys(&["b"]), false));

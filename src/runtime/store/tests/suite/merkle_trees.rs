@@ -27,7 +27,7 @@ struct TreeRebuild {
     tree: MerkleTree,
     /// The last item key that the Merkle tree rebuild has scanned.
     cursor: Option<ItemKey>,
-    limit: usize,
+    batch_size: usize,
 }
 
 impl TreeTracker {
@@ -44,7 +44,7 @@ impl TreeTracker {
     fn on_change(&mut self, change: &LeafChange) {
         let LeafChange { key, old_hash, new_hash, .. } = change;
         let previous_hash = match new_hash {
-            Some(after) => self.state_hashes.insert(key.clone(), *after),
+            Some(updated_hash) => self.state_hashes.insert(key.clone(), *updated_hash),
             None => self.state_hashes.remove(key),
         };
         if previous_hash != *old_hash || old_hash == new_hash {
@@ -83,7 +83,7 @@ impl TreeTracker {
     }
 }
 
-/// A store with one tree tracker per partition, and a channel that closes after the last reply.
+/// A store under test, with a Merkle tree per partition that is updated from the store's replies.
 struct TestHarness<S> {
     store: Arc<S>,
     trackers: Arc<Vec<Mutex<TreeTracker>>>,
@@ -131,8 +131,8 @@ impl<S: TestStore> TestHarness<S> {
             Ok(StoreReply::Hints(hints)) => {
                 drop(tracker);
                 for hint in hints {
-                    let state = hint.row.map(|row| row.set.hash());
-                    let hint = (hint.id, hint.partition, hint.key, state);
+                    let state_hash = hint.row.map(|row| row.set.hash());
+                    let hint = (hint.id, hint.partition, hint.key, state_hash);
                     let partition = hint.1;
                     self.submit(partition, StoreRequest::DropHints { hints: vec![hint] });
                 }
@@ -152,7 +152,7 @@ impl<S: TestStore> TestHarness<S> {
         let request = StoreRequest::ScanLeaves {
             partition,
             after: rebuild.cursor.clone(),
-            limit: rebuild.limit,
+            limit: rebuild.batch_size,
         };
         drop(tracker);
         self.submit(partition, request);
@@ -165,22 +165,22 @@ impl<S: TestStore> TestHarness<S> {
         | TestOperation::DeliverHints(p)
         | TestOperation::RebuildTree(p, _)) = step;
         let partition = Partition(*p);
-        let name = |number: &u8| format!("item {number}");
+        let item_name = |number: &u8| format!("item {number}");
         match step {
             TestOperation::Write(p, k, with_hint) => {
                 let hints = if *with_hint { vec![NodeId(2)] } else { vec![] };
-                let write = update(*p, &name(k), blind_write("x", step_number), hints);
+                let write = update(*p, &item_name(k), blind_write("x", step_number), hints);
                 self.submit(partition, write);
             }
             TestOperation::Sync(p, k, counter) => {
                 let sync = Mutation::Sync { set: peer_delta(*counter, "theirs"), max_actors: 20 };
-                self.submit(partition, update(*p, &name(k), sync, vec![]));
+                self.submit(partition, update(*p, &item_name(k), sync, vec![]));
             }
-            TestOperation::PurgeRows(_, names) => {
+            TestOperation::PurgeRows(_, item_numbers) => {
                 // Delete rows conditional on their tracked state hashes. If a hash is stale because
                 // the item has changed, the store keeps the row.
                 let tracker = self.tracker(partition);
-                let keys = names.iter().map(|number| key(&name(number)));
+                let keys = item_numbers.iter().map(|number| key(&item_name(number)));
                 let items = keys
                     .filter_map(|key| Some((key.clone(), *tracker.state_hashes.get(&key)?)))
                     .collect();
@@ -198,7 +198,7 @@ impl<S: TestStore> TestHarness<S> {
                     tracker.rebuild = Some(TreeRebuild {
                         tree: MerkleTree::new(TREE_WIDTH),
                         cursor: None,
-                        limit: *limit,
+                        batch_size: *limit,
                     });
                     drop(tracker);
                     self.continue_rebuild(partition);
@@ -210,13 +210,15 @@ impl<S: TestStore> TestHarness<S> {
 
 #[derive(Clone, Debug)]
 enum TestOperation {
-    /// Writes an item, with a hint if the flag is set.
+    /// Writes an item. The fields are the partition, the item number and whether to also store a
+    /// handoff hint.
     Write(u32, u8, bool),
     Sync(u32, u8, u64),
     PurgeRows(u32, Vec<u8>),
     /// Treats hints as delivered, and drops them with their rows.
     DeliverHints(u32),
-    /// Starts a Merkle tree rebuild with this batch size, unless one is in progress.
+    /// Starts rebuilding a partition's Merkle tree, unless a rebuild is in progress. The fields are
+    /// the partition and the batch size.
     RebuildTree(u32, usize),
 }
 
@@ -238,11 +240,11 @@ fn assert_trees_match_rows<S: TestStore>(store: Arc<S>, workloads: &[Vec<TestOpe
     let trackers = (0..PARTITIONS).map(|_| Mutex::new(TreeTracker::new())).collect();
     let harness = TestHarness { store, trackers: Arc::new(trackers), completion_sender };
     std::thread::scope(|scope| {
-        for (workload, number) in workloads.iter().zip(1u64..) {
+        for (workload, workload_number) in workloads.iter().zip(1u64..) {
             let harness = harness.clone();
             scope.spawn(move || {
                 for (step, step_number) in workload.iter().zip(1u64..) {
-                    harness.run_step(step, number * 1000 + step_number);
+                    harness.run_step(step, workload_number * 1000 + step_number);
                 }
             });
         }

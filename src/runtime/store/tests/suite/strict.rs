@@ -81,8 +81,8 @@ pub fn commit(group: u32, append: &[Arc<Entry>], apply: &[Arc<Entry>]) -> Commit
         depends_on_previous: false,
         snapshot_update: None,
         hard_state: None,
-        append: append.to_vec(),
-        apply: apply.to_vec(),
+        entries_to_append: append.to_vec(),
+        entries_to_apply: apply.to_vec(),
         can_defer_sync: append.is_empty(),
         compact_before: 0,
     }
@@ -94,10 +94,10 @@ pub fn assert_committed(store: &(impl Store + ?Sized), commit: Commit) {
 }
 
 pub fn assert_rejected(store: &(impl Store + ?Sized), commit: Commit) {
-    let before = store.load_strict_state();
+    let state_before = store.load_strict_state();
     let reply = execute_strict(store, StrictStoreRequest::Commit(commit));
     assert!(matches!(reply, Err(StoreError::Io(_))), "{reply:?}");
-    assert_eq!(store.load_strict_state(), before);
+    assert_eq!(store.load_strict_state(), state_before);
 }
 
 pub fn read_item(
@@ -130,8 +130,8 @@ fn has_dedup_record(store: &(impl Store + ?Sized), group: u32, number: u64) -> b
 pub fn stored_group(store: &(impl Store + ?Sized), group: u32) -> StoredGroup {
     let stored_node = store.load_strict_state().expect("reads");
     let mut groups = stored_node.groups.into_iter();
-    let actual = groups.find(|stored| stored.group == Partition(group));
-    actual.expect("the group is there")
+    let matching_group = groups.find(|candidate_group| candidate_group.group == Partition(group));
+    matching_group.expect("the group is there")
 }
 
 fn read_log_indexes(
@@ -166,7 +166,7 @@ pub fn bootstrap_creates_raft_groups(store: &impl TestStore) {
         applied: (0, 0),
         unapplied_entries: vec![],
         first_index: 1,
-        missing: None,
+        missing_state: None,
         tracked_tables: Default::default(),
         dropped_tables: Default::default(),
         derivations: Default::default(),
@@ -184,8 +184,9 @@ pub fn bootstrap_creates_raft_groups(store: &impl TestStore) {
     assert_eq!(execute_strict(store, second_bootstrap), Ok(StrictStoreReply::Done));
     let stored_node = store.load_strict_state().expect("reads");
     assert_eq!(stored_node.bootstrap_record, Some(Bytes::from_static(b"again")));
-    let offsets: Vec<u64> = stored_node.groups.iter().map(|group| group.version_offset).collect();
-    assert_eq!(offsets, [VERSION_OFFSET, VERSION_OFFSET, VERSION_OFFSET, 9]);
+    let version_offsets: Vec<u64> =
+        stored_node.groups.iter().map(|group| group.version_offset).collect();
+    assert_eq!(version_offsets, [VERSION_OFFSET, VERSION_OFFSET, VERSION_OFFSET, 9]);
     assert_eq!(stored_group(store, 2).applied, (1, 1));
     assert_eq!(stored_group(store, 2).members, members(&[1]));
     // `LoadNode` returns the same stored Raft state as the blocking `load_strict_state` call used
@@ -207,7 +208,8 @@ pub fn strict_items_are_listed_by_expiry_time(store: &impl TestStore) {
     };
     assert!(expirations(0, 9).is_empty());
     bootstrap_groups(store, 0..2);
-    // Entries with an even index write items whose expiry time equals that index.
+    // Set up items with TTLs: `put_entry` gives an item an expiry time equal to its log index if
+    // that index is even.
     let log = [
         put_entry(1, "stays", "one"),
         put_entry(2, "renewed", "two"),
@@ -295,11 +297,11 @@ pub fn append_truncates_conflicting_log_suffix(store: &impl TestStore) {
     assert_eq!(stored_group(store, 0).hard_state, hard_state);
     assert_eq!(read_log_indexes(store, 0, 1, usize::MAX), [1, 2, 3, 4]);
     assert_committed(store, commit(0, &replacement_entries[1..], &[]));
-    let tail: Vec<Entry> =
+    let expected_unapplied: Vec<Entry> =
         [&log[2], &replacement_entries[0], &replacement_entries[1], &replacement_entries[2]]
             .map(|entry| Entry::clone(entry))
             .into();
-    assert_eq!(stored_group(store, 0).unapplied_entries, tail);
+    assert_eq!(stored_group(store, 0).unapplied_entries, expected_unapplied);
     // Each of these commits is invalid and must be rejected without side effects.
     assert_rejected(store, commit(0, &[put_entry(8, "a", "x")], &[]));
     assert_rejected(store, commit(0, &[put_entry(2, "a", "x")], &[]));
@@ -320,8 +322,8 @@ pub fn pipelined_commit_requires_its_predecessor(store: &impl TestStore) {
         depends_on_previous,
         ..commit(0, &[put_entry(1, "a", "one")], &[])
     };
-    for (number, depends_on_previous) in [(5, false), (0, false), (6, true)] {
-        assert_committed(store, pipelined_commit(number, depends_on_previous));
+    for (commit_sequence, depends_on_previous) in [(5, false), (0, false), (6, true)] {
+        assert_committed(store, pipelined_commit(commit_sequence, depends_on_previous));
     }
     assert_rejected(store, pipelined_commit(8, true));
     assert_committed(store, pipelined_commit(7, true));
@@ -336,17 +338,17 @@ pub fn raft_log_is_read_in_batches_and_compacted(store: &impl TestStore) {
     assert_eq!(read_log_indexes(store, 0, 3, 4_000), [3, 4, 5]);
     assert_eq!(read_log_indexes(store, 0, 3, 1), [3], "one at least");
     assert!(read_log_indexes(store, 0, 10, 1).is_empty());
-    let compact = |compact_before| Commit { compact_before, ..commit(0, &[], &[]) };
-    assert_committed(store, compact(4));
+    let compaction_commit = |compact_before| Commit { compact_before, ..commit(0, &[], &[]) };
+    assert_committed(store, compaction_commit(4));
     assert!(read_log_indexes(store, 0, 3, usize::MAX).is_empty());
     assert_eq!(read_log_indexes(store, 0, 4, 1), [4]);
     assert_eq!(stored_group(store, 0).first_index, 4);
     // Log compaction never removes unapplied entries, even if requested.
-    assert_committed(store, compact(99));
+    assert_committed(store, compaction_commit(99));
     assert_eq!(stored_group(store, 0).first_index, 7);
     assert_eq!(stored_group(store, 0).unapplied_entries.len(), 3);
     assert_committed(store, commit(0, &[], &log));
-    assert_committed(store, compact(99));
+    assert_committed(store, compaction_commit(99));
     assert_eq!((stored_group(store, 0).first_index, stored_group(store, 0).applied.0), (10, 9));
     assert_committed(store, commit(0, &[put_entry(10, "a", "next")], &[]));
     assert_eq!(read_log_indexes(store, 0, 10, 1), [10]);
@@ -396,17 +398,17 @@ pub fn corrupt_strict_item_is_an_error_not_absent(store: &impl TestStore) {
     let log = [put_entry(1, "a", "one"), put_entry(2, "b", "two")];
     assert_committed(store, commit(0, &log, &log));
     store.corrupt_strict_row(Partition(0), &key("a"));
-    let page = StrictStoreRequest::ReadSnapshotPage {
+    let page_request = StrictStoreRequest::ReadSnapshotPage {
         group: Partition(0),
         from: SnapshotCursor::Items { after: None },
         max_bytes: 1_000,
     };
-    assert!(matches!(execute_strict(store, page), Err(StoreError::Corrupt(_))));
-    let rejected = read_item(store, 0, "a", None);
-    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+    assert!(matches!(execute_strict(store, page_request), Err(StoreError::Corrupt(_))));
+    let read_result = read_item(store, 0, "a", None);
+    assert!(matches!(read_result, Err(StoreError::Corrupt(_))), "{read_result:?}");
     assert_eq!(read_value(store, 0, "b"), Some("two".into()));
-    let next = [put_entry(3, "a", "three")];
-    assert_committed(store, commit(0, &next, &next));
+    let overwrite_entries = [put_entry(3, "a", "three")];
+    assert_committed(store, commit(0, &overwrite_entries, &overwrite_entries));
     assert_eq!(read_value(store, 0, "a"), Some("three".into()));
 }
 

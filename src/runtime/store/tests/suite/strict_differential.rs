@@ -16,13 +16,13 @@ const ITEM_COUNT: u64 = 4;
 enum TestOperation {
     Commit {
         group: u32,
-        vote: bool,
+        updates_hard_state: bool,
         /// Number of entries at the end of the log that the new entries overwrite.
         truncate_count: u64,
         /// The kind of command in each appended log entry; see `build_entry`.
         append: Vec<u8>,
-        /// The number of new log entries to apply, and the offset (back from the applied index) of
-        /// an old entry to apply a second time.
+        /// Which log entries to apply: (number of new entries, distance back from the applied index
+        /// of one old entry to reapply).
         apply: (u64, u64),
         compact_before: Index,
     },
@@ -37,10 +37,18 @@ fn steps() -> impl Strategy<Value = Vec<TestOperation>> {
         (0..9u64, 0..3u64),
         0..60u64,
     );
-    let commit =
-        commit.prop_map(|((group, vote, truncate_count), append, apply, compact_before)| {
-            TestOperation::Commit { group, vote, truncate_count, append, apply, compact_before }
-        });
+    let commit = commit.prop_map(
+        |((group, updates_hard_state, truncate_count), append, apply, compact_before)| {
+            TestOperation::Commit {
+                group,
+                updates_hard_state,
+                truncate_count,
+                append,
+                apply,
+                compact_before,
+            }
+        },
+    );
     let reopen = any::<bool>().prop_map(|clean_shutdown| TestOperation::Reopen { clean_shutdown });
     prop::collection::vec(prop_oneof![12 => commit, 1 => reopen], 1..40)
 }
@@ -55,12 +63,12 @@ fn build_entry(index: Index, kind: u8) -> Arc<Entry> {
         16 => entry(index, Command::Noop),
         17 => entry(index, Command::SetMembership(members(&[1, index]))),
         20.. => {
-            let others = ["one", "two"].map(|value| {
+            let extra_writes = ["one", "two"].map(|value| {
                 let item = format!("item {}", (u64::from(kind) + value.len() as u64) % ITEM_COUNT);
                 put_entry(index, &item, value).command.writes().to_vec()
             });
             let mut writes = build_entry(index, kind % 8).command.writes().to_vec();
-            writes.extend(others.into_iter().flatten().take(1));
+            writes.extend(extra_writes.into_iter().flatten().take(1));
             entry(index, Command::WriteBatch(writes))
         }
         _ => {
@@ -73,7 +81,14 @@ fn build_entry(index: Index, kind: u8) -> Arc<Entry> {
 /// Builds a Raft storage commit that is usually, but not always, valid for the `stored` state.
 /// Returns `None` for `TestOperation::Reopen`.
 fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
-    let TestOperation::Commit { group, vote, truncate_count, append, apply, compact_before } = step
+    let TestOperation::Commit {
+        group,
+        updates_hard_state,
+        truncate_count,
+        append,
+        apply,
+        compact_before,
+    } = step
     else {
         return None;
     };
@@ -81,7 +96,7 @@ fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
     let applied_index = stored_group.applied.0;
     let last_index = applied_index + stored_group.unapplied_entries.len() as Index;
     let first_new_index = (last_index + 1).saturating_sub(*truncate_count).max(1);
-    let append: Vec<_> = append
+    let entries_to_append: Vec<_> = append
         .iter()
         .zip(first_new_index..)
         .map(|(kind, index)| build_entry(index, *kind))
@@ -89,37 +104,39 @@ fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
     let stored = stored_group
         .unapplied_entries
         .iter()
-        .filter(|entry| append.is_empty() || entry.index < first_new_index);
-    let mut to_apply: Vec<Arc<Entry>> = stored.cloned().map(Arc::new).collect();
-    to_apply.extend(append.iter().filter(|entry| entry.index > applied_index).cloned());
-    to_apply.truncate(apply.0 as usize);
+        .filter(|entry| entries_to_append.is_empty() || entry.index < first_new_index);
+    let mut entries_to_apply: Vec<Arc<Entry>> = stored.cloned().map(Arc::new).collect();
+    entries_to_apply
+        .extend(entries_to_append.iter().filter(|entry| entry.index > applied_index).cloned());
+    entries_to_apply.truncate(apply.0 as usize);
     // Repeat a log entry that was already applied.
-    let duplicate = (applied_index > apply.1).then(|| build_entry(applied_index - apply.1, 1));
+    let reapplied_entry =
+        (applied_index > apply.1).then(|| build_entry(applied_index - apply.1, 1));
     Some(Commit {
         group: Partition(*group),
         sequence: 0,
         depends_on_previous: false,
         snapshot_update: None,
-        hard_state: vote.then_some(HardState { term: last_index, voted_for: None }),
-        append,
-        apply: duplicate.into_iter().chain(to_apply).collect(),
+        hard_state: updates_hard_state.then_some(HardState { term: last_index, voted_for: None }),
+        entries_to_append,
+        entries_to_apply: reapplied_entry.into_iter().chain(entries_to_apply).collect(),
         can_defer_sync: false,
         compact_before: *compact_before,
     })
 }
 
-/// Returns the stored state without the first log indexes, which differ because compacted entries
-/// are deleted lazily.
+/// Returns the stored Raft state with each group's first log index zeroed. That index differs
+/// between the two stores, because SQLite deletes compacted entries lazily.
 fn comparable_state(store: &impl Store) -> StoredNode {
-    let mut stored = store.load_strict_state().expect("reads");
-    stored.groups.iter_mut().for_each(|group| group.first_index = 0);
-    stored
+    let mut stored_node = store.load_strict_state().expect("reads");
+    stored_node.groups.iter_mut().for_each(|group| group.first_index = 0);
+    stored_node
 }
 
 fn assert_stores_agree(steps: &[TestOperation]) {
     let model = MemoryStore::new(7);
     let dir = TempDir::new().expect("a directory");
-    let open = || {
+    let open_store = || {
         let options = StoreOptions {
             file_count: Some(1),
             max_unindexed_rows: 3,
@@ -127,7 +144,7 @@ fn assert_stores_agree(steps: &[TestOperation]) {
         };
         SqliteStore::open(options).expect("opens")
     };
-    let mut store = open();
+    let mut store = open_store();
     bootstrap_groups(&model, 0..GROUP_COUNT);
     bootstrap_groups(&*store, 0..GROUP_COUNT);
     for step in steps {
@@ -143,7 +160,7 @@ fn assert_stores_agree(steps: &[TestOperation]) {
                     store.close();
                 }
                 drop(store);
-                store = open();
+                store = open_store();
             }
         }
         assert_eq!(comparable_state(&*store), comparable_state(&model));

@@ -32,30 +32,33 @@ pub fn strict_scan_returns_items_in_key_order(store: &impl TestStore) {
             other => panic!("not a list: {other:?}"),
         }
     };
-    let keys = |page: &RangeScanPage| -> Vec<ItemKey> {
+    let page_keys = |page: &RangeScanPage| -> Vec<ItemKey> {
         page.items.iter().map(|(key, _)| key.clone()).collect()
     };
     assert!(run_scan(1, scan_request(9, false, ScanProjection::Values)).items.is_empty());
     let full_page = run_scan(0, scan_request(9, false, ScanProjection::ValuesAndState));
-    assert_eq!((keys(&full_page), &full_page.resume_after), (names.map(key).into(), &None));
+    assert_eq!((page_keys(&full_page), &full_page.resume_after), (names.map(key).into(), &None));
     let (_, full_item) = &full_page.items[3];
     assert_eq!(full_item.value, "value of d");
     assert_eq!((full_item.state.is_some(), full_item.expires_at_us), (true, Some(4)));
-    let last_two = run_scan(0, scan_request(2, true, ScanProjection::Metadata));
+    let last_two_items = run_scan(0, scan_request(2, true, ScanProjection::Metadata));
     assert_eq!(
-        (keys(&last_two), &last_two.resume_after),
+        (page_keys(&last_two_items), &last_two_items.resume_after),
         (vec![key("e"), key("d")], &Some(key("d")))
     );
-    assert!(last_two.items.iter().all(|(_, item)| item.value.is_empty()));
-    let rest = RangeScan {
+    assert!(last_two_items.items.iter().all(|(_, item)| item.value.is_empty()));
+    let remaining_scan = RangeScan {
         range: scan_request(9, true, ScanProjection::Metadata).range.advance_past(&key("d"), true),
         ..scan_request(3, true, ScanProjection::Values)
     };
-    let rest = run_scan(0, rest);
-    assert_eq!((keys(&rest), &rest.resume_after), (vec![key("c"), key("b"), key("a")], &None));
-    assert!(rest.items.iter().all(|(_, item)| item.state.is_none()));
+    let remaining_scan = run_scan(0, remaining_scan);
+    assert_eq!(
+        (page_keys(&remaining_scan), &remaining_scan.resume_after),
+        (vec![key("c"), key("b"), key("a")], &None)
+    );
+    assert!(remaining_scan.items.iter().all(|(_, item)| item.state.is_none()));
     let tiny_request = RangeScan { max_bytes: 1, ..scan_request(9, false, ScanProjection::Values) };
-    assert_eq!(keys(&run_scan(0, tiny_request)), [key("a")], "one at least");
+    assert_eq!(page_keys(&run_scan(0, tiny_request)), [key("a")], "one at least");
     store.corrupt_strict_row(Partition(0), &key("c"));
     let corrupt_scan = StrictStoreRequest::Scan {
         group: Partition(0),
@@ -113,11 +116,14 @@ pub fn strict_change_feed_survives_snapshot_transfer(store: &impl TestStore) {
         assert_eq!(summarize(&full_page), expected);
         assert_eq!((full_page.cursor, full_page.is_caught_up), (Version(9 + VERSION_OFFSET), true));
         assert_eq!(full_page.changes[2].new_state, ItemAfterChange::Expired);
-        let first = changes(group, Some(2), 1).expect("changes are retained");
-        assert_eq!((summarize(&first), first.is_caught_up), (expected[..1].to_vec(), false));
-        let rest =
-            changes(group, Some(first.cursor.0 - VERSION_OFFSET), 9).expect("changes are retained");
-        assert_eq!(summarize(&rest), expected[1..]);
+        let first_page = changes(group, Some(2), 1).expect("changes are retained");
+        assert_eq!(
+            (summarize(&first_page), first_page.is_caught_up),
+            (expected[..1].to_vec(), false)
+        );
+        let second_page = changes(group, Some(first_page.cursor.0 - VERSION_OFFSET), 9)
+            .expect("changes are retained");
+        assert_eq!(summarize(&second_page), expected[1..]);
         assert_eq!(changes(group, Some(1), 9), None, "the cursor predates the change feed");
     }
 }
@@ -155,28 +161,29 @@ pub fn dropping_strict_table_removes_all_data(store: &impl TestStore) {
     for group in [0, 1] {
         assert_committed(store, commit(group, &log[..4], &log[..4]));
     }
-    let exists = |group, item| read_item(store, group, item, None).expect("reads").0.is_some();
+    let item_exists = |group, item| read_item(store, group, item, None).expect("reads").0.is_some();
     let dropped_tables = |group: usize| {
         store.load_strict_state().expect("reads").groups[group].dropped_tables.clone()
     };
     assert_committed(store, commit(0, &log[4..5], &log[4..5]));
-    assert_eq!(["a", "b", "c"].map(|item| exists(0, item)), [false, false, true]);
+    assert_eq!(["a", "b", "c"].map(|item| item_exists(0, item)), [false, false, true]);
     assert_eq!(dropped_tables(0).next_to_purge(), Some(table));
     assert_committed(store, commit(0, &log[5..], &log[5..]));
-    assert!(!exists(0, "c"));
+    assert!(!item_exists(0, "c"));
     assert!(dropped_tables(0).contains(table) && dropped_tables(0).next_to_purge().is_none());
     collect_all_garbage(store);
-    let changes = StrictStoreRequest::ReadChanges {
+    let changes_request = StrictStoreRequest::ReadChanges {
         group: Partition(0),
         table,
         after: None,
         limit: 9,
         max_bytes: 10_000,
     };
-    let Ok(StrictStoreReply::Changes(Some(page))) = execute_strict(store, changes) else {
+    let Ok(StrictStoreReply::Changes(Some(page))) = execute_strict(store, changes_request) else {
         panic!("not changes");
     };
     assert_eq!(page.changes, []);
-    // The other Raft group has not applied the drop, so it keeps its items.
-    assert!(exists(1, "a") && dropped_tables(1).is_empty());
+    // The other Raft group has not applied the log entries that drop the table, so that group keeps
+    // its items.
+    assert!(item_exists(1, "a") && dropped_tables(1).is_empty());
 }

@@ -10,9 +10,9 @@ fn response_reaches_restarted_peer_during_backoff() {
     for _ in 0..10 {
         net.start("b");
         net.stop("b");
-        // Send until a message is reported as undelivered, which means that A is backing off. A
-        // message written to a connection that has just failed is lost and reported as a disconnect
-        // instead.
+        // Send until a message is reported as undelivered, which shows that node A is in reconnect
+        // backoff. One attempt may not suffice: a message written to a broken connection is
+        // reported only as a disconnect.
         loop {
             net.send("a", "b", probe(1));
             let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
@@ -27,16 +27,18 @@ fn response_reaches_restarted_peer_during_backoff() {
             inputs.iter().any(is_peer_message)
         });
         net.send("a", "b", probe(3));
-        let delivered = net.inboxes.wait(|inputs| {
+        let was_delivered = net.inboxes.wait(|inputs| {
             let has_input = |name: &str, predicate: &dyn Fn(&Input) -> bool| {
-                inputs.get(name).is_some_and(|received| received.iter().any(predicate))
+                inputs
+                    .get(name)
+                    .is_some_and(|received_inputs| received_inputs.iter().any(predicate))
             };
             if has_input("b", &|input| matches!(input, Input::Peer { .. })) {
                 return Some(true);
             }
             has_input("a", &is_undelivered).then_some(false)
         });
-        assert!(delivered, "the response was not delivered");
+        assert!(was_delivered, "the response was not delivered");
         net.stop("b");
     }
 }

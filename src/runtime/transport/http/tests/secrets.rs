@@ -5,7 +5,8 @@ use kinfold_cluster::access::AuthMode;
 
 use super::*;
 
-/// Builds an authenticator with one secret for each byte of `secrets`.
+/// Builds an authenticator with test secrets. Each byte of `secrets` is repeated to form one
+/// 32-byte secret.
 fn authenticator(mode: AuthMode, secrets: &[u8]) -> PeerAuthenticator {
     let lines: Vec<String> =
         secrets.iter().map(|byte| Secrets::from_bytes([*byte; 32]).to_base64()).collect();
@@ -21,7 +22,8 @@ fn peers_with_common_secret_can_connect() {
     for (config_a, config_b, can_connect, expect_auth_failure) in [
         ((Off, &[][..]), (Off, &[][..]), true, false),
         ((Enforce, &[1]), (Enforce, &[1]), true, false),
-        // Intermediate states of a secret rotation.
+        // These cases are the stages of rotating from secret 1 to secret 2. Each list holds one
+        // node's secrets.
         ((Enforce, &[1, 2]), (Enforce, &[1]), true, false),
         ((Enforce, &[2, 1]), (Enforce, &[1, 2]), true, false),
         ((Enforce, &[2, 1]), (Enforce, &[2]), true, false),
@@ -59,8 +61,8 @@ fn peers_with_common_secret_can_connect() {
 fn peer_with_revoked_secret_is_disconnected() {
     let mut net = SocketCluster::default();
     let shared_secrets = SharedSecrets::new(Secrets::from_bytes([1; 32]));
-    let a = PeerAuthenticator::new(AuthMode::Enforce, Some(shared_secrets.clone()));
-    net.authenticators.insert("a".into(), a);
+    let authenticator_a = PeerAuthenticator::new(AuthMode::Enforce, Some(shared_secrets.clone()));
+    net.authenticators.insert("a".into(), authenticator_a);
     net.authenticators.insert("b".into(), authenticator(AuthMode::Enforce, &[1]));
     net.start("a");
     net.start("b");
@@ -91,10 +93,11 @@ fn auth_proof_cannot_be_reflected_or_replayed() {
     assert!(challenge.starts_with("HTTP/1.1 401 "), "{challenge}");
     let header_value = |name: &str| {
         let lines = challenge.lines();
-        let mut found = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-        found.next().expect(name).to_owned()
+        let mut matching_values =
+            lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        matching_values.next().expect(name).to_owned()
     };
-    // Reflecting the node's own proof back to it fails.
+    // Authentication fails if the client echoes the server's own HMAC proof (a reflection attack).
     let server_proof = header_value("kinfold-proof");
     let request_with_proof = |proof: &str| {
         let proof = format!("\r\nKinfold-Proof: {proof}\r\n\r\n");
@@ -104,9 +107,10 @@ fn auth_proof_cannot_be_reflected_or_replayed() {
     stream.write_all(reflected_request.as_bytes()).expect("write succeeds");
     let response = read_response(&mut stream);
     assert!(response.contains("other_secret"), "{response}");
-    // Replaying a valid proof on a connection that was not challenged fails.
+    // Authentication fails if a valid HMAC proof is replayed on a connection that received no
+    // challenge.
     let server_nonce = data_encoding::HEXLOWER.decode(header_value("kinfold-nonce").as_bytes());
-    let parts: [&[u8]; 10] = [
+    let hmac_inputs: [&[u8]; 10] = [
         b"kinfold peer",
         b"dialling",
         &[0; 16],
@@ -118,20 +122,21 @@ fn auth_proof_cannot_be_reflected_or_replayed() {
         b"4",
         b"",
     ];
-    let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&parts)[0]);
+    let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&hmac_inputs)[0]);
     let response = send_raw_request(&net, "b", &request_with_proof(&proof));
     assert!(response.contains("other_secret"), "{response}");
-    // A valid proof on the challenged connection succeeds.
+    // Authentication succeeds with a valid HMAC proof on the connection that received the
+    // challenge.
     let mut stream = connect_raw(&net, "b", &initial_request);
     let challenge = read_response(&mut stream);
     let nonce = challenge.lines().find_map(|line| line.strip_prefix("kinfold-nonce: "));
     let nonce = data_encoding::HEXLOWER.decode(nonce.expect("one").as_bytes());
     let nonce = nonce.expect("hex");
-    let parts = std::array::from_fn::<&[u8], 10, _>(|index| match index {
+    let hmac_inputs = std::array::from_fn::<&[u8], 10, _>(|index| match index {
         3 => &nonce,
-        _ => parts[index],
+        _ => hmac_inputs[index],
     });
-    let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&parts)[0]);
+    let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&hmac_inputs)[0]);
     stream.write_all(request_with_proof(&proof).as_bytes()).expect("write succeeds");
     let response = read_response(&mut stream);
     assert!(response.starts_with("HTTP/1.1 101 "), "{response}");

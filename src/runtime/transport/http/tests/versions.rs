@@ -34,8 +34,8 @@ fn connection_closes_when_min_wire_version_rises() {
     let min_version = &net.nodes["new"].transport.shared.identity.min_format_version;
     min_version.store(NEWEST, Ordering::Relaxed);
     net.send("new", "old", probe(2));
-    let undelivered = |input: &Input| matches!(input, Input::Undelivered { .. });
-    net.wait_for_inputs("new", &|inputs| inputs.iter().any(undelivered));
+    let is_undelivered = |input: &Input| matches!(input, Input::Undelivered { .. });
+    net.wait_for_inputs("new", &|inputs| inputs.iter().any(is_undelivered));
 }
 
 #[test]

@@ -46,8 +46,8 @@ pub(crate) fn start_cluster() -> Simulation {
         repair: RepairSettings::default(),
         ..SimSettings::fault_free(3)
     };
-    let tables = Rc::new(define_tables);
-    let scenario = Scenario { tables, ledger: None };
+    let define_tables = Rc::new(define_tables);
+    let scenario = Scenario { define_tables, ledger: None };
     let mut sim = Simulation::with_scenario(7, settings, scenario);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     sim
@@ -112,22 +112,25 @@ impl FeedReader {
         let changes = changes.expect("changes are retained");
         for item in changes.items {
             let is_absent = matches!(item.response, Response::Absent { .. });
-            assert_eq!(item.expired, is_absent, "items disappear only by expiry");
+            assert_eq!(item.is_expired, is_absent, "items disappear only by expiry");
             self.reported_items.insert(item.key, (!is_absent, sim.now_ms));
         }
         self.cursor = Some(changes.cursor);
     }
 }
 
-/// Writes siblings with every pair of TTLs. Returns the items for which the change feed disagrees
-/// with a GET, before expiry or a minute after.
+/// Writes items with two siblings each, covering every pair of TTLs. Returns the items whose
+/// existence differs between the change feed and a GET, checked before expiry and again a minute
+/// after expiry.
 #[cfg(test)]
 pub(crate) fn unreported_expirations() -> Vec<String> {
     let mut sim = start_cluster();
     let mut readers = TABLE_RECONCILERS.map(|(table, _)| FeedReader::new(&mut sim, table));
-    let pairs = TTLS_MS.iter().flat_map(|one| TTLS_MS.iter().map(move |other| (*one, *other)));
+    let ttl_pairs = TTLS_MS
+        .iter()
+        .flat_map(|first_ttl| TTLS_MS.iter().map(move |second_ttl| (*first_ttl, *second_ttl)));
     let mut items = Vec::new();
-    for (number, (first_ttl_ms, second_ttl_ms)) in pairs.enumerate() {
+    for (number, (first_ttl_ms, second_ttl_ms)) in ttl_pairs.enumerate() {
         for (table, _) in TABLE_RECONCILERS {
             let key = number.to_string();
             // Write concurrently through two nodes to create siblings.
@@ -143,9 +146,11 @@ pub(crate) fn unreported_expirations() -> Vec<String> {
         for reader in &mut readers {
             reader.poll(&mut sim);
             for (table, key) in items.iter().filter(|(table, _)| *table == reader.table) {
-                let id = ItemKey::new(sim.table_id(table).expect("known"), key.as_bytes(), None);
+                let item_key =
+                    ItemKey::new(sim.table_id(table).expect("known"), key.as_bytes(), None);
                 let exists = item_exists(&mut sim, (table, key));
-                let exists_in_feed = reader.reported_items.get(&id).map(|(exists, _)| *exists);
+                let exists_in_feed =
+                    reader.reported_items.get(&item_key).map(|(exists, _)| *exists);
                 if exists_in_feed != Some(exists) {
                     mismatches.push(format!(
                         "{table}/{key} exists: {exists}, in change feed: {exists_in_feed:?}"

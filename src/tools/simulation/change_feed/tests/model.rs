@@ -45,25 +45,28 @@ const START_US: u64 = 100 * TIME_STEP_US;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FeedBug {
     NoBug,
-    /// Tombstones are collected without waiting for the change retention period.
+    /// Planted bug: tombstones are garbage-collected before the change feed's retention period has
+    /// passed.
     GcIgnoresRetention,
     /// Planted bug: a change log that began with items copied from other nodes is treated as
     /// complete, even for readers whose cursor predates the copy.
     IncompleteLogTrusted,
-    /// An expired cursor is accepted even though the primaries have changed.
+    /// Planted bug: an expired change feed cursor is accepted even though the partition's primaries
+    /// have changed.
     LayoutChangeIgnored,
-    /// The anti-entropy initiator records its log position at the time of the response instead of
-    /// the request.
+    /// Planted bug: the anti-entropy initiator records its change log position when the response
+    /// arrives instead of when the request is sent.
     SyncPointRecordedLate,
 }
 
 /// An anti-entropy comparison in progress between two primaries.
 #[derive(Clone, PartialEq, Hash, Debug)]
 struct AntiEntropyRound {
-    from: usize,
-    to: usize,
-    state: StateHash,
-    /// Log id and sequence number of the initiator when it sent the request.
+    initiator: usize,
+    responder: usize,
+    initiator_hash: StateHash,
+    /// The initiating node's change log id and sequence number at the time it sent the anti-entropy
+    /// request.
     initiator_position: (u64, u64),
     responder_position: Option<(u64, u64)>,
 }
@@ -71,7 +74,7 @@ struct AntiEntropyRound {
 #[derive(Clone, PartialEq, Hash, Debug)]
 struct ReaderState {
     node: usize,
-    log: u64,
+    log_id: u64,
     sequence: u64,
     last_poll: (u64, u64),
     /// Hash of the latest item state that the reader received, or `None` if the item was absent.
@@ -81,8 +84,9 @@ struct ReaderState {
 #[derive(Clone, PartialEq, Hash, Debug)]
 struct FeedModelState {
     nodes: Vec<FeedModelNode>,
-    comparison: Option<AntiEntropyRound>,
-    /// `None` once the reader's cursor has been rejected as too old.
+    anti_entropy_round: Option<AntiEntropyRound>,
+    /// State of the change feed reader, or `None` once the reader's cursor has been rejected as too
+    /// old.
     reader: Option<ReaderState>,
     /// Number of the model's writes performed so far.
     writes_done: usize,
@@ -104,7 +108,7 @@ enum FeedAction {
     FinishRebuild(usize),
     Leave(usize),
     LoseDisk(usize),
-    /// A non-primary deletes its row once all primaries have it.
+    /// A non-primary node deletes its copy of the item once all primaries have the same state.
     DropMisplacedRow(usize),
     /// All primaries purge the tombstone.
     CollectTombstone,
@@ -119,36 +123,36 @@ enum FeedAction {
 struct ChangeFeedModel {
     /// The writes to perform: `true` for a delete, `false` for a put.
     writes: &'static [bool],
-    membership_changes: u32,
-    comparisons: u32,
-    time_steps: u64,
-    bug: FeedBug,
+    max_membership_changes: u32,
+    max_comparisons: u32,
+    max_time_steps: u64,
+    planted_bug: FeedBug,
 }
 
 impl ChangeFeedModel {
     /// Returns the item's state after the given number of sequential writes.
-    fn item(&self, writes_done: usize) -> SiblingSet {
+    fn item_after_writes(&self, writes_done: usize) -> SiblingSet {
         let mut set = SiblingSet::new();
-        for (index, deletes) in self.writes[..writes_done].iter().enumerate() {
+        for (index, is_delete) in self.writes[..writes_done].iter().enumerate() {
             let dot = Dot {
                 actor: Actor { node: NodeId(9), epoch: Epoch(1) },
                 counter: index as u64 + 1,
             };
-            let value = (!deletes).then(|| Bytes::from_static(b"value"));
+            let value = (!is_delete).then(|| Bytes::from_static(b"value"));
             let version = Version::new(value, "".into(), START_US + index as u64);
-            let seen: Context = set.context().clone();
-            set.sync(&SiblingSet::delta(&seen, dot, version));
+            let causal_context: Context = set.context().clone();
+            set.sync(&SiblingSet::delta(&causal_context, dot, version));
         }
         set
     }
 
     fn has_bug(&self, bug: FeedBug) -> bool {
-        self.bug == bug
+        self.planted_bug == bug
     }
 
     /// Polls the change feed on `node` and returns the new reader state, or `None` if the cursor is
     /// too old.
-    fn read(
+    fn poll_feed(
         &self,
         state: &FeedModelState,
         reader: &ReaderState,
@@ -157,19 +161,19 @@ impl ChangeFeedModel {
         let now = CatchUpPoint { at_us: state.now_us, layout_version: state.layout_version };
         let last_poll_point =
             CatchUpPoint { at_us: reader.last_poll.0, layout_version: reader.last_poll.1 };
-        let is_recent = match last_poll_point.is_within_retention(now, CHANGE_RETENTION_MS) {
+        let is_cursor_recent = match last_poll_point.is_within_retention(now, CHANGE_RETENTION_MS) {
             None if self.has_bug(FeedBug::LayoutChangeIgnored) => false,
-            is_recent => is_recent?,
+            is_cursor_recent => is_cursor_recent?,
         };
         let query = ChangeLogRead {
             table: TABLE,
             partitions: [PARTITION].into_iter().collect(),
             start: ChangeLogStart::After(ChangeLogPosition {
-                log_id: reader.log,
+                log_id: reader.log_id,
                 sequences: vec![reader.sequence],
             }),
             subscribed_at_us: START_US,
-            is_within_retention: is_recent || self.has_bug(FeedBug::IncompleteLogTrusted),
+            is_within_retention: is_cursor_recent || self.has_bug(FeedBug::IncompleteLogTrusted),
             limit: 10,
         };
         let page = read_changes(&state.nodes[node].store(), query)?;
@@ -178,7 +182,7 @@ impl ChangeFeedModel {
             reader.mirrored_state = (!row.set.is_absent()).then_some(row.state);
         }
         reader.node = node;
-        (reader.log, reader.sequence) =
+        (reader.log_id, reader.sequence) =
             (page.position.log_id, page.position.sequence_for(PARTITION));
         reader.last_poll = (now.at_us, now.layout_version);
         Some(reader)
@@ -187,12 +191,13 @@ impl ChangeFeedModel {
     /// Returns true if all primaries, and all other nodes that have the item, hold the same state.
     fn replicas_in_sync(&self, state: &FeedModelState) -> bool {
         let primaries = state.primaries();
-        let mut primaries = primaries.map(|node| state.nodes[node].store_contents.state());
-        let first = primaries.next();
-        primaries.all(|state| Some(state) == first) && {
+        let mut primaries = primaries.map(|node| state.nodes[node].store_contents.state_hash());
+        let first_state_hash = primaries.next();
+        primaries.all(|state| Some(state) == first_state_hash) && {
             let mut nodes = state.nodes.iter();
             nodes.all(|node| {
-                node.store_contents.set.is_none() || Some(node.store_contents.state()) == first
+                node.store_contents.sibling_set.is_none()
+                    || Some(node.store_contents.state_hash()) == first_state_hash
             })
         }
     }
@@ -205,14 +210,14 @@ impl ChangeFeedModel {
             (CHANGE_RETENTION_MS + TOMBSTONE_EXTRA_RETENTION_MS) * 1_000
         };
         let has_misplaced_row = |node: &FeedModelNode| {
-            node.role != ReplicaRole::Primary && node.store_contents.set.is_some()
+            node.role != ReplicaRole::Primary && node.store_contents.sibling_set.is_some()
         };
         let is_rebuilding = |node: &FeedModelNode| {
             matches!(node.role, ReplicaRole::Joining | ReplicaRole::Rebuilding)
         };
         let mut primaries = state.primaries();
         primaries.all(|node| {
-            let set = state.nodes[node].store_contents.set.as_ref();
+            let set = state.nodes[node].store_contents.sibling_set.as_ref();
             set.is_some_and(SiblingSet::is_absent)
         }) && self.replicas_in_sync(state)
             && !state.nodes.iter().any(|node| has_misplaced_row(node) || is_rebuilding(node))
@@ -232,13 +237,15 @@ impl FeedModelState {
     fn is_redundant(&self, node: usize) -> bool {
         let merged_state_of = |nodes: &mut dyn Iterator<Item = usize>| {
             let mut merged_set = SiblingSet::new();
-            for set in nodes.filter_map(|node| self.nodes[node].store_contents.set.as_ref()) {
+            for set in nodes.filter_map(|node| self.nodes[node].store_contents.sibling_set.as_ref())
+            {
                 merged_set.sync(set);
             }
             merged_set
         };
-        let mut others = self.primaries().filter(|primary| *primary != node).peekable();
-        others.peek().is_some() && merged_state_of(&mut others) == merged_state_of(&mut (0..NODES))
+        let mut other_primaries = self.primaries().filter(|primary| *primary != node).peekable();
+        other_primaries.peek().is_some()
+            && merged_state_of(&mut other_primaries) == merged_state_of(&mut (0..NODES))
     }
 }
 
@@ -252,13 +259,13 @@ impl stateright::Model for ChangeFeedModel {
         };
         let nodes = (0..NODES).map(|node| FeedModelNode::new(node, 0, START_US, role(node)));
         let nodes: Vec<FeedModelNode> = nodes.collect();
-        let (log, sequence) = nodes[0].store_contents.log_position();
+        let (log_id, sequence) = nodes[0].store_contents.log_position();
         vec![FeedModelState {
             nodes,
-            comparison: None,
+            anti_entropy_round: None,
             reader: Some(ReaderState {
                 node: 0,
-                log,
+                log_id,
                 sequence,
                 last_poll: (START_US, 1),
                 mirrored_state: None,
@@ -267,8 +274,8 @@ impl stateright::Model for ChangeFeedModel {
             last_write_us: 0,
             now_us: START_US,
             layout_version: 1,
-            membership_changes_left: self.membership_changes,
-            comparisons_left: self.comparisons,
+            membership_changes_left: self.max_membership_changes,
+            comparisons_left: self.max_comparisons,
         }]
     }
 
@@ -279,9 +286,10 @@ impl stateright::Model for ChangeFeedModel {
         }
         for (from, source) in state.nodes.iter().enumerate() {
             let targets = state.nodes.iter().enumerate();
-            for (to, other) in targets.filter(|(_, other)| other.role != ReplicaRole::NonReplica) {
-                if source.store_contents.set.is_some()
-                    && source.store_contents.state() != other.store_contents.state()
+            for (to, target) in targets.filter(|(_, target)| target.role != ReplicaRole::NonReplica)
+            {
+                if source.store_contents.sibling_set.is_some()
+                    && source.store_contents.state_hash() != target.store_contents.state_hash()
                 {
                     actions.push(FeedAction::Replicate(from, to));
                 }
@@ -299,22 +307,24 @@ impl stateright::Model for ChangeFeedModel {
                 }
                 ReplicaRole::NonReplica | ReplicaRole::Primary => {}
             }
-            if source.role == ReplicaRole::NonReplica && source.store_contents.set.is_some() {
+            if source.role == ReplicaRole::NonReplica && source.store_contents.sibling_set.is_some()
+            {
                 actions.push(FeedAction::DropMisplacedRow(from));
             }
         }
         if self.may_collect_tombstone(state) {
             actions.push(FeedAction::CollectTombstone);
         }
-        match &state.comparison {
+        match &state.anti_entropy_round {
             Some(comparison) if comparison.responder_position.is_none() => {
                 actions.push(FeedAction::RespondToComparison)
             }
             Some(_) => actions.push(FeedAction::RecordSyncPoint),
             None if state.comparisons_left > 0 => {
                 for from in &primaries {
-                    let others = primaries.iter().filter(|to| *to != from);
-                    actions.extend(others.map(|to| FeedAction::StartComparison(*from, *to)));
+                    let other_primaries = primaries.iter().filter(|to| *to != from);
+                    actions
+                        .extend(other_primaries.map(|to| FeedAction::StartComparison(*from, *to)));
                 }
             }
             None => {}
@@ -322,22 +332,26 @@ impl stateright::Model for ChangeFeedModel {
         if state.reader.is_some() {
             actions.extend(primaries.iter().copied().map(FeedAction::Read));
         }
-        let is_quiet = state.comparison.is_none() && self.replicas_in_sync(state);
-        if state.now_us < START_US + self.time_steps * TIME_STEP_US && is_quiet {
+        let is_quiescent = state.anti_entropy_round.is_none() && self.replicas_in_sync(state);
+        if state.now_us < START_US + self.max_time_steps * TIME_STEP_US && is_quiescent {
             actions.push(FeedAction::AdvanceTime);
         }
     }
 
-    fn next_state(&self, last: &FeedModelState, action: FeedAction) -> Option<FeedModelState> {
-        let mut state = last.clone();
+    fn next_state(
+        &self,
+        previous_state: &FeedModelState,
+        action: FeedAction,
+    ) -> Option<FeedModelState> {
+        let mut state = previous_state.clone();
         match action {
             FeedAction::Write(node) => {
                 state.writes_done += 1;
                 state.last_write_us = state.now_us;
-                state.nodes[node].merge(self.item(state.writes_done));
+                state.nodes[node].merge(self.item_after_writes(state.writes_done));
             }
             FeedAction::Replicate(from, to) => {
-                let set = state.nodes[from].store_contents.set.clone()?;
+                let set = state.nodes[from].store_contents.sibling_set.clone()?;
                 state.nodes[to].merge(set);
             }
             FeedAction::Join(node) => {
@@ -345,10 +359,12 @@ impl stateright::Model for ChangeFeedModel {
                 state.nodes[node].role = ReplicaRole::Joining;
             }
             FeedAction::FinishRebuild(node) => {
-                let stored = state.nodes[node].store_contents.clone();
-                let has_all =
-                    |primary: usize| state.nodes[primary].store_contents.state() == stored.state();
-                if !state.primaries().all(has_all) {
+                let rebuilt_contents = state.nodes[node].store_contents.clone();
+                let has_same_state = |primary: usize| {
+                    state.nodes[primary].store_contents.state_hash()
+                        == rebuilt_contents.state_hash()
+                };
+                if !state.primaries().all(has_same_state) {
                     return None;
                 }
                 state.layout_version += u64::from(state.nodes[node].role == ReplicaRole::Joining);
@@ -364,13 +380,13 @@ impl stateright::Model for ChangeFeedModel {
                 let disk_losses = state.nodes[node].disk_losses + 1;
                 state.nodes[node] =
                     FeedModelNode::new(node, disk_losses, state.now_us, ReplicaRole::Rebuilding);
-                state.comparison.take_if(|comparison| comparison.from == node);
+                state.anti_entropy_round.take_if(|comparison| comparison.initiator == node);
             }
             FeedAction::DropMisplacedRow(node) => {
-                let local_state = state.nodes[node].store_contents.state();
+                let local_state = state.nodes[node].store_contents.state_hash();
                 if !state
                     .primaries()
-                    .all(|primary| state.nodes[primary].store_contents.state() == local_state)
+                    .all(|primary| state.nodes[primary].store_contents.state_hash() == local_state)
                 {
                     return None;
                 }
@@ -380,33 +396,33 @@ impl stateright::Model for ChangeFeedModel {
                 let primaries: Vec<usize> = state.primaries().collect();
                 primaries.iter().for_each(|primary| state.nodes[*primary].purge_row());
             }
-            FeedAction::StartComparison(from, to) => {
+            FeedAction::StartComparison(from, responder) => {
                 let initiator = &state.nodes[from].store_contents;
                 state.comparisons_left -= 1;
-                state.comparison = Some(AntiEntropyRound {
-                    from,
-                    to,
-                    state: initiator.state(),
+                state.anti_entropy_round = Some(AntiEntropyRound {
+                    initiator: from,
+                    responder,
+                    initiator_hash: initiator.state_hash(),
                     initiator_position: initiator.log_position(),
                     responder_position: None,
                 });
             }
             FeedAction::RespondToComparison => {
-                let comparison = state.comparison.as_mut()?;
-                let node = &mut state.nodes[comparison.to];
-                if node.store_contents.state() == comparison.state
+                let comparison = state.anti_entropy_round.as_mut()?;
+                let node = &mut state.nodes[comparison.responder];
+                if node.store_contents.state_hash() == comparison.initiator_hash
                     && node.role == ReplicaRole::Primary
                 {
                     let local_position = node.store_contents.log_position();
                     comparison.responder_position = Some(local_position);
                     record_sync_point(node, local_position, comparison.initiator_position);
                 } else {
-                    state.comparison = None;
+                    state.anti_entropy_round = None;
                 }
             }
             FeedAction::RecordSyncPoint => {
-                let comparison = state.comparison.take()?;
-                let node = &mut state.nodes[comparison.from];
+                let comparison = state.anti_entropy_round.take()?;
+                let node = &mut state.nodes[comparison.initiator];
                 let local_position = if self.has_bug(FeedBug::SyncPointRecordedLate) {
                     node.store_contents.log_position()
                 } else {
@@ -415,7 +431,8 @@ impl stateright::Model for ChangeFeedModel {
                 record_sync_point(node, local_position, comparison.responder_position?);
             }
             FeedAction::Read(node) => {
-                state.reader = self.read(last, last.reader.as_ref()?, node);
+                state.reader =
+                    self.poll_feed(previous_state, previous_state.reader.as_ref()?, node);
             }
             FeedAction::AdvanceTime => {
                 state.now_us += TIME_STEP_US;
@@ -439,9 +456,9 @@ impl stateright::Model for ChangeFeedModel {
                         return true;
                     };
                     state.primaries().all(|primary| {
-                        let set = state.nodes[primary].store_contents.set.as_ref();
+                        let set = state.nodes[primary].store_contents.sibling_set.as_ref();
                         let expected = set.filter(|set| !set.is_absent()).map(SiblingSet::hash);
-                        let read = model.read(state, reader, primary);
+                        let read = model.poll_feed(state, reader, primary);
                         read.is_none_or(|reader| reader.mirrored_state == expected)
                     })
                 },
@@ -454,11 +471,11 @@ impl stateright::Model for ChangeFeedModel {
                     };
                     let node = &state.nodes[reader.node];
                     let has_same_log = node.role == ReplicaRole::Primary
-                        && node.store_contents.log.log_id == reader.log;
+                        && node.store_contents.log.log_id == reader.log_id;
                     let idle_us = state.now_us - reader.last_poll.0;
                     !has_same_log
                         || idle_us > CHANGE_RETENTION_MS * 1_000
-                        || model.read(state, reader, reader.node).is_some()
+                        || model.poll_feed(state, reader, reader.node).is_some()
                 },
             ),
             Property::sometimes(
@@ -468,7 +485,7 @@ impl stateright::Model for ChangeFeedModel {
                     reader.is_some_and(|reader| {
                         let others = state.primaries().filter(|primary| *primary != reader.node);
                         let mut read =
-                            others.filter_map(|primary| model.read(state, reader, primary));
+                            others.filter_map(|primary| model.poll_feed(state, reader, primary));
                         state.writes_done == model.writes.len()
                             && read.any(|read| read.mirrored_state.is_some())
                     })
@@ -482,38 +499,38 @@ const READER_SEES_CURRENT_STATE: &str = "a reader that resumes sees the item's c
 const RECENT_CURSOR_IS_VALID: &str = "a cursor is valid within the retention period";
 const READER_FAILS_OVER: &str = "a reader resumes on another primary";
 
-/// Covers tombstone GC with one membership change.
+/// Model configuration that checks tombstone GC combined with one membership change.
 const DELETION_MODEL: ChangeFeedModel = ChangeFeedModel {
     writes: &[false, true],
-    membership_changes: 1,
-    comparisons: 1,
-    time_steps: 2,
-    bug: FeedBug::NoBug,
+    max_membership_changes: 1,
+    max_comparisons: 1,
+    max_time_steps: 2,
+    planted_bug: FeedBug::NoBug,
 };
 
-/// Allows two membership changes, so that a reader must resume on a node whose items were all
-/// copied from other nodes.
+/// Model configuration with two membership changes, so that a change feed reader must resume on a
+/// node whose items were all copied from other nodes.
 const MEMBERSHIP_MODEL: ChangeFeedModel =
-    ChangeFeedModel { membership_changes: 2, comparisons: 0, ..DELETION_MODEL };
+    ChangeFeedModel { max_membership_changes: 2, max_comparisons: 0, ..DELETION_MODEL };
 
-/// Covers writes interleaved with anti-entropy comparisons.
+/// Model configuration that checks writes interleaved with anti-entropy comparisons.
 const ANTI_ENTROPY_MODEL: ChangeFeedModel = ChangeFeedModel {
     writes: &[false, true, false],
-    membership_changes: 0,
-    comparisons: 2,
-    time_steps: 0,
-    bug: FeedBug::NoBug,
+    max_membership_changes: 0,
+    max_comparisons: 2,
+    max_time_steps: 0,
+    planted_bug: FeedBug::NoBug,
 };
 
-fn explore(model: ChangeFeedModel) -> impl Checker<ChangeFeedModel> {
+fn explore_model(model: ChangeFeedModel) -> impl Checker<ChangeFeedModel> {
     let checker = model.checker();
     let checker = checker.finish_when(HasDiscoveries::AnyFailures);
     checker.spawn_bfs().join()
 }
 
-fn check(models: &[ChangeFeedModel]) {
+fn assert_models_pass(models: &[ChangeFeedModel]) {
     for model in models {
-        let checker = explore(model.clone());
+        let checker = explore_model(model.clone());
         println!(
             "{} states, at most {} steps from the beginning",
             checker.unique_state_count(),
@@ -529,14 +546,14 @@ fn check(models: &[ChangeFeedModel]) {
 #[test]
 #[ignore = "full tier"]
 fn change_feed_resumes_across_layout_change() {
-    check(&[DELETION_MODEL, ANTI_ENTROPY_MODEL]);
+    assert_models_pass(&[DELETION_MODEL, ANTI_ENTROPY_MODEL]);
 }
 
 #[test]
 #[ignore = "long tier: takes minutes"]
 fn change_feed_resumes_across_several_layout_changes_at_length() {
-    let longer = ChangeFeedModel { time_steps: 3, ..MEMBERSHIP_MODEL };
-    check(&[MEMBERSHIP_MODEL, longer]);
+    let longer_model = ChangeFeedModel { max_time_steps: 3, ..MEMBERSHIP_MODEL };
+    assert_models_pass(&[MEMBERSHIP_MODEL, longer_model]);
 }
 
 #[test]
@@ -548,14 +565,15 @@ fn model_checker_detects_planted_change_feed_bugs() {
         (MEMBERSHIP_MODEL, FeedBug::LayoutChangeIgnored),
         (ANTI_ENTROPY_MODEL, FeedBug::SyncPointRecordedLate),
     ];
-    for (model, bug) in bug {
-        let checker = explore(ChangeFeedModel { bug, ..model });
+    for (model, planted_bug) in bug {
+        let checker = explore_model(ChangeFeedModel { planted_bug, ..model });
         let counterexample = checker.discovery(READER_SEES_CURRENT_STATE);
-        let path = counterexample.unwrap_or_else(|| panic!("{bug:?} was not detected"));
-        let actions = path.into_actions().len();
-        println!("{bug:?}: after {actions} actions");
-        let control = model.checker().target_max_depth(depth_covering(actions));
-        let counterexample = control.spawn_bfs().join().discovery(READER_SEES_CURRENT_STATE);
-        assert!(counterexample.is_none(), "the model fails without {bug:?} too");
+        let path = counterexample.unwrap_or_else(|| panic!("{planted_bug:?} was not detected"));
+        let action_count = path.into_actions().len();
+        println!("{planted_bug:?}: after {action_count} actions");
+        let bug_free_checker = model.checker().target_max_depth(depth_covering(action_count));
+        let counterexample =
+            bug_free_checker.spawn_bfs().join().discovery(READER_SEES_CURRENT_STATE);
+        assert!(counterexample.is_none(), "the model fails without {planted_bug:?} too");
     }
 }

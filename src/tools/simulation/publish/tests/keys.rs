@@ -4,7 +4,8 @@ use kinfold_cluster::access::{AccessKey, KeyCreator, KeyId, Secret};
 
 use super::*;
 
-/// Builds the given revision of the test access key with this number.
+/// Builds a test access key. `number` identifies the access key, and `revision` distinguishes its
+/// successive updates.
 fn access_key(number: u8, revision: u64) -> Box<AccessKey> {
     Box::new(AccessKey {
         name: format!("k{number} {revision}").into(),
@@ -15,7 +16,7 @@ fn access_key(number: u8, revision: u64) -> Box<AccessKey> {
         created_at_us: revision,
         limits: Default::default(),
         is_revoked: false,
-        keeps_children: false,
+        child_keys_stay_valid: false,
         signing_secret: None,
     })
 }
@@ -54,15 +55,15 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
             continue;
         };
         let number = random_below(6) as u8;
-        let existing = machine.catalog().key(key_id(number));
-        let change = match existing.filter(|existing| !existing.is_revoked) {
+        let existing_key = machine.catalog().key(key_id(number));
+        let change = match existing_key.filter(|existing_key| !existing_key.is_revoked) {
             Some(_) if random_below(3) == 0 => {
                 CatalogChange::RevokeKeys { ids: [key_id(number)].into(), keeps_children: false }
             }
-            previous => CatalogChange::SetKey {
+            previous_key => CatalogChange::SetKey {
                 id: key_id(number),
                 key: access_key(number, round),
-                base: previous.cloned().map(Box::new),
+                base: previous_key.cloned().map(Box::new),
             },
         };
         let is_acknowledged = matches!(try_publish(&mut sim, node, &change), Some(Ok(_)));
@@ -71,7 +72,7 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
             revoked_keys.insert(number);
             let misses_revocation = |node: &usize| {
                 let catalog = stored_catalog(&sim, *node);
-                catalog.key(key_id(number)).is_none_or(|existing| !existing.is_revoked)
+                catalog.key(key_id(number)).is_none_or(|existing_key| !existing_key.is_revoked)
             };
             let missing_count = (0..nodes).filter(misses_revocation).count();
             if missing_count > nodes / 2 {
@@ -83,16 +84,17 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
     }
     sim.heal();
     let catalogs_converged = |sim: &Simulation| {
-        let catalogs: BTreeSet<u64> = (0..nodes)
+        let catalog_digests: BTreeSet<u64> = (0..nodes)
             .filter_map(|node| Some(sim.machine(node)?.catalog().root_digest()))
             .collect();
-        sim.is_stable() && catalogs.len() == 1
+        sim.is_stable() && catalog_digests.len() == 1
     };
     if !sim.run_until(WAIT_TIMEOUT_MS, catalogs_converged) {
         return Some("the catalogs never converged".to_owned());
     }
     let catalog = sim.machine(0).expect("the node is up").catalog();
-    let is_active = |number: &&u8| catalog.keys().any(|(existing, _)| existing == key_id(**number));
+    let is_active =
+        |number: &&u8| catalog.keys().any(|(existing_key, _)| existing_key == key_id(**number));
     let resurrected_keys: Vec<&u8> = revoked_keys.iter().filter(is_active).collect();
     (!resurrected_keys.is_empty()).then(|| format!("revoked keys came back: {resurrected_keys:?}"))
 }
@@ -115,24 +117,25 @@ fn key_change_reports_unreachable_nodes() {
         base: None,
     };
     let count_unconfirmed_nodes = |sim: &mut Simulation, change: &CatalogChange| {
-        let Some(Ok(applied)) = try_publish(sim, 0, change) else {
+        let Some(Ok(change_outcome)) = try_publish(sim, 0, change) else {
             panic!("{change:?} was rejected");
         };
-        applied.unconfirmed_nodes.len()
+        change_outcome.unconfirmed_nodes.len()
     };
     assert_eq!(count_unconfirmed_nodes(&mut sim, &create_key(1)), 0);
     isolate_nodes(&mut sim, &[2]);
     assert_eq!(count_unconfirmed_nodes(&mut sim, &create_key(2)), 1);
-    let revoke = CatalogChange::RevokeKeys { ids: [key_id(1)].into(), keeps_children: false };
-    assert_eq!(count_unconfirmed_nodes(&mut sim, &revoke), 1);
-    let catalog =
+    let revoke_change =
+        CatalogChange::RevokeKeys { ids: [key_id(1)].into(), keeps_children: false };
+    assert_eq!(count_unconfirmed_nodes(&mut sim, &revoke_change), 1);
+    let catalog_on =
         |sim: &Simulation, node| sim.machine(node).expect("the node is up").catalog().clone();
     // The isolated node still lists the revoked access key, and catches up after the partition
     // heals.
-    assert!(catalog(&sim, 2).keys().any(|(listed_id, _)| listed_id == key_id(1)));
+    assert!(catalog_on(&sim, 2).keys().any(|(listed_id, _)| listed_id == key_id(1)));
     sim.restore_links();
     assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| {
-        let listed_id: Vec<KeyId> = catalog(sim, 2).keys().map(|(id, _)| id).collect();
+        let listed_id: Vec<KeyId> = catalog_on(sim, 2).keys().map(|(id, _)| id).collect();
         listed_id == [key_id(2)]
     }));
 }

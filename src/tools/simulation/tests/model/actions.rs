@@ -20,13 +20,13 @@ impl ReplicationModel {
     /// Appends all actions that are enabled in `state`.
     pub(super) fn enabled_actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
         self.client_actions(state, actions);
-        actions.extend((0..state.merges.len()).map(ModelAction::FinishMerge));
+        actions.extend((0..state.pending_merges.len()).map(ModelAction::FinishMerge));
         self.network_actions(state, actions);
-        for (index, pending) in state.puts.iter().enumerate() {
+        for (index, pending_put) in state.pending_puts.iter().enumerate() {
             if self.bounds.timeouts {
                 actions.push(ModelAction::TimeOut(index));
             }
-            if self.bounds.hedges && !pending.hedged {
+            if self.bounds.allows_hedging && !pending_put.is_hedged {
                 actions.push(ModelAction::Hedge(index));
             }
         }
@@ -35,9 +35,9 @@ impl ReplicationModel {
                 if state.nodes[from].hints.contains(&id(to)) && !is_hint_sent(state, from, to) {
                     actions.push(ModelAction::SendHint { from, to });
                 }
-                let differs = !state.nodes[from].set().is_empty()
+                let states_differ = !state.nodes[from].set().is_empty()
                     && state.nodes[from].observed_writes != state.nodes[to].observed_writes;
-                if from < PRIMARIES && state.syncs_left > 0 && differs {
+                if from < PRIMARIES && state.syncs_left > 0 && states_differ {
                     actions.push(ModelAction::AntiEntropy { from, to });
                 }
             }
@@ -46,8 +46,10 @@ impl ReplicationModel {
         for node_index in
             (0..PRIMARIES).filter(|node_index| self.may_propose_gc(state, *node_index))
         {
-            let orders = self.bounds.gc_vote_orders.iter();
-            actions.extend(orders.map(|&order| ModelAction::ProposeGc { node: node_index, order }));
+            let vote_orders = self.bounds.gc_vote_orders.iter();
+            actions.extend(
+                vote_orders.map(|&order| ModelAction::ProposeGc { node: node_index, order }),
+            );
         }
         let expirable_nodes =
             (0..PRIMARIES).filter(|node_index| self.may_expire(state, *node_index));
@@ -66,7 +68,7 @@ impl ReplicationModel {
         }
         for (session, client) in state.sessions.iter().enumerate() {
             for (node_index, node) in state.nodes.iter().enumerate() {
-                if self.bounds.reads
+                if self.bounds.allows_reads
                     && node.observed_writes != client.observed_writes
                     && node.row.is_some()
                 {
@@ -74,28 +76,30 @@ impl ReplicationModel {
                 }
             }
         }
-        if state.puts.len() + state.merges.len() >= self.bounds.concurrent_puts {
+        if state.pending_puts.len() + state.pending_merges.len() >= self.bounds.concurrent_puts {
             return;
         }
         for &node_index in self.bounds.coordinators {
-            for &down in self.bounds.down_sets.iter().filter(|down| !down.contains(&node_index)) {
+            for &down_nodes in
+                self.bounds.down_sets.iter().filter(|down_nodes| !down_nodes.contains(&node_index))
+            {
                 // The fallback node coordinates only if it considers a primary down.
-                if node_index == FALLBACK && down.is_empty() {
+                if node_index == FALLBACK && down_nodes.is_empty() {
                     continue;
                 }
-                let write = |session, delete| ModelAction::Write {
+                let write_action = |session, delete| ModelAction::Write {
                     session,
                     node: node_index,
                     delete,
-                    down,
+                    down: down_nodes,
                 };
                 if self.bounds.blind_writes {
-                    actions.push(write(None, false));
+                    actions.push(write_action(None, false));
                 }
                 for (session, client) in state.sessions.iter().enumerate() {
-                    actions.push(write(Some(session), false));
+                    actions.push(write_action(Some(session), false));
                     if !client.causal_context.is_empty() {
-                        actions.push(write(Some(session), true));
+                        actions.push(write_action(Some(session), true));
                     }
                 }
             }
@@ -103,25 +107,29 @@ impl ReplicationModel {
     }
 
     fn network_actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
-        for (message, in_transit) in state.network.iter().enumerate() {
-            let deliver = |acked, duplicate| ModelAction::Deliver { message, acked, duplicate };
-            actions.push(deliver(true, false));
-            match in_transit {
+        for (message_index, in_flight_message) in state.network.iter().enumerate() {
+            let deliver_action = |acked, duplicate| ModelAction::Deliver {
+                message: message_index,
+                acked,
+                duplicate,
+            };
+            actions.push(deliver_action(true, false));
+            match in_flight_message {
                 ModelMessage::Store { reason, .. } => {
                     if self.bounds.lost_acks
                         && matches!(reason, SendReason::Write(write) if state.pending_put_index(*write).is_some())
                     {
-                        actions.push(deliver(false, false));
+                        actions.push(deliver_action(false, false));
                     }
                     if state.duplicates_left > 0 {
-                        actions.push(deliver(true, true));
+                        actions.push(deliver_action(true, true));
                     }
                     if state.losses_left > 0 {
-                        actions.push(ModelAction::Lose(message));
+                        actions.push(ModelAction::Lose(message_index));
                     }
                 }
                 ModelMessage::HintAck { .. } if state.losses_left > 0 => {
-                    actions.push(ModelAction::Lose(message));
+                    actions.push(ModelAction::Lose(message_index));
                 }
                 ModelMessage::HintAck { .. } | ModelMessage::PurgeTombstone { .. } => {}
             }
@@ -158,10 +166,10 @@ impl ReplicationModel {
     /// bounds.
     pub(super) fn apply_action(
         &self,
-        last: &ModelState,
+        previous_state: &ModelState,
         action: ModelAction,
     ) -> Option<ModelState> {
-        let mut state = last.clone();
+        let mut state = previous_state.clone();
         state.cached_invariants = OnceLock::new();
         match action {
             ModelAction::Expire(node_index) => self.expire(&mut state, node_index),
@@ -176,30 +184,30 @@ impl ReplicationModel {
             }
             ModelAction::FinishMerge(index) => self.finish_merge(&mut state, index),
             ModelAction::Deliver { message, acked, duplicate } => {
-                let in_transit = if duplicate {
+                let delivered_message = if duplicate {
                     state.duplicates_left -= 1;
                     state.network[message].clone()
                 } else {
                     state.network.remove(message)
                 };
-                self.deliver(&mut state, in_transit, acked);
+                self.deliver(&mut state, delivered_message, acked);
             }
             ModelAction::Lose(message) => {
                 state.losses_left -= 1;
                 if let ModelMessage::Store { to, reason: SendReason::Write(write), .. } =
                     state.network.remove(message)
                 {
-                    self.with_put(&mut state, write, |put| put.on_failure(id(to)));
+                    self.advance_quorum_write(&mut state, write, |put| put.on_failure(id(to)));
                 }
             }
             ModelAction::Hedge(index) => {
-                state.puts[index].hedged = true;
-                let write = state.puts[index].write;
-                self.with_put(&mut state, write, QuorumWrite::on_hedge);
+                state.pending_puts[index].is_hedged = true;
+                let write = state.pending_puts[index].write_index;
+                self.advance_quorum_write(&mut state, write, QuorumWrite::on_hedge);
             }
             ModelAction::TimeOut(index) => {
-                let write = state.puts[index].write;
-                self.with_put(&mut state, write, QuorumWrite::on_timeout);
+                let write = state.pending_puts[index].write_index;
+                self.advance_quorum_write(&mut state, write, QuorumWrite::on_timeout);
             }
             ModelAction::SendHint { from, to } => self.send_hint(&mut state, from, to),
             ModelAction::AntiEntropy { from, to } => {
@@ -217,29 +225,29 @@ impl ReplicationModel {
                     vote_order,
                     expected_hash: state.nodes[node_index].replica_state.hash,
                     covered_writes: state.nodes[node_index].observed_writes,
-                    votes: Default::default(),
+                    yes_vote_count: Default::default(),
                 });
             }
-            ModelAction::VoteOnGc => state.gc_proposal.as_mut()?.votes += 1,
+            ModelAction::VoteOnGc => state.gc_proposal.as_mut()?.yes_vote_count += 1,
             ModelAction::CommitGc => self.commit_gc(&mut state)?,
         }
         let counts_to_limit =
             |message: &&ModelMessage| !matches!(message, ModelMessage::PurgeTombstone { .. });
-        let in_flight = state.network.iter().filter(counts_to_limit).count();
-        (in_flight <= self.bounds.in_flight).then_some(state)
+        let in_flight_count = state.network.iter().filter(counts_to_limit).count();
+        (in_flight_count <= self.bounds.max_in_flight_messages).then_some(state)
     }
 
-    fn deliver(&self, state: &mut ModelState, message: ModelMessage, acked: bool) {
+    fn deliver(&self, state: &mut ModelState, message: ModelMessage, is_ack_delivered: bool) {
         match message {
             ModelMessage::Store { from, to, set, covered_writes, hint_for, reason } => {
                 let set = self.interpret_delta(state, to, &set.set);
                 let hints = hint_for.filter(|primary| *primary != id(to));
-                let sync = Mutation::Sync { set, max_actors: usize::MAX };
-                state.nodes[to].update(sync, hints.into_iter().collect());
+                let sync_mutation = Mutation::Sync { set, max_actors: usize::MAX };
+                state.nodes[to].update(sync_mutation, hints.into_iter().collect());
                 state.nodes[to].observed_writes.union_with(covered_writes);
                 match reason {
-                    SendReason::Write(write) if acked => {
-                        self.with_put(state, write, |put| put.on_ack(id(to)));
+                    SendReason::Write(write) if is_ack_delivered => {
+                        self.advance_quorum_write(state, write, |put| put.on_ack(id(to)));
                     }
                     SendReason::Hint(hint, delivered_hash) => {
                         state.network.push(ModelMessage::HintAck {
@@ -273,10 +281,10 @@ impl ReplicationModel {
     /// is planted.
     fn interpret_delta(&self, state: &ModelState, to: usize, set: &SiblingSet) -> SiblingSet {
         let local_state = state.nodes[to].set();
-        let (mut siblings, is_single) = (set.siblings(), set.len() == 1);
+        let (mut siblings, has_one_sibling) = (set.siblings(), set.len() == 1);
         match siblings.next() {
             Some((dot, version))
-                if is_single
+                if has_one_sibling
                     && self.has_bug(ModelBug::SyncDropsUnseen)
                     && !local_state.context().covers(dot) =>
             {
@@ -329,8 +337,8 @@ impl ReplicationModel {
     fn crash(&self, state: &mut ModelState, kind: CrashKind, node_index: usize) {
         state.crashes_left -= 1;
         state.has_crashed = true;
-        state.puts.retain(|pending| pending.coordinator != node_index);
-        state.merges.retain(|merge| merge.coordinator != node_index);
+        state.pending_puts.retain(|pending| pending.coordinator != node_index);
+        state.pending_merges.retain(|merge| merge.coordinator != node_index);
         // A restarted node ignores acknowledgements of hints that it sent before the crash.
         state.network.retain(
             |message| !matches!(message, ModelMessage::HintAck { to, .. } if *to == node_index),
@@ -374,7 +382,7 @@ fn is_hint_sent(state: &ModelState, from: usize, to: usize) -> bool {
 impl ModelState {
     /// Returns the index of the write's replication state machine, or `None` if it has finished.
     pub(super) fn pending_put_index(&self, write: usize) -> Option<usize> {
-        self.puts.iter().position(|pending| pending.write == write)
+        self.pending_puts.iter().position(|pending| pending.write_index == write)
     }
 
     /// Sends a node's full state for the item to another node.

@@ -13,10 +13,11 @@ impl ReplicationModel {
     /// agree that the item has expired.
     pub(super) fn may_expire(&self, state: &ModelState, node_index: usize) -> bool {
         let local_state = &state.nodes[node_index].replica_state;
-        let is_same = |other: &usize| state.nodes[*other].replica_state.hash == local_state.hash;
+        let has_same_state =
+            |other: &usize| state.nodes[*other].replica_state.hash == local_state.hash;
         state.expirations_left > 0
             && local_state.set.has_versions()
-            && (0..PRIMARIES).filter(is_same).count() > PRIMARIES / 2
+            && (0..PRIMARIES).filter(has_same_state).count() > PRIMARIES / 2
     }
 
     /// Marks this node's versions as expired and sends their removal to all primaries.

@@ -38,7 +38,8 @@ impl std::fmt::Debug for WriteMask {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct GhostWrite {
     pub dot: Dot,
-    /// Writes that the client, or the merge that produced this write, had observed.
+    /// The writes that this write supersedes: those observed by the client or merge that produced
+    /// it.
     pub supersedes: WriteMask,
     pub is_delete: bool,
     /// Whether the write was acknowledged to the client.
@@ -53,7 +54,7 @@ pub struct GhostWrite {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct GhostHistory {
     pub writes: Vec<GhostWrite>,
-    /// Whether two writes were assigned the same dot.
+    /// Whether two writes were assigned the same dot (write id), which violates an invariant.
     pub has_duplicate_dot: bool,
 }
 
@@ -72,22 +73,24 @@ impl GhostHistory {
         self.writes.len() - 1
     }
 
-    /// Returns true if a write is live, garbage-collected, expired, or superseded by a write that
-    /// is itself preserved.
+    /// Returns true if a write has not been lost: it is still stored, was garbage-collected, has
+    /// expired, or is superseded by a write that has not been lost either.
     pub fn is_preserved(&self, write: usize, is_live: &[bool]) -> bool {
         let entry = &self.writes[write];
         entry.garbage_collected
             || entry.expired
             || is_live[write]
-            || (write + 1..self.writes.len()).any(|later| {
-                self.writes[later].supersedes.contains(write) && self.is_preserved(later, is_live)
+            || (write + 1..self.writes.len()).any(|later_index| {
+                self.writes[later_index].supersedes.contains(write)
+                    && self.is_preserved(later_index, is_live)
             })
     }
 
     /// Returns true if an acknowledged or garbage-collected write supersedes this one.
     pub fn is_superseded(&self, write: usize) -> bool {
-        self.writes.iter().any(|later| {
-            later.supersedes.contains(write) && (later.acked || later.garbage_collected)
+        self.writes.iter().any(|later_write| {
+            later_write.supersedes.contains(write)
+                && (later_write.acked || later_write.garbage_collected)
         })
     }
 }

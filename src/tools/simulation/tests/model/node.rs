@@ -40,7 +40,8 @@ pub fn index(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
-/// A full state or delta with its precomputed hash, shared between model states.
+/// A sibling set with its precomputed hash, shared between model states. Holds either an item's
+/// full state or the delta of one write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HashedSiblingSet {
     pub set: SiblingSet,
@@ -71,13 +72,13 @@ impl StoreContents {
         let mut fingerprint = DefaultHasher::new();
         postcard::to_stdvec(&row).expect("rows always encode into memory").hash(&mut fingerprint);
         let mut hints = BTreeSet::new();
-        let counts = match execute_sync(store, StoreRequest::CountHints) {
-            Ok(StoreReply::HintCounts(counts)) => counts,
+        let hint_counts = match execute_sync(store, StoreRequest::CountHints) {
+            Ok(StoreReply::HintCounts(hint_counts)) => hint_counts,
             other => unreachable!("expected hint counts, got {other:?}"),
         };
-        for (target, _) in counts {
-            let oldest = oldest_hint(store, target).expect("a counted hint exists");
-            (target, oldest.id).hash(&mut fingerprint);
+        for (target, _) in hint_counts {
+            let first_hint = oldest_hint(store, target).expect("a counted hint exists");
+            (target, first_hint.id).hash(&mut fingerprint);
             hints.insert(target);
         }
         let set = row.as_ref().map(|row| row.set.clone());
@@ -135,7 +136,7 @@ impl ModelNode {
         }
     }
 
-    /// Erases the store, keeping the epoch counter.
+    /// Erases the node's store. Keeps `epoch_count`, so that later writes still get unique ids.
     pub fn wipe(&mut self) {
         self.capture_store(&MemoryStore::new(self.incarnation));
     }
@@ -204,7 +205,7 @@ impl ModelNode {
         &self.replica_state.set
     }
 
-    /// Returns the parameters that the node needs to create a new dot.
+    /// Returns the parameters that the node needs to generate a new dot (unique write id).
     pub fn dot_params(&self, node: usize, fresh_epoch: u64) -> MintParams {
         MintParams {
             node: id(node),

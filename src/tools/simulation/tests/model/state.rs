@@ -16,7 +16,7 @@ use super::node::{HashedSiblingSet, ModelNode, NODES};
 use super::tombstone_gc::GcProposal;
 use super::{CrashKind, InvariantResults, ModelBounds};
 
-/// A client's causal context and the writes that it has actually observed.
+/// A client's causal context, and the writes that the client has actually observed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ClientSession {
     pub causal_context: Context,
@@ -27,15 +27,15 @@ pub struct ClientSession {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingPut {
     pub coordinator: usize,
-    pub put: QuorumWrite,
+    pub quorum_write: QuorumWrite,
     pub delta: Arc<HashedSiblingSet>,
     /// Index of the client's write in the checker's ground-truth history.
-    pub write: usize,
+    pub write_index: usize,
     /// Writes acknowledged when the quorum is reached: the client's write and any merge result.
     pub acked_writes: WriteMask,
     /// Writes that the delta's causal context covers.
     pub covered_writes: WriteMask,
-    pub hedged: bool,
+    pub is_hedged: bool,
 }
 
 /// A write that is waiting for its siblings to be merged.
@@ -47,7 +47,7 @@ pub struct PendingMerge {
     pub client_write: ClientWrite,
     pub supersedes: WriteMask,
     pub session: Option<usize>,
-    pub put: QuorumWrite,
+    pub quorum_write: QuorumWrite,
     pub local_hints: Vec<NodeId>,
     /// Result of the merge, not yet stored: the new row, the client's write as applied, and the dot
     /// of the merged sibling.
@@ -84,8 +84,8 @@ pub enum ModelMessage {
 #[derive(Clone, Debug)]
 pub struct ModelState {
     pub nodes: [ModelNode; NODES],
-    pub puts: Vec<PendingPut>,
-    pub merges: Vec<PendingMerge>,
+    pub pending_puts: Vec<PendingPut>,
+    pub pending_merges: Vec<PendingMerge>,
     pub network: Vec<ModelMessage>,
     pub sessions: Vec<ClientSession>,
     pub ghost_history: GhostHistory,
@@ -160,8 +160,8 @@ impl ModelState {
     pub fn new(bounds: &ModelBounds) -> Self {
         ModelState {
             nodes: std::array::from_fn(|_| ModelNode::new()),
-            puts: Vec::new(),
-            merges: Vec::new(),
+            pending_puts: Vec::new(),
+            pending_merges: Vec::new(),
             network: Vec::new(),
             sessions: vec![ClientSession::default(); bounds.sessions],
             ghost_history: GhostHistory::default(),
@@ -171,9 +171,9 @@ impl ModelState {
             duplicates_left: bounds.duplicates,
             losses_left: bounds.losses,
             syncs_left: bounds.anti_entropy_syncs,
-            crashes_left: bounds.crashes,
+            crashes_left: bounds.max_crashes,
             gc_rounds_left: bounds.gc_rounds,
-            expirations_left: bounds.expirations,
+            expirations_left: bounds.max_expirations,
             has_crashed: false,
             purged_rows: 0,
             cached_invariants: OnceLock::new(),
@@ -194,16 +194,17 @@ impl PartialEq for ModelState {
     }
 }
 
-// Hash only what distinguishes states: a delta is determined by its write, and the order of
-// in-flight messages is irrelevant.
+// Hash only the fields that distinguish model states. Omit each pending write's delta, which
+// follows from the write, and ignore the order of in-flight messages.
 impl Hash for ModelState {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.nodes.hash(hasher);
-        for pending in &self.puts {
-            (pending.coordinator, &pending.put, pending.write, pending.hedged).hash(hasher);
+        for pending in &self.pending_puts {
+            (pending.coordinator, &pending.quorum_write, pending.write_index, pending.is_hedged)
+                .hash(hasher);
         }
-        for merge in &self.merges {
-            (merge.coordinator, merge.session, merge.supersedes, &merge.put).hash(hasher);
+        for merge in &self.pending_merges {
+            (merge.coordinator, merge.session, merge.supersedes, &merge.quorum_write).hash(hasher);
             (merge.base_row.set.hash(), merge.client_write.value.is_none()).hash(hasher);
         }
         let mut messages: Vec<_> = self.network.iter().map(ModelMessage::canonical_key).collect();

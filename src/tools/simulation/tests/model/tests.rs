@@ -9,41 +9,42 @@ use stateright::{Checker, HasDiscoveries, Model as _};
 
 use super::*;
 
-/// Defaults for all other bounds: two writes and no faults.
+/// Model checker bounds from which all other bounds are derived: two writes and no faults.
 const BASE_BOUNDS: ModelBounds = ModelBounds {
     writes: 2,
     concurrent_puts: 2,
     sessions: 1,
-    reads: true,
+    allows_reads: true,
     blind_writes: true,
     coordinators: &[0, 1],
     down_sets: &[&[]],
-    in_flight: 4,
+    max_in_flight_messages: 4,
     duplicates: 0,
     losses: 0,
     lost_acks: false,
     timeouts: false,
-    hedges: false,
+    allows_hedging: false,
     anti_entropy_syncs: 0,
-    crashes: 0,
+    max_crashes: 0,
     crash_kinds: &[],
     gc_rounds: 0,
     gc_vote_orders: &[[3, 0, 1, 2]],
-    expirations: 0,
-    merges: false,
+    max_expirations: 0,
+    merges_siblings: false,
 };
 
 const ALL_CRASH_KINDS: &[CrashKind] = &[CrashKind::Restart, CrashKind::Wipe, CrashKind::Restore];
 
-/// Writes and deletes, with and without causal contexts, on two coordinators in any order.
+/// Model bounds for writes and deletes, with and without causal contexts, on two coordinators in
+/// any order.
 const CONTEXT_BOUNDS: ModelBounds = ModelBounds { writes: 3, ..BASE_BOUNDS };
 
-/// A node restarts, loses its disk or is restored from an old copy.
+/// Model bounds in which a node restarts, loses its disk or is restored from an old backup.
 const EPOCH_BOUNDS: ModelBounds = ModelBounds {
     writes: 3,
     sessions: 0,
     coordinators: &[0],
-    crashes: 1,
+    max_crashes: 1,
     crash_kinds: ALL_CRASH_KINDS,
     ..BASE_BOUNDS
 };
@@ -51,69 +52,73 @@ const EPOCH_BOUNDS: ModelBounds = ModelBounds {
 /// Model bounds with one crash, and with clients whose causal contexts refer to writes that the
 /// crashed node has lost.
 const EPOCH_CONTEXT_BOUNDS: ModelBounds =
-    ModelBounds { concurrent_puts: 1, crashes: 1, crash_kinds: ALL_CRASH_KINDS, ..BASE_BOUNDS };
+    ModelBounds { concurrent_puts: 1, max_crashes: 1, crash_kinds: ALL_CRASH_KINDS, ..BASE_BOUNDS };
 
 /// Model bounds in which a new write can update a hint while hinted handoff is delivering that
 /// hint.
 const HINT_BOUNDS: ModelBounds =
     ModelBounds { concurrent_puts: 1, coordinators: &[0, 3], down_sets: &[&[1]], ..BASE_BOUNDS };
 
-/// One write with slow primaries, a fallback as coordinator, hedged requests, coordinator timeouts
-/// and an unreliable network.
+/// Model bounds for one write with slow primaries, a fallback node as coordinator, hedged requests,
+/// timeouts and message loss.
 const HEDGING_BOUNDS: ModelBounds = ModelBounds {
     writes: 1,
     sessions: 0,
     coordinators: &[0, 3],
     down_sets: &[&[], &[1], &[1, 2]],
-    in_flight: 3,
+    max_in_flight_messages: 3,
     losses: 1,
     lost_acks: true,
     timeouts: true,
-    hedges: true,
+    allows_hedging: true,
     ..BASE_BOUNDS
 };
 
-/// Hinted handoff combined with a restart or a lost disk.
+/// Model bounds for hinted handoff combined with a restart or a lost disk.
 const HINT_CRASH_BOUNDS: ModelBounds = ModelBounds {
     concurrent_puts: 1,
     coordinators: &[0],
     down_sets: &[&[], &[1]],
-    crashes: 1,
+    max_crashes: 1,
     crash_kinds: &[CrashKind::Restart, CrashKind::Wipe],
     ..BASE_BOUNDS
 };
 
 /// Model bounds in which the coordinator merges siblings before storing a write.
-const MERGE_BOUNDS: ModelBounds = ModelBounds { writes: 3, merges: true, ..BASE_BOUNDS };
+const MERGE_BOUNDS: ModelBounds = ModelBounds { writes: 3, merges_siblings: true, ..BASE_BOUNDS };
 
-/// An item is written, deleted, garbage-collected and written again.
+/// Model bounds in which an item is written, deleted, garbage-collected and written again.
 const GC_BOUNDS: ModelBounds = ModelBounds {
     writes: 3,
     concurrent_puts: 1,
-    reads: false,
+    allows_reads: false,
     blind_writes: false,
     coordinators: &[0],
     gc_rounds: 1,
     ..BASE_BOUNDS
 };
 
-/// Tombstone GC where a primary appears down during the write or the delete.
+/// Model bounds for tombstone GC when a primary appears down during the write or the delete.
 const GC_HINT_BOUNDS: ModelBounds = ModelBounds { down_sets: &[&[], &[1]], ..GC_BOUNDS };
 
-/// Tombstone GC with one duplicated message.
+/// Model bounds for tombstone GC with one duplicated message.
 const GC_DUPLICATE_BOUNDS: ModelBounds = ModelBounds { writes: 2, duplicates: 1, ..GC_BOUNDS };
 
-/// Tombstone GC where a value is deleted while its replication is still in flight.
+/// Model bounds for tombstone GC when a value is deleted while still being replicated.
 const GC_CONCURRENT_WRITE_BOUNDS: ModelBounds =
-    ModelBounds { writes: 2, concurrent_puts: 2, hedges: true, ..GC_BOUNDS };
+    ModelBounds { writes: 2, concurrent_puts: 2, allows_hedging: true, ..GC_BOUNDS };
 
-/// Tombstone GC where a store is restored from an old copy.
+/// Model bounds for tombstone GC when a store is restored from an old backup.
 const GC_CRASH_BOUNDS: ModelBounds =
-    ModelBounds { writes: 2, crashes: 1, crash_kinds: &[CrashKind::Restore], ..GC_BOUNDS };
+    ModelBounds { writes: 2, max_crashes: 1, crash_kinds: &[CrashKind::Restore], ..GC_BOUNDS };
 
-/// An item expires concurrently with writes and merges.
-const EXPIRY_BOUNDS: ModelBounds =
-    ModelBounds { in_flight: 5, expirations: 1, merges: true, ..BASE_BOUNDS };
+/// Model bounds in which an item expires concurrently with writes and merges.
+const EXPIRY_BOUNDS: ModelBounds = ModelBounds {
+    max_in_flight_messages: 5,
+    max_expirations: 1,
+    merges_siblings: true,
+    ..BASE_BOUNDS
+};
 
 /// Explores all states within `bounds`, prints their count and panics if a property is violated.
 fn check_model(name: &str, bounds: ModelBounds) {
@@ -141,12 +146,12 @@ fn check_model(name: &str, bounds: ModelBounds) {
 /// Finds the shortest counterexample with a planted bug, and asserts that the correct model has none
 /// of that length.
 fn assert_bug_detected(bug: ModelBug, bounds: ModelBounds, property: &'static str) {
-    let search = |bug| {
+    let build_checker = |bug| {
         let bounds = bounds.clone();
         let checker = ReplicationModel { bounds, bug }.checker();
         checker.finish_when(HasDiscoveries::AnyFailures)
     };
-    let checker = search(bug).spawn_bfs().join();
+    let checker = build_checker(bug).spawn_bfs().join();
     let discoveries = checker.discoveries();
     let path = discoveries.get(property).cloned();
     let path = path.unwrap_or_else(|| panic!("{bug:?} was not detected: {:?}", discoveries.keys()));
@@ -155,8 +160,8 @@ fn assert_bug_detected(bug: ModelBug, bounds: ModelBounds, property: &'static st
         "{bug:?}: {property:?} does not hold after {actions} actions; found within {} states",
         checker.unique_state_count()
     );
-    let control = search(ModelBug::NoBug).target_max_depth(depth_covering(actions));
-    let discoveries = control.spawn_bfs().join().discovery(property);
+    let bug_free_checker = build_checker(ModelBug::NoBug).target_max_depth(depth_covering(actions));
+    let discoveries = bug_free_checker.spawn_bfs().join().discovery(property);
     assert!(discoveries.is_none(), "{property:?} fails without {bug:?} too");
 }
 
@@ -197,7 +202,7 @@ fn merges_preserve_invariants() {
 fn expiry_preserves_invariants() {
     check_model("expiring", EXPIRY_BOUNDS);
     let single_coordinator =
-        ModelBounds { writes: 3, coordinators: &[0], in_flight: 4, ..EXPIRY_BOUNDS };
+        ModelBounds { writes: 3, coordinators: &[0], max_in_flight_messages: 4, ..EXPIRY_BOUNDS };
     check_model("expiring among three writes", single_coordinator);
 }
 

@@ -27,12 +27,13 @@ use super::{ModelBug, ReplicationModel};
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct GcProposal {
     pub expected_hash: StateHash,
-    /// Writes that the proposed state covers.
+    /// Writes covered by the causal context of the tombstone that is proposed for garbage
+    /// collection.
     pub covered_writes: WriteMask,
     /// Order in which the members vote.
     pub vote_order: [usize; NODES],
     /// Number of yes votes so far, across both rounds.
-    pub votes: usize,
+    pub yes_vote_count: usize,
 }
 
 impl ReplicationModel {
@@ -52,7 +53,7 @@ impl ReplicationModel {
         let Some(proposal) = &state.gc_proposal else {
             return false;
         };
-        let (round, index) = (proposal.votes / NODES, proposal.votes % NODES);
+        let (round, index) = (proposal.yes_vote_count / NODES, proposal.yes_vote_count % NODES);
         if round > 1 {
             return false;
         }
@@ -60,15 +61,17 @@ impl ReplicationModel {
         let is_primary = node < PRIMARIES;
         let has_expected_state =
             !is_primary || state.nodes[node].replica_state.hash == proposal.expected_hash;
-        let idle = !state.puts.iter().any(|put| put.coordinator == node)
-            && !state.merges.iter().any(|merge| merge.coordinator == node);
+        let has_no_pending_writes = !state.pending_puts.iter().any(|put| put.coordinator == node)
+            && !state.pending_merges.iter().any(|merge| merge.coordinator == node);
         let has_no_hints = state.nodes[node].hints.is_empty()
             && (is_primary || state.nodes[FALLBACK].row.is_none());
         match self.bug {
             ModelBug::GcWithoutVote => true,
             ModelBug::GcIgnoresHints => has_expected_state,
-            ModelBug::GcInOneRound => round == 1 || (has_expected_state && idle && has_no_hints),
-            _ if round == 0 => idle,
+            ModelBug::GcInOneRound => {
+                round == 1 || (has_expected_state && has_no_pending_writes && has_no_hints)
+            }
+            _ if round == 0 => has_no_pending_writes,
             _ => has_expected_state && has_no_hints,
         }
     }
@@ -93,7 +96,8 @@ impl ReplicationModel {
         };
         let is_stale = |message: &ModelMessage| Self::predates_tombstone(proposal, message);
         let must_wait = state.network.iter().any(is_stale);
-        proposal.votes == 2 * NODES && (!must_wait || self.has_bug(ModelBug::GcIgnoresLateMessages))
+        proposal.yes_vote_count == 2 * NODES
+            && (!must_wait || self.has_bug(ModelBug::GcIgnoresLateMessages))
     }
 
     /// Sends the purge command to every primary. Returns `None` if there is no proposal.
@@ -102,9 +106,9 @@ impl ReplicationModel {
         for (index, write) in state.ghost_history.writes.iter_mut().enumerate() {
             write.garbage_collected |= proposal.covered_writes.contains(index) && write.is_delete;
         }
-        let purges = (0..PRIMARIES)
+        let purge_messages = (0..PRIMARIES)
             .map(|to| ModelMessage::PurgeTombstone { to, expected_hash: proposal.expected_hash });
-        state.network.extend(purges);
+        state.network.extend(purge_messages);
         Some(())
     }
 }

@@ -26,7 +26,7 @@ impl ReplicationModel {
         session: Option<usize>,
         coordinator: usize,
         is_delete: bool,
-        down: &[usize],
+        down_nodes: &[usize],
     ) {
         let client = session.map(|session| state.sessions[session].clone()).unwrap_or_default();
         let client_write = ClientWrite {
@@ -39,8 +39,8 @@ impl ReplicationModel {
         };
         let primaries: Vec<NodeId> = (0..PRIMARIES).map(id).collect();
         let fallbacks = (PRIMARIES..NODES).map(id);
-        let is_up = |node: NodeId| !down.contains(&index(node));
-        let (put, local_hints) =
+        let is_up = |node: NodeId| !down_nodes.contains(&index(node));
+        let (quorum_write, local_hints) =
             QuorumWrite::new(&[primaries], fallbacks, WRITE_QUORUM, false, id(coordinator), is_up);
         let dot_params =
             state.nodes[coordinator].dot_params(coordinator, self.fresh_epoch(state, coordinator));
@@ -60,7 +60,7 @@ impl ReplicationModel {
             state.ghost_history.has_duplicate_dot = true;
             return;
         }
-        let merge_threshold = self.bounds.merges.then_some(1);
+        let merge_threshold = self.bounds.merges_siblings.then_some(1);
         let mutation = Mutation::Write {
             write: client_write.clone(),
             mint_params: dot_params,
@@ -69,27 +69,27 @@ impl ReplicationModel {
         match state.nodes[coordinator].update(mutation, local_hints.clone()) {
             MutationOutcome::Written(applied_write) => {
                 state.count_new_epoch(coordinator, &applied_write);
-                let write = state.ghost_history.record_write(
+                let write_index = state.ghost_history.record_write(
                     applied_write.dot,
                     client.observed_writes,
                     is_delete,
                 );
-                let covered_writes = client.observed_writes.with(write);
+                let covered_writes = client.observed_writes.with(write_index);
                 state.nodes[coordinator].observed_writes.union_with(covered_writes);
                 let delta = HashedSiblingSet::new(
                     self.outgoing_delta(&client.causal_context, &applied_write),
                 );
                 self.update_session(state, session, coordinator, &applied_write, covered_writes);
-                let pending = PendingPut {
+                let pending_put = PendingPut {
                     coordinator,
-                    put,
+                    quorum_write,
                     delta,
-                    write,
-                    acked_writes: WriteMask::default().with(write),
+                    write_index,
+                    acked_writes: WriteMask::default().with(write_index),
                     covered_writes,
-                    hedged: false,
+                    is_hedged: false,
                 };
-                self.replicate(state, pending);
+                self.replicate(state, pending_put);
             }
             MutationOutcome::NeedsMerge(base_row) => {
                 let merge = PendingMerge {
@@ -98,7 +98,7 @@ impl ReplicationModel {
                     client_write,
                     supersedes: client.observed_writes,
                     session,
-                    put,
+                    quorum_write,
                     local_hints,
                     planned_result: None,
                 };
@@ -143,13 +143,13 @@ impl ReplicationModel {
         session: Option<usize>,
         coordinator: usize,
         applied_write: &AppliedWrite,
-        observed: WriteMask,
+        observed_writes: WriteMask,
     ) {
         let Some(session) = session else { return };
         let local_state = state.nodes[coordinator].replica_state.clone();
         let client = &mut state.sessions[session];
         client.causal_context.join(applied_write.delta.context());
-        client.observed_writes.union_with(observed);
+        client.observed_writes.union_with(observed_writes);
         if self.has_bug(ModelBug::TokenCoversUnseen) {
             client.causal_context.join(local_state.set.context());
         }
@@ -165,26 +165,26 @@ impl ReplicationModel {
             plan_merge(planned_row, (merged_value, "".into()), None, &dot_params, usize::MAX);
         state.count_new_epoch(merge.coordinator, &applied_write);
         merge.planned_result = Some((row, applied_write, dot));
-        state.merges.push(merge);
+        state.pending_merges.push(merge);
     }
 
-    pub(super) fn finish_merge(&self, state: &mut ModelState, position: usize) {
-        let mut merge = state.merges.remove(position);
+    pub(super) fn finish_merge(&self, state: &mut ModelState, merge_index: usize) {
+        let mut merge = state.pending_merges.remove(merge_index);
         let coordinator = merge.coordinator;
         let (row, applied_write, dot) =
             merge.planned_result.take().expect("a pending merge has a planned result");
         let expected = merge.base_row.set.hash();
-        let swap = Mutation::Replace { expected, row: row.clone() };
-        match state.nodes[coordinator].update(swap, merge.local_hints.clone()) {
+        let compare_and_swap = Mutation::Replace { expected, row: row.clone() };
+        match state.nodes[coordinator].update(compare_and_swap, merge.local_hints.clone()) {
             MutationOutcome::Replaced => {
                 let is_delete = merge.client_write.value.is_none();
                 let previously_observed = state.nodes[coordinator].observed_writes;
-                let write = state.ghost_history.record_write(
+                let write_index = state.ghost_history.record_write(
                     applied_write.dot,
                     merge.supersedes,
                     is_delete,
                 );
-                let covered_writes = merge.supersedes.with(write);
+                let covered_writes = merge.supersedes.with(write_index);
                 self.update_session(
                     state,
                     merge.session,
@@ -192,19 +192,19 @@ impl ReplicationModel {
                     &applied_write,
                     covered_writes,
                 );
-                let observed = WriteMask(previously_observed.0 | covered_writes.0);
-                let merge_write = state.ghost_history.record_write(dot, observed, false);
-                state.nodes[coordinator].observed_writes = observed.with(merge_write);
-                let pending = PendingPut {
+                let observed_writes = WriteMask(previously_observed.0 | covered_writes.0);
+                let merge_write = state.ghost_history.record_write(dot, observed_writes, false);
+                state.nodes[coordinator].observed_writes = observed_writes.with(merge_write);
+                let pending_put = PendingPut {
                     coordinator,
-                    put: merge.put,
+                    quorum_write: merge.quorum_write,
                     delta: HashedSiblingSet::new(row.set),
-                    write,
-                    acked_writes: WriteMask::default().with(write).with(merge_write),
-                    covered_writes: observed.with(merge_write),
-                    hedged: false,
+                    write_index,
+                    acked_writes: WriteMask::default().with(write_index).with(merge_write),
+                    covered_writes: observed_writes.with(merge_write),
+                    is_hedged: false,
                 };
-                self.replicate(state, pending);
+                self.replicate(state, pending_put);
             }
             MutationOutcome::Conflict(row) => {
                 merge.base_row = row;
@@ -215,28 +215,28 @@ impl ReplicationModel {
     }
 
     fn replicate(&self, state: &mut ModelState, pending: PendingPut) {
-        let write = pending.write;
-        state.puts.push(pending);
-        self.with_put(state, write, QuorumWrite::on_stored);
+        let write = pending.write_index;
+        state.pending_puts.push(pending);
+        self.advance_quorum_write(state, write, QuorumWrite::on_stored);
     }
 
-    pub(super) fn with_put(
+    pub(super) fn advance_quorum_write(
         &self,
         state: &mut ModelState,
         write: usize,
-        step: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
+        transition: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
     ) {
         let Some(position) = state.pending_put_index(write) else {
             return;
         };
-        let pending = &mut state.puts[position];
-        for action in step(&mut pending.put) {
+        let pending_put = &mut state.pending_puts[position];
+        for action in transition(&mut pending_put.quorum_write) {
             match action {
                 PutAction::Store { node, hint_for } => state.network.push(ModelMessage::Store {
-                    from: pending.coordinator,
+                    from: pending_put.coordinator,
                     to: index(node),
-                    set: pending.delta.clone(),
-                    covered_writes: pending.covered_writes,
+                    set: pending_put.delta.clone(),
+                    covered_writes: pending_put.covered_writes,
                     hint_for,
                     reason: SendReason::Write(write),
                 }),
@@ -244,14 +244,16 @@ impl ReplicationModel {
                 PutAction::StoreLocalHint { primary }
                     if !self.has_bug(ModelBug::HintWithoutWrite) =>
                 {
-                    let node = &mut state.nodes[pending.coordinator];
-                    let sync =
-                        Mutation::Sync { set: pending.delta.set.clone(), max_actors: usize::MAX };
-                    node.update(sync, vec![primary]);
-                    node.observed_writes.union_with(pending.covered_writes);
+                    let node = &mut state.nodes[pending_put.coordinator];
+                    let sync_mutation = Mutation::Sync {
+                        set: pending_put.delta.set.clone(),
+                        max_actors: usize::MAX,
+                    };
+                    node.update(sync_mutation, vec![primary]);
+                    node.observed_writes.union_with(pending_put.covered_writes);
                 }
                 PutAction::StoreLocalHint { primary } => {
-                    state.nodes[pending.coordinator].execute(StoreRequest::AddHints {
+                    state.nodes[pending_put.coordinator].execute(StoreRequest::AddHints {
                         partition: PARTITION,
                         key: key(),
                         hints: vec![primary],
@@ -259,14 +261,14 @@ impl ReplicationModel {
                 }
                 PutAction::RespondSuccess => {
                     for (position, write) in state.ghost_history.writes.iter_mut().enumerate() {
-                        write.acked |= pending.acked_writes.contains(position);
+                        write.acked |= pending_put.acked_writes.contains(position);
                     }
                 }
                 PutAction::QuorumUnmet { .. } => {}
             }
         }
-        if pending.put.is_finished() {
-            state.puts.remove(position);
+        if pending_put.quorum_write.is_finished() {
+            state.pending_puts.remove(position);
         }
     }
 }

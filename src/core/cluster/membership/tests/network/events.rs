@@ -23,8 +23,8 @@ impl TestCluster {
         };
         let effects = node.tick(now_ms, now_us, &mut self.rng);
         // Send the failure detector's probes, as the protocol state machine would.
-        let due_peers = node.detector_mut().due_probes(now_ms).into_iter();
-        let probes: Vec<(NodeId, Address)> = due_peers
+        let peers_to_probe = node.detector_mut().due_probes(now_ms).into_iter();
+        let probes: Vec<(NodeId, Address)> = peers_to_probe
             .map(|to| (to, node.address(to).expect("only members are probed").clone()))
             .collect();
         self.execute_effects(name, effects);
@@ -37,7 +37,7 @@ impl TestCluster {
     /// Simulates the data transfers and decommissioning that the protocol state machine performs
     /// after a layout change.
     pub(super) fn simulate_transfers(&mut self, name: &str) {
-        let transfer_ms = self.transfer_ms;
+        let transfer_ms = self.transfer_duration_ms;
         let host = self.hosts.get_mut(name).expect("listed");
         let node = host.membership.as_mut().expect("the node is running");
         let mut effects = node.try_finish_leaving(!host.has_data_to_hand_off);
@@ -47,8 +47,8 @@ impl TestCluster {
             (version, layout.digest())
         });
         let incarnation = host.incarnation;
-        if sync_target != host.transfer {
-            host.transfer = sync_target;
+        if sync_target != host.transferring_layout {
+            host.transferring_layout = sync_target;
             if let Some((version, digest)) = sync_target {
                 if transfer_ms == 0 {
                     effects.extend(node.on_synced(version, digest));
@@ -64,11 +64,11 @@ impl TestCluster {
     }
 
     pub(super) fn wall_us(&self, name: &str) -> u64 {
-        1_700_000_000_000_000 + self.now_ms * 1_000 + self.hosts[name].skew_us
+        1_700_000_000_000_000 + self.now_ms * 1_000 + self.hosts[name].clock_skew_us
     }
 
     pub(super) fn schedule(&mut self, after_ms: u64, event: SimulationEvent) {
-        self.queue.push(Reverse((self.now_ms + after_ms, self.next_event_id)));
+        self.event_queue.push(Reverse((self.now_ms + after_ms, self.next_event_id)));
         self.events.insert(self.next_event_id, event);
         self.next_event_id += 1;
     }
@@ -108,17 +108,20 @@ impl TestCluster {
 
     fn send(&mut self, name: &str, to: NodeId, address: Address, message: &Message) {
         let bytes = encode(message);
-        self.traffic = (self.traffic.0 + 1, self.traffic.1 + bytes.len() as u64);
-        let listener = self.listener(&address);
-        let crosses_partition = |side: &[String]| {
-            let is_isolated = |name: &str| side.iter().any(|member| member == name);
-            listener.as_deref().is_some_and(|other| is_isolated(name) != is_isolated(other))
+        self.sent_messages_and_bytes = (
+            self.sent_messages_and_bytes.0 + 1,
+            self.sent_messages_and_bytes.1 + bytes.len() as u64,
+        );
+        let recipient_name = self.node_listening_at(&address);
+        let crosses_partition = |isolated_nodes: &[String]| {
+            let is_isolated = |name: &str| isolated_nodes.iter().any(|member| member == name);
+            recipient_name.as_deref().is_some_and(|other| is_isolated(name) != is_isolated(other))
         };
         if !self.isolated_nodes.is_empty() && crosses_partition(&self.isolated_nodes) {
             return;
         }
         let delay_ms = 1 + (self.rng)() % self.faults.max_delay_ms;
-        if listener.is_none() {
+        if recipient_name.is_none() {
             let incarnation = self.hosts[name].incarnation;
             let failure =
                 SimulationEvent::ConnectionRefused { name: name.into(), incarnation, to, bytes };
@@ -126,8 +129,8 @@ impl TestCluster {
             return;
         }
         let from = self.hosts[name].identity.node;
-        let copies = 1 + usize::from((self.rng)() % 100 < self.faults.duplicate_percent);
-        for _ in 0..copies {
+        let copy_count = 1 + usize::from((self.rng)() % 100 < self.faults.duplicate_percent);
+        for _ in 0..copy_count {
             if (self.rng)() % 100 >= self.faults.loss_percent {
                 let delay_ms = 1 + (self.rng)() % self.faults.max_delay_ms;
                 let arrival = SimulationEvent::MessageArrived {
@@ -141,7 +144,7 @@ impl TestCluster {
         }
     }
 
-    pub(super) fn listener(&self, address: &Address) -> Option<String> {
+    pub(super) fn node_listening_at(&self, address: &Address) -> Option<String> {
         let is_listening =
             |host: &SimulatedHost| host.membership.is_some() && host.identity.address == *address;
         self.hosts.iter().find(|(_, host)| is_listening(host)).map(|(name, _)| name.clone())
@@ -151,7 +154,7 @@ impl TestCluster {
         let now_ms = self.now_ms;
         match event {
             SimulationEvent::MessageArrived { from, from_name, address, bytes } => {
-                let Some(name) = self.listener(&address) else {
+                let Some(name) = self.node_listening_at(&address) else {
                     return;
                 };
                 let paused_until_ms = self.hosts[&name].paused_until_ms;
@@ -195,7 +198,7 @@ impl TestCluster {
                 if host.incarnation != incarnation || host.membership.is_none() {
                     return;
                 }
-                host.disk = Some(bytes);
+                host.persisted_record = Some(bytes);
                 let node = host.membership.as_mut().expect("the node is running");
                 let effects = node.on_persisted(revision, now_ms);
                 self.execute_effects(&name, effects);

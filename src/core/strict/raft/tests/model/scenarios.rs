@@ -24,11 +24,11 @@ fn divergent_logs(state: &mut State) {
     stable_leader(state);
     state.apply_action(&ModelAction::Propose(0));
     state.apply_action(&ModelAction::CompleteWrites(0));
-    state.network.clear();
+    state.in_flight_messages.clear();
     state.apply_action(&ModelAction::Campaign(2));
     state.run(&[1, 2], |state| state.invariants.leader_count() == 2);
     state.apply_action(&ModelAction::CompleteWrites(2));
-    state.network.clear();
+    state.in_flight_messages.clear();
     state.apply_action(&ModelAction::Crash(2));
     state.apply_action(&ModelAction::Crash(0));
     // Campaign twice: the first election fails, because the other nodes have already voted in that
@@ -41,10 +41,11 @@ fn divergent_logs(state: &mut State) {
         ModelMessage::Raft(message, _) => matches!(message.body, MessageBody::AppendEntries { .. }),
         ModelMessage::Probe | ModelMessage::ProbeAck(_) => false,
     };
-    state.network.retain(|in_flight| in_flight.2 != 2 || !is_append(in_flight));
+    state.in_flight_messages.retain(|in_flight| in_flight.2 != 2 || !is_append(in_flight));
 }
 
-/// Makes node 0 start a change to a single-voter membership, and crash before replicating it.
+/// Makes node 0 start a change to a single-voter membership, and crash before replicating the
+/// change.
 fn unreplicated_membership_change(state: &mut State) {
     stable_leader(state);
     let mut actions = Vec::new();
@@ -52,18 +53,18 @@ fn unreplicated_membership_change(state: &mut State) {
     node.raft.change_members(NOW_MS, &Membership::from_voters(vec![node.me]), &mut actions);
     state.execute_actions(0, actions);
     state.apply_action(&ModelAction::CompleteWrites(0));
-    state.network.clear();
+    state.in_flight_messages.clear();
     state.apply_action(&ModelAction::Crash(0));
 }
 
 /// Elects node 0, and requests a membership in which node 3 votes in place of node 2, with the
 /// given witnesses.
 fn add_witnesses(state: &mut State, witnesses: &[usize]) {
-    let budget = state.budget;
-    state.budget.elections_only = false;
+    let budget = state.remaining_events;
+    state.remaining_events.elections_only = false;
     stable_leader(state);
     let member = |node_index: &usize| state.nodes[*node_index].me;
-    let target = Membership {
+    let target_membership = Membership {
         voters: [0, 1, 3].iter().map(member).collect(),
         outgoing_voters: Vec::new(),
         learners: vec![member(&2)],
@@ -71,13 +72,13 @@ fn add_witnesses(state: &mut State, witnesses: &[usize]) {
     };
     let mut actions = Vec::new();
     let node = Arc::make_mut(&mut state.nodes[0]);
-    node.raft.change_members(NOW_MS, &target, &mut actions);
+    node.raft.change_members(NOW_MS, &target_membership, &mut actions);
     // The model has no heartbeats, so use a ReadIndex round to make the leader contact the new
     // member.
     node.raft.request_read_index(NOW_MS, &mut actions);
     state.execute_actions(0, actions);
     state.run(&[0, 1, 3], |_| false);
-    state.budget.elections_only = budget.elections_only;
+    state.remaining_events.elections_only = budget.elections_only;
 }
 
 /// Replaces node 2 with a witness, then crashes the leader so that a new election is needed.
@@ -85,7 +86,7 @@ fn witness_after_leader_crash(state: &mut State) {
     add_witnesses(state, &[3]);
     let members = state.nodes[0].raft.members();
     assert!(members.outgoing_voters.is_empty() && members.witnesses.len() == 1, "{members:?}");
-    state.network.clear();
+    state.in_flight_messages.clear();
     state.apply_action(&ModelAction::Crash(0));
 }
 
@@ -126,20 +127,20 @@ fn assert_invariants_and_detect_bugs(
 }
 
 const NO_CLIENTS: ModelBounds = ModelBounds {
-    elections: &[0, 1],
-    nodes: 3,
+    campaign_order: &[0, 1],
+    node_count: 3,
     isolated_node: None,
     elections_only: false,
-    crashes: 0,
-    writer: None,
-    reader: None,
-    batched_reader: None,
+    max_crashes: 0,
+    writer_node: None,
+    reader_node: None,
+    batched_reader_node: None,
 };
 
 #[test]
 #[ignore = "full tier"]
 fn crashes_preserve_invariants() {
-    let bounds = ModelBounds { crashes: 1, ..NO_CLIENTS };
+    let bounds = ModelBounds { max_crashes: 1, ..NO_CLIENTS };
     let bugs = [PlantedBug::VoteBeforeSync, PlantedBug::EntryBeforeSync];
     assert_invariants_and_detect_bugs(bounds, no_setup, &bugs);
 }
@@ -147,21 +148,26 @@ fn crashes_preserve_invariants() {
 #[test]
 #[ignore = "full tier"]
 fn new_leader_reads_acknowledged_writes() {
-    let bounds = ModelBounds { writer: Some(0), reader: Some(1), ..NO_CLIENTS };
+    let bounds = ModelBounds { writer_node: Some(0), reader_node: Some(1), ..NO_CLIENTS };
     assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::LeaderServesEarly]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn deposed_leader_serves_no_stale_read() {
-    let bounds = ModelBounds { writer: Some(1), reader: Some(0), ..NO_CLIENTS };
+    let bounds = ModelBounds { writer_node: Some(1), reader_node: Some(0), ..NO_CLIENTS };
     assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::ReadIndexSkipped]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn batched_read_index_serves_no_stale_read() {
-    let bounds = ModelBounds { crashes: 1, writer: Some(1), batched_reader: Some(0), ..NO_CLIENTS };
+    let bounds = ModelBounds {
+        max_crashes: 1,
+        writer_node: Some(1),
+        batched_reader_node: Some(0),
+        ..NO_CLIENTS
+    };
     assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::TermChangeIgnored]);
 }
 
@@ -169,15 +175,19 @@ fn batched_read_index_serves_no_stale_read() {
 #[test]
 #[ignore = "full tier"]
 fn old_term_entries_commit_only_through_current_term() {
-    let bounds =
-        ModelBounds { elections: &[0, 2, 0, 0, 2], crashes: 2, writer: Some(0), ..NO_CLIENTS };
+    let bounds = ModelBounds {
+        campaign_order: &[0, 2, 0, 0, 2],
+        max_crashes: 2,
+        writer_node: Some(0),
+        ..NO_CLIENTS
+    };
     assert_invariants_and_detect_bugs(bounds, divergent_logs, &[PlantedBug::OldTermCounted]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn joint_consensus_requires_both_majorities() {
-    let bounds = ModelBounds { elections: &[0, 0, 2], crashes: 1, ..NO_CLIENTS };
+    let bounds = ModelBounds { campaign_order: &[0, 0, 2], max_crashes: 1, ..NO_CLIENTS };
     let bugs =
         [PlantedBug::JointQuorumIgnoresOldVoters, PlantedBug::InheritedConfigAssumedCommitted];
     assert_invariants_and_detect_bugs(bounds, unreplicated_membership_change, &bugs);
@@ -187,10 +197,10 @@ fn joint_consensus_requires_both_majorities() {
 #[ignore = "full tier"]
 fn witness_vote_is_counted_once() {
     let bounds = ModelBounds {
-        elections: &[0, 0, 1],
+        campaign_order: &[0, 0, 1],
         elections_only: true,
-        crashes: 1,
-        nodes: 4,
+        max_crashes: 1,
+        node_count: 4,
         ..NO_CLIENTS
     };
     assert_invariants_and_detect_bugs(
@@ -204,11 +214,11 @@ fn witness_vote_is_counted_once() {
 #[ignore = "full tier"]
 fn witness_leader_serves_no_reads() {
     let bounds = ModelBounds {
-        elections: &[0, 3],
+        campaign_order: &[0, 3],
         isolated_node: Some(2),
-        crashes: 1,
-        nodes: 4,
-        reader: Some(3),
+        max_crashes: 1,
+        node_count: 4,
+        reader_node: Some(3),
         ..NO_CLIENTS
     };
     assert_invariants_and_detect_bugs(
@@ -221,7 +231,7 @@ fn witness_leader_serves_no_reads() {
 #[test]
 #[ignore = "full tier"]
 fn witnesses_never_form_a_majority() {
-    let bounds = ModelBounds { elections: &[0, 1], nodes: 4, ..NO_CLIENTS };
+    let bounds = ModelBounds { campaign_order: &[0, 1], node_count: 4, ..NO_CLIENTS };
     assert_invariants_and_detect_bugs(
         bounds,
         witness_majority_requested,

@@ -17,12 +17,14 @@ impl RaftSimulation {
     ) {
         let now = self.now;
         let source = &self.nodes[from];
-        let (applied, members) = (source.disk.applied, source.disk.members.clone());
-        let has_items =
-            source.is_up && source.disk.has_full_state && from != node_index && applied.0 > 0;
+        let (snapshot_position, members) = (source.disk.last_applied, source.disk.members.clone());
+        let is_source_usable = source.is_up
+            && source.disk.has_full_state
+            && from != node_index
+            && snapshot_position.0 > 0;
         let knows_leader = |raft: &Raft| raft.leader().is_some();
         let is_member = self.nodes[node_index].raft.as_ref().is_some_and(knows_leader);
-        let has_items = has_items && is_member;
+        let is_source_usable = is_source_usable && is_member;
         let node = &mut self.nodes[node_index];
         let Some(raft) = &mut node.raft else { return };
         let is_witness = raft.is_witness().or(node.is_witness);
@@ -31,8 +33,8 @@ impl RaftSimulation {
         }
         let is_witness = is_witness == Some(true);
         if (node.disk.has_full_state || is_witness) && raft.has_entry(required_entry) {
-            // Skip the snapshot, since the member has caught up. For a witness (log-only voter),
-            // check again later in case it is promoted.
+            // Skip the snapshot, since the member has caught up. A witness (log-only voter) checks
+            // again later, in case it becomes a full replica.
             if is_witness {
                 self.schedule(500, node_index, Event::StartSnapshot { from, required_entry });
             }
@@ -40,17 +42,18 @@ impl RaftSimulation {
         }
         let mut actions = Vec::new();
         let had_full_state = node.disk.has_full_state;
-        if has_items
-            && let Some((write_id, keeps_log_tail)) = raft.install_snapshot(applied, &members)
+        if is_source_usable
+            && let Some((write_id, keeps_log_tail)) =
+                raft.install_snapshot(snapshot_position, &members)
         {
             raft.set_has_full_state(now, false, &mut actions);
-            node.applied_index = applied.0;
-            node.snapshot_index = applied.0;
+            node.applied_index = snapshot_position.0;
+            node.snapshot_index = snapshot_position.0;
             node.snapshot_count += 1;
             let snapshot_count = node.snapshot_count;
             let write = DiskWrite {
                 write_id: Some(write_id),
-                snapshot: Some((applied, members, keeps_log_tail)),
+                snapshot: Some((snapshot_position, members, keeps_log_tail)),
                 has_full_state: Some(false),
                 ..DiskWrite::default()
             };
@@ -83,18 +86,18 @@ impl RaftSimulation {
         if let Some(raft) = node.raft.as_ref().filter(|raft| raft.is_removed()) {
             let last_committed = raft.last_known_committed();
             let forgets_commit = is_planted(PlantedBug::RemovedMemberLosesLogPosition);
-            node.disk.leave(if forgets_commit { (0, 0) } else { last_committed });
+            node.disk.leave_group(if forgets_commit { (0, 0) } else { last_committed });
             node.raft = None;
             node.incarnation += 1;
-            node.tick_at = None;
-            (node.applied_index, node.snapshot_index) = (node.disk.applied.0, 0);
+            node.next_tick_ms = None;
+            (node.applied_index, node.snapshot_index) = (node.disk.last_applied.0, 0);
             node.snapshot_count += 1;
         }
     }
 
     /// Schedules a snapshot for a follower, and checks that the leader did not compact its log too
     /// early. A voter that lags by less than three log segments must not need a snapshot, unless
-    /// the leader itself started from one.
+    /// the leader's own log starts at an installed snapshot.
     pub(super) fn on_needs_snapshot(&mut self, node_index: usize, member: Member) {
         let node = &self.nodes[node_index];
         if !node.disk.has_full_state {
@@ -103,15 +106,15 @@ impl RaftSimulation {
         let raft = node.raft.as_ref().expect("the member has just emitted an action");
         let is_compacted = node.disk.first_index > node.snapshot_index + 1;
         let is_voter = raft.members().voters.contains(&member);
-        let target = (member.node.0 - 1) as usize;
+        let follower_index = (member.node.0 - 1) as usize;
         let is_witness = raft.members().is_witness(member);
-        if self.nodes[target].me == member && self.nodes[target].is_up {
-            let follower_disk = &self.nodes[target].disk;
+        if self.nodes[follower_index].me == member && self.nodes[follower_index].is_up {
+            let follower_disk = &self.nodes[follower_index].disk;
             let log = follower_disk.log.iter().map(|entry| &**entry);
-            let missing_bytes = self.invariants.missing_bytes(follower_disk.applied.0, log);
-            // Exempt a member that has installed a snapshot: the leader may not know of that
-            // snapshot yet.
-            let had_snapshot = self.nodes[target].snapshot_count > 0;
+            let missing_bytes = self.invariants.missing_bytes(follower_disk.last_applied.0, log);
+            // Skip the early-compaction check for a member that has installed a snapshot: the
+            // leader may not know of that snapshot yet.
+            let had_snapshot = self.nodes[follower_index].snapshot_count > 0;
             let is_small_lag = missing_bytes < 3 * log::SEGMENT_BYTES && !had_snapshot;
             let is_snapshot_allowed = !is_voter || !is_compacted || !is_small_lag;
             self.invariants.check(is_snapshot_allowed, || {
@@ -119,11 +122,11 @@ impl RaftSimulation {
                     "the log was compacted ahead of {member:?}, which lacks {missing_bytes} bytes"
                 )
             });
-            self.nodes[target].is_witness = Some(is_witness);
+            self.nodes[follower_index].is_witness = Some(is_witness);
             let delay_ms = self.random_below(100);
-            let required_entry = self.nodes[node_index].disk.applied;
+            let required_entry = self.nodes[node_index].disk.last_applied;
             let event = Event::StartSnapshot { from: node_index, required_entry };
-            self.schedule(delay_ms, target, event);
+            self.schedule(delay_ms, follower_index, event);
         }
     }
 }

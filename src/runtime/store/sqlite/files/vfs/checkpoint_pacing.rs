@@ -34,7 +34,7 @@ pub type FlushRangeFn = Box<dyn FnMut(Range<u64>) -> io::Result<()> + Send>;
 /// Tracks a checkpoint's unflushed writes and flushes them in chunks.
 #[derive(Default)]
 struct CheckpointPacer {
-    flush: Option<FlushRangeFn>,
+    flush_range: Option<FlushRangeFn>,
     /// Byte range that covers all writes since the last flush.
     dirty_range: Option<Range<u64>>,
     dirty_bytes: u64,
@@ -42,7 +42,7 @@ struct CheckpointPacer {
 
 impl CheckpointPacer {
     fn record_write(&mut self, offset: u64, byte_count: u64) -> io::Result<()> {
-        let Some(flush) = &mut self.flush else {
+        let Some(flush) = &mut self.flush_range else {
             return Ok(());
         };
         let end = offset + byte_count;
@@ -65,7 +65,7 @@ impl CheckpointPacer {
 pub fn enable_pacing(connection: &mut Connection, flush: FlushRangeFn) {
     // SAFETY: this shim's per-file state is a `CheckpointPacer`.
     if let Some(pacer) = unsafe { VFS_SHIM.database_state::<CheckpointPacer>(connection) } {
-        *pacer = CheckpointPacer { flush: Some(flush), ..CheckpointPacer::default() };
+        *pacer = CheckpointPacer { flush_range: Some(flush), ..CheckpointPacer::default() };
     }
 }
 
@@ -132,9 +132,9 @@ unsafe extern "C" fn write(
     offset: i64,
 ) -> c_int {
     let write = VFS_SHIM.base_methods().xWrite.expect("checked");
-    let code = unsafe { write(file, data, byte_count, offset) };
-    if code != ffi::SQLITE_OK {
-        return code;
+    let result_code = unsafe { write(file, data, byte_count, offset) };
+    if result_code != ffi::SQLITE_OK {
+        return result_code;
     }
     let pacer: &mut CheckpointPacer = unsafe { VFS_SHIM.shim_state(file) };
     match pacer.record_write(offset.cast_unsigned(), u64::from(byte_count.cast_unsigned())) {

@@ -65,9 +65,9 @@ struct FrameBuffer {
     /// Whether the last buffered frame is the final frame of its transaction.
     is_commit_frame: bool,
     /// WAL file offset at which the last flush ended.
-    written_end: i64,
+    written_end_offset: i64,
     /// The WAL file's last known length, including preallocated space.
-    allocated_end: i64,
+    allocated_end_offset: i64,
 }
 
 impl FrameBuffer {
@@ -77,7 +77,7 @@ impl FrameBuffer {
 
     /// Returns whether a write can be buffered: it must be contiguous with the buffer, and be a
     /// frame header or the page that follows one.
-    fn accepts(&self, bytes: &[u8], offset: i64) -> bool {
+    fn can_buffer(&self, bytes: &[u8], offset: i64) -> bool {
         let is_contiguous = self.bytes.is_empty() || offset == self.end_offset();
         let offset_in_frame = (offset - WAL_HEADER_BYTES).rem_euclid(FRAME_BYTES as i64) as usize;
         let is_header = offset_in_frame == 0 && bytes.len() == FRAME_HEADER_BYTES;
@@ -87,7 +87,7 @@ impl FrameBuffer {
         is_contiguous && offset >= WAL_HEADER_BYTES && (is_header || is_page)
     }
 
-    /// Buffers a write that passed [`FrameBuffer::accepts`]. Returns whether the buffer must be
+    /// Buffers a write that passed [`FrameBuffer::can_buffer`]. Returns whether the buffer must be
     /// flushed now.
     fn push(&mut self, bytes: &[u8], offset: i64) -> bool {
         if self.bytes.is_empty() {
@@ -119,50 +119,50 @@ unsafe fn frame_buffer<'f>(file: *mut ffi::sqlite3_file) -> &'f mut FrameBuffer 
     unsafe { VFS_SHIM.shim_state(file) }
 }
 
-/// Writes the buffered frames to the WAL. They are discarded on failure, because SQLite then rolls
-/// back the transaction.
+/// Writes the buffered frames to the WAL. The frames are discarded on failure, because SQLite then
+/// rolls back the transaction.
 unsafe fn flush(file: *mut ffi::sqlite3_file) -> c_int {
     let buffer = unsafe { frame_buffer(file) };
     if buffer.bytes.is_empty() {
         return ffi::SQLITE_OK;
     }
-    let write = VFS_SHIM.base_methods().xWrite.expect("checked");
+    let base_write = VFS_SHIM.base_methods().xWrite.expect("checked");
     let byte_count = buffer.bytes.len() as c_int;
     let bytes = buffer.bytes.as_ptr().cast::<c_void>();
-    let code = unsafe { write(file, bytes, byte_count, buffer.offset) };
-    buffer.written_end = buffer.end_offset();
+    let result_code = unsafe { base_write(file, bytes, byte_count, buffer.offset) };
+    buffer.written_end_offset = buffer.end_offset();
     buffer.bytes.clear();
-    code
+    result_code
 }
 
 /// Extends the WAL with zeros once its preallocated space is used up. Errors are ignored: SQLite
 /// detects a full disk on its own next write.
 unsafe fn preallocate(file: *mut ffi::sqlite3_file) {
     let buffer = unsafe { frame_buffer(file) };
-    if buffer.written_end < buffer.allocated_end {
+    if buffer.written_end_offset < buffer.allocated_end_offset {
         return;
     }
-    let file_size = VFS_SHIM.base_methods().xFileSize.expect("checked");
-    let write = VFS_SHIM.base_methods().xWrite.expect("checked");
-    let mut end = 0;
-    if unsafe { file_size(file, &raw mut end) } != ffi::SQLITE_OK {
+    let base_file_size = VFS_SHIM.base_methods().xFileSize.expect("checked");
+    let base_write = VFS_SHIM.base_methods().xWrite.expect("checked");
+    let mut end_offset = 0;
+    if unsafe { base_file_size(file, &raw mut end_offset) } != ffi::SQLITE_OK {
         return;
     }
-    buffer.allocated_end = end;
-    if end > buffer.written_end {
+    buffer.allocated_end_offset = end_offset;
+    if end_offset > buffer.written_end_offset {
         return;
     }
     // Record the new end before writing the zeros, so that a failed preallocation is not retried
     // until the WAL reaches that offset.
-    let allocated_end = end + end.min(MAX_PREALLOCATION_BYTES);
-    buffer.allocated_end = allocated_end;
-    while end < allocated_end {
-        let byte_count = (allocated_end - end).min(ZEROS.len() as i64);
+    let allocated_end = end_offset + end_offset.min(MAX_PREALLOCATION_BYTES);
+    buffer.allocated_end_offset = allocated_end;
+    while end_offset < allocated_end {
+        let byte_count = (allocated_end - end_offset).min(ZEROS.len() as i64);
         let zeros = ZEROS.as_ptr().cast::<c_void>();
-        if unsafe { write(file, zeros, byte_count as c_int, end) } != ffi::SQLITE_OK {
+        if unsafe { base_write(file, zeros, byte_count as c_int, end_offset) } != ffi::SQLITE_OK {
             return;
         }
-        end += byte_count;
+        end_offset += byte_count;
     }
 }
 
@@ -171,7 +171,7 @@ unsafe fn preallocate(file: *mut ffi::sqlite3_file) {
 unsafe fn flush_then(file: *mut ffi::sqlite3_file, operation: impl FnOnce() -> c_int) -> c_int {
     match unsafe { flush(file) } {
         ffi::SQLITE_OK => operation(),
-        code => code,
+        error_code => error_code,
     }
 }
 
@@ -183,13 +183,13 @@ unsafe extern "C" fn write(
 ) -> c_int {
     unsafe {
         let bytes = slice::from_raw_parts(data.cast::<u8>(), byte_count as usize);
-        if !frame_buffer(file).accepts(bytes, offset) {
-            let code = flush(file);
-            if code != ffi::SQLITE_OK {
-                return code;
+        if !frame_buffer(file).can_buffer(bytes, offset) {
+            let result_code = flush(file);
+            if result_code != ffi::SQLITE_OK {
+                return result_code;
             }
         }
-        if !frame_buffer(file).accepts(bytes, offset) {
+        if !frame_buffer(file).can_buffer(bytes, offset) {
             return VFS_SHIM.base_methods().xWrite.expect("checked")(
                 file, data, byte_count, offset,
             );
@@ -211,7 +211,7 @@ unsafe extern "C" fn read(
 unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int {
     let truncate = VFS_SHIM.base_methods().xTruncate.expect("checked");
     unsafe {
-        frame_buffer(file).allocated_end = 0;
+        frame_buffer(file).allocated_end_offset = 0;
         flush_then(file, || truncate(file, size))
     }
 }
@@ -258,16 +258,16 @@ mod tests {
         let mut buffer = FrameBuffer::default();
         let page = vec![7; PAGE_BYTES as usize];
         let mut offset = WAL_HEADER_BYTES;
-        assert!(!buffer.accepts(&[0; WAL_HEADER_BYTES as usize], 0));
-        assert!(!buffer.accepts(&page, offset + FRAME_HEADER_BYTES as i64), "no header");
+        assert!(!buffer.can_buffer(&[0; WAL_HEADER_BYTES as usize], 0));
+        assert!(!buffer.can_buffer(&page, offset + FRAME_HEADER_BYTES as i64), "no header");
         for frame in 0..3 {
             let header = frame_header(frame == 2);
-            assert!(buffer.accepts(&header, offset));
+            assert!(buffer.can_buffer(&header, offset));
             assert!(!buffer.push(&header, offset));
             offset += header.len() as i64;
-            assert!(!buffer.accepts(&page[1..], offset), "half a page");
-            assert!(!buffer.accepts(&page, offset + FRAME_BYTES as i64), "not contiguous");
-            assert!(buffer.accepts(&page, offset));
+            assert!(!buffer.can_buffer(&page[1..], offset), "half a page");
+            assert!(!buffer.can_buffer(&page, offset + FRAME_BYTES as i64), "not contiguous");
+            assert!(buffer.can_buffer(&page, offset));
             assert_eq!(buffer.push(&page, offset), frame == 2);
             offset += page.len() as i64;
         }
@@ -279,15 +279,15 @@ mod tests {
     fn buffer_is_flushed_at_capacity() {
         let mut buffer = FrameBuffer::default();
         let page = vec![7; PAGE_BYTES as usize];
-        let mut frames = 0;
+        let mut frame_count = 0;
         loop {
-            let offset = WAL_HEADER_BYTES + (frames * FRAME_BYTES) as i64;
+            let offset = WAL_HEADER_BYTES + (frame_count * FRAME_BYTES) as i64;
             assert!(!buffer.push(&frame_header(false), offset));
-            frames += 1;
+            frame_count += 1;
             if buffer.push(&page, offset + FRAME_HEADER_BYTES as i64) {
                 break;
             }
         }
-        assert_eq!(frames * FRAME_BYTES, MAX_BUFFER_BYTES);
+        assert_eq!(frame_count * FRAME_BYTES, MAX_BUFFER_BYTES);
     }
 }

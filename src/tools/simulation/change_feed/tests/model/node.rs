@@ -27,7 +27,8 @@ pub const CHANGE_RETENTION_MS: u64 = 3_600_000;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReplicaRole {
     NonReplica,
-    /// A new layout assigns the partition to the node, which is still receiving its data.
+    /// A new ring layout assigns the partition to the node, but the partition's data is still being
+    /// transferred.
     Joining,
     /// The node is a primary that lost its disk and is being rebuilt.
     Rebuilding,
@@ -38,7 +39,7 @@ pub enum ReplicaRole {
 #[derive(Debug)]
 pub struct StoreContents {
     snapshot: StoreSnapshot,
-    pub set: Option<SiblingSet>,
+    pub sibling_set: Option<SiblingSet>,
     pub log: ChangeLogPosition,
     fingerprint: u64,
 }
@@ -86,15 +87,15 @@ impl StoreContents {
             limit: 1,
         };
         Arc::new(StoreContents {
-            set: store.row(PARTITION, &key()).map(|row| row.set),
+            sibling_set: store.row(PARTITION, &key()).map(|row| row.set),
             log: read_changes(store, query).expect("changes are kept").position,
             fingerprint: fingerprint.finish(),
             snapshot,
         })
     }
 
-    pub fn state(&self) -> StateHash {
-        let set = self.set.as_ref();
+    pub fn state_hash(&self) -> StateHash {
+        let set = self.sibling_set.as_ref();
         set.map_or(StateHash::EMPTY, SiblingSet::hash)
     }
 
@@ -117,12 +118,12 @@ pub fn read_changes(store: &MemoryStore, query: ChangeLogRead) -> Option<ChangeB
 }
 
 pub fn apply_retention(store: &MemoryStore, now_us: u64) {
-    let tables = vec![(TABLE, CHANGE_RETENTION_MS * 1_000)];
+    let retention_us_by_table = vec![(TABLE, CHANGE_RETENTION_MS * 1_000)];
     execute(
         store,
         StoreRequest::SetChangeRetention(ChangeRetention {
             now_us,
-            tables,
+            retention_us_by_table,
             advances_sequence: false,
         }),
     );
@@ -157,7 +158,7 @@ impl FeedModelNode {
     pub fn purge_row(&mut self) {
         let request = StoreRequest::DeleteRows {
             partition: PARTITION,
-            items: vec![(key(), self.store_contents.state())],
+            items: vec![(key(), self.store_contents.state_hash())],
             hints: false,
         };
         self.modify_store(|store| drop(execute(store, request)));
@@ -172,7 +173,7 @@ pub fn record_sync_point(node: &mut FeedModelNode, local: (u64, u64), remote: (u
     let partitions = [(PARTITION, REPLICATION_FACTOR)].into_iter();
     let request = StoreRequest::RecordSyncPoints {
         peer_log_id: remote.log_id,
-        period: 1,
+        period_index: 1,
         sync_points: sync_points(partitions, &[RootComparison::Same], &local, &remote),
     };
     node.modify_store(|store| drop(execute(store, request)));
