@@ -58,7 +58,7 @@ pub struct TableDefinition {
     pub sort_keys: bool,
     pub check_values: bool,
     /// Cluster-wide rate limits for the table.
-    #[serde(skip_serializing_if = "RateLimits::is_none")]
+    #[serde(skip_serializing_if = "RateLimits::is_unlimited")]
     pub limits: RateLimits,
     /// Default TTL in milliseconds, for writes that do not set their own.
     #[serde(with = "setting_serde::duration", skip_serializing_if = "Option::is_none")]
