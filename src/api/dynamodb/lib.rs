@@ -2,7 +2,7 @@
 //! behaviour that clients see.
 //!
 //! The node that receives a request parses and validates it. It sends each write as an
-//! [edit](kinfold_attributes::edit) to the item's Raft leader, which evaluates the condition and
+//! [edit](kinfold_attributes::item_write) to the item's Raft leader, which evaluates the condition and
 //! the update against the latest state.
 //!
 //! | module | contents |

@@ -195,7 +195,7 @@ impl ItemSchema {
     }
 
     /// Returns whether the stored expiry time matches the item's TTL attribute. If the TTL has
-    /// already passed, accepts any expiry time up to [`EXPIRY_GRACE_US`] from now.
+    /// already passed, accepts any expiry time up to `EXPIRY_GRACE_US` from now.
     pub fn has_correct_expiry(
         &self,
         item: &Attributes,

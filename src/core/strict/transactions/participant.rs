@@ -1,6 +1,6 @@
 //! Evaluates transaction steps on the leaders of items and of transaction records.
 //!
-//! Guarantees, in addition to those of [`evaluate`](crate::evaluate): an intent is written only if
+//! Guarantees, in addition to those of [`evaluate`]: an intent is written only if
 //! the item has no other intent and the write would succeed. An intent is resolved only for its own
 //! transaction. The first decision in a transaction record is final.
 
