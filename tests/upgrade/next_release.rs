@@ -36,7 +36,7 @@ fn new_field_values(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
     siblings.map(|sibling| sibling["next_release"].clone()).collect()
 }
 
-/// Upgrades a cluster from `previous` to `next` and enables the new table setting.
+/// Upgrades a cluster from `previous_release` to `next_release` and enables the new table setting.
 fn upgrade_and_enable_setting(previous_release: &Release, next_release: &Release) {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(catalog::TABLE_CONFIG));
     for node in &cluster.nodes {

@@ -288,8 +288,8 @@ pub fn plan_deduplicated_operation(
     row
 }
 
-/// Merges the precomputed row `planned` into the current row. Reports a conflict if another write
-/// may already have used the dot (write id) of `planned`.
+/// Merges the precomputed `planned_row` into the current row. Reports a conflict if another write
+/// may already have used the dot (write id) of `planned_row`.
 fn join_planned_row(
     row: Row,
     last_minted: Option<LastMintedDot>,

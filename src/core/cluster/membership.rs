@@ -173,8 +173,8 @@ pub struct Membership {
     previous_incarnations: BTreeMap<NodeId, (u64, u64)>,
     gossip: gossip::GossipSchedule,
     proposal_debouncer: placement::ProposalDebouncer,
-    /// Counts the membership changes that must be persisted. `requested_revision` holds this
-    /// counter's value at the last `Persist` effect.
+    /// Counts the membership changes that must be persisted. `persist_requested_revision` holds
+    /// this counter's value at the last `Persist` effect.
     revision: u64,
     persist_requested_revision: u64,
     reported_faults: BTreeSet<MembershipFault>,

@@ -83,7 +83,7 @@ pub enum ItemOperation {
     ApplyOperation { operation: Bytes },
     /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,
-    /// Stores an item from a backup; see [`restored`](kinfold_causality::restore). Idempotent.
+    /// Stores an item from a backup; see [`restore`](kinfold_causality::restore). Idempotent.
     Restore {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         set: SiblingSet,

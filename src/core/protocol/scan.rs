@@ -24,7 +24,7 @@ pub struct BucketFilter {
 }
 
 impl BucketFilter {
-    /// Creates a filter for the `selected` buckets of a tree with `width` buckets.
+    /// Creates a filter for the `selected_buckets` of a tree with `width` buckets.
     pub fn new(width: u32, selected_buckets: BTreeSet<u32>) -> Self {
         BucketFilter { width, selected: selected_buckets.into_iter().collect() }
     }

@@ -49,8 +49,8 @@ pub fn to_law_check_result(verdict: &Verdict) -> LawCheckResult {
     }
 }
 
-/// Searches for a counterexample to the merge laws. Periodically calls `progress` with the number
-/// of completed cases; the callback can stop the search.
+/// Searches for a counterexample to the merge laws. Periodically calls `on_progress` with the
+/// number of completed cases; the callback can stop the search.
 pub fn check(
     sandbox: &Sandbox,
     loaded_module: &LoadedModule,

@@ -81,7 +81,7 @@ impl ItemBatch {
         self.end_offsets.push(self.body.len());
     }
 
-    /// Returns true if the batch must be flushed before an item of `next_bytes` is added.
+    /// Returns true if the batch must be flushed before an item of `next_item_bytes` is added.
     fn is_full(&self, next_item_bytes: usize) -> bool {
         self.end_offsets.len() >= MAX_BATCH_ITEMS
             || !self.end_offsets.is_empty() && self.body.len() + next_item_bytes > MAX_BATCH_BYTES

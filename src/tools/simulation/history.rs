@@ -165,7 +165,7 @@ impl ItemHistory {
         observed_writes
     }
 
-    /// Records that a strict quorum of `w` primaries acknowledged a write.
+    /// Records that a strict quorum of `write_quorum` primaries acknowledged a write.
     pub fn record_quorum_write(&mut self, write_index: usize, write_quorum: u32, acked_at_ms: u64) {
         self.quorum_writes.push(StrictQuorumWrite { write_index, write_quorum, acked_at_ms });
     }

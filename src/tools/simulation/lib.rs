@@ -446,7 +446,7 @@ impl Simulation {
         self.terminate(node, false);
     }
 
-    /// Terminates a node's process. If `silent`, its host drops packets instead of refusing
+    /// Terminates a node's process. If `drops_packets`, its host drops packets instead of refusing
     /// connections.
     fn terminate(&mut self, node: usize, drops_packets: bool) {
         let at_ms = self.now_ms;

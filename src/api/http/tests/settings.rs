@@ -11,8 +11,7 @@ use crate::openapi::setting_default;
 /// Environment variable that makes the test regenerate the documentation instead of checking it.
 const REGENERATE_ENV_VAR: &str = "KINFOLD_PIN";
 
-/// Asserts that the text of `file` between `start_marker` and the next `end_marker` equals
-/// `expected`.
+/// Asserts that the text of `file` between `after` and the next `before` equals `expected`.
 fn assert_file_section(file: &str, after: &str, before: &str, expected: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(file);
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{file}: {error}"));

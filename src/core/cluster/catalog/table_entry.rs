@@ -75,7 +75,8 @@ impl TableEntry {
         data
     }
 
-    /// Returns the entry's digest for format `version`, calling `compute` if it is not cached.
+    /// Returns the entry's digest for format `version`, calling `compute_digest` if it is not
+    /// cached.
     pub(super) fn digest(
         &self,
         version: u32,

@@ -18,8 +18,8 @@ use super::rebalance::NO_NODE;
 use super::shares::PlacementPlan;
 
 /// Puts each partition's replicas in preference order: sorted, then rotated so that the chosen
-/// first replica is at the front. `current_firsts` holds each partition's first replica in the
-/// current layout.
+/// first replica is at the front. `current_first_replicas` holds each partition's first replica in
+/// the current layout.
 pub(super) fn order_replicas(
     plan: &PlacementPlan,
     mut replica_nodes: Vec<u16>,

@@ -23,8 +23,8 @@ use super::shares::{FRACTION_BITS, PlacementPlan};
 pub(super) const NO_NODE: u16 = u16::MAX;
 
 /// Returns each partition's new replicas in preference order, as consecutive indexes into
-/// `plan.nodes`. `previous_holders` is the existing assignment in the same form, with `NO_NODE` for
-/// nodes that left.
+/// `plan.nodes`. `previous_replicas` is the existing assignment in the same form, with `NO_NODE`
+/// for nodes that left.
 pub(super) fn assign_replicas(plan: &PlacementPlan, previous_replicas: &[u16]) -> Vec<u16> {
     let mut assignment = ReplicaAssignment::new(plan, previous_replicas);
     assignment.retain_valid_replicas();

@@ -442,8 +442,8 @@ fn reports(outcomes: &QueryOutcomes) -> impl Iterator<Item = (&Address, &PeerRep
     })
 }
 
-/// Derives the id of a cluster forked from `original`. All copies forked under the same `name` get
-/// the same id.
+/// Derives the id of a cluster forked from `original_cluster`. All copies forked under the same
+/// `name` get the same id.
 pub fn forked_cluster_id(original_cluster: ClusterId, name: &str) -> ClusterId {
     ClusterId(NodeId::from_name(&format!("copy\0{original_cluster}\0{name}")).0)
 }

@@ -91,8 +91,8 @@ pub fn layout_fingerprint(digest: u128) -> u32 {
 }
 
 impl Member {
-    /// Creates the entry of a starting node from its `previous` persisted entry and the newest
-    /// persisted layout version.
+    /// Creates the entry of a starting node from its `persisted_entry` and the newest persisted
+    /// layout version.
     pub(super) fn at_startup(
         identity: &NodeIdentity,
         incarnation: u64,

@@ -388,8 +388,8 @@ impl PendingRequest {
     }
 }
 
-/// Submits a store request that merges `set` into the local row. `set` is replicated once that
-/// request completes.
+/// Submits a store request that merges `sibling_set` into the local row. `sibling_set` is
+/// replicated once that request completes.
 pub(super) fn sync_local_row(
     io: &mut Io<'_>,
     id: PendingRequestId,

@@ -183,8 +183,8 @@ impl PendingCommit {
         })
     }
 
-    /// Returns true if `new_entries` directly follow the log entries in this commit. Entries that
-    /// overwrite part of the log need a separate commit.
+    /// Returns true if the entries in `append` directly follow the log entries in this commit.
+    /// Entries that overwrite part of the log need a separate commit.
     fn can_append(&self, append: &[Arc<Entry>]) -> bool {
         match (self.commit.entries_to_append.last(), append.first()) {
             (Some(last), Some(first)) => first.index == last.index + 1,

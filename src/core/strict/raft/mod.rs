@@ -271,7 +271,7 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Restores a member from its stored state. `rng` is a random seed.
+    /// Restores a member from its stored state. `rng_state` is a random seed.
     ///
     /// A node learns that it has joined a group when it receives a message for that group. It then
     /// creates a member with empty [`membership`](StoredGroup::members), log and hard state.

@@ -49,7 +49,7 @@ impl Axis {
         }
     }
 
-    /// Creates a logarithmic axis from exactly `low` to `high`.
+    /// Creates a logarithmic axis from exactly `min_value` to `high`.
     pub fn exact_log(min_value: f64, high: f64, start_px: f64, end_px: f64) -> Self {
         Axis {
             min_value,

@@ -125,9 +125,9 @@ impl VfsShim {
         io_methods.expect("I/O methods are initialized when a file is opened").base_methods
     }
 
-    /// Returns the shim's I/O method table, which wraps the default VFS's table `base`. Returns
-    /// `None` if `base` lacks required methods or differs from the table that the shim already
-    /// wraps.
+    /// Returns the shim's I/O method table, which wraps the default VFS's table `base_methods`.
+    /// Returns `None` if `base_methods` lacks required methods or differs from the table that the
+    /// shim already wraps.
     fn shim_methods(
         &'static self,
         base_methods: &'static ffi::sqlite3_io_methods,

@@ -227,9 +227,9 @@ fn tombstone_gc_with_crashes_preserves_invariants() {
 }
 
 // Long exhaustive runs: `cargo test --release --lib at_length -- --ignored --nocapture`. The full
-// tier skips them with `--skip at_length`. They are separate tests because their run times differ
-// by orders of magnitude. Runs of around 100,000 states finish in minutes even in a debug build;
-// each `ignore` reason gives the size.
+// tier skips them. They are separate tests because their run times differ by orders of magnitude.
+// Runs of around 100,000 states finish in minutes even in a debug build; each `ignore` reason gives
+// the size.
 
 const BOTH_GC_ORDERS: &[[usize; 4]] = &[[3, 0, 1, 2], [0, 1, 2, 3]];
 
