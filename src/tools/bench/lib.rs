@@ -14,7 +14,7 @@
 //! ```text
 //! load ─┐
 //! run ──┴→ workers → client → connection        measurements → report, plot
-//!   └→ workload → keys;  backlog → pacing;  record;  process
+//!   └→ workload → keys;  backlog → pacing;  recorder;  process
 //! ```
 
 use std::time::Duration;
