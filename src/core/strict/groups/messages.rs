@@ -23,7 +23,7 @@ pub struct Message {
     /// The sender's bootstrap id, or 0 before the bootstrap. Nodes with different ids ignore each
     /// other's group traffic.
     pub(super) bootstrap_id: u64,
-    /// The sender's store id, see [`Member::store_id`].
+    /// The sender's store id, see [`Member::store_id`](crate::entry::Member::store_id).
     pub(super) store_id: u64,
     /// The sender's wall clock, in microseconds since the Unix epoch.
     pub(super) wall_us: u64,
