@@ -16,7 +16,7 @@ fn conflict_is_reported_and_resolved_with_context_file() {
         run_cli(&cluster, 2, &["get", "raw", "torn", "--context-file", file]).assert_exit_code(4);
     assert!(conflict.stdout.is_empty(), "siblings on stdout could be mistaken for the value");
     let conflict = conflict
-        .assert_stderr_contains("2 siblings")
+        .assert_stderr_contains("2 unresolved siblings")
         .assert_stderr_contains("kinfold put raw torn");
     assert!(conflict.stderr.contains(fs::read_to_string(file).unwrap().trim()));
     let output = run_cli(&cluster, 2, &["get", "raw", "torn", "--siblings", "--json"])
