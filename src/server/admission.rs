@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::placeholder::{AdmissionStatus, PeerConnectionPolicy, PlaceholderNode};
+use super::placeholder::{AdmissionStatus, PeerConnectionPolicy, StartupPlaceholder};
 use super::secrets::NodeSecrets;
 use crate::config::Config;
 
@@ -384,13 +384,13 @@ impl AdmissionController {
         expected_cluster: Option<ClusterId>,
         removed_membership: Option<MembershipRecord>,
         listener: &Listener,
-    ) -> anyhow::Result<PlaceholderNode> {
+    ) -> anyhow::Result<StartupPlaceholder> {
         let admission_status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
             is_pinned_to_cluster: dir_state.is_forked() || dir_state.is_pinned_to_cluster(),
         };
-        PlaceholderNode::open(
+        StartupPlaceholder::open(
             &self.identity,
             removed_membership,
             admission_status,

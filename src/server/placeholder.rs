@@ -126,7 +126,7 @@ fn create_in_memory_node(
 
 /// An in-memory node that serves health checks and peer queries while the real node waits for
 /// permission to join the cluster.
-pub struct PlaceholderNode {
+pub struct StartupPlaceholder {
     node: Arc<Node>,
     transport: Arc<HttpTransport>,
     peer_policy: watch::Sender<PeerConnectionPolicy>,
@@ -135,7 +135,7 @@ pub struct PlaceholderNode {
     stop_tx: watch::Sender<bool>,
 }
 
-impl PlaceholderNode {
+impl StartupPlaceholder {
     /// Starts a placeholder node on `listener`. `removed_membership` is the stored membership of a
     /// node that has left or was removed.
     pub fn open(
@@ -191,7 +191,7 @@ impl PlaceholderNode {
             stop_rx,
             stop_accepting_rx,
         ));
-        Ok(PlaceholderNode {
+        Ok(StartupPlaceholder {
             node,
             transport,
             peer_policy,

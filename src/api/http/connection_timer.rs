@@ -107,7 +107,7 @@ mod tests {
         let timer = ConnectionTimer::default();
         let mut long_sleep = timer.sleep(LONG_SLEEP);
         assert!(!is_ready(&mut long_sleep).await);
-        // This sleep's deadline is earlier than the shared timer's.
+        // A sleep must finish on time even if the shared timer is set to a later deadline.
         let start = timer.now();
         timer.sleep(SHORT_SLEEP).await;
         assert!(timer.now() >= start + SHORT_SLEEP);

@@ -168,8 +168,8 @@ fn validate_transaction(entries: &[ValidatedEntry]) -> Result<(), Problem> {
     }
 }
 
-/// Builds the transaction's deduplication identity from its item keys and write fingerprints.
-/// Returns `None` without an idempotency key.
+/// Builds the id that detects retries of this transaction, from its item keys and a hash of each
+/// write. Returns `None` if the request has no idempotency key.
 fn transaction_attempt(
     retry_info: RetryInfo,
     idempotency_key: Option<&[u8]>,

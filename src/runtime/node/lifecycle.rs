@@ -64,8 +64,8 @@ impl Node {
         self.is_drained.store(drained, Ordering::Relaxed);
     }
 
-    /// Returns whether the node is drained or about to shut down, so that clients should use other
-    /// nodes.
+    /// Returns true if clients should use other nodes, because this node is drained or about to
+    /// shut down.
     pub fn is_diverting_clients(&self) -> bool {
         self.shutdown_announced.load(Ordering::Relaxed) || self.is_drained.load(Ordering::Relaxed)
     }

@@ -146,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn strict_definition_keeps_only_applicable_settings() {
+    fn strict_definition_keeps_only_strict_table_settings() {
         let with_ttl =
             parse(json!({"consistency": "strict", "expire_after": "30s"})).expect("fine");
         assert_eq!(with_ttl.normalized().expire_after, Some(30_000));
-        let applicable_settings = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
+        let strict_table_settings = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
             "moved_to": "other"});
-        let applicable_settings = parse(applicable_settings).expect("fine");
-        assert_eq!(applicable_settings.clone().normalized(), applicable_settings);
+        let strict_table_settings = parse(applicable_settings).expect("fine");
+        assert_eq!(strict_table_settings.clone().normalized(), applicable_settings);
         let minimal_definition =
             parse(json!({"consistency": "strict", "max_value_bytes": 7})).expect("fine");
         assert!(minimal_definition.is_strict());

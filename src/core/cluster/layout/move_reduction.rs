@@ -22,8 +22,8 @@ const MAX_MOVE_CHECKS: u32 = 2_000_000;
 enum ZeroCostStep {
     /// Moves the partition's replica from one node to another.
     MoveReplica { partition: usize, from: u16, to: u16 },
-    /// Raises one node's target replica count by one and lowers another's by one, by rounding their
-    /// fractional fair shares the other way.
+    /// Moves one replica between the targets of two nodes, by rounding one node's fractional share
+    /// up and the other's down.
     SwapRounding { rounded_up: u16, rounded_down: u16 },
 }
 

@@ -22,8 +22,8 @@ use crate::put::{PutAction, QuorumWrite};
 use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome};
 
 impl ItemCoordinator {
-    /// Selects the write's targets: the primaries in every active layout, so that any read quorum
-    /// overlaps. Returns false if no layout is known.
+    /// Selects the primaries of every active layout as the write's targets, so that every read
+    /// quorum intersects the write quorum. Returns false if no layout is known.
     pub(super) fn plan_replication(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
         let Some(pending_request) = self.requests.get(&id) else {
             return false;

@@ -166,7 +166,7 @@ pub(crate) enum Job {
     Scrub(Partition),
     /// Reads the leader's page of rows for the replica consistency check with this id.
     Audit(Partition, u64),
-    /// Runs an operation in a data type module, on the item at `base_version`.
+    /// Calls the table's module to apply an operation to version `base_version` of an item.
     RunOperation {
         leadership_epoch: u64,
         base_version: Option<Version>,

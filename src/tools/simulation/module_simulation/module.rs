@@ -131,8 +131,8 @@ pub fn load_module_under_test(
             ModuleKind::Reconciler => {
                 sandbox.fold(&loaded_module, &call_context, &[sibling]).is_ok()
             }
-            // Accept every sample operation of a data type: an operation may depend on earlier
-            // ones, so it cannot be validated alone.
+            // Treat every sample of a data type as valid. These samples are operations, whose
+            // validity can depend on earlier operations.
             _ => true,
         }
     };

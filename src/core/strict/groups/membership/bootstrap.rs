@@ -246,7 +246,8 @@ impl Bootstrap {
         }
     }
 
-    /// Returns the latest known decision, or `None` before the bootstrap.
+    /// Returns the latest known decision on the initial members of the Raft groups, or `None`
+    /// before the bootstrap.
     pub fn decision(&self) -> Option<&BootstrapDecision> {
         self.record.last_decision.as_ref()
     }

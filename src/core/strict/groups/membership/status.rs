@@ -67,7 +67,7 @@ pub(crate) struct StatusChecks {
 }
 
 impl ReplicaReport {
-    /// Returns true if the log position and the membership are within bounds.
+    /// Validates the log position and the membership that a peer reported.
     pub(crate) fn is_well_formed(&self) -> bool {
         let member_lists = [&self.voters, &self.outgoing_voters, &self.witnesses];
         are_within_peer_limit(&[self.last_log.0, self.last_log.1])
@@ -298,7 +298,7 @@ impl StatusChecks {
         self.last_finished_id = self.last_started_id;
     }
 
-    /// Returns the id of the most recently started check.
+    /// Returns the id of the most recently started replica status check.
     pub(super) fn last_started_id(&self) -> u64 {
         self.last_started_id
     }

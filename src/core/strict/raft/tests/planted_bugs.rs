@@ -10,8 +10,8 @@ use crate::tests::assert_bug_detected;
 /// first 200 runs.
 const MAX_SEEDS: u64 = 3000;
 
-/// Asserts that some seed detects the planted bug with the expected message, and passes without the
-/// bug.
+/// Asserts that, for at least one seed, the simulation fails with `expected_message` when the bug
+/// is enabled and passes when the bug is disabled.
 fn assert_detected(bug: PlantedBug, faults: &[Fault], expected_message: &str) {
     let plan = FaultPlan { node_count: 4, voter_count: 3, faults: faults.to_vec() };
     assert_bug_detected(bug, 0..MAX_SEEDS, |seed| {

@@ -267,8 +267,8 @@ crate::tests::suite::tiered_proptest! {
             prop_assert_eq!(eager.dump(), lazy.dump());
             prop_assert_eq!(eager.leaves(), lazy.leaves());
             prop_assert_eq!(lazy.index_state().0, Vec::<Vec<u8>>::new());
-            // Run an empty transaction to index the pending rows: the eager store indexes a
-            // transaction's rows during the next transaction.
+            // Even without deferred indexing, the index lags by one transaction. Run an empty
+            // transaction to index the pending rows.
             if !*reopened {
                 eager.transact(&[]);
                 prop_assert_eq!(eager.index_state().1, Vec::<Vec<u8>>::new());
