@@ -76,7 +76,10 @@ def test_import_accepts_common_csv_dialects(db, run, tmp_path, saved):
 
 def test_invalid_line_is_reported_and_nothing_is_written(db, run, tmp_path):
     table = create_table(db)
-    for last, reason in [('{"other":1}', 'is missing the key "pk"'), ("{", "a complete JSON object")]:
+    for last, reason in [
+        ('{"other":1}', 'is missing the key "pk"'),
+        ("{", "a complete JSON object"),
+    ]:
         (tmp_path / "in.ndjson").write_text('{"pk":"a"}\n' * 2_000 + last)
         stderr = run("import", table, "in.ndjson", fails=True)
         assert "in.ndjson, line 2001" in stderr and reason in stderr
