@@ -152,8 +152,8 @@ mod tests {
         assert_eq!(with_ttl.normalized().expire_after, Some(30_000));
         let strict_table_settings = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
             "moved_to": "other"});
-        let strict_table_settings = parse(applicable_settings).expect("fine");
-        assert_eq!(strict_table_settings.clone().normalized(), applicable_settings);
+        let strict_table_settings = parse(strict_table_settings).expect("fine");
+        assert_eq!(strict_table_settings.clone().normalized(), strict_table_settings);
         let minimal_definition =
             parse(json!({"consistency": "strict", "max_value_bytes": 7})).expect("fine");
         assert!(minimal_definition.is_strict());
