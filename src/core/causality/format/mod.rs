@@ -8,6 +8,7 @@
 //! | 3 | 0.1 | initial format; rows and tokens start with 1, the membership record with 3 |
 //! | 4 | 0.2 | table settings encoded by name, the catalog encoded per entry, a response to undecodable messages |
 //! | 5 | 0.3 | reads that look up an idempotency key; deduplication of operations applied on several nodes; one generic peer request/response pair |
+//! | 6 | 0.4 | identifies the release to peers |
 //!
 //! Guarantees:
 //!
@@ -50,7 +51,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 6 } else { 5 };
+pub const NEWEST: u32 = if cfg!(feature = "next-release") { 7 } else { 6 };
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {
@@ -58,7 +59,8 @@ pub fn release_name(version: u32) -> &'static str {
         0..=FIRST_VERSION => "0.1",
         4 => "0.2",
         5 => "0.3",
-        _ => "newer than 0.3",
+        6 => "0.4",
+        _ => "newer than 0.4",
     }
 }
 
