@@ -2,7 +2,7 @@
  * Starts test clusters as real processes on free local ports.
  */
 import { spawn, spawnSync } from 'node:child_process';
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -11,6 +11,8 @@ import { serve } from './serve.js';
 
 export const ROOT = fileURLToPath(new URL('../../', import.meta.url));
 export const KINFOLD = process.env.KINFOLD_BIN ?? join(ROOT, 'target/debug/kinfold');
+/** Compiled modules, shared by all test nodes because compilation dominates their startup. */
+const MODULE_CACHE = join(ROOT, 'target/tmp/kinfold/compiled');
 /** The timeout for every wait, generous enough for a heavily loaded machine. */
 export const TIMEOUT_MS = 120_000;
 
@@ -56,11 +58,14 @@ export async function start({ count = 3, access = '' } = {}) {
   const seeds = JSON.stringify(ports.map((port) => `127.0.0.1:${port}`));
   const nodes = [];
   const proxies = [];
+  mkdirSync(MODULE_CACHE, { recursive: true });
   for (const [index, port] of ports.entries()) {
     const name = 'abcdefgh'[index];
     const config = join(directory, `${name}.toml`);
     const node = `[node]\nname = "${name}"\nlisten = "127.0.0.1:${port}"\nseeds = ${seeds}\n`;
     writeFileSync(config, `${node}data_dir = "${join(directory, name)}"\nlog = "warn"\n${access}`);
+    mkdirSync(join(directory, name));
+    symlinkSync(MODULE_CACHE, join(directory, name, 'compiled'));
     const child = spawn(KINFOLD, ['serve', '--config', config], {
       stdio: ['ignore', 'inherit', 'inherit'],
       env: {},
@@ -71,6 +76,10 @@ export async function start({ count = 3, access = '' } = {}) {
     await until(`node ${node.name} is ready`, async () => {
       const response = await fetch(`${node.url}/readyz`).catch(() => null);
       return response?.ok;
+    }).catch((error) => {
+      // Running nodes would keep the test process from exiting.
+      for (const started of nodes) started.process.kill('SIGKILL');
+      throw error;
     });
     node.page = node.url;
     if (process.env.CONSOLE_SOURCES) {

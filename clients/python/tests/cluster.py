@@ -15,6 +15,8 @@ from typing import Any
 
 REPOSITORY = Path(__file__).parents[3]
 BINARY = Path(os.environ.get("KINFOLD_BIN") or REPOSITORY / "target/debug/kinfold").absolute()
+MODULE_CACHE = REPOSITORY / "target/tmp/kinfold/compiled"
+"""Compiled modules, shared by all test nodes because compilation dominates their startup."""
 WAIT_TIMEOUT = 120.0
 """Seconds to wait for a node to become ready. Only failing tests reach this timeout."""
 
@@ -28,7 +30,10 @@ class Cluster:
         self._directory = directory
         self._ports = dict(zip("abc", free_ports(3), strict=True))
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
+        MODULE_CACHE.mkdir(parents=True, exist_ok=True)
         for name in self._ports:
+            (directory / name).mkdir()
+            (directory / name / "compiled").symlink_to(MODULE_CACHE)
             self._config(name).write_text(self._settings(name, tables))
 
     @property

@@ -3,7 +3,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, openSync, readFileSync } from "node:fs";
-import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, rm, symlink, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -12,6 +12,10 @@ import { fileURLToPath } from "node:url";
 
 const DEFAULT_BINARY = fileURLToPath(new URL("../../../target/debug/kinfold", import.meta.url));
 const BINARY = process.env.KINFOLD_BIN ?? DEFAULT_BINARY;
+/** Compiled modules, shared by all test nodes because compilation dominates their startup. */
+const MODULE_CACHE = fileURLToPath(
+  new URL("../../../target/tmp/kinfold/compiled", import.meta.url),
+);
 /** Timeout for waits, generous enough for a heavily loaded machine. */
 const WAIT_TIMEOUT_MS = 120_000;
 
@@ -106,7 +110,10 @@ export async function startCluster(count: number, config: string): Promise<Clust
   const nodes = addresses.map(
     (address, index) => new Node("abcdefgh".charAt(index), address, directory),
   );
+  await mkdir(MODULE_CACHE, { recursive: true });
   for (const { name, address } of nodes) {
+    await mkdir(join(directory, name));
+    await symlink(MODULE_CACHE, join(directory, name, "compiled"));
     const seeds = JSON.stringify(count === 1 ? [] : addresses);
     const node = `[node]\nname = "${name}"\nlisten = "${address}"\ndata_dir = "${name}"\nseeds = ${seeds}\n`;
     await writeFile(join(directory, `${name}.toml`), `${node}\n${config}`);
