@@ -213,7 +213,7 @@ async fn measure(args: &Args, work: BackgroundWork) -> anyhow::Result<WorkMeasur
         let per_second = peak_report["total"]["per_second"].as_f64().context("a rate")?;
         cluster.rates[rate_index] = per_second * args.load / 2.0;
     }
-    eprintln!("{:.0} gets and {:.0} puts a second", cluster.rates[0], cluster.rates[1]);
+    eprintln!("{:.0} gets and {:.0} puts per second", cluster.rates[0], cluster.rates[1]);
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
         cluster.wait_until_idle(work).await?;

@@ -152,7 +152,7 @@ async fn main() -> anyhow::Result<()> {
     println!("change feed: {median:.2} times the CPU time of a put");
     let (count, duration_s) = catch_up(&servers).await?;
     println!(
-        "catching up: {count} items in {duration_s:.1} s, {:.0} a second",
+        "catching up: {count} items in {duration_s:.1} s, {:.0} per second",
         count as f64 / duration_s
     );
     let idle_cpu = measure_long_poll_cpu(&args, &servers, 0).await?;

@@ -311,7 +311,7 @@ fn cli_prints_explanation() {
     let first = stdout.lines().next().expect("a line");
     assert!(first.contains("merged 2 siblings"), "{first}");
     for text in
-        ["held by", "a b c", "primary", "fuel", "cart-union@sha256:", r#"{"apple":1,"pear":2}"#]
+        ["stored on", "a b c", "primary", "fuel", "cart-union@sha256:", r#"{"apple":1,"pear":2}"#]
     {
         assert!(stdout.contains(text), "{text} is not in\n{stdout}");
     }

@@ -216,7 +216,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
-        .assert_output_contains("test tests::merge_is_lawful ... ok");
+        .assert_output_contains("test tests::merge_passes_law_check ... ok");
     if !workspace.build() {
         return;
     }
@@ -259,7 +259,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         "self.0.insert(gift, names);",
     );
     workspace
-        .run("cargo", &["test", "lawful"])
+        .run("cargo", &["test", "passes_law_check"])
         .assert_exit_code(101)
         .assert_output_contains("not order-free")
         .assert_output_contains("KINFOLD_SEED=");
@@ -268,12 +268,12 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         .run_cli(&["reconciler", "check", "wish-list.wasm"])
         .assert_exit_code(1)
         .assert_output_contains("not order-free")
-        .assert_error_contains("not lawful");
+        .assert_error_contains("failed the law check");
     workspace
         .push("wish-list.wasm")
         .assert_exit_code(1)
         .assert_output_contains("fold(a, b)")
-        .assert_error_contains("not lawful");
+        .assert_error_contains("failed the law check");
     // After the rejected push, the table still uses the previous module.
     wait_for_value(&workspace, "things", 0, merged_value, 2);
 
@@ -297,7 +297,7 @@ fn data_type_template_applies_operations() {
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
-        .assert_output_contains("test tests::data_type_is_lawful ... ok");
+        .assert_output_contains("test tests::data_type_passes_law_check ... ok");
     if !workspace.build() {
         return;
     }
@@ -328,7 +328,7 @@ fn data_type_template_applies_operations() {
     // must detect.
     workspace.edit_source("*larger = count.max(*larger);", "*larger += count;");
     workspace
-        .run("cargo", &["test", "lawful"])
+        .run("cargo", &["test", "passes_law_check"])
         .assert_exit_code(101)
         .assert_output_contains("not ")
         .assert_output_contains("KINFOLD_SEED=");
@@ -342,7 +342,7 @@ fn strict_type_template_rejects_invalid_operations() {
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
-        .assert_output_contains("test tests::data_type_is_lawful ... ok");
+        .assert_output_contains("test tests::data_type_passes_law_check ... ok");
     if !workspace.build() {
         return;
     }

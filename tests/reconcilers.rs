@@ -128,7 +128,7 @@ fn an_unlawful_module_is_rejected_with_a_counterexample() {
     let counterexample = response.json_body()["counterexample"].clone();
     assert!(counterexample["law"].is_string(), "{counterexample}");
     let detail = response.assert_error(422, "law_violated");
-    assert!(detail.contains("not lawful"), "{detail}");
+    assert!(detail.contains("failed the law check"), "{detail}");
     cluster.client(0).get("/v1/reconcilers/lawless").assert_error(404, "no_such_reconciler");
 
     cluster

@@ -138,7 +138,7 @@ pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
                 continue;
             }
             println!(
-                "a {label}: {:.0} µs, strict {:.0} µs; {:.0} and {:.0} a second",
+                "a {label}: {:.0} µs, strict {:.0} µs; {:.0} and {:.0} per second",
                 eventual_cost.cpu_us_per_request,
                 strict_cost.cpu_us_per_request,
                 eventual_cost.per_second,

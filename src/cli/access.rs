@@ -364,7 +364,7 @@ fn print_keys(output: &Output, listing: &Value) -> Result<(), CliError> {
         vec![cell(&key["id"]), cell(&key["name"]), allow.join(" "), expires, made_by, made_at]
     };
     let rows = array_field(listing, "keys").iter().map(row).collect();
-    let header = ["id", "name", "allows", "expires", "made by", "made at"];
+    let header = ["id", "name", "permissions", "expires", "created by", "created at"];
     output.table(&header, rows)
 }
 

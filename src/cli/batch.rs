@@ -159,7 +159,7 @@ pub fn print_responses(
         };
         vec![index.to_string(), cell(&response["status"]), detail]
     });
-    output.table(&["request", "status", "answer"], rows.collect())
+    output.table(&["request", "status", "response"], rows.collect())
 }
 
 #[cfg(test)]

@@ -322,7 +322,7 @@ fn print_preference_list(output: &Output, response: &Value) -> Result<(), CliErr
             ]
         })
         .collect();
-    output.table(&["place", "node", "address", "role", "up"], rows)?;
+    output.table(&["rank", "node", "address", "role", "up"], rows)?;
     output.line(&format!(
         "partition {}, position {}",
         cell(&response["partition"]),

@@ -103,7 +103,7 @@ fn print_settings(output: &Output, config: &Config) -> Result<(), CliError> {
         };
         vec![setting.key.clone(), value, describe_source(setting, &config.file)]
     });
-    output.table(&["setting", "value", "from"], rows.collect())
+    output.table(&["setting", "value", "source"], rows.collect())
 }
 
 /// Formats the source of a setting, in the same form as config errors.

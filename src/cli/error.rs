@@ -53,7 +53,7 @@ pub enum CliError {
     },
     /// A merge module's result depends on the order, grouping or repetition of its inputs. The
     /// counterexample has already been printed.
-    #[error("{module} is not lawful: {law} does not hold; {advice}")]
+    #[error("{module} failed the law check (violated: {law}); {advice}")]
     LawViolated { module: String, law: String, advice: &'static str },
     /// The property tests of a merge module could not run any cases. The reason has already been
     /// printed.

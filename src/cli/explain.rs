@@ -74,14 +74,14 @@ pub fn print_explanation(output: &Output, explanation: &Value) -> Result<(), Cli
         array_field(explanation, "siblings").iter().map(sibling_row).collect();
     if !siblings.is_empty() {
         output.line("")?;
-        let header = ["sibling", "written through", "at", "bytes", "type", "held by"];
+        let header = ["sibling", "coordinator", "written at", "bytes", "type", "stored on"];
         output.table(&header, siblings)?;
     }
     let replicas: Vec<Vec<String>> =
         array_field(explanation, "replicas").iter().map(replica_row).collect();
     if !replicas.is_empty() {
         output.line("")?;
-        output.table(&["replica", "place", "holds", "state"], replicas)?;
+        output.table(&["replica", "role", "siblings", "state hash"], replicas)?;
     }
     output.line("")?;
     if let Some(name) = explanation["reconciler"]["name"].as_str() {

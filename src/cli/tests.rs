@@ -139,7 +139,7 @@ fn errors_have_exit_code_and_remedy() {
             "422 Unprocessable Entity\n\n{\"code\":\"law_violated\",\"detail\":\"the long\\nstory\",\"counterexample\":{\"law\":\"idempotent\"}}",
             &["reconciler", "push", "/dev/null", "--name", "mine"],
             1,
-            "mine is not lawful: idempotent does not hold; fix the module, or upload it with --accept-unlawful",
+            "mine failed the law check (violated: idempotent); fix the module, or upload it with --accept-unlawful",
         ),
         ("502 Bad Gateway\n\n<html>", &["cluster", "status"], 1, "Bad Gateway (HTTP 502)"),
     ] {

@@ -453,7 +453,7 @@ impl AdmissionController {
         self.identity.seeds.iter().map(canonicalize).collect()
     }
 
-    /// Carries out the decision on how this node joins the cluster. Moves outdated data, or the
+    /// Applies the decision on how this node joins the cluster. Moves outdated data, or the
     /// data of an abandoned cluster, into a subdirectory.
     async fn apply_decision(
         &self,

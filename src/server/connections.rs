@@ -56,7 +56,7 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The error body sent on a plaintext connection when TLS is required.
 const TLS_REQUIRED_BODY: &str = "{\"type\":\"urn:kinfold:problem:tls_required\",\
     \"title\":\"TLS is required\",\"status\":400,\"code\":\"tls_required\",\
-    \"detail\":\"this node speaks TLS only: ask for https://\"}\n";
+    \"detail\":\"this node requires TLS: use https://\"}\n";
 /// File descriptors reserved for SQLite databases and their WALs, modules, and peer connections.
 const RESERVED_FILE_DESCRIPTORS: usize = 256;
 /// Delay after a failed `accept`, which usually means that file descriptors ran out. Retrying

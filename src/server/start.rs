@@ -80,7 +80,7 @@ impl ModuleRegistry for RegistryModules {
             Ok(inspection) => Ok(inspection.info),
             Err(UploadError::Invalid(error)) => Err(ModuleError::Invalid(error.to_string())),
             Err(UploadError::LawViolation(counterexample)) => Err(ModuleError::LawViolation {
-                text: format!("the module is not lawful; {counterexample}"),
+                text: format!("the module failed the law check; {counterexample}"),
                 counterexample: counterexample.to_json(),
             }),
         }

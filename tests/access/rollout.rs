@@ -267,7 +267,8 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     node.configure(&rollout.cluster.seeds(), &format!("{TABLE_CONFIG}{wrong_secret_config}"));
     node.start();
     wait_until("the node logs the secret mismatch", || {
-        node.log_text().contains("holds another secret") || node.log_text().contains("other_secret")
+        node.log_text().contains("has a different secret")
+            || node.log_text().contains("other_secret")
     });
     assert!(node.readiness_error().is_some());
     // With the correct secret, the node rejoins.

@@ -243,7 +243,7 @@ fn modules_are_checked_pushed_and_listed() {
         run_cli(&cluster, 0, &["reconciler", "push", &misbehave]).assert_exit_code(1);
     assert!(!rejected_push.stdout.is_empty(), "the counterexample is shown");
     rejected_push
-        .assert_stderr_contains("misbehave is not lawful")
+        .assert_stderr_contains("misbehave failed the law check")
         .assert_stderr_contains("--accept-unlawful");
     run_cli(&cluster, 0, &["reconciler", "push", &misbehave, "--accept-unlawful"])
         .assert_exit_code(0);
@@ -260,7 +260,7 @@ fn modules_are_checked_pushed_and_listed() {
         .assert_exit_code(1)
         .assert_stderr_contains("/nowhere/x.wasm");
     let list = run_cli(&cluster, 0, &["reconciler", "list"]).assert_exit_code(0).text();
-    for name in ["cart-union", "mine", "misbehave", "UNLAWFUL", "or-cart", "carts"] {
+    for name in ["cart-union", "mine", "misbehave", "VIOLATED", "or-cart", "carts"] {
         assert!(list.contains(name), "{name} is not in {list}");
     }
     let list = run_cli(&cluster, 0, &["reconciler", "list", "--json"]).assert_exit_code(0).json();
@@ -322,7 +322,7 @@ fn modules_are_checked_pushed_and_listed() {
     assert_eq!(check_output.assert_exit_code(0).json()["verdict"], "no counterexample");
     run_offline(&["reconciler", "check", &misbehave, "--cases", "50"])
         .assert_exit_code(1)
-        .assert_stderr_contains("not lawful");
+        .assert_stderr_contains("failed the law check");
 }
 
 #[test]

@@ -19,13 +19,15 @@ const FORBIDDEN_LOG_PATTERNS: &[&str] = &[
 ];
 
 /// The error that a node logs about unreachable peers. It is expected when a test has stopped them.
-const UNREACHABLE_PEERS_MESSAGE: &str = "members do not answer";
+/// Upgrade tests also run earlier releases, which use the second wording.
+const UNREACHABLE_PEERS_MESSAGES: [&str; 2] = ["members are unreachable", "members do not answer"];
 
 /// Asserts that no node has logged corruption, an undecodable message or another unexpected error.
 #[track_caller]
 pub fn assert_no_logged_errors(cluster: &Cluster) {
     let is_unexpected = |line: &&str| {
-        let error = line.contains(" ERROR ") && !line.contains(UNREACHABLE_PEERS_MESSAGE);
+        let error = line.contains(" ERROR ")
+            && !UNREACHABLE_PEERS_MESSAGES.iter().any(|message| line.contains(message));
         error || FORBIDDEN_LOG_PATTERNS.iter().any(|pattern| line.contains(pattern))
     };
     for node in &cluster.nodes {

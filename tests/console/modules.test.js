@@ -84,7 +84,7 @@ test('a module that violates a law is rejected with a counterexample', async () 
   await page.getByRole('button', { name: 'Upload module…' }).click();
   const dialog = page.getByRole('dialog', { name: 'Upload this module?' });
   await dialog.getByRole('button', { name: 'Upload' }).click();
-  await dialog.getByText('the module is not lawful').waitFor();
+  await dialog.getByText('the module failed the law check').waitFor();
   await dialog.getByRole('button', { name: 'Cancel' }).click();
   await page.getByRole('heading', { name: 'Upload rejected: law check failed' }).waitFor();
   assert.equal(await page.getByRole('figure').count(), 2);

@@ -60,7 +60,7 @@ fn scans_and_batches_require_all_nodes_upgraded_from_0_1() {
         let texts = json!({"reconciler": "text"}).to_string();
         let texts = cluster.client(index).put("/v1/tables/texts", texts);
         let error_detail = texts.assert_error(409, "nodes_too_old");
-        assert!(error_detail.contains("a data type that is edited"), "{error_detail}");
+        assert!(error_detail.contains("an editable data type"), "{error_detail}");
     }
     restart_with_release(&cluster, 2, &new_release);
     eventually("every node knows that all are upgraded", || {

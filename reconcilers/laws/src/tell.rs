@@ -180,7 +180,7 @@ impl Counterexample {
     /// Formats the counterexample as text, ending with the `command` and options that reproduce it.
     pub fn tell(&self, command: &str) -> String {
         let options = self.replay_options();
-        format!("{}\n  see it again: {command} {options}", self.tell_case())
+        format!("{}\n  reproduce: {command} {options}", self.tell_case())
     }
 
     /// Formats the counterexample without a replay command, for siblings that were not generated
@@ -196,7 +196,7 @@ impl Counterexample {
         lines.push(String::new());
         self.write_sides(&mut lines);
         lines.push(String::new());
-        lines.extend(self.hint.map(|hint| format!("  looks like: {hint}")));
+        lines.extend(self.hint.map(|hint| format!("  likely cause: {hint}")));
         lines.join("\n")
     }
 

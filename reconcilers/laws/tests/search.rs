@@ -24,8 +24,8 @@ not idempotent: merging a sibling or a result again must not change the result
   with a twice   fold(a, a) = text \"aa\"
                                      ^
 
-  looks like: concatenation, which depends on order and duplicates; use a set union instead
-  see it again: kinfold reconciler check FILE --seed 42 --cases 1";
+  likely cause: concatenation, which depends on order and duplicates; use a set union instead
+  reproduce: kinfold reconciler check FILE --seed 42 --cases 1";
     assert_eq!(counterexample.to_string(), expected);
     let json = counterexample.to_json();
     assert_eq!(json["law"], "idempotent");

@@ -332,14 +332,14 @@ fn decommission_warnings(node: &Node) -> Vec<String> {
     let mut warnings = Vec::new();
     if !under_replicated_tables.is_empty() {
         warnings.push(format!(
-            "{remaining_node_count} nodes stay, and these tables have a larger n: {}; their items will have \
+            "{remaining_node_count} nodes remain, and these tables have a larger n: {}; their items will have \
              fewer replicas",
             format_names(&under_replicated_tables)
         ));
     }
     if !unwritable_tables.is_empty() {
         warnings.push(format!(
-            "writes to these tables need more than the {remaining_node_count} nodes that stay, and will be \
+            "writes to these tables need more than the {remaining_node_count} remaining nodes, and will be \
              rejected: {}; lower their n or w",
             format_names(&unwritable_tables)
         ));

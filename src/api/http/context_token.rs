@@ -64,7 +64,7 @@ fn invalid_context(reason: &str) -> Problem {
         ErrorCode::InvalidContext,
         format_args!(
             "the Kinfold-Context of this request cannot be used: {reason}. Send one that a GET or \
-             PUT of this very item returned, or none"
+             PUT of the same item returned, or none"
         ),
     )
 }

@@ -178,7 +178,7 @@ fn parse_json_request(
     let (name, digest) = (text("reconciler")?, text("digest")?);
     if let Some(key) = body.keys().next() {
         return Err(Problem::bad_request(format_args!(
-            "the key {key:?} is not known here; {BODY_SYNTAX_HINT}"
+            "the key {key:?} is unknown; {BODY_SYNTAX_HINT}"
         )));
     }
     let digest: Option<Digest> = digest

@@ -146,10 +146,10 @@ fn parse_field(param_name: &str, json: &[u8]) -> Result<IndexedValue, Problem> {
         std::str::from_utf8(json).map_or(Err(FieldError::NotIndexable), IndexedValue::parse);
     parsed.map_err(|error| match error {
         FieldError::TooLong => Problem::bad_request(format_args!(
-            "{param_name} has more than {MAX_FIELD_BYTES} bytes, which no field in an index has"
+            "{param_name} has more than {MAX_FIELD_BYTES} bytes, the limit for an indexed field"
         )),
         FieldError::NotIndexable => Problem::bad_request(format_args!(
-            "{param_name} is {:?}, and has to be a string, a number or a boolean as JSON has them: a string \
+            "{param_name} is {:?}, but must be a JSON string, number or boolean: a string \
              goes in quotes, like %22ada%22",
             path::truncate(&text)
         )),

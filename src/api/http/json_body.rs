@@ -17,7 +17,7 @@ pub fn as_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, Problem> {
 pub fn as_text(body: &[u8]) -> Result<Cow<'_, str>, Problem> {
     let not_utf8 = |valid_prefix_len: usize| {
         Problem::bad_request(format_args!(
-            "the body is not UTF-8 from byte {valid_prefix_len} on; send it as UTF-8, as JSON is"
+            "the body is not UTF-8 from byte {valid_prefix_len} on; JSON must be encoded as UTF-8"
         ))
     };
     match as_utf8(body)? {

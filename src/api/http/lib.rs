@@ -571,7 +571,7 @@ impl Api {
         let header = names.find(|name| headers::is_unknown_kinfold_header(name));
         tracing::warn!(
             header = path::truncate(header.unwrap_or("?")),
-            "a client sends a header that is not known; is it a misspelt Kinfold-Context?"
+            "a client sent an unknown header; is it a misspelt Kinfold-Context?"
         );
     }
 }

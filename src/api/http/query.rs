@@ -37,7 +37,7 @@ impl Query {
                     names => format!("allowed parameters: {}", names.join(", ")),
                 };
                 return Err(Problem::bad_request(format_args!(
-                    "the parameter {:?} is not known here; {allowed}",
+                    "the parameter {:?} is unknown; {allowed}",
                     path::truncate(&name)
                 )));
             }

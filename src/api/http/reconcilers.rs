@@ -349,7 +349,7 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     };
     if let Some(key) = body.keys().next() {
         return Err(Problem::bad_request(format_args!(
-            "the key {key:?} is not known here; the body is {{\"digest\": \"sha256:…\"}}"
+            "the key {key:?} is unknown; the body is {{\"digest\": \"sha256:…\"}}"
         )));
     }
     let change = CatalogChange::RollBack { name: name.as_str().into(), digest };

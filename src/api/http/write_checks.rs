@@ -35,7 +35,7 @@ pub fn ensure_not_restoring(table: &Table) -> Result<(), Problem> {
              interrupted, run the same `kinfold restore` to resume"
             .to_owned(),
         Some((source_table, _)) => format!(
-            "the table is being filled from {source_table}, and can be used after `kinfold table copy {source_table} \
+            "the table is being copied from {source_table}, and can be used after `kinfold table copy {source_table} \
              {} --consistency strict --switch`",
             table.name
         ),

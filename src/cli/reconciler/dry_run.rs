@@ -212,7 +212,7 @@ fn print_report(output: &Output, report: &Value, module_label: &str) -> Result<(
             cell(&current["kind"])
         ),
     };
-    output.line(&format!("present    {current}"))?;
+    output.line(&format!("current    {current}"))?;
     let replicas: Vec<String> = array_field(report, "replicas")
         .iter()
         .map(|replica| format!("{} {}", cell(&replica["node"]), cell(&replica["partitions"])))
@@ -244,7 +244,7 @@ fn print_findings(output: &Output, report: &Value) -> Result<(), CliError> {
         "same",
         "different",
         "failed",
-        "undecided",
+        "unresolved",
         "unreadable",
     ];
     output.table(&header, vec![row])?;
@@ -266,7 +266,7 @@ fn print_findings(output: &Output, report: &Value) -> Result<(), CliError> {
     for (key, title) in [
         ("differences", "Different"),
         ("failed_examples", "Failed"),
-        ("unresolved_examples", "Undecided"),
+        ("unresolved_examples", "Unresolved"),
         ("unreadable_examples", "Unreadable"),
     ] {
         print_side_by_side(output, title, array_field(report, key))?;
@@ -275,9 +275,9 @@ fn print_findings(output: &Output, report: &Value) -> Result<(), CliError> {
 }
 
 fn print_costs(output: &Output, report: &Value) -> Result<(), CliError> {
-    let rows: Vec<Vec<String>> = ["present", "candidate"]
+    let rows: Vec<Vec<String>> = [("current", "present"), ("candidate", "candidate")]
         .into_iter()
-        .map(|side| (side, &report["costs"][side]))
+        .map(|(side, key)| (side, &report["costs"][key]))
         .filter(|(_, costs)| costs["calls"].as_u64() > Some(0))
         .map(|(side, costs)| {
             let mut row = vec![side.to_owned(), cell(&costs["calls"])];
@@ -306,7 +306,7 @@ fn print_failures(output: &Output, report: &Value) -> Result<(), CliError> {
         return Ok(());
     }
     output.line("")?;
-    output.table(&["times", "why the candidate fails", "fuel, at most"], rows)
+    output.table(&["count", "candidate error", "max fuel"], rows)
 }
 
 fn print_side_by_side(output: &Output, title: &str, examples: &[Value]) -> Result<(), CliError> {
@@ -328,7 +328,7 @@ fn print_side_by_side(output: &Output, title: &str, examples: &[Value]) -> Resul
             ]
         })
         .collect();
-    output.table(&["item", "siblings", "present", "candidate"], rows)
+    output.table(&["item", "siblings", "current", "candidate"], rows)
 }
 
 /// Formats an item's key as `partition_key` or `partition_key/sort_key`.

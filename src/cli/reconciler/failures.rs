@@ -71,9 +71,9 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
             "failures": failures,
         }))?;
     } else if !failures.is_empty() {
-        let columns = ["table", "item", "why"];
-        let row = |entry: &Value| columns.iter().map(|column| cell(&entry[column])).collect();
-        output.table(&columns, failures.iter().map(row).collect())?;
+        let keys = ["table", "item", "why"];
+        let row = |entry: &Value| keys.iter().map(|key| cell(&entry[key])).collect();
+        output.table(&["table", "item", "reason"], failures.iter().map(row).collect())?;
         let unlisted_count = failed_count.saturating_sub(failures.len() as u64);
         if unlisted_count > 0 {
             output.line(&format!("and {unlisted_count} more"))?;

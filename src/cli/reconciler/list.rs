@@ -30,7 +30,7 @@ pub async fn run(global_args: &GlobalArgs) -> Result<(), CliError> {
             ]
         })
         .collect();
-    output.table(&["reconciler", "kind", "current", "versions", "laws", "here", "tables"], rows)
+    output.table(&["reconciler", "kind", "current", "versions", "laws", "health", "tables"], rows)
 }
 
 /// Summarizes a module's health on the responding node.

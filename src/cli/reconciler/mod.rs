@@ -106,7 +106,7 @@ fn format_kind(module: &Value) -> String {
 /// Summarizes the result of a module's merge property tests (the law check) in one phrase.
 fn format_law_check(laws: &Value) -> String {
     match (&laws["verdict"], &laws["law"], &laws["cases"]) {
-        (_, Value::String(law), _) => format!("UNLAWFUL: not {law}"),
+        (_, Value::String(law), _) => format!("VIOLATED: not {law}"),
         (_, _, Value::Number(cases)) => format!("no counterexample in {cases} cases"),
         (verdict, ..) => cell(verdict),
     }
@@ -127,7 +127,7 @@ mod tests {
             (json!({"verdict": "unchecked"}), "unchecked"),
             (
                 json!({"verdict": "unlawful", "law": "idempotent", "counterexample": "…"}),
-                "UNLAWFUL: not idempotent",
+                "VIOLATED: not idempotent",
             ),
             (Value::Null, "-"),
         ] {

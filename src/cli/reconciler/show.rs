@@ -32,7 +32,7 @@ pub async fn run(global_args: &GlobalArgs, args: ShowArgs) -> Result<(), CliErro
     output.line("")?;
     let versions =
         output::array_field(&response, "versions").iter().rev().map(version_row).collect();
-    output.table(&["", "version", "uploaded", "on", "bytes", "laws", "pinned by"], versions)?;
+    output.table(&["", "version", "uploaded", "node", "bytes", "laws", "pinned by"], versions)?;
     let history = output::array_field(&response, "history");
     if history.is_empty() {
         return Ok(());
@@ -51,7 +51,7 @@ pub async fn run(global_args: &GlobalArgs, args: ShowArgs) -> Result<(), CliErro
             ]
         })
         .collect();
-    output.table(&["when", "on", "what", "version"], changes)
+    output.table(&["time", "node", "action", "version"], changes)
 }
 
 /// Formats an RFC 3339 timestamp as `YYYY-MM-DD hh:mm:ss`.
@@ -83,7 +83,7 @@ fn summary_lines(response: &Value) -> Vec<String> {
             format_law_check(&response["laws"])
         ),
         format!(
-            "here    {} runs, {} failed, {} rejected values, {} skipped, {} items fail",
+            "health  on this node: {} runs, {} failed, {} rejected values, {} skipped, {} items fail",
             cell(&health["folds"]),
             count("failures").saturating_sub(count("refusals")),
             count("refusals"),
@@ -168,7 +168,7 @@ mod tests {
             [
                 "mine (reconciler), used by carts",
                 "current 7692c3ad3540, unchecked",
-                "here    9 runs, 6 failed, 2 rejected values, 70 skipped, 8 items fail",
+                "health  on this node: 9 runs, 6 failed, 2 rejected values, 70 skipped, 8 items fail",
                 "failed  2026-11-22 03:04:05 UTC: ran out of fuel (/v1/tables/carts/items/alice)",
                 "QUARANTINED on this node since 2026-11-22 03:04:05 UTC: siblings are served \
                  unmerged; `kinfold reconciler rollback` restores the previous version",

@@ -631,7 +631,7 @@ impl fmt::Display for Operation {
             }
         }
         match &self.response {
-            None => write!(f, " -> no answer"),
+            None => write!(f, " -> no response"),
             Some((_, RegisterResponse::Item(None))) => write!(f, " -> none"),
             Some((_, RegisterResponse::Item(Some((version, value))))) => {
                 write!(f, " -> {}, version {}", format_value_prefix(value), version.0)
@@ -640,10 +640,10 @@ impl fmt::Display for Operation {
                 WriteOutcome::Done { version } => write!(f, " -> done, version {}", version.0),
                 WriteOutcome::NotFound => write!(f, " -> not found"),
                 WriteOutcome::ConditionFailed { version: None } => {
-                    write!(f, " -> refused, there is none")
+                    write!(f, " -> rejected, not found")
                 }
                 WriteOutcome::ConditionFailed { version: Some(version) } => {
-                    write!(f, " -> refused, it is {}", version.0)
+                    write!(f, " -> rejected, found {}", version.0)
                 }
                 other => write!(f, " -> {other:?}"),
             },

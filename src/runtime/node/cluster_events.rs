@@ -227,13 +227,13 @@ pub fn log_liveness_changes(old_liveness: &PeerLiveness, new_liveness: &PeerLive
     let member_count = new_liveness.len() + 1;
     if 2 * unreachable_count >= member_count {
         tracing::error!(
-            "{unreachable_count} of {member_count} members do not answer ({}): requests that need a majority \
+            "{unreachable_count} of {member_count} members are unreachable ({}): requests that need a majority \
              fail; start them",
             unreachable_members.join(", ")
         );
     } else {
         tracing::warn!(
-            "{unreachable_count} of {member_count} members do not answer ({}): writes for them are stored as \
+            "{unreachable_count} of {member_count} members are unreachable ({}): writes for them are stored as \
              hints; start them, or remove those that are permanently lost with `kinfold cluster \
              remove`",
             unreachable_members.join(", ")

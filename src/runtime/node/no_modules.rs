@@ -14,7 +14,7 @@ use crate::{ModuleError, ModuleRegistry, ModuleStats};
 pub struct NoModules;
 
 fn unavailable<T>() -> Result<T, ModuleError> {
-    let reason = "the node takes no part in the cluster; its /readyz says why";
+    let reason = "the node is not an active cluster member; its /readyz reports the reason";
     Err(ModuleError::Invalid(reason.to_owned()))
 }
 

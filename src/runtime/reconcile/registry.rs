@@ -79,7 +79,7 @@ pub enum UploadError {
     #[error(transparent)]
     Invalid(#[from] InvalidModule),
     /// The module's merge function violates a merge law (HTTP 422 `law_violated`).
-    #[error("the module is not lawful; {0}")]
+    #[error("the module failed the law check; {0}")]
     LawViolation(Box<Counterexample>),
 }
 

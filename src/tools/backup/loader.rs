@@ -204,7 +204,7 @@ impl TableLoader<'_> {
     ) -> Result<TableRestoreReport, BackupError> {
         let replication_factor = parse_definition(&target.table_backup.settings())?.n;
         // Collect 8-byte hashes of the item keys that an interrupted restore has already written,
-        // so that those items are not sent again.
+        // so that those items are not resent.
         let mut existing_keys = HashSet::new();
         if target.resumed {
             self.for_each_key(target, replication_factor, &mut |key| {

@@ -134,7 +134,7 @@ pub fn to_text(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) ->
             name = "";
         }
     }
-    let mut column_names = vec!["operation", "answer", "count", "a second"];
+    let mut column_names = vec!["operation", "outcome", "count", "ops/s"];
     column_names.extend(QUANTILES.iter().map(|(name, _, _)| *name));
     column_names.push("max");
     TextReport {

@@ -221,7 +221,7 @@ impl<'a> BatchBody<'a> {
                     match index_by_key.insert(entry.key.clone(), index) {
                         None => Ok(entry),
                         Some(earlier_index) => Err(Problem::bad_request(format_args!(
-                            "request {earlier_index} is about the same item; their order would be \
+                            "request {earlier_index} targets the same item; their order would be \
                          undefined: send one of them in another request"
                         ))),
                     }

@@ -66,7 +66,7 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
             "strict tables: {} {} fewer replicas than configured{}",
             format_partitions(&under_replicated.partitions),
             if under_replicated.partitions.len() == 1 { "has" } else { "have" },
-            describe_nodes(&under_replicated, "being filled")
+            describe_nodes(&under_replicated, "rebuilding")
         ));
     }
     warnings
@@ -145,7 +145,7 @@ mod tests {
             "strict tables: partitions 0-2, 7 cannot be written or read: a and b are missing; start \
              them, or if they are permanently lost: kinfold cluster recover --lost a,b",
             "strict tables: partition 9 has fewer replicas than configured: a and b are missing, c is \
-             being filled",
+             rebuilding",
         ];
         assert_eq!(warnings(&view), expected);
         assert_eq!(status_to_json(&view)["under_replicated"]["empty"], json!(["c"]));

@@ -107,14 +107,15 @@ export function parseViolation(text) {
     const sibling = /^ {2}(\w+) = (.*?) +(written at \d+, dot [^ ,]+.*)$/u.exec(line);
     const inner = /^ {2}where (.*?\)) = (.*)$/u.exec(line);
     const side = /^ {2}(\S.*?) {3,}(\S.*)$/u.exec(line);
-    const end = /^ {2}(looks like|see it again): (.*)$/u.exec(line);
+    // Counterexamples stored by releases up to 0.3 use the last two labels.
+    const end = /^ {2}(likely cause|reproduce|looks like|see it again): (.*)$/u.exec(line);
     if (sibling) {
       const [, name = '', value, written = ''] = sibling;
       values.set(name, value);
       siblings.push({ name, written });
     } else if (inner) values.set(inner[1], inner[2]);
     else if (end) {
-      if (end[1] === 'looks like') hint = end[2] ?? null;
+      if (end[1] === 'likely cause' || end[1] === 'looks like') hint = end[2] ?? null;
       else replay = end[2] ?? null;
     } else if (side) {
       const [, words = '', rest = ''] = side;

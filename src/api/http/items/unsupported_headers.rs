@@ -56,8 +56,8 @@ pub fn reject_partial_content(
         Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
             Err(Problem::new(
                 ErrorCode::UnsupportedMediaType,
-                "Content-Encoding is not kept; send the bytes plain, or encoded under a \
-                 Content-Type that says so",
+                "Content-Encoding is not stored; send the value unencoded, or use a \
+                 Content-Type that identifies the encoding",
             ))
         }
         _ => Ok(()),

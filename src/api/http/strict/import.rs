@@ -98,7 +98,7 @@ async fn with_rendered_view(
     let view = view.map_err(|reason| {
         Problem::new(
             ErrorCode::ReconcileFailed,
-            format_args!("{key:?} cannot be shown by the table's data type: {reason}"),
+            format_args!("{key:?} cannot be rendered by the table's data type: {reason}"),
         )
     })?;
     Ok(Item {

@@ -88,8 +88,8 @@ pub fn check_quorum<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<(), Pro
         Some((name, required)) => Err(Problem::new(
             ErrorCode::InvalidQuorum,
             format_args!(
-                "{name} is {:?}, but in a strict table a majority of the item's nodes decides, \
-                 which is {name}={required}; leave it out",
+                "{name} is {:?}, but a strict table always uses a majority quorum, which \
+                 is {name}={required}; leave it out",
                 path::truncate(get(name).unwrap_or_default())
             ),
         )),

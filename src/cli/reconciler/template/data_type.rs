@@ -109,7 +109,7 @@ mod tests {
     /// Checks the CRDT laws on random operations, and fails with a counterexample if one is
     /// violated.
     #[test]
-    fn data_type_is_lawful() {
+    fn data_type_passes_law_check() {
         testing::check_data_type::<Tally>();
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     /// Checks the merge laws on random siblings, and fails with a counterexample if one is
     /// violated.
     #[test]
-    fn merge_is_lawful() {
+    fn merge_passes_law_check() {
         testing::check::<GiftList>();
     }
 }

@@ -89,7 +89,7 @@ mod tests {
 
     /// Applies random operations, and fails if any panics or is nondeterministic.
     #[test]
-    fn data_type_is_lawful() {
+    fn data_type_passes_law_check() {
         testing::check_strict_type::<Purse>();
     }
 }

@@ -40,7 +40,7 @@ impl ModuleKind {
         match self {
             ModuleKind::Reconciler | ModuleKind::DataType => None,
             ModuleKind::StrictType => Some("a module for strict tables"),
-            ModuleKind::EditableType => Some("a data type that is edited"),
+            ModuleKind::EditableType => Some("an editable data type"),
         }
     }
 

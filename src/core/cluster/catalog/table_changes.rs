@@ -161,7 +161,7 @@ mod tests {
         ] {
             let error = apply(current, patch_from_json(json!({ "consistency": new_consistency })));
             let error = error.expect_err("fixed").to_string();
-            assert!(error.starts_with("consistency: it is fixed"), "{error}");
+            assert!(error.starts_with("consistency: this setting is fixed"), "{error}");
         }
         let same_consistency =
             json!({"consistency": "strict", "r": "quorum", "max_value_bytes": 9});

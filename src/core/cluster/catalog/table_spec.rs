@@ -118,7 +118,7 @@ pub enum TableSpecError {
     #[error("reconciler_digest: the table has no reconciler")]
     DigestWithoutReconciler,
     #[error(
-        "consistency: it is fixed when a table is created, and this one is {current}; create \
+        "consistency: this setting is fixed when a table is created, and this one is {current}; create \
          another table, or leave it as it is: a PATCH changes only what it names"
     )]
     ConsistencyImmutable { current: &'static str },

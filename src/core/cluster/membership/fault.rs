@@ -129,8 +129,8 @@ pub enum RemoveError {
     #[error("no member has this name or id; GET /v1/cluster lists them")]
     UnknownNode,
     #[error(
-        "{name} is up as seen from here, and only a dead node is removed: let it leave \
-         (`kinfold cluster leave` at that node), or stop it and try again when it is seen down"
+        "{name} is up, and only a node that is down can be removed: decommission it \
+         (`kinfold cluster leave` at that node), or stop it and retry when it is marked down"
     )]
     NodeIsUp { name: Arc<str> },
     #[error("this node is in no cluster")]

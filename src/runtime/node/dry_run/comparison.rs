@@ -266,7 +266,7 @@ fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) -> ReadResu
         | ModuleResponse::Quarantined(reason) => ReadResult::Failed(reason),
         ModuleResponse::Missing => ReadResult::Failed("the module is not on this node".to_owned()),
         ModuleResponse::Overloaded => {
-            ReadResult::Failed("too many instances run at once".to_owned())
+            ReadResult::Failed("too many concurrent module instances".to_owned())
         }
     }
 }
@@ -318,10 +318,10 @@ impl ModuleComparator {
         let (reply, cost) = self.sandbox.force_merge(&request);
         let merge_result = match reply {
             ModuleResponse::Done { value: None, .. } => {
-                ReadResult::Failed("folds this state alone into a deletion".to_owned())
+                ReadResult::Failed("returns a deletion when merging this state alone".to_owned())
             }
             ModuleResponse::Unresolved => {
-                ReadResult::Failed("declines to fold this state alone".to_owned())
+                ReadResult::Failed("declines to merge this state alone".to_owned())
             }
             reply => to_read_result(siblings, reply),
         };

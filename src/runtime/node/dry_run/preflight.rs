@@ -113,7 +113,7 @@ impl Node {
         for change in changes.iter().filter(|change| change.changes_storage_format()) {
             if self.may_hold_items(change.old_table.id).await {
                 return Err(AdminError::ConfirmationRequired(format!(
-                    "either this module or the present one is a data type, so the items of the \
+                    "either this module or the current one is a data type, so the items of the \
                      table {} could not be read any more; nothing was changed. Upload it under \
                      another name, or add ?confirm={name} if this is what you want",
                     change.old_table.name
@@ -351,7 +351,7 @@ fn describe_impact(report: &DryRunReport) -> String {
     let reason = reason.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
     let parts = [
         (*regressions, format!("{regressions} could not be read any more{reason}")),
-        (changed_count, format!("{changed_count} would be read as something else")),
+        (changed_count, format!("{changed_count} would return a different value")),
     ];
     let parts = parts.into_iter().filter(|(count, _)| *count > 0);
     let parts: Vec<String> = parts.map(|(_, text)| text).collect();

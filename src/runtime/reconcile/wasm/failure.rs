@@ -40,7 +40,7 @@ pub enum CallError {
     OutOfTime { limit_ms: u64 },
     #[error("ran out of memory (limit {limit_bytes} bytes)")]
     OutOfMemory { limit_bytes: usize },
-    #[error("ran out of stack: it calls too deep")]
+    #[error("ran out of stack: calls are nested too deeply")]
     OutOfStack,
     #[error("gave more than {limit_bytes} bytes of output")]
     OutputTooLarge { limit_bytes: u64 },
@@ -53,7 +53,7 @@ pub enum CallError {
     #[error("refused: {0}")]
     Rejected(String),
     /// The sandbox currently has no capacity for another instance.
-    #[error("too many instances run at once")]
+    #[error("too many concurrent module instances")]
     Busy,
 }
 

@@ -70,19 +70,19 @@ pub enum HandshakeError {
     NoCommonVersion { peer: Arc<str>, remote: Vec<u32>, local: Vec<u32> },
     #[error(
         "node {peer} belongs to cluster {remote} and node {node} to cluster {local}: \
-         two clusters never mix; check the seeds of both"
+         clusters cannot be merged; check the seeds of both"
     )]
     ClusterMismatch { peer: Arc<str>, remote: ClusterId, node: Arc<str>, local: ClusterId },
     #[error(
-        "node {0} reached itself, or another node that bears its name: leave a node out of its \
-         own seeds, and give every node a name of its own"
+        "node {0} reached itself, or another node with the same name: remove the node from its \
+         own seeds, and give every node a unique name"
     )]
     DuplicateNodeName(Arc<str>),
     #[error("this node is at its limit of inbound peer connections; try again shortly")]
     TooManyPeers,
     #[error("this node is shutting down")]
     ShuttingDown,
-    #[error("this node takes no part in the cluster; its /readyz says why")]
+    #[error("this node is not an active cluster member; its /readyz reports the reason")]
     NotParticipating,
 }
 

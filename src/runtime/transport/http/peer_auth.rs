@@ -90,7 +90,7 @@ pub enum PeerAuthError {
     )]
     Unauthenticated { peer: String },
     #[error(
-        "{peer} holds another secret than this node: copy the secret_file of one node to the other; \
+        "{peer} has a different secret from this node: copy the secret_file of one node to the other; \
          `kinfold cluster status` shows which differ"
     )]
     SecretMismatch { peer: String },

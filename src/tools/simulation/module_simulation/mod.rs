@@ -169,7 +169,7 @@ fn catalog_initializer(module_under_test: &ModuleUnderTest) -> impl Fn(&mut Cata
         size_bytes: 0,
         kind: module_under_test.kind,
         eager: module_under_test.merges_eagerly,
-        summary: "the module under trial".into(),
+        summary: "the module under test".into(),
         version: "1".into(),
         // Mark the module as having passed the merge property checks. Otherwise nodes would skip
         // eager merges, and fewer of the module's bugs would show.

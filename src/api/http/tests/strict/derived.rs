@@ -178,7 +178,7 @@ async fn invalid_index_requests_are_rejected_without_side_effects() {
     let server = serve_orders_table(json!({"indexes": {"one": "/a", "within": local_index}})).await;
     for (query, expected_text) in [
         ("one/ada", "goes in quotes"),
-        ("one/null", "a string, a number or a boolean"),
+        ("one/null", "a JSON string, number or boolean"),
         ("one", "needs a value"),
         ("one/1?start=1", "no second field"),
         ("one/1?partition_key=a", "omit partition_key"),
