@@ -29,8 +29,8 @@ from kinfold.delivery import (
     PROBE_TIMEOUT,
     WRITE_PROBE_TIMEOUT,
 )
+from kinfold.hedging import HEDGE_BURST, HEDGE_RATIO, INITIAL_HEDGE_DELAY, MIN_HEDGE_DELAY
 from kinfold.messages import Request, RequestKind
-from kinfold.patience import HEDGE_BURST, HEDGE_RATIO, INITIAL_HEDGE_DELAY, MIN_HEDGE_DELAY
 
 
 @pytest.mark.parametrize("status", [200, 204, 300, 400, 401, 403, 404, 409, 413, 422, 500, 507])

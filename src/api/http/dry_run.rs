@@ -416,7 +416,7 @@ fn candidate_to_json(report: &DryRunReport) -> Option<Value> {
         "eager": candidate.merges_eagerly(),
         "summary": candidate.summary.as_ref(),
         "version": candidate.version.as_ref(),
-        "laws": law_check_to_json(&candidate.lawfulness),
+        "laws": law_check_to_json(&candidate.law_check),
         "stored": !report.is_upload,
     }))
 }

@@ -124,7 +124,7 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),
         "built_in": module.built_in,
-        "laws": law_check_to_json(&module.lawfulness),
+        "laws": law_check_to_json(&module.law_check),
         "folds": health["folds"],
         "failures": health["failures"],
         "health": health,
@@ -322,7 +322,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
             "digest": module.digest.to_string(),
             "size_bytes": module.size_bytes,
             "kind": kind_label(module.kind),
-            "laws": law_check_to_json(&module.lawfulness),
+            "laws": law_check_to_json(&module.law_check),
         }),
     ))
 }

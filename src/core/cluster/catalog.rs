@@ -182,7 +182,7 @@ impl Table {
     /// reads.
     pub fn limits(&self) -> SiblingLimits {
         let merge_threshold = self.module.as_ref().and_then(|module| {
-            let violates_merge_laws = matches!(module.lawfulness, LawCheckResult::Unlawful { .. });
+            let violates_merge_laws = matches!(module.law_check, LawCheckResult::Unlawful { .. });
             let default_threshold = if module.merges_eagerly() { 1 } else { 16 };
             let fold_above = self.definition.fold_above.unwrap_or(default_threshold);
             // Cap the merge threshold, so that a write that can be merged is never rejected for too
@@ -443,7 +443,7 @@ impl Catalog {
         let existing = modules.iter().position(|existing| existing.digest == added_digest);
         match existing.map(|index| modules.remove(index)) {
             // A built-in module stays marked as built in, even if a client uploads the same bytes.
-            Some(existing) if existing.lawfulness == LawCheckResult::BuiltIn => {
+            Some(existing) if existing.law_check == LawCheckResult::BuiltIn => {
                 modules.push(existing)
             }
             _ => modules.push(module),
@@ -451,7 +451,7 @@ impl Catalog {
         while modules.len() > MAX_MODULE_VERSIONS {
             let must_keep = |module: &ModuleInfo| {
                 [current, added_digest].contains(&module.digest)
-                    || module.lawfulness == LawCheckResult::BuiltIn
+                    || module.law_check == LawCheckResult::BuiltIn
                     || self.is_pinned(name, module.digest)
             };
             match modules.iter().position(|module| !must_keep(module)) {

@@ -359,7 +359,7 @@ pub enum StoreReply {
     /// number of store files that still have expired idempotency keys.
     Count(u64),
     /// Merkle leaves in key order. `done` is true if there are no more.
-    Leaves {
+    MerkleLeaves {
         leaves: Vec<MerkleLeaf>,
         done: bool,
     },

@@ -294,7 +294,7 @@ mod tests {
             eager: false,
             summary: "".into(),
             version: "".into(),
-            lawfulness: LawCheckResult::Unchecked,
+            law_check: LawCheckResult::Unchecked,
             built_in: false,
         }
     }

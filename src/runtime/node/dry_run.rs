@@ -315,7 +315,7 @@ fn merge_batches(
     let PreparedDryRun { comparator, candidate, law_check_seed, permit } = prepared_run;
     let mut throttle = DutyCycleThrottle::default();
     let mut results = DryRunResults::default();
-    let mut law_check_result = candidate.lawfulness;
+    let mut law_check_result = candidate.law_check;
     if let Some(seed) = law_check_seed {
         let start_us = clock.now().wall_us;
         progress.send_modify(|progress| progress.is_checking_merge_laws = true);
@@ -413,7 +413,7 @@ impl DryRunScanner {
         if results.items_tested() < items_selected {
             report.stop_reason = Some(StopReason::Timeout);
         }
-        candidate.lawfulness = law_check_result;
+        candidate.law_check = law_check_result;
         report.candidate = Some(candidate);
         report.results = results;
         let now_ms = self.node.services.clock.now().monotonic_ms;

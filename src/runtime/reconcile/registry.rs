@@ -247,7 +247,7 @@ pub(super) fn describe_module(
         eager: description.eager,
         summary: description.summary.as_str().into(),
         version: description.version.as_str().into(),
-        lawfulness: law_check_result,
+        law_check: law_check_result,
         built_in: built_in_binary(module.digest()).is_some(),
     }
 }
@@ -327,19 +327,19 @@ mod tests {
         let info = registry.validate_upload(or_cart, false, 1).expect("lawful").info;
         assert_eq!(info.kind, ModuleKind::DataType);
         assert!(info.eager && info.built_in && info.merges_eagerly());
-        assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
+        assert!(matches!(info.law_check, LawCheckResult::NoCounterexample { .. }));
 
         let upload_error =
             registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
         assert!(matches!(upload_error, UploadError::LawViolation(_)), "{upload_error}");
         let accepted_info =
             registry.validate_upload(MISBEHAVING_MODULE, true, 1).expect("admitted").info;
-        assert!(matches!(accepted_info.lawfulness, LawCheckResult::Unlawful { .. }));
+        assert!(matches!(accepted_info.law_check, LawCheckResult::Unlawful { .. }));
         assert!(!accepted_info.built_in);
         // The C module satisfies the merge laws, and accepts any bytes as a value.
         let c_module = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
         let info = registry.validate_upload(c_module, false, 1).expect("lawful").info;
-        assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
+        assert!(matches!(info.law_check, LawCheckResult::NoCounterexample { .. }));
         let garbage_result = registry.validate_upload(b"garbage", true, 1);
         assert!(matches!(garbage_result, Err(UploadError::Invalid(_))));
     }

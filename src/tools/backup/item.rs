@@ -30,7 +30,8 @@ pub struct BackupItem {
     pub value: Option<TextOrBytes>,
     pub content_type: Option<String>,
     pub written_at: String,
-    pub expires: Option<String>,
+    /// The expiry time in RFC 3339 format, or `None` if the item has no TTL.
+    pub expires_at: Option<String>,
     pub siblings: u32,
     pub conflict: Option<String>,
     /// The sibling set in storage format. `None` if the other fields are enough to rebuild it.
@@ -110,19 +111,19 @@ impl BackupItem {
             untagged_field(text.as_bytes())
         }
         // The type tag gives text and bytes with equal content different checksums.
-        fn field(field: &TextOrBytes) -> Option<(&[u8], &[u8])> {
+        fn tagged_field(field: &TextOrBytes) -> Option<(&[u8], &[u8])> {
             let type_tag: &[u8] = if field.text().is_some() { &[1] } else { &[0] };
             Some((type_tag, field.as_bytes()))
         }
         let siblings = self.siblings.to_string();
         let fields = [
             text(&self.table),
-            field(&self.partition_key),
-            self.sort_key.as_ref().and_then(field),
-            self.value.as_ref().and_then(field),
+            tagged_field(&self.partition_key),
+            self.sort_key.as_ref().and_then(tagged_field),
+            self.value.as_ref().and_then(tagged_field),
             self.content_type.as_deref().and_then(text),
             text(&self.written_at),
-            self.expires.as_deref().and_then(text),
+            self.expires_at.as_deref().and_then(text),
             text(&siblings),
             self.conflict.as_deref().and_then(text),
             self.encoded_siblings.as_deref().and_then(untagged_field),
@@ -158,7 +159,7 @@ impl BackupItem {
                 value.and_then(TextOrBytes::text),
                 &self.content_type,
                 &self.written_at,
-                &self.expires,
+                &self.expires_at,
                 self.siblings,
                 &self.conflict,
                 self.partition_key.bytes(),
@@ -180,7 +181,7 @@ impl BackupItem {
             value: TextOrBytes::from_row(row, 3, 11)?,
             content_type: row.get(4)?,
             written_at: row.get(5)?,
-            expires: row.get(6)?,
+            expires_at: row.get(6)?,
             siblings: row.get(7)?,
             conflict: row.get(8)?,
             encoded_siblings: row.get(14)?,
@@ -197,8 +198,8 @@ impl BackupItem {
         let content_type = self.content_type.as_deref().unwrap_or_default();
         let written_at_us = parse_time_us(&self.written_at)?;
         let mut version = Version::new(Some(value), content_type.into(), written_at_us);
-        if let Some(expires) = &self.expires {
-            version.expires = Some(Expiry { at_us: parse_time_us(expires)?, created_at_us: 0 });
+        if let Some(expires_at) = &self.expires_at {
+            version.expires = Some(Expiry { at_us: parse_time_us(expires_at)?, created_at_us: 0 });
         }
         let mut sibling_set = SiblingSet::new();
         sibling_set.put(&Context::new(), placeholder_dot(), version);

@@ -185,7 +185,7 @@ fn restore_values(
         Some(value) => {
             let content_type = item.content_type.clone().unwrap_or_default();
             let bytes = value.as_bytes().to_vec();
-            vec![(bytes, content_type, item.expires.clone())]
+            vec![(bytes, content_type, item.expires_at.clone())]
         }
         None => {
             let versions = sibling_set.siblings().map(|(_, version)| version);
@@ -241,7 +241,7 @@ fn restore_with_operations(
     item: &BackupItem,
     resolver: &ValueResolver,
 ) -> Result<RestoreAction, BackupError> {
-    let Some(expiry) = expiry_policy.restored_expiry(item.expires.as_deref()) else {
+    let Some(expiry) = expiry_policy.restored_expiry(item.expires_at.as_deref()) else {
         return Ok(RestoreAction::Expired);
     };
     let parse_json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();

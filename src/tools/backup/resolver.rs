@@ -109,7 +109,7 @@ impl ValueResolver {
             partition_key: TextOrBytes::new(partition_key),
             sort_key: sort_key.map(TextOrBytes::new),
             written_at: rfc3339(written_us),
-            expires: sibling_set.expires_at_us().and_then(format_expiry),
+            expires_at: sibling_set.expires_at_us().and_then(format_expiry),
             siblings,
             encoded_siblings,
             ..BackupItem::default()
@@ -123,7 +123,7 @@ impl ValueResolver {
                 item.value = Some(TextOrBytes::new(value.value.to_vec()));
                 let content_type = kinfold_api::headers::content_type_text(&value.content_type);
                 item.content_type = Some(content_type.to_owned());
-                item.expires = value.expires_at_us.and_then(format_expiry);
+                item.expires_at = value.expires_at_us.and_then(format_expiry);
             }
             Response::Siblings { set: sibling_set, .. } => {
                 item.conflict = Some(item_json::siblings_json_string(&sibling_set))

@@ -166,7 +166,7 @@ pub(super) fn module_info(digest: Digest, kind: ModuleKind, summary: &str) -> Mo
         eager: false,
         summary: summary.into(),
         version: "1".into(),
-        lawfulness: LawCheckResult::NoCounterexample { cases: 0 },
+        law_check: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: true,
     }
 }

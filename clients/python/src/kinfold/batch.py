@@ -17,7 +17,7 @@ from .errors import Refused, error_from_reply, is_absent, json_body, may_have_st
 from .items import Item, item_fields
 from .keys import Key, parts
 from .messages import Pause, Reply, Request, Steps
-from .times import Ends, format_expiry
+from .times import Expiry, format_expiry
 from .values import JSON, encode, is_json, to_json
 
 MAX_REQUESTS = 1_000
@@ -44,7 +44,7 @@ class Put:
     key: Key
     value: Any
     context: str | Item | None = None
-    expires: Ends | None = None
+    expires: Expiry | None = None
     content_type: str | None = None
     idempotency_key: str | None = None
 
@@ -66,7 +66,7 @@ class Operate:
     table: str
     key: Key
     operation: Any
-    expires: Ends | None = None
+    expires: Expiry | None = None
     idempotency_key: str | None = None
 
 

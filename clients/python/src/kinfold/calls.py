@@ -14,7 +14,7 @@ from .items import Item, Written, parse_item, parse_write_result
 from .keys import Key, item_path, parts, with_query
 from .messages import Pause, Reply, Request, RequestKind, Steps
 from .options import Quorum
-from .times import Ends, format_expiry
+from .times import Expiry, format_expiry
 from .values import JSON, encode, to_json
 
 MAX_UPDATE_ATTEMPTS = 10
@@ -59,7 +59,7 @@ class TableCalls:
         key: Key,
         value: object,
         context: str | Item | None = None,
-        expires: Ends | None = None,
+        expires: Expiry | None = None,
         w: Quorum | None = None,
         quorum: str | None = None,
         content_type: str | None = None,
@@ -106,7 +106,7 @@ class TableCalls:
         self,
         key: Key,
         operation: object,
-        expires: Ends | None = None,
+        expires: Expiry | None = None,
         w: Quorum | None = None,
         quorum: str | None = None,
         idempotency_key: str | None = None,
@@ -123,7 +123,7 @@ class TableCalls:
         key: Key,
         change: Change,
         fold: Fold | None = None,
-        expires: Ends | None = None,
+        expires: Expiry | None = None,
         w: Quorum | None = None,
         content_type: str | None = None,
     ) -> Steps[Any]:
@@ -200,7 +200,7 @@ class TableCalls:
         return reply
 
 
-def preserved_expiry(item: Item) -> Ends | None:
+def preserved_expiry(item: Item) -> Expiry | None:
     """Returns the `expires` value that preserves an item's expiry time, or None for a new item so
     that the table's default TTL applies."""
     return (item.expires or "never") if item.exists else None

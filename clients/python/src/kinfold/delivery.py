@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from .errors import Unavailable, UnknownUnavailable, json_body, may_have_stored
+from .hedging import HEDGE_RATIO
 from .messages import Attempts, Reply, Request, RequestKind, Send, Spawn, Steps, TransportFailure
 from .nodes import Endpoint, Nodes
-from .patience import HEDGE_RATIO
 
 MAX_ATTEMPTS = 5
 """Maximum attempts per request: more than the expected number of simultaneous node failures, but

@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from .cluster_time import ClusterTime
+from .hedging import HedgeBudget, LatencyEstimator
 from .messages import Reply, Request, RequestKind, Send, Steps, TransportFailure
-from .patience import HedgeBudget, LatencyEstimator
 from .ring import Ring
 
 REFRESH_INTERVAL = 60.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
-from .times import Ends
+from .times import Expiry
 
 if TYPE_CHECKING:
     from .items import Item
@@ -42,7 +42,7 @@ class MatchOptions(DeleteOptions, total=False):
 
 
 class OperateOptions(WriteOptions, total=False):
-    expires: Ends | None
+    expires: Expiry | None
     """TTL or expiry time: "30d", "never", a timedelta or a datetime."""
 
 
@@ -79,6 +79,6 @@ class PageOptions(Bounds, total=False):
 
 
 class UpdateOptions(TypedDict, total=False):
-    expires: Ends | None
+    expires: Expiry | None
     w: Quorum
     content_type: str | None

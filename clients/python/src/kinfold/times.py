@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from datetime import datetime, timedelta
 
-Ends = str | timedelta | datetime
+Expiry = str | timedelta | datetime
 """A TTL or expiry time: "30d", "2027-01-31T12:00:00Z", "never", a timedelta or a datetime."""
 
 MAX_WAIT = 60.0
@@ -14,7 +14,7 @@ MAX_WAIT = 60.0
 _SECONDS = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0}
 
 
-def format_expiry(expires: Ends | None) -> str | None:
+def format_expiry(expires: Expiry | None) -> str | None:
     """Formats a TTL or expiry time for the `expires` parameter. Passes None through."""
     if isinstance(expires, timedelta):
         return f"{int(expires / timedelta(milliseconds=1))}ms"

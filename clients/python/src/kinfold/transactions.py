@@ -17,7 +17,7 @@ from .errors import ERRORS_BY_CODE, PreconditionFailed, Refused, error_from_repl
 from .items import Item
 from .keys import Key, parts
 from .messages import Pause, Reply, Request, RequestKind, Steps, T
-from .times import Ends, format_expiry
+from .times import Expiry, format_expiry
 from .values import JSON, to_json
 
 MAX_RUNS = 5
@@ -56,7 +56,7 @@ class TransactionBuffer:
         key: Key,
         value: Any,
         *,
-        expires: Ends | None = None,
+        expires: Expiry | None = None,
         content_type: str | None = None,
         if_absent: bool = False,
     ) -> None:
@@ -73,7 +73,9 @@ class TransactionBuffer:
         """Deletes an item on commit."""
         self._write("delete", table, key, {})
 
-    def operate(self, table: str, key: Key, operation: Any, *, expires: Ends | None = None) -> None:
+    def operate(
+        self, table: str, key: Key, operation: Any, *, expires: Expiry | None = None
+    ) -> None:
         """Applies a data type operation, such as `{"add": -1}`, on commit. If the item's state does
         not allow it, the transaction aborts and `transact` raises `OperationRefused`."""
         fields = {"body": operation}

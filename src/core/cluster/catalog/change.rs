@@ -245,8 +245,7 @@ impl Catalog {
             CatalogChange::DeleteReconciler { name } => {
                 let existing_reconciler =
                     self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
-                let is_built_in =
-                    |module: &ModuleInfo| module.lawfulness == LawCheckResult::BuiltIn;
+                let is_built_in = |module: &ModuleInfo| module.law_check == LawCheckResult::BuiltIn;
                 if existing_reconciler.modules.iter().any(is_built_in) {
                     return Err(CatalogChangeError::BuiltIn { name: name.clone() });
                 }

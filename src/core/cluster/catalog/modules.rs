@@ -81,7 +81,7 @@ pub struct ModuleInfo {
     pub eager: bool,
     pub summary: Arc<str>,
     pub version: Arc<str>,
-    pub lawfulness: LawCheckResult,
+    pub law_check: LawCheckResult,
     /// Whether the module is compiled into the server.
     pub built_in: bool,
 }
@@ -89,7 +89,7 @@ pub struct ModuleInfo {
 impl ModuleInfo {
     /// Returns whether the module declares eager merging and is not known to violate a merge law.
     pub fn merges_eagerly(&self) -> bool {
-        self.eager && !matches!(self.lawfulness, LawCheckResult::Unlawful { .. })
+        self.eager && !matches!(self.law_check, LawCheckResult::Unlawful { .. })
     }
 
     /// Returns why this module of reconciler `name` is incompatible with `table` and a suggested

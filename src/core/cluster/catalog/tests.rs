@@ -69,7 +69,7 @@ fn module(module_content: &str) -> ModuleInfo {
         eager: false,
         summary: "".into(),
         version: module_content.into(),
-        lawfulness: LawCheckResult::Unchecked,
+        law_check: LawCheckResult::Unchecked,
         built_in: false,
     }
 }
@@ -202,7 +202,7 @@ fn reconciler_in_use_cannot_be_deleted() {
 fn built_in_reconciler_cannot_be_deleted() {
     let mut catalog = Catalog::default();
     let mut built_in = module("lww");
-    built_in.lawfulness = LawCheckResult::BuiltIn;
+    built_in.law_check = LawCheckResult::BuiltIn;
     catalog.propose_reconciler("lww", built_in);
     upload_module(&mut catalog, "lww", "other", 1);
     upload_module(&mut catalog, "lww", "lww", 2);

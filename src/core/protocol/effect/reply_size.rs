@@ -7,7 +7,7 @@ impl StoreReply {
     /// Returns the number of rows or leaves in the reply, and their approximate size in bytes.
     pub(crate) fn rows_and_bytes(&self) -> (usize, u64) {
         match self {
-            StoreReply::Leaves { leaves, .. } => (leaves.len(), 0),
+            StoreReply::MerkleLeaves { leaves, .. } => (leaves.len(), 0),
             StoreReply::Rows { rows, .. } => (rows.len(), estimate_rows_bytes(rows)),
             StoreReply::ScanBatch(batch) => {
                 let sets = batch.rows.iter().filter_map(|row| row.set.as_ref());

@@ -69,7 +69,7 @@ reply_payloads! {
     MutationOutcome { StoreReply::Updated(outcome, _) => outcome }
     Vec<Hint> { StoreReply::Hints(hints) => hints }
     u64 { StoreReply::Count(count) => count }
-    LeafBatch { StoreReply::Leaves { leaves, done } => Self { leaves, done } }
+    LeafBatch { StoreReply::MerkleLeaves { leaves, done } => Self { leaves, done } }
     RowBatch { StoreReply::Rows { rows, done } => Self { rows, done } }
     ScanResponse { StoreReply::ScanBatch(batch) => batch }
     Vec<LeafChange> { StoreReply::RowsDeleted(changes) => changes }
@@ -81,7 +81,7 @@ reply_payloads! {
         StoreReply::StateHash(hash) => Self::Hash(hash),
     }
     LeavesOrRows {
-        StoreReply::Leaves { leaves, done } => Self::Leaves(LeafBatch { leaves, done }),
+        StoreReply::MerkleLeaves { leaves, done } => Self::Leaves(LeafBatch { leaves, done }),
         StoreReply::Rows { rows, done } => Self::Rows(RowBatch { rows, done }),
     }
 }

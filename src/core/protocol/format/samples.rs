@@ -176,7 +176,7 @@ fn layout() -> Layout {
     Layout::bootstrap(4, 3, first_node)
 }
 
-fn module_info(version_text: &str, kind: ModuleKind, lawfulness: LawCheckResult) -> ModuleInfo {
+fn module_info(version_text: &str, kind: ModuleKind, law_check: LawCheckResult) -> ModuleInfo {
     ModuleInfo {
         digest: Digest::of(version_text.as_bytes()),
         size_bytes: version_text.len() as u64,
@@ -184,8 +184,8 @@ fn module_info(version_text: &str, kind: ModuleKind, lawfulness: LawCheckResult)
         eager: kind == ModuleKind::DataType,
         summary: Arc::from("Says what it does"),
         version: Arc::from(version_text),
-        built_in: lawfulness == LawCheckResult::BuiltIn,
-        lawfulness,
+        built_in: law_check == LawCheckResult::BuiltIn,
+        law_check,
     }
 }
 
@@ -200,7 +200,7 @@ pub fn catalog() -> Catalog {
     };
     let law_violation =
         LawCheckResult::Unlawful { law: Arc::from("commutative"), counterexample: Arc::from("{}") };
-    for (name, text, kind, lawfulness) in [
+    for (name, text, kind, law_check) in [
         ("mine", "1.0", ModuleKind::Reconciler, LawCheckResult::Unchecked),
         ("mine", "1.1", ModuleKind::Reconciler, law_violation),
         ("counts", "2.0", ModuleKind::DataType, LawCheckResult::NoCounterexample { cases: 1000 }),
@@ -208,7 +208,7 @@ pub fn catalog() -> Catalog {
     ] {
         change(CatalogChange::SetReconciler {
             name: Arc::from(name),
-            module: module_info(text, kind, lawfulness),
+            module: module_info(text, kind, law_check),
         });
     }
     change(CatalogChange::RollBack { name: Arc::from("mine"), digest: None });

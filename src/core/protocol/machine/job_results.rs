@@ -70,7 +70,7 @@ impl Machine {
             // that remain.
             Job::LocalReadRepair | Job::DeleteCorruptRows | Job::PurgeDroppedTables => {}
             Job::BuildMerkleTree(partition) => {
-                if let Ok(StoreReply::Leaves { leaves, .. }) = &reply {
+                if let Ok(StoreReply::MerkleLeaves { leaves, .. }) = &reply {
                     dropped_tables::delete_dropped_rows(io!(self), partition, leaves);
                     self.tombstone_gc.queue_eligible_tombstones(io!(self), partition, leaves);
                     self.expired_items.collect_expired(io!(self), partition, leaves);

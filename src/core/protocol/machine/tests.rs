@@ -123,7 +123,7 @@ impl TestNode {
                         self.step(Input::StoreResult { job, reply });
                     }
                     StoreRequest::ScanLeaves { .. } => {
-                        let reply = Ok(StoreReply::Leaves { leaves: Vec::new(), done: true });
+                        let reply = Ok(StoreReply::MerkleLeaves { leaves: Vec::new(), done: true });
                         self.step(Input::StoreResult { job, reply });
                     }
                     StoreRequest::Strict(request) => {
@@ -250,7 +250,7 @@ fn module_info(module_content: &str) -> ModuleInfo {
         eager: false,
         summary: "".into(),
         version: module_content.into(),
-        lawfulness: LawCheckResult::Unchecked,
+        law_check: LawCheckResult::Unchecked,
         built_in: false,
     }
 }

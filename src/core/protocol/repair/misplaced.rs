@@ -227,7 +227,7 @@ impl MisplacedHandoff {
         };
         io.budget.finish_step(BackgroundTask::MisplacedHandoff, item_count, bytes, timing);
         match (stage, reply) {
-            (HandoffStage::ListItems, Ok(StoreReply::Leaves { leaves, done })) => {
+            (HandoffStage::ListItems, Ok(StoreReply::MerkleLeaves { leaves, done })) => {
                 self.on_batch_listed(io, leaves, done);
             }
             (HandoffStage::ReadRows, Ok(StoreReply::Rows { rows, done })) => {

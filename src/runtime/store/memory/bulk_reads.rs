@@ -66,7 +66,7 @@ impl StoreSnapshot {
         let leaves =
             batch.map(|(key, stored_row)| merkle_leaf(key, stored_row, corrupt_count)).collect();
         let done = rows.next().is_none();
-        StoreReply::Leaves { leaves, done }
+        StoreReply::MerkleLeaves { leaves, done }
     }
 
     pub(super) fn bucket_leaves(
@@ -81,7 +81,7 @@ impl StoreSnapshot {
         let requested_buckets: BTreeSet<u32> =
             buckets.iter().copied().filter(|b| *b < bucket_count).collect();
         if requested_buckets.is_empty() {
-            return StoreReply::Leaves { leaves, done: true };
+            return StoreReply::MerkleLeaves { leaves, done: true };
         }
         for (key, stored_row) in self.rows_after(partition, None) {
             if !requested_buckets.contains(&merkle::bucket_of(key, bucket_count)) {
@@ -89,12 +89,12 @@ impl StoreSnapshot {
             }
             if leaves.len() >= limit {
                 let done = false;
-                return StoreReply::Leaves { leaves, done };
+                return StoreReply::MerkleLeaves { leaves, done };
             }
             let leaf = merkle_leaf(key, stored_row, corrupt_count);
             leaves.extend(Some(leaf).filter(|leaf| leaf.hash.is_some()));
         }
-        StoreReply::Leaves { leaves, done: true }
+        StoreReply::MerkleLeaves { leaves, done: true }
     }
 
     pub(super) fn scan(

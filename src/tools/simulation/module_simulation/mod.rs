@@ -173,7 +173,7 @@ fn catalog_initializer(module_under_test: &ModuleUnderTest) -> impl Fn(&mut Cata
         version: "1".into(),
         // Mark the module as having passed the merge property checks. Otherwise nodes would skip
         // eager merges, and fewer of the module's bugs would show.
-        lawfulness: LawCheckResult::NoCounterexample { cases: 0 },
+        law_check: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: false,
     };
     move |catalog| {

@@ -54,7 +54,7 @@ fn module_info(module_contents: &str) -> ModuleInfo {
         eager: false,
         summary: "".into(),
         version: module_contents.into(),
-        lawfulness: LawCheckResult::Unchecked,
+        law_check: LawCheckResult::Unchecked,
         built_in: false,
     }
 }

@@ -33,7 +33,7 @@ fn module_info(digest: Digest, size: usize, kind: ModuleKind) -> ModuleInfo {
         eager: false,
         summary: "".into(),
         version: "1.0.0".into(),
-        lawfulness: LawCheckResult::NoCounterexample { cases: 100 },
+        law_check: LawCheckResult::NoCounterexample { cases: 100 },
         built_in: false,
     }
 }
@@ -88,7 +88,7 @@ impl ModuleRegistry for FakeModules {
                     counterexample: serde_json::json!({"law": "order-free", "inputs": ["a", "b"]}),
                 });
             }
-            module.lawfulness = LawCheckResult::Unlawful {
+            module.law_check = LawCheckResult::Unlawful {
                 law: "order-free".into(),
                 counterexample: "a, b".into(),
             };

@@ -270,7 +270,7 @@ impl<'c> PartitionScanner<'c> {
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
-        Ok(StoreReply::Leaves { leaves, done })
+        Ok(StoreReply::MerkleLeaves { leaves, done })
     }
 
     /// Returns up to `limit` Merkle leaves from the given buckets, omitting corrupt rows.
@@ -285,7 +285,7 @@ impl<'c> PartitionScanner<'c> {
         let requested_buckets: BTreeSet<u32> =
             buckets.iter().copied().filter(|b| *b < bucket_count).collect();
         if requested_buckets.is_empty() {
-            return Ok(StoreReply::Leaves { leaves, done: true });
+            return Ok(StoreReply::MerkleLeaves { leaves, done: true });
         }
         let done = self.for_each_key(
             &KeyRange::default(),
@@ -303,7 +303,7 @@ impl<'c> PartitionScanner<'c> {
                 Ok(ControlFlow::Continue(()))
             },
         )?;
-        Ok(StoreReply::Leaves { leaves, done })
+        Ok(StoreReply::MerkleLeaves { leaves, done })
     }
 
     /// Executes a range scan. Corrupt rows are skipped unless `stop_at_corruption` is set.

@@ -99,7 +99,7 @@ fn scan_leaves(store: &SqliteStore, partition: u32) -> Result<Vec<MerkleLeaf>, S
         limit: usize::MAX,
     };
     execute(store, request).map(|reply| match reply {
-        StoreReply::Leaves { leaves, done: true } => leaves,
+        StoreReply::MerkleLeaves { leaves, done: true } => leaves,
         other => panic!("not all leaves: {other:?}"),
     })
 }

@@ -72,13 +72,14 @@ enum CheckpointState {
     ThreadExited,
 }
 
+/// Checkpoint state that a writer shares with the checkpoint thread.
 #[derive(Default)]
-struct CheckpointSlot {
+struct SharedCheckpointState {
     state: Mutex<CheckpointState>,
     state_changed: Condvar,
 }
 
-impl CheckpointSlot {
+impl SharedCheckpointState {
     fn lock_state(&self) -> MutexGuard<'_, CheckpointState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -92,7 +93,7 @@ impl CheckpointSlot {
 /// A writer's handle for requesting and polling background WAL checkpoints.
 pub struct CheckpointHandle {
     file_index: u32,
-    slot: Arc<CheckpointSlot>,
+    shared: Arc<SharedCheckpointState>,
     request_sender: SyncSender<u32>,
 }
 
@@ -108,7 +109,7 @@ impl CheckpointHandle {
     /// Starts a background WAL checkpoint, or polls the running one. If `wait` is set, blocks until
     /// the checkpoint finishes, which limits WAL growth.
     pub fn start_or_poll(&self, wait: bool) -> Result<CheckpointProgress, CheckpointError> {
-        let mut state = self.slot.lock_state();
+        let mut state = self.shared.lock_state();
         if matches!(*state, CheckpointState::Idle) {
             // The send never blocks, because the channel has capacity for one request per file.
             *state = match self.request_sender.send(self.file_index) {
@@ -117,7 +118,7 @@ impl CheckpointHandle {
             };
         }
         while wait && matches!(*state, CheckpointState::InProgress) {
-            let wait_result = self.slot.state_changed.wait(state);
+            let wait_result = self.shared.state_changed.wait(state);
             state = wait_result.unwrap_or_else(PoisonError::into_inner);
         }
         match std::mem::take(&mut *state) {
@@ -139,7 +140,7 @@ struct CheckpointTarget {
     connection: Database,
     /// File descriptor used to fsync the database.
     descriptor: SharedFile,
-    slot: Arc<CheckpointSlot>,
+    shared: Arc<SharedCheckpointState>,
 }
 
 /// Callback that makes a file's readers release stale snapshots. A checkpoint cannot advance past
@@ -166,15 +167,15 @@ impl Checkpointer {
         let mut handles = Vec::new();
         for file_index in 0..file_count {
             let path = file::path(dir, file_index);
-            let slot = Arc::new(CheckpointSlot::default());
+            let shared = Arc::new(SharedCheckpointState::default());
             let mut connection = file::open_checkpointer(&path)?;
             let descriptor = connection.descriptor().clone();
             checkpoint_pacing::enable_pacing(
                 &mut connection,
                 checkpoint_pacing::range_flusher(descriptor.clone()),
             );
-            targets.push(CheckpointTarget { connection, descriptor, slot: slot.clone() });
-            handles.push(CheckpointHandle { file_index, slot, request_sender: sender.clone() });
+            targets.push(CheckpointTarget { connection, descriptor, shared: shared.clone() });
+            handles.push(CheckpointHandle { file_index, shared, request_sender: sender.clone() });
         }
         let checkpointer = Checkpointer { targets, request_receiver, release_snapshots };
         Ok((checkpointer, handles))
@@ -185,7 +186,7 @@ impl Checkpointer {
         while let Ok(file_index) = self.request_receiver.recv() {
             let target = &self.targets[file_index as usize];
             let result = target.checkpoint(|| (self.release_snapshots)(file_index));
-            target.slot.set(CheckpointState::Done(result));
+            target.shared.set(CheckpointState::Done(result));
         }
     }
 }
@@ -193,7 +194,7 @@ impl Checkpointer {
 impl Drop for Checkpointer {
     fn drop(&mut self) {
         for target in &self.targets {
-            target.slot.set(CheckpointState::ThreadExited);
+            target.shared.set(CheckpointState::ThreadExited);
         }
     }
 }

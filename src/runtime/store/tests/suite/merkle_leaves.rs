@@ -167,7 +167,7 @@ fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<
             after: all_leaves.last().map(|leaf| leaf.key.clone()),
             limit,
         };
-        let Ok(StoreReply::Leaves { leaves, done }) = execute(store, request) else {
+        let Ok(StoreReply::MerkleLeaves { leaves, done }) = execute(store, request) else {
             panic!("no leaves");
         };
         assert!(leaves.len() <= limit);
@@ -235,7 +235,7 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
             width: bucket_count,
             limit,
         };
-        let Ok(StoreReply::Leaves { leaves, done }) = execute(store, request) else {
+        let Ok(StoreReply::MerkleLeaves { leaves, done }) = execute(store, request) else {
             panic!("no leaves");
         };
         let leaves = leaves.into_iter();
@@ -254,7 +254,7 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
         limit: 60,
     };
     let (leaves, done) = (vec![], true);
-    let empty_reply = Ok(StoreReply::Leaves { leaves, done });
+    let empty_reply = Ok(StoreReply::MerkleLeaves { leaves, done });
     assert_eq!(execute(store, zero_width_request), empty_reply);
     store.corrupt_row(Partition(0), &expected[0].0);
     assert_eq!(read_bucket_leaves(&[2, 11], 60), (expected[1..].to_vec(), true));

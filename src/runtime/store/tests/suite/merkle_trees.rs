@@ -120,7 +120,7 @@ impl<S: TestStore> TestHarness<S> {
             Ok(StoreReply::RowsDeleted(changes)) => {
                 changes.iter().for_each(|change| tracker.on_change(change));
             }
-            Ok(StoreReply::Leaves { leaves, done }) => {
+            Ok(StoreReply::MerkleLeaves { leaves, done }) => {
                 let has_more = tracker.on_leaves(leaves, done);
                 drop(tracker);
                 if has_more {
