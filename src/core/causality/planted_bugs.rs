@@ -223,6 +223,15 @@ pub enum PlantedBug {
     /// Planted bug: a coordinator removes its write intents without marking the transaction record
     /// as aborted.
     AbortNotRecorded,
+    /// Planted bug: a retried write that times out is reported as not applied, although an earlier
+    /// attempt may commit.
+    RetryIgnoresEarlierAttempt,
+    /// Planted bug: a retried transaction with an unknown outcome is reported as not applied.
+    TransactionRetryIgnoresEarlierAttempt,
+    /// Planted bug: an aborted transaction reports its provisional writes as applied.
+    AbortReportsProvisionalWrites,
+    /// Planted bug: a single-group transaction does not record its outcome for retries.
+    SingleGroupOutcomeNotRecorded,
     /// Planted bug: a transaction coordinator can still commit after a long pause.
     PausedCoordinatorCommits,
     /// Planted bug: a read-only transaction skips the second read that validates its snapshot.

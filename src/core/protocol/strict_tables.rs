@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
@@ -35,6 +36,10 @@ use crate::message::{Message, MessageId};
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
+
+/// The reason that clients are given once the node's Raft state is known to be rolled back.
+const ROLLED_BACK_REASON: &str = "the node's data directory is an older copy, and it is about to \
+                                  get strict tables from the others; use another node";
 
 /// A client request for an item in a strict table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -76,7 +81,9 @@ pub(super) struct StrictTables {
     /// The ring last passed to the Raft groups, and whether this node's status was `Up` then.
     last_sent_ring: Option<(Arc<Ring>, bool)>,
     last_tick_ms: u64,
-    pending_request_count: usize,
+    /// The client requests that await a response, and whether each is a write. Bounded by the
+    /// API's concurrency limit.
+    pending_requests: PendingMap<u64, bool>,
     /// Buffer for the Raft groups' effects, reused to avoid allocation. Empty between calls.
     effects: Vec<GroupEffect>,
 }
@@ -119,7 +126,20 @@ impl StrictTables {
         if self.is_loaded_from_disk && is_replicated && membership.was_data_dir_rolled_back() {
             self.is_state_rolled_back = true;
             self.groups = None;
-            self.pending_request_count = 0;
+            self.fail_pending_requests(io);
+        }
+    }
+
+    /// Responds to the requests that were in flight when the Raft groups stopped. Other replicas
+    /// may still commit the writes.
+    fn fail_pending_requests(&mut self, io: &mut Io<'_>) {
+        for (request_id, is_write) in std::mem::take(&mut self.pending_requests).iter() {
+            let rejection = if *is_write {
+                Rejection::QuorumUnmet { may_have_applied: true }
+            } else {
+                Rejection::NotReady(ROLLED_BACK_REASON.to_owned())
+            };
+            respond(io, RequestId(*request_id), Response::Rejected(rejection));
         }
     }
 
@@ -220,7 +240,7 @@ impl StrictTables {
                     );
                 }
                 GroupEffect::Respond { client_request_id, response } => {
-                    self.pending_request_count = self.pending_request_count.saturating_sub(1);
+                    self.pending_requests.remove(&client_request_id);
                     respond(io, RequestId(client_request_id), response);
                 }
                 GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
@@ -267,11 +287,7 @@ impl StrictTables {
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
         let rejection_reason = match readiness {
             Err(reason) => Some(reason.to_string()),
-            Ok(()) if self.is_state_rolled_back => Some(
-                "the node's data directory is an older copy, and it is about to get strict \
-                 tables from the others; use another node"
-                    .to_owned(),
-            ),
+            Ok(()) if self.is_state_rolled_back => Some(ROLLED_BACK_REASON.to_owned()),
             Ok(()) if item_request.timeout_ms == 0 => Some(
                 "the request arrived after its deadline, or was queued while the node was \
                  paused; nothing was done, so retry it"
@@ -284,7 +300,7 @@ impl StrictTables {
         }
         self.start_groups(io);
         let attempt = item_request.attempt.unwrap_or_else(|| generate_attempt(io));
-        self.pending_request_count += 1;
+        self.pending_requests.insert(request_id.0, !item_request.kind.is_read());
         let group_request = Request {
             partition: item_request.partition,
             key: item_request.key,
@@ -443,7 +459,7 @@ impl StrictTables {
 
     /// Returns the number of client requests that await a response.
     pub fn pending_count(&self) -> usize {
-        self.pending_request_count
+        self.pending_requests.len()
     }
 }
 

@@ -36,10 +36,12 @@ impl Job {
         }
     }
 
-    /// Returns true if the job reads item rows, which can be repaired from other replicas.
+    /// Returns true if the job reads item rows, which can be repaired from other replicas. A
+    /// single-group transaction leaves the repair to the multi-step protocol.
     fn reads_rows(&self) -> bool {
         let is_for_peer = matches!(self, Job::ReadSnapshotPage { .. } | Job::ReadRowForPeer { .. });
-        is_for_peer || self.client_read_group().is_some()
+        let is_transaction = matches!(self, Job::ReadTransactionPart { .. });
+        is_for_peer || (self.client_read_group().is_some() && !is_transaction)
     }
 }
 

@@ -12,6 +12,7 @@
 //! | [`read_only`] | consistent reads of several items without intents |
 //! | [`participant`] | evaluation of transaction steps on the leaders |
 //! | [`intent`] | the row format of write intents |
+//! | `responses` | the per-item responses that are returned and recorded |
 //! | `tests` | model checking of all interleavings of two transactions |
 //!
 //! These state machines do no I/O and read no clock. The [`groups`](crate::groups) module drives
@@ -32,6 +33,7 @@ pub mod coordinator;
 pub mod intent;
 pub mod participant;
 pub mod read_only;
+pub(crate) mod responses;
 #[cfg(test)]
 mod tests;
 

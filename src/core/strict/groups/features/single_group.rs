@@ -4,10 +4,13 @@
 //! entry.
 //!
 //! Guarantees: each write uses the request id that its write intent would have. A coordinator can
-//! therefore safely fall back to intents if the outcome is unknown or one entry is not enough.
+//! therefore safely fall back to intents if the outcome is unknown or one entry is not enough. A
+//! transaction that the client can retry commits together with its transaction record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
@@ -22,7 +25,9 @@ use crate::request::{
 };
 use crate::storage::{StorageError, StorageResult, StrictStoreRequest};
 use crate::transactions::intent::is_intent;
-use crate::transactions::{Transaction, TransactionAttempt, TransactionPart};
+use crate::transactions::participant::put_transaction_record;
+use crate::transactions::responses::{only_rejections, trim_for_record};
+use crate::transactions::{Transaction, TransactionAttempt, TransactionPart, TransactionRecord};
 
 /// The size limit of the values in one log entry, which must fit into a network frame. Checked
 /// after evaluation, since a small update can produce a large item.
@@ -153,6 +158,10 @@ fn evaluate_and_propose(
     transaction_reads: TransactionReads,
 ) {
     let pending_request = transaction_reads.pending_request;
+    if matches!(transaction_reads.error, Some(StorageError::Corrupt(_))) {
+        // Fall back to the multi-step protocol, whose single-item requests wait for a row repair.
+        return reject(ctx, &pending_request, Rejection::TransactionConflict);
+    }
     if let Some(error) =
         transaction_reads.error.or_else(|| proposer.commits.blocking_error(proposer.core))
     {
@@ -192,7 +201,7 @@ fn evaluate_and_propose(
             Err(rejection) => return reject(ctx, &pending_request, rejection),
         };
     let response = Response::Transaction { is_committed: !is_rejected, responses };
-    if is_rejected || is_read_only {
+    if writes.is_empty() {
         return proposer.core.respond_when_confirmed(
             ctx,
             pending_request.sender,
@@ -294,7 +303,7 @@ fn evaluate_transaction_writes(
         previous_items.push(item);
     }
     if evaluated_txn.is_rejected {
-        return Ok(evaluated_txn.keep_only_rejections());
+        return Ok(evaluated_txn.keep_only_rejections(&request.attempt));
     }
     let rows = proposer.derivations.transaction_rows(
         proposer.core,
@@ -304,6 +313,10 @@ fn evaluate_transaction_writes(
         &previous_items,
     );
     evaluated_txn.writes.extend(rows.ok_or(Rejection::TransactionConflict)?);
+    if txn.digest != 0 && !is_planted(PlantedBug::SingleGroupOutcomeNotRecorded) {
+        let record = commit_record(request, &evaluated_txn.responses, ctx.cluster_time_us);
+        evaluated_txn.writes.push(Arc::new(record));
+    }
     let bytes = evaluated_txn.writes.iter().map(|write| write.change.value_bytes());
     match bytes.sum() {
         0..=MAX_ENTRY_BYTES => Ok(evaluated_txn),
@@ -312,12 +325,29 @@ fn evaluate_transaction_writes(
 }
 
 impl EvaluatedTransaction {
-    /// Clears the responses of the parts that would have succeeded.
-    fn keep_only_rejections(mut self) -> Self {
-        for (response, write) in self.responses.iter_mut().zip(&self.writes) {
-            response.take_if(|_| !write.dedup_record.outcome.is_rejection());
-        }
+    /// Discards the parts that would have succeeded. Logs the rejections only for a resent request,
+    /// where they prevent the delayed original from committing.
+    fn keep_only_rejections(mut self, attempt: &RequestAttempt) -> Self {
+        let must_log = !attempt.is_first && !is_planted(PlantedBug::SingleGroupOutcomeNotRecorded);
+        self.writes.retain(|write| must_log && write.dedup_record.outcome.is_rejection());
+        self.responses = only_rejections(self.responses);
         self
+    }
+}
+
+/// Creates the write of a committed transaction's record. Without it, a retry that times out would
+/// record an abort, and the next retry would execute the transaction again.
+fn commit_record(request: &Request, responses: &[Option<Response>], now_us: u64) -> Write {
+    let txn = TransactionAttempt::from_request(request);
+    let record = TransactionRecord {
+        committed: true,
+        responses: Some(trim_for_record(responses.to_vec())),
+        ..TransactionRecord::aborted(&txn)
+    };
+    Write {
+        key: txn.record_key(),
+        change: put_transaction_record(&record, now_us),
+        ..no_op_write(request, WriteOutcome::Done { version: Version(0) }, now_us)
     }
 }
 

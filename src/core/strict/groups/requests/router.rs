@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::groups::context::{GroupContext, PendingRequest, RequestSender, size_bytes};
 use crate::groups::local_groups::LocalGroups;
@@ -186,8 +187,9 @@ impl RequestRouter {
             may_have_applied: false,
             request,
         };
-        routed_request.may_have_applied =
-            !routed_request.request.attempt.is_first && !routed_request.is_read();
+        routed_request.may_have_applied = !routed_request.request.attempt.is_first
+            && !routed_request.is_read()
+            && !is_planted(PlantedBug::RetryIgnoresEarlierAttempt);
         let bytes = size_bytes(&routed_request.request);
         if self.pending_bytes > 0 && self.pending_bytes + bytes > MAX_PENDING_BYTES {
             return deliver_response(env, origin, Response::Rejected(Rejection::Overloaded));

@@ -13,6 +13,7 @@ use super::test_cluster::{SimulationConfig, TestCluster};
 use super::{assert_detected, run_simulation};
 use crate::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
 use crate::tests::seeded_tests;
+use crate::transactions::{Transaction, TransactionPart};
 
 impl TestCluster {
     /// Corrupts random rows on one node, but only rows that are intact on all replicas.
@@ -74,6 +75,24 @@ fn leader_repairs_corrupt_row_before_responding() {
         assert!(cluster.now_ms < start_ms + 300, "{request:?}");
         cluster.run_until(cluster.now_ms + 100);
         assert!(is_intact(&cluster, 0) && is_leader(&cluster, 0), "{request:?}");
+    }
+}
+
+#[test]
+fn single_group_transaction_waits_for_row_repair() {
+    for kind in [RequestKind::Get, put("second")] {
+        let mut cluster = three_node_cluster();
+        cluster.run_until(cluster.now_ms + 15_000);
+        cluster.corrupt_row(0, GROUP, &key(0));
+        let part =
+            |number| TransactionPart { partition: GROUP, key: key(number), kind: kind.clone() };
+        let request =
+            RequestKind::Transact(Box::new(Transaction { parts: vec![part(1), part(0)] }));
+        let response = call_node(&mut cluster, 1, &request, 400);
+        assert!(
+            matches!(response, Response::Transaction { is_committed: true, .. }),
+            "{response:?}"
+        );
     }
 }
 

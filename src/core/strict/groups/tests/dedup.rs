@@ -1,8 +1,32 @@
-//! Tests of the size limit and expiry of the deduplication tables.
+//! Tests of deduplication, and of the size limit and expiry of the deduplication tables.
 
+use kinfold_causality::id::Partition;
+
+use super::clients::key;
 use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::request::{Rejection, RequestKind, Response, StrictRequestId};
+use crate::transactions::{Transaction, TransactionPart};
+
+#[test]
+fn single_group_transaction_is_applied_once_although_a_retry_times_out() {
+    let part =
+        |number| TransactionPart { partition: Partition(0), key: key(number), kind: put("a") };
+    let request = RequestKind::Transact(Box::new(Transaction { parts: vec![part(0), part(1)] }));
+    let id = StrictRequestId([1; 16]);
+    // Vary the timeout, so that the first retry is interrupted in each of its phases.
+    for timeout_ms in 1..30 {
+        let mut cluster = three_node_cluster();
+        let first = call_with_id(&mut cluster, 1, &request, 1_000, (id, true));
+        assert!(matches!(first, Response::Transaction { is_committed: true, .. }), "{first:?}");
+        let interrupted = call_with_id(&mut cluster, 2, &request, timeout_ms, (id, false));
+        let unknown = Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true });
+        assert!(interrupted == first || interrupted == unknown, "{interrupted:?}");
+        cluster.run_until(cluster.now_ms + 1_000);
+        let retry = call_with_id(&mut cluster, 1, &request, 1_000, (id, false));
+        assert_eq!(retry, first, "after a timeout of {timeout_ms} ms");
+    }
+}
 
 #[test]
 fn oldest_dedup_records_expire_when_node_exceeds_limit() {

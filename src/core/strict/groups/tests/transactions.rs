@@ -254,21 +254,19 @@ impl Bank {
     ) -> Result<Option<PendingRequest>, String> {
         let items = match (&pending_request.operation, response) {
             (_, Response::Rejected(rejection)) => {
-                if let BankOperation::Transfer { number } = &pending_request.operation {
-                    let is_definite_failure = rejection == Rejection::TransactionConflict
-                        && pending_request.attempts == 1;
-                    is_definite_failure.then(|| self.rejected_transfers.insert(*number));
+                if let BankOperation::Transfer { number } = &pending_request.operation
+                    && rejection != Rejection::DedupRecordExpired
+                {
+                    self.rejected_transfers.insert(*number);
                 }
                 return Ok(None);
             }
             (BankOperation::Transfer { number }, Response::Transaction { is_committed, .. }) => {
-                match is_committed {
-                    true => self.committed_transfers.insert(*number),
-                    false if pending_request.attempts == 1 => {
-                        self.rejected_transfers.insert(*number)
-                    }
-                    false => false,
-                };
+                if is_committed {
+                    self.committed_transfers.insert(*number);
+                } else {
+                    self.rejected_transfers.insert(*number);
+                }
                 return Ok(None);
             }
             (_, Response::ScanPage(page)) => {

@@ -9,9 +9,8 @@ use super::{
     Coordinator, CoordinatorAction, CoordinatorEnv, CoordinatorPhase, IntentStatus,
     ProposedDecision, StepKind,
 };
-use crate::request::{
-    MAX_DEDUP_VALUE_BYTES, Rejection, Response, StrictRequestId, Version, WriteOutcome,
-};
+use crate::request::{Rejection, Response, StrictRequestId, Version, WriteOutcome};
+use crate::transactions::responses::{only_rejections, trim_for_record};
 use crate::transactions::{TransactionRecord, TransactionStep};
 
 /// How long a transaction coordinator tries to resolve write intents after responding to the
@@ -186,9 +185,8 @@ impl Coordinator {
                 ProposedDecision::Commit => {
                     self.has_idempotency_key.then(|| trim_for_record(self.responses()))
                 }
-                ProposedDecision::Reject => {
-                    must_record_responses.then(|| trim_for_record(self.responses()))
-                }
+                ProposedDecision::Reject => must_record_responses
+                    .then(|| trim_for_record(only_rejections(self.responses()))),
                 ProposedDecision::Retry => None,
             },
             unresolved_items: match proposed_decision {
@@ -239,8 +237,10 @@ impl Coordinator {
                 self.resolve_intents(false, true, env, actions)
             }
             // Finish without resolving the write intents: the Raft group leaders clean up any that
-            // remain.
-            (Response::Rejected(rejection), ProposedDecision::Commit) => {
+            // remain. On a retry, the coordinator of an earlier attempt may still commit them.
+            (Response::Rejected(rejection), ProposedDecision::Commit)
+                if !self.is_client_retry || rejection == Rejection::DedupRecordExpired =>
+            {
                 self.finish_with(Response::Rejected(rejection), actions);
             }
             (_, ProposedDecision::Commit) => {
@@ -267,7 +267,11 @@ impl Coordinator {
         let (committed, should_retry) = (decision.committed, decision.responses.is_none());
         let is_resolved = committed && decision.unresolved_items.is_empty();
         let response = match decision.responses {
-            Some(responses) => Some(Response::Transaction { is_committed: committed, responses }),
+            Some(responses) => {
+                // Release 0.3 also recorded the provisional writes of an aborted transaction.
+                let responses = if committed { responses } else { only_rejections(responses) };
+                Some(Response::Transaction { is_committed: committed, responses })
+            }
             None => committed.then(|| self.committed_response()),
         };
         if let Some(response) = response {
@@ -402,45 +406,18 @@ impl Coordinator {
         if self.intents.iter().all(has_timed_out) {
             return timeout_response();
         }
-        let mut responses = self.responses();
-        for (response, intent) in responses.iter_mut().zip(&self.intents) {
-            if matches!(intent, IntentStatus::Acquired(_)) {
-                *response = None;
-            }
-        }
-        Response::Transaction { is_committed: false, responses }
+        Response::Transaction { is_committed: false, responses: only_rejections(self.responses()) }
     }
 
     /// Returns the response for a transaction that may or may not have committed.
     pub(super) fn indeterminate_response(&self) -> Response {
-        Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true })
+        let may_have_applied = !(self.is_client_retry
+            && is_planted(PlantedBug::TransactionRetryIgnoresEarlierAttempt));
+        Response::Rejected(Rejection::QuorumUnmet { may_have_applied })
     }
 }
 
 /// Returns the rejection for an item whose leader did not respond in time.
 pub(super) fn timeout_response() -> Response {
     Response::Rejected(Rejection::QuorumUnmet { may_have_applied: false })
-}
-
-/// Trims responses for storage in the transaction record: removes returned items, and also
-/// operation results if their total size is too large.
-fn trim_for_record(mut responses: Vec<Option<Response>>) -> Vec<Option<Response>> {
-    let value_bytes = |response: &Option<Response>| match response {
-        Some(Response::Written {
-            outcome: WriteOutcome::OperationApplied { value, .. }, ..
-        }) => value.len(),
-        _ => 0,
-    };
-    let is_too_large = responses.iter().map(value_bytes).sum::<usize>() > MAX_DEDUP_VALUE_BYTES;
-    for response in responses.iter_mut().flatten() {
-        if let Response::Written { outcome, returned_item } = response {
-            *returned_item = None;
-            if let (true, WriteOutcome::OperationApplied { version, .. }) =
-                (is_too_large, &*outcome)
-            {
-                *outcome = WriteOutcome::Done { version: *version };
-            }
-        }
-    }
-    responses
 }
