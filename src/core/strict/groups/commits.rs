@@ -13,7 +13,7 @@ use kinfold_causality::id::Partition;
 
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group_core::GroupCore;
-use crate::entry::Entry;
+use crate::entry::{Entry, Index};
 use crate::storage::{Commit, HardState, StorageError, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
@@ -33,13 +33,20 @@ pub(crate) struct CommitPipeline {
     retry_queue: BTreeMap<u64, Box<PendingCommit>>,
     /// The store changes accumulated while handling the current event.
     pending_commit: Option<Box<PendingCommit>>,
+    /// The log compaction index that the store was last given.
+    compaction_index: Index,
 }
 
 impl CommitPipeline {
     /// Creates a pipeline whose commit sequence numbers start after `last_job_id`. This avoids
-    /// reusing sequence numbers if the node leaves and rejoins the Raft group.
-    pub fn starting_after(last_job_id: u64) -> Self {
-        CommitPipeline { last_sequence: last_job_id, ..CommitPipeline::default() }
+    /// reusing sequence numbers if the node leaves and rejoins the Raft group. The stored log
+    /// starts at `first_index`.
+    pub fn starting_after(last_job_id: u64, first_index: Index) -> Self {
+        CommitPipeline {
+            last_sequence: last_job_id,
+            compaction_index: first_index,
+            ..CommitPipeline::default()
+        }
     }
 
     /// Submits a commit, or queues it behind failed commits.
@@ -156,11 +163,22 @@ impl CommitPipeline {
     /// Submits the store changes accumulated for the current event, or queues the changes behind
     /// failed commits.
     pub fn flush(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
-        let Some(mut batch) = self.pending_commit.take() else {
-            return;
+        let mut batch = match self.pending_commit.take() {
+            Some(batch) => batch,
+            None if self.needs_compaction_commit(core) => PendingCommit::new(core.id),
+            None => return,
         };
-        batch.commit.compact_before = core.raft.compaction_index();
+        self.compaction_index = core.raft.compaction_index();
+        batch.commit.compact_before = self.compaction_index;
         self.submit(ctx, batch);
+    }
+
+    /// Returns true if a lagging member has caught up, and no write is in progress whose commit
+    /// would compact the log. A single entry is not worth a commit: the slowest follower's
+    /// acknowledgement releases one after every write.
+    fn needs_compaction_commit(&self, core: &GroupCore) -> bool {
+        let index = core.raft.compaction_index();
+        self.is_idle() && index == core.commit_index && index > self.compaction_index + 1
     }
 }
 

@@ -98,7 +98,7 @@ impl RaftGroup {
             last_counted_term: stored_group.hard_state.term,
             leases: LeaseTracker::default(),
             deadline_ms: None,
-            commits: CommitPipeline::starting_after(ctx.last_job_id()),
+            commits: CommitPipeline::starting_after(ctx.last_job_id(), stored_group.first_index),
             audit_comparison: None,
             read_index: GroupReadIndex::default(),
             operations: OperationQueues::default(),

@@ -1,12 +1,13 @@
 //! Purges the items of dropped tables.
 //!
 //! The node that drops a table has every group log the drop. From that entry on, the group rejects
-//! requests for the table. The entry lists the first batch of items to delete, and the leader
-//! deletes any others in further batches. The table's deduplication records are expired once they
-//! are old enough.
+//! requests for the table. All groups log that entry at once, so it deletes only a few items. The
+//! leaders delete the others in rate-limited batches. The table's deduplication records are expired
+//! once they are old enough.
 //!
 //! Guarantees: all members delete the same items at the same log index. The progress is part of the
-//! replicated state, so the purge resumes after a leader change or restart.
+//! replicated state, so the purge resumes after a leader change or restart. A failed scan is
+//! retried, and corrupt rows are deleted without being repaired.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,19 +23,24 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::groups::requests::response_queue::PendingResponse;
-use crate::request::{
-    RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, WriteOutcome,
-};
+use crate::request::{RangeScan, RequestKind, Response, ScanProjection, WriteOutcome};
 use crate::storage::{
-    DroppedTables, StorageResult, StoredGroup, StrictStoreReply, StrictStoreRequest,
+    DroppedTables, StorageError, StorageResult, StoredGroup, StrictStoreReply, StrictStoreRequest,
 };
 
-/// The maximum number of items of a dropped table that one log entry deletes: a millisecond or two
-/// of disk time.
-const PURGE_BATCH_SIZE: u32 = 500;
-const PURGE_BATCH_BYTES: u32 = 64 << 10;
+/// The maximum number of items of a dropped table that one log entry deletes. Each may modify a
+/// different page, and client writes wait behind the concurrent batches of all leaders.
+const PURGE_BATCH_SIZE: u32 = 128;
+/// The size of the items at which a batch ends, since large values take longer to delete.
+const PURGE_BATCH_BYTES: u32 = 1 << 20;
+/// The limits of the batch in the entry that drops the table. That entry is not rate-limited, so
+/// they are just enough to spare a small table a second entry.
+const FIRST_BATCH_SIZE: u32 = 4;
+const FIRST_BATCH_BYTES: u32 = 16 << 10;
 /// How many groups of a node purge items concurrently.
-const MAX_CONCURRENT_PURGES: usize = 8;
+const MAX_CONCURRENT_PURGES: usize = 4;
+/// The delay before a failed scan is retried, in milliseconds. Other groups purge in the meantime.
+const SCAN_RETRY_DELAY_MS: u64 = 5_000;
 /// The interval between purge batches, in milliseconds, which leaves time for client requests.
 const PURGE_INTERVAL_MS: u64 = 50;
 /// How often a node checks whether the deduplication records of dropped tables can expire, in
@@ -49,13 +55,16 @@ pub(crate) struct GroupPurge {
     /// The log index of the last batch of deletions. The next batch starts once the store has
     /// applied that entry.
     last_batch_index: Index,
+    /// When the scan is retried, or `None` if the last one succeeded.
+    retry_at_ms: Option<u64>,
+    /// True if the last scan hit a corrupt row, so that the next batch consists of corrupt rows.
+    has_corrupt_rows: bool,
 }
 
 impl GroupPurge {
     /// Resets the state after a leadership change, since pending proposals may never commit.
     pub fn reset(&mut self) {
-        self.proposed_drops.clear();
-        self.last_batch_index = 0;
+        *self = GroupPurge::default();
     }
 
     /// Returns true if a committed or proposed entry drops the table.
@@ -63,21 +72,66 @@ impl GroupPurge {
         core.state.dropped_tables.contains(table) || self.proposed_drops.contains(&table)
     }
 
-    /// Proposes an entry that drops the table and deletes the scanned items.
-    pub fn propose_drop(
+    /// Proposes the deletion of the items that a scan found, or schedules a retry if it failed.
+    pub fn on_scanned(
         &mut self,
         core: &mut GroupCore,
         ctx: &mut GroupContext,
         table: TableId,
         pending_request: Option<PendingRequest>,
-        page: RangeScanPage,
+        reply: StorageResult,
     ) {
-        let mut keys: BTreeSet<ItemKey> = page.items.into_iter().map(|(key, _)| key).collect();
+        let batch = match reply {
+            Ok(StrictStoreReply::ScanPage(page)) => {
+                (page.items.into_iter().map(|(key, _)| key).collect(), page.resume_after.is_none())
+            }
+            Ok(StrictStoreReply::CorruptRows { mut keys, resume_after }) => {
+                keys.retain(|key| key.table() == table);
+                if keys.is_empty() {
+                    return match resume_after {
+                        Some(_) => find_corrupt_rows(core, ctx, table, resume_after),
+                        None => self.schedule_retry(ctx, false),
+                    };
+                }
+                (keys.into_iter().take(PURGE_BATCH_SIZE as usize).collect(), false)
+            }
+            // An unreadable table can still be dropped. Its items are left to the purge.
+            _ if pending_request.is_some() => (BTreeSet::new(), false),
+            reply => {
+                if let (Err(error), None) = (&reply, self.retry_at_ms) {
+                    ctx.log_fault(format!(
+                        "failed to scan a dropped table; its purge will be retried: {error}"
+                    ));
+                }
+                // If the search for corrupt rows itself failed, return to the regular scan.
+                let is_corrupt = matches!(reply, Err(StorageError::Corrupt(_)));
+                return self.schedule_retry(ctx, is_corrupt && !self.has_corrupt_rows);
+            }
+        };
+        (self.retry_at_ms, self.has_corrupt_rows) = (None, false);
+        self.propose_drop(core, ctx, table, pending_request, batch);
+    }
+
+    fn schedule_retry(&mut self, ctx: &GroupContext, has_corrupt_rows: bool) {
+        self.last_batch_index = 0;
+        self.retry_at_ms = Some(ctx.now_ms() + SCAN_RETRY_DELAY_MS);
+        self.has_corrupt_rows = has_corrupt_rows;
+    }
+
+    /// Proposes an entry that drops the table and deletes `keys`. `is_scan_complete` is true if the
+    /// store holds no other items of the table.
+    fn propose_drop(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &mut GroupContext,
+        table: TableId,
+        pending_request: Option<PendingRequest>,
+        (mut keys, is_scan_complete): (BTreeSet<ItemKey>, bool),
+    ) {
         // Include writes that the store has not applied yet. No write to the table can follow this
         // entry.
         let unapplied_items = core.overlay.items(&KeyRange::for_table(table), Index::MAX);
-        let is_last_batch =
-            page.resume_after.is_none() && unapplied_items.len() <= PURGE_BATCH_SIZE as usize;
+        let is_last_batch = is_scan_complete && unapplied_items.len() <= PURGE_BATCH_SIZE as usize;
         if is_last_batch {
             let unapplied_items =
                 unapplied_items.into_iter().filter(|(_, (_, item))| item.is_some());
@@ -138,6 +192,8 @@ pub(crate) struct PurgeScheduler {
     groups: BTreeSet<Partition>,
     /// When the next batch of dropped tables' data is due to be deleted.
     due_ms: u64,
+    /// When the previous batches were started.
+    last_run_ms: u64,
     /// True if the store should run a garbage collection pass.
     needs_gc: bool,
     is_gc_running: bool,
@@ -160,7 +216,7 @@ impl PurgeScheduler {
     /// Schedules a purge of the group and a garbage collection pass.
     pub fn schedule_purge(&mut self, group: Partition) {
         self.groups.insert(group);
-        (self.needs_gc, self.due_ms) = (true, 0);
+        (self.needs_gc, self.due_ms) = (true, self.last_run_ms + PURGE_INTERVAL_MS);
     }
 
     fn is_due(&self, now_ms: u64) -> bool {
@@ -201,6 +257,7 @@ pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups) {
         }
     }
     let purges = &mut ctx.purge_scheduler;
+    purges.last_run_ms = now_ms;
     purges.due_ms = now_ms
         + if active_purges > 0 || purges.needs_gc {
             PURGE_INTERVAL_MS
@@ -220,15 +277,17 @@ pub(crate) fn scan_dropped_table(
     table: TableId,
     pending_request: Option<PendingRequest>,
 ) {
+    let background = pending_request.is_none();
     let read_request = StrictStoreRequest::Scan {
         group: core.id,
         scan: RangeScan {
             range: KeyRange::for_table(table),
             reverse: false,
-            limit: PURGE_BATCH_SIZE,
-            max_bytes: PURGE_BATCH_BYTES,
-            projection: ScanProjection::Metadata,
-            background: pending_request.is_none(),
+            limit: if background { PURGE_BATCH_SIZE } else { FIRST_BATCH_SIZE },
+            max_bytes: if background { PURGE_BATCH_BYTES } else { FIRST_BATCH_BYTES },
+            // Only the keys are needed, but the values must count towards `max_bytes`.
+            projection: ScanProjection::Values,
+            background,
         },
     };
     let job = Job::ScanDroppedTable {
@@ -238,6 +297,18 @@ pub(crate) fn scan_dropped_table(
         pending_request,
     };
     core.submit_read(ctx, read_request, job);
+}
+
+/// Searches the group for the keys of corrupt rows, which a regular scan cannot return.
+fn find_corrupt_rows(
+    core: &mut GroupCore,
+    ctx: &mut GroupContext,
+    table: TableId,
+    after: Option<ItemKey>,
+) {
+    let (group, leadership_epoch) = (core.id, core.leadership_epoch);
+    let job = Job::ScanDroppedTable { group, leadership_epoch, table, pending_request: None };
+    core.submit_read(ctx, StrictStoreRequest::FindCorruptRows { group, after }, job);
 }
 
 /// Continues purging the group's dropped tables if this member is the leader. Returns whether items
@@ -250,6 +321,8 @@ fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> 
     }
     let (table_to_purge, last_drop_us) =
         (dropped_tables.next_to_purge(), dropped_tables.last_drop_us());
+    let is_backing_off = purge.retry_at_ms.is_some_and(|retry_ms| ctx.now_ms() < retry_ms);
+    let table_to_purge = table_to_purge.filter(|_| !is_backing_off);
     let expire_before_us =
         (ctx.cluster_time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
     let should_expire_dedup_records =
@@ -271,7 +344,11 @@ fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> 
         purge.last_batch_index <= core.store_applied_position.0 && !core.overlay.is_full();
     if let (Some(table), true) = (table_to_purge, can_start_next_batch) {
         purge.last_batch_index = Index::MAX;
-        scan_dropped_table(core, ctx, table, None);
+        if purge.has_corrupt_rows {
+            find_corrupt_rows(core, ctx, table, None);
+        } else {
+            scan_dropped_table(core, ctx, table, None);
+        }
     }
     group.execute_actions(ctx);
     Some(table_to_purge.is_some())

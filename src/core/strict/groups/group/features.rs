@@ -22,18 +22,10 @@ impl RaftGroup {
         (epoch, table, pending): (u64, TableId, Option<PendingRequest>),
         reply: StorageResult,
     ) {
-        match (reply, pending) {
-            (_, pending) if epoch != self.core.leadership_epoch || !self.core.raft.can_serve() => {
-                if let Some(pending) = pending {
-                    self.dispatch_request(ctx, pending);
-                }
-            }
-            (Ok(StrictStoreReply::ScanPage(page)), pending) => {
-                self.purge.propose_drop(&mut self.core, ctx, table, pending, page)
-            }
-            (Err(error), Some(pending)) => reject(ctx, &pending, error.into()),
-            // After a failed background read, the purge is left to the next leader.
-            (_, _) => {}
+        if epoch == self.core.leadership_epoch && self.core.raft.can_serve() {
+            self.purge.on_scanned(&mut self.core, ctx, table, pending, reply);
+        } else if let Some(pending) = pending {
+            self.dispatch_request(ctx, pending);
         }
         self.core.overlay.end_read(job);
         self.execute_actions(ctx);

@@ -148,3 +148,44 @@ fn dedup_records_of_dropped_table_expire_after_retention() {
     cluster.run_until(cluster.now_ms + 60_000);
     assert_eq!(cluster.message_count, messages_before, "nothing is left to do");
 }
+
+#[test]
+fn purge_is_rate_limited_from_the_first_entry() {
+    let mut cluster = populated_cluster();
+    assert!(is_success(&call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable)));
+    let (mut remaining, mut batch_sizes) = (ITEM_COUNT as usize, Vec::new());
+    for _ in 0..5_000 {
+        let previous = std::mem::replace(&mut remaining, remaining_rows(&cluster, 1)[0].0);
+        batch_sizes.extend((remaining < previous).then_some(previous - remaining));
+        cluster.run_until(cluster.now_ms + 1);
+    }
+    assert_eq!(remaining, 0);
+    assert!(batch_sizes[0] <= 4, "all groups delete their first batch at once: {batch_sizes:?}");
+    assert!(batch_sizes.iter().all(|size| *size <= 128), "{batch_sizes:?}");
+}
+
+#[test]
+fn purge_resumes_after_failed_scans() {
+    let mut cluster = populated_cluster();
+    assert!(is_success(&call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable)));
+    cluster.nodes[0].store.fails_scans = true;
+    cluster.run_until(cluster.now_ms + 20_000);
+    assert_ne!(remaining_rows(&cluster, 1)[0].0, 0);
+    cluster.nodes[0].store.fails_scans = false;
+    cluster.run_until(cluster.now_ms + 20_000);
+    assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
+    let faults = cluster.logged_faults.iter().filter(|text| text.contains("dropped table"));
+    assert_eq!(faults.count(), 1);
+}
+
+#[test]
+fn table_with_unrepairable_rows_is_dropped_and_purged() {
+    let mut cluster = populated_cluster();
+    for replica in cluster.nodes.iter_mut().flat_map(|node| node.store.groups.values_mut()) {
+        replica.corrupt_keys.extend([key(1, 0), key(1, 700), key(2, 0)]);
+    }
+    assert!(is_success(&call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable)));
+    cluster.run_until(cluster.now_ms + 30_000);
+    assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
+    assert_eq!(remaining_rows(&cluster, 2), [(1, 0); 3]);
+}

@@ -7,6 +7,7 @@ use std::panic::catch_unwind;
 mod audit;
 mod bootstrap;
 mod clients;
+mod compaction;
 mod corruption;
 mod dedup;
 mod derived;

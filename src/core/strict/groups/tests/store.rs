@@ -42,6 +42,8 @@ pub struct SimulatedStore {
     last_commit_sequences: BTreeMap<Partition, u64>,
     /// True if every commit fails, as on a full disk.
     pub is_full: bool,
+    /// True if every range scan fails.
+    pub fails_scans: bool,
     /// The number of further writes that complete before the store stalls, or `None` if it never
     /// stalls.
     pub writes_until_stall: Option<usize>,
@@ -203,6 +205,9 @@ impl SimulatedStore {
                     keys: corrupt_keys.cloned().collect(),
                     resume_after: next_key,
                 })
+            }
+            StrictStoreRequest::Scan { .. } if self.fails_scans => {
+                Err(StorageError::Failed("I/O error".into()))
             }
             StrictStoreRequest::Scan { group, scan } => {
                 let replica = self.groups.get(group).ok_or_else(unknown_group)?;
