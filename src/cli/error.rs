@@ -9,6 +9,7 @@ use kinfold_base::logging::LoggingError;
 use kinfold_base::secret::SecretError;
 use kinfold_client::{ClientError, Reply};
 use kinfold_node::AdminError;
+use kinfold_store::sqlite::VacuumError;
 
 use super::check::CheckError;
 use super::reconciler::simulate::ModuleSimulationError;
@@ -117,6 +118,8 @@ pub enum CliError {
     #[error(transparent)]
     Bench(#[from] BenchError),
     #[error(transparent)]
+    Vacuum(#[from] VacuumError),
+    #[error(transparent)]
     Check(#[from] CheckError),
     #[error(transparent)]
     New(#[from] NewCrateError),
@@ -200,6 +203,7 @@ impl CliError {
             | CliError::BadConfig { .. }
             | CliError::Logging(_)
             | CliError::New(NewCrateError::Name { .. })
+            | CliError::Vacuum(VacuumError::NoStore { .. })
             | CliError::Usage(_) => 2,
             CliError::Rejected { status, code, .. } => match *status {
                 // Scripts treat exit code 3 as "item not found". A 404 without a kinfold error code

@@ -51,6 +51,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod transact;
+mod vacuum;
 
 /// The default endpoint of all commands: the first node of `kinfold dev`.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:8101";
@@ -244,6 +245,8 @@ enum Command {
     /// Validate a node's config and show its effective settings
     #[command(subcommand)]
     Config(Box<config::ConfigCommand>),
+    /// Shrink a stopped node's database files, and convert those created before release 0.4
+    Vacuum(vacuum::VacuumArgs),
     /// Run a load test and report throughput and latency
     Bench(Box<bench::BenchArgs>),
     /// Simulate clusters with injected faults and check that no data is lost
@@ -360,6 +363,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Bench(args) => bench::run(global_args, *args).await,
         Command::Simulate(args) => simulate::run(global_args, &args),
         Command::Config(command) => config::run(global_args, *command),
+        Command::Vacuum(args) => vacuum::run(global_args, &args),
         Command::Completions(args) => manual::completions(&args),
         Command::Man(args) => manual::man(&args),
     }

@@ -51,6 +51,7 @@ use self::files::open::{
     OpenedFiles, REBUILT_PROPERTY, lock_data_dir, open_files, record_clean_shutdown, record_startup,
 };
 pub use self::files::peek::peek_metadata;
+pub use self::files::vacuum::{VacuumError, VacuumedFile, vacuum_store};
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
 use kinfold_protocol::replica::Row;

@@ -118,6 +118,11 @@ impl<T> Queue<T> {
         self.lock_state().items.len()
     }
 
+    /// Returns whether the queue rejects pushes.
+    pub fn is_closed(&self) -> bool {
+        self.lock_state().is_closed
+    }
+
     /// Rejects further pushes. Items that are already queued are still delivered.
     pub fn close(&self) {
         self.lock_state().is_closed = true;

@@ -15,6 +15,7 @@ use crate::tests::suite::{blind_write, execute, key, list_hints, put, read, upda
 
 mod corruption;
 mod deferred_indexing;
+mod disk_space;
 mod forward_compatibility;
 mod key_index;
 mod strict;

@@ -194,10 +194,14 @@ pub fn open_writer(
     // as it closes.
     configure_connection(&connection).map_err(sqlite_error)?;
     let mut status = schema_status(&connection, path)?;
+    if let SchemaStatus::Empty = status {
+        // Both settings are fixed once the first page is written, which enabling the WAL does.
+        let layout = format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL;");
+        connection.execute_batch(&layout).map_err(sqlite_error)?;
+    }
     connection
         .execute_batch(&format!(
-            "PRAGMA page_size = {PAGE_BYTES};
-             PRAGMA journal_mode = WAL;
+            "PRAGMA journal_mode = WAL;
              PRAGMA synchronous = FULL;
              PRAGMA wal_autocheckpoint = 0;
              PRAGMA journal_size_limit = {MAX_WAL_BYTES};
@@ -260,7 +264,8 @@ fn configure_connection(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)
 }
 
-fn schema_status(connection: &Connection, path: &Path) -> Result<SchemaStatus, OpenError> {
+/// Identifies a database's schema. Fails if the file belongs to another program or a later release.
+pub fn schema_status(connection: &Connection, path: &Path) -> Result<SchemaStatus, OpenError> {
     let query_integer = |sql: &str| -> Result<i64, OpenError> {
         connection
             .query_row(sql, [], |row| row.get(0))
@@ -321,6 +326,17 @@ pub fn raise_schema_version(connection: &Connection, version: i64) -> rusqlite::
 pub fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {
     let mut statement = connection.prepare_cached("PRAGMA user_version")?;
     statement.query_row([], |row| row.get(0))
+}
+
+/// Returns the number of pages on the database's freelist.
+pub fn free_pages(connection: &Connection) -> rusqlite::Result<u64> {
+    let mut statement = connection.prepare_cached("PRAGMA freelist_count")?;
+    statement.query_row([], |row| row.get::<_, u32>(0)).map(u64::from)
+}
+
+/// Returns whether the file supports incremental vacuum. Files created before release 0.4 do not.
+pub fn can_shrink(connection: &Connection) -> rusqlite::Result<bool> {
+    connection.pragma_query_value(None, "auto_vacuum", |row| row.get(0))
 }
 
 /// Sets whether the connection fsyncs every commit.

@@ -7,6 +7,7 @@
 //! - [`page_cache`]: eviction of cached pages that a previous process failed to persist.
 //! - [`peek`]: reading metadata without side effects. [`archive`]: moving a store into a
 //!   subdirectory.
+//! - [`vacuum`]: offline rewriting of the files, which lets older files shrink.
 //! - [`disk_full_marker`]: recording that a full disk left the node's metadata stale.
 
 pub mod archive;
@@ -18,5 +19,6 @@ pub mod page_cache;
 pub mod peek;
 pub mod prefetch;
 pub mod repair;
+pub mod vacuum;
 pub mod vfs;
 pub mod wal;

@@ -25,7 +25,7 @@ use rusqlite::Connection;
 
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
-use super::{page_cache, wal};
+use super::{page_cache, vacuum, wal};
 use crate::sqlite::unindexed::{
     self, FileCorruption, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };
@@ -67,7 +67,8 @@ fn quarantine_suffix(incarnation: u64) -> String {
     format!(".damaged-{incarnation:016x}")
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+/// Appends `suffix` to the file name of `path`.
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -85,6 +86,7 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(FileStatus::Missing),
         Err(error) => return Err(io_error(error)),
     }
+    vacuum::remove_partial_copy(&path).map_err(io_error)?;
     let wal_path = with_suffix(&path, "-wal");
     // After an unclean shutdown (non-empty WAL), evict the files from the OS page cache, which may
     // hold pages that never reached the disk. Pages missing from the database file are still in the

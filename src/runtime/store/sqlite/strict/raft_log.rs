@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Items use the same tables as in the main store. Compacted log entries are deleted in batches,
-//! because adjacent rows share pages.
+//! because adjacent rows share pages. The writer deletes any remainder in the background.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -56,6 +56,10 @@ const MAX_REWRITTEN_BYTES: usize = 2 << 20;
 /// Once this many bytes of log entries have accumulated, compacted entries are deleted without
 /// waiting for a full batch.
 const MAX_COMPACTED_BYTES: usize = 16 << 20;
+
+/// Number of compacted log entries deleted between two checks of a background step's budget. It is
+/// small because an entry can hold megabytes.
+const BACKGROUND_DELETE_ROWS: usize = 16;
 
 /// Key of the node's bootstrap record in the `meta` table.
 const BOOTSTRAP_RECORD_NAME: &str = "founding";
@@ -123,6 +127,8 @@ pub struct RaftLogStore {
     /// Row ids of log entries that have been compacted but not deleted yet.
     compacted_row_ids: Vec<i64>,
     compacted_bytes: usize,
+    /// Whether a commit has deleted a batch since the last check for background work.
+    has_deleted_batch: bool,
 }
 
 /// Serializes a log entry's Raft group and index, for inclusion in the entry's checksum.
@@ -255,6 +261,17 @@ pub fn read_group_state(
     };
     let subject = format!("metadata of Raft group {}", group.0);
     Ok(decode_group_state().map(Some).map_err(|corruption| decode_error(&subject, &corruption)))
+}
+
+/// Deletes the log rows with the given sorted ids. Returns the number of contiguous ranges.
+fn delete_rows(connection: &Connection, row_ids: &[i64]) -> rusqlite::Result<u64> {
+    let mut delete = connection.prepare_cached("DELETE FROM log WHERE id BETWEEN ?1 AND ?2")?;
+    let mut range_count = 0;
+    for range in row_ids.chunk_by(|id, next| *next == id + 1) {
+        delete.execute((range[0], range[range.len() - 1]))?;
+        range_count += 1;
+    }
+    Ok(range_count)
 }
 
 impl RaftLogStore {
@@ -415,10 +432,43 @@ impl RaftLogStore {
         }
         let should_delete_rows = self.compacted_row_ids.len() >= DELETE_BATCH_SIZE
             || (self.compacted_bytes >= MAX_COMPACTED_BYTES && !self.compacted_row_ids.is_empty());
-        if should_delete_rows && !self.try_rewrite_table(connection)? {
-            self.delete_compacted_rows(connection)?;
+        // Commits without entries leave the rows to the background: all groups send one at about
+        // the same time when an absent node has caught up.
+        if should_delete_rows && bytes > 0 {
+            self.has_deleted_batch = true;
+            if !self.try_rewrite_table(connection)? {
+                self.delete_compacted_rows(connection)?;
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether compacted entries await deletion, unless commits have kept up with them
+    /// since the last call. Their full batches are cheaper than background deletion.
+    pub fn poll_compaction_backlog(&mut self) -> bool {
+        let has_deleted_batch = std::mem::take(&mut self.has_deleted_batch);
+        self.compacted_row_ids.len() > if has_deleted_batch { DELETE_BATCH_SIZE } else { 0 }
+    }
+
+    /// Deletes compacted entries, oldest first, while `has_budget` accepts the estimated number of
+    /// modified pages. Returns that number, and whether entries remain.
+    pub fn delete_compaction_backlog(
+        &mut self,
+        connection: &Connection,
+        has_budget: impl Fn(u64) -> bool,
+    ) -> rusqlite::Result<(u64, bool)> {
+        self.compacted_row_ids.sort_unstable();
+        let (mut count, mut dirty_pages) = (0, 0);
+        for row_ids in self.compacted_row_ids.chunks(BACKGROUND_DELETE_ROWS) {
+            dirty_pages += 1 + delete_rows(connection, row_ids)?;
+            count += row_ids.len();
+            if !has_budget(dirty_pages) {
+                break;
+            }
+        }
+        self.compacted_row_ids.drain(..count);
+        self.compacted_bytes = 0;
+        Ok((dirty_pages, !self.compacted_row_ids.is_empty()))
     }
 
     /// Removes all compacted Raft log entries by emptying the SQL table and reinserting the live
@@ -467,11 +517,7 @@ impl RaftLogStore {
         self.compacted_bytes = 0;
         self.compacted_row_ids.sort_unstable();
         let count = self.compacted_row_ids.len().min(DELETE_BATCH_SIZE);
-        let mut delete = connection.prepare_cached("DELETE FROM log WHERE id BETWEEN ?1 AND ?2")?;
-        for consecutive_ids in self.compacted_row_ids[..count].chunk_by(|id, next| *next == id + 1)
-        {
-            delete.execute((consecutive_ids[0], consecutive_ids[consecutive_ids.len() - 1]))?;
-        }
+        delete_rows(connection, &self.compacted_row_ids[..count])?;
         self.compacted_row_ids.drain(..count);
         Ok(())
     }

@@ -111,7 +111,7 @@ fn snapshot_chunk_bytes(snapshot_chunk: &SnapshotUpdate) -> usize {
 /// State that the strict store's writer keeps between transactions.
 #[derive(Debug)]
 pub struct StrictWriterState {
-    pub(super) raft_logs: RaftLogStore,
+    pub raft_logs: RaftLogStore,
     dedup_writer: DedupWriter,
     expiry_index: ExpiryIndex,
     /// The next Raft group to check for expired change records.

@@ -481,6 +481,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         inserted_rows.extend(strict_changes.inserted_rows);
         for (id, partition, key) in strict_changes.deleted_rows {
             self.delete_row(id, partition, &key)?;
+            dirty_pages += 2;
         }
         if has_new_format_rows {
             file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_EXTENDED_ROWS)?;

@@ -52,6 +52,11 @@ impl DiskSpaceMonitor {
         self.wal_bytes.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
     }
 
+    /// Returns whether free disk space is close to the reserve, or below it.
+    pub fn is_nearly_full(&self) -> bool {
+        self.check_budget(0) != WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS)
+    }
+
     /// Computes the write budget from the free disk space and the free pages in the database file.
     pub fn check_budget(&self, free_page_bytes: u64) -> WriteBudget {
         // If free space is unknown, allow writes and rely on SQLite's disk-full error.

@@ -13,6 +13,8 @@
 //! dirty pages and would report the next fsync as successful. The `on_failed_commit` callback is
 //! invoked and may exit the process. Acknowledged writes are preserved, and reads continue.
 
+mod reclaim;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +25,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::effect::{StoreError, StoreReply};
 use rusqlite::Connection;
 
+use self::reclaim::Reclaimer;
 use super::batch::{MAX_BATCH_BYTES, WriteBatch};
 use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
 use super::disk_reserve::{WriteBudget, adds_values};
@@ -140,6 +143,17 @@ pub struct Writer<'c> {
     had_index_miss: bool,
     /// Time of the last disk-full error, or `None` once the disk has recovered.
     since_last_disk_full: Option<Stopwatch>,
+    reclaimer: Reclaimer,
+}
+
+/// The result of a writer's attempt to checkpoint its WAL.
+enum CheckpointOutcome {
+    /// The checkpoint thread is still copying pages.
+    InProgress,
+    /// The database file contains every commit.
+    Complete,
+    /// The checkpoint failed, or a reader still needs part of the WAL.
+    Incomplete,
 }
 
 /// The stage at which a transaction failed.
@@ -165,6 +179,7 @@ impl<'c> Writer<'c> {
             is_low_on_space: false,
             pinned_wal_pages: 0,
             had_index_miss: false,
+            reclaimer: Reclaimer::new(),
             since_last_disk_full: None,
         }
     }
@@ -174,7 +189,7 @@ impl<'c> Writer<'c> {
     pub fn run(mut self) -> bool {
         let mut jobs = VecDeque::new();
         self.update_free_bytes();
-        while !jobs.is_empty() || self.ctx.queue.pop_batch(MAX_WRITE_BATCH_SIZE, &mut jobs) {
+        while !jobs.is_empty() || self.reclaim_until_next_batch(&mut jobs) {
             wait_for_batch(&self.ctx.queue, &mut jobs);
             self.commit_batch(&mut jobs);
             self.load_bloom_filter_if_needed();
@@ -317,10 +332,8 @@ impl<'c> Writer<'c> {
     }
 
     fn refresh_disk_budget(&mut self) -> WriteBudget {
-        let free_pages = self.connection.prepare_cached("PRAGMA freelist_count");
-        let free_pages = free_pages
-            .and_then(|mut free_pages| free_pages.query_row([], |row| row.get::<_, i64>(0)));
-        let free_page_bytes = free_pages.unwrap_or_default().cast_unsigned() * file::PAGE_BYTES;
+        let free_page_bytes =
+            file::free_pages(self.connection).unwrap_or_default() * file::PAGE_BYTES;
         let budget = self.ctx.shared.disk_space.check_budget(free_page_bytes);
         if let WriteBudget::Available(bytes) = budget {
             (self.disk_budget_bytes, self.is_low_on_space) = (bytes, false);
@@ -400,6 +413,7 @@ impl<'c> Writer<'c> {
             tracing::info!(file = self.ctx.file_index, "disk space is available again");
         }
         self.set_wal_pages(self.wal_pages + effects.dirty_pages);
+        self.reclaimer.record_commit(effects.dirty_pages);
         let written_bytes = effects.dirty_pages * file::PAGE_BYTES;
         self.disk_budget_bytes = self.disk_budget_bytes.saturating_sub(written_bytes);
         self.had_index_miss |= effects.had_index_miss;
@@ -480,12 +494,12 @@ impl<'c> Writer<'c> {
 
     /// Checkpoints the WAL. If `truncate` is set, waits for readers and then truncates the WAL
     /// file.
-    fn checkpoint(&mut self, truncate: bool) {
+    fn checkpoint(&mut self, truncate: bool) -> CheckpointOutcome {
         if self.fatal_error.is_some() {
-            return;
+            return CheckpointOutcome::Incomplete;
         }
         let result = match self.ctx.checkpoint_handle.start_or_poll(truncate) {
-            Ok(CheckpointProgress::InProgress) => return,
+            Ok(CheckpointProgress::InProgress) => return CheckpointOutcome::InProgress,
             Ok(CheckpointProgress::Done) => {
                 self.ctx.inline_readers.suspend_snapshot_reuse(self.ctx.file_index);
                 let timeout = truncate.then_some(CHECKPOINT_READER_TIMEOUT);
@@ -501,6 +515,9 @@ impl<'c> Writer<'c> {
                 self.set_wal_pages(checkpoint.remaining_pages);
                 self.track_pinned_wal(truncate);
                 self.update_free_bytes();
+                if checkpoint.remaining_pages == 0 {
+                    return CheckpointOutcome::Complete;
+                }
             }
             Err(failure) if failure.is_fsync_failure() => self.enter_read_only_mode(&failure),
             Err(failure) => {
@@ -513,16 +530,14 @@ impl<'c> Writer<'c> {
                 self.set_wal_pages(0);
             }
         }
+        CheckpointOutcome::Incomplete
     }
 
-    /// Updates the statistic of free bytes in the database file. The file never shrinks; new rows
-    /// reuse its free pages.
+    /// Updates the statistic of free bytes in the database file.
     fn update_free_bytes(&self) {
-        let free_pages =
-            self.connection.pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
-        if let Ok(pages) = free_pages {
+        if let Ok(pages) = file::free_pages(self.connection) {
             let free_bytes = &self.ctx.shared.free_bytes[self.ctx.file_index as usize];
-            free_bytes.store(u64::from(pages) * file::PAGE_BYTES, Ordering::Relaxed);
+            free_bytes.store(pages * file::PAGE_BYTES, Ordering::Relaxed);
         }
     }
 

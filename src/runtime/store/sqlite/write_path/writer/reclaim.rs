@@ -1,0 +1,280 @@
+//! Returns unused disk space to the file system, between the writer's batches.
+//!
+//! A pass deletes compacted Raft log entries, removes free pages with SQLite's incremental vacuum,
+//! and checkpoints the WAL, which truncates the database file.
+//!
+//! Guarantees: each step is a short transaction followed by a pause, so requests and reclamation
+//! cannot starve each other. On a nearly full disk the WAL is truncated after every step, so a pass
+//! fits in the space reserved for deletions. An idle writer with nothing to reclaim does not wake up.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use kinfold_base::clock::Stopwatch;
+use kinfold_protocol::effect::StoreError;
+use rusqlite::Connection;
+
+use super::{
+    CHECKPOINT_THRESHOLD_PAGES, CheckpointOutcome, MAX_WRITE_BATCH_SIZE, MIN_RECLAIMABLE_WAL_PAGES,
+    TransactionError, Writer, WriterJob,
+};
+use crate::sqlite::files::file;
+
+/// Interval between passes while the file is being written.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a failed step, since a full or failing disk rarely recovers sooner.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time after which a step commits. A page limit is not enough, because the cost of vacuuming a
+/// page grows with the length of the freelist.
+const MAX_STEP_MS: u64 = 5;
+/// Maximum pages per step (1 MiB), which bounds the WAL space that a step needs.
+const MAX_STEP_PAGES: u64 = 256;
+/// Maximum pages per step on a nearly full disk, whose reserve may be only a megabyte.
+const LOW_SPACE_STEP_PAGES: u64 = 64;
+/// Minimum pause between steps. A slower step is followed by a pause of its own length.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+/// Free pages that are not worth a vacuum (1 MiB).
+const MIN_SPARE_PAGES: u64 = 256;
+/// Free pages that a busy file may keep (64 MiB): several batches of Raft log compaction.
+const MAX_SPARE_PAGES: u64 = 16_384;
+/// A file keeps the free pages that this many pass intervals of writes would reuse, so that it does
+/// not shrink and grow in turns.
+const SPARE_INTERVALS: u64 = 8;
+
+/// The next step of a reclamation pass.
+#[derive(Clone, Copy)]
+enum Phase {
+    Start,
+    DeleteLogEntries,
+    Vacuum,
+    Finish,
+}
+
+/// The progress and schedule of a writer's space reclamation.
+pub struct Reclaimer {
+    phase: Phase,
+    since_last_step: Stopwatch,
+    /// The pause before the next step, or `None` if there is no work until the next commit.
+    pause: Option<Duration>,
+    /// Estimated pages written by requests since the current pass started.
+    written_pages: u64,
+    /// The same estimate for the preceding pass.
+    previous_written_pages: u64,
+    /// Pages that were vacuumed, but that the file occupies until the next checkpoint.
+    vacuumed_pages: u64,
+    /// Whether the WAL must be checkpointed before the pass continues.
+    needs_checkpoint: bool,
+    /// Set when a step finds corruption, which moving pages could spread.
+    is_disabled: bool,
+    has_suggested_conversion: bool,
+}
+
+impl Reclaimer {
+    /// Schedules a first pass, which resumes any work that a restart interrupted.
+    pub fn new() -> Self {
+        Reclaimer {
+            phase: Phase::Start,
+            since_last_step: Stopwatch::start(),
+            pause: Some(PASS_INTERVAL),
+            written_pages: 0,
+            previous_written_pages: 0,
+            vacuumed_pages: 0,
+            needs_checkpoint: false,
+            is_disabled: false,
+            has_suggested_conversion: false,
+        }
+    }
+
+    /// Records a commit of requests, and schedules a pass if none is pending.
+    pub fn record_commit(&mut self, dirty_pages: u64) {
+        self.written_pages += dirty_pages;
+        if self.pause.is_none() {
+            self.schedule(Some(PASS_INTERVAL));
+        }
+    }
+
+    fn schedule(&mut self, pause: Option<Duration>) {
+        (self.since_last_step, self.pause) = (Stopwatch::start(), pause);
+    }
+
+    fn time_until_step(&self) -> Option<Duration> {
+        let pause = self.pause.filter(|_| !self.is_disabled)?;
+        Some(pause.saturating_sub(Duration::from_nanos(self.since_last_step.elapsed_ns())))
+    }
+}
+
+impl Writer<'_> {
+    /// Runs reclamation steps as they become due, until requests arrive in `jobs`. Returns false if
+    /// the queue is closed and empty.
+    pub(super) fn reclaim_until_next_batch(&mut self, jobs: &mut VecDeque<WriterJob>) -> bool {
+        while self.fatal_error.is_none()
+            && let Some(timeout) = self.reclaimer.time_until_step()
+        {
+            if timeout.is_zero() {
+                self.run_reclaim_step();
+            }
+            if self.ctx.queue.pop_batch_timeout(timeout, MAX_WRITE_BATCH_SIZE, jobs) {
+                return true;
+            }
+            if self.ctx.queue.is_closed() {
+                break;
+            }
+        }
+        self.ctx.queue.pop_batch(MAX_WRITE_BATCH_SIZE, jobs)
+    }
+
+    /// Runs one step and schedules the next.
+    fn run_reclaim_step(&mut self) {
+        let stopwatch = Stopwatch::start();
+        let pause = if self.reclaimer.needs_checkpoint {
+            Some(self.truncate_files())
+        } else {
+            self.advance_pass().unwrap_or_else(|failure| {
+                let error = self.handle_failure(failure);
+                self.reclaimer.is_disabled = matches!(error, StoreError::Corrupt(_));
+                self.reclaimer.phase = Phase::Start;
+                Some(RETRY_DELAY)
+            })
+        };
+        let elapsed = Duration::from_nanos(stopwatch.elapsed_ns());
+        self.reclaimer.schedule(pause.map(|pause| pause.max(elapsed)));
+    }
+
+    /// Runs a step of the current phase. Returns the pause before the next step, or `None` if the
+    /// file is idle and has nothing left to reclaim.
+    fn advance_pass(&mut self) -> Result<Option<Duration>, TransactionError> {
+        let is_nearly_full = self.ctx.shared.disk_space.is_nearly_full();
+        let max_pages = if is_nearly_full { LOW_SPACE_STEP_PAGES } else { MAX_STEP_PAGES };
+        self.reclaimer.phase = match self.reclaimer.phase {
+            Phase::Start => self.start_pass(),
+            Phase::DeleteLogEntries => self.delete_log_entries(max_pages)?,
+            Phase::Vacuum => {
+                let excess_pages = self.excess_pages(is_nearly_full);
+                self.vacuum(excess_pages.map_err(TransactionError::BeforeCommit)?, max_pages)?
+            }
+            Phase::Finish => {
+                self.update_free_bytes();
+                let reclaimer = &mut self.reclaimer;
+                reclaimer.phase = Phase::Start;
+                let is_busy = reclaimer.written_pages + reclaimer.previous_written_pages > 0;
+                return Ok(is_busy.then_some(PASS_INTERVAL));
+            }
+        };
+        let max_wal_pages =
+            if is_nearly_full { MIN_RECLAIMABLE_WAL_PAGES } else { CHECKPOINT_THRESHOLD_PAGES };
+        self.reclaimer.needs_checkpoint = match self.reclaimer.phase {
+            Phase::Finish => self.reclaimer.vacuumed_pages > 0,
+            _ => self.wal_pages >= max_wal_pages,
+        };
+        Ok(Some(MIN_PAUSE))
+    }
+
+    fn start_pass(&mut self) -> Phase {
+        self.reclaimer.previous_written_pages = std::mem::take(&mut self.reclaimer.written_pages);
+        let strict_state = self.state.strict_state.as_mut();
+        if strict_state.is_some_and(|state| state.raft_logs.poll_compaction_backlog()) {
+            Phase::DeleteLogEntries
+        } else {
+            Phase::Vacuum
+        }
+    }
+
+    /// Deletes some compacted Raft log entries. Returns the next phase.
+    fn delete_log_entries(&mut self, max_pages: u64) -> Result<Phase, TransactionError> {
+        self.begin().map_err(TransactionError::BeforeCommit)?;
+        let result = self.state.strict_state.as_mut().map_or(Ok((0, false)), |state| {
+            state.raft_logs.delete_compaction_backlog(self.connection, step_budget(max_pages))
+        });
+        let (dirty_pages, has_more) = result.map_err(TransactionError::BeforeCommit)?;
+        self.commit_step(dirty_pages)?;
+        Ok(if has_more { Phase::DeleteLogEntries } else { Phase::Vacuum })
+    }
+
+    /// Returns the number of free pages that the file should release.
+    fn excess_pages(&mut self, is_nearly_full: bool) -> rusqlite::Result<u64> {
+        let free_pages = file::free_pages(self.connection)?;
+        let reclaimer = &mut self.reclaimer;
+        let demand = if is_nearly_full { 0 } else { reclaimer.previous_written_pages };
+        let spare_pages = (demand * SPARE_INTERVALS).clamp(MIN_SPARE_PAGES, MAX_SPARE_PAGES);
+        if free_pages <= spare_pages {
+            return Ok(0);
+        }
+        if file::can_shrink(self.connection)? {
+            return Ok(free_pages - spare_pages);
+        }
+        if (is_nearly_full || free_pages > MAX_SPARE_PAGES) && !reclaimer.has_suggested_conversion {
+            reclaimer.has_suggested_conversion = true;
+            tracing::info!(
+                path = self.connection.path(),
+                free_mib = (free_pages * file::PAGE_BYTES) >> 20,
+                "a database file created before release 0.4 cannot shrink; to convert it, stop the node and run `kinfold vacuum DATA_DIR`"
+            );
+        }
+        Ok(0)
+    }
+
+    /// Releases up to `max_pages` of the excess pages. Returns the next phase.
+    fn vacuum(&mut self, excess_pages: u64, max_pages: u64) -> Result<Phase, TransactionError> {
+        if excess_pages == 0 {
+            return Ok(Phase::Finish);
+        }
+        self.begin().map_err(TransactionError::BeforeCommit)?;
+        let pages = incremental_vacuum(self.connection, step_budget(excess_pages.min(max_pages)))
+            .map_err(TransactionError::BeforeCommit)?;
+        // Moving a page also modifies its parent.
+        self.commit_step(2 * pages)?;
+        self.reclaimer.vacuumed_pages += pages;
+        Ok(if pages < excess_pages { Phase::Vacuum } else { Phase::Finish })
+    }
+
+    fn commit_step(&mut self, dirty_pages: u64) -> Result<(), TransactionError> {
+        self.connection.execute_batch("COMMIT").map_err(TransactionError::DuringCommit)?;
+        self.ctx.inline_readers.advance_epoch(self.ctx.file_index);
+        self.set_wal_pages(self.wal_pages + dirty_pages);
+        Ok(())
+    }
+
+    /// Advances a checkpoint, which truncates the database file. Returns the pause before the next
+    /// step.
+    fn truncate_files(&mut self) -> Duration {
+        match self.checkpoint(false) {
+            CheckpointOutcome::InProgress => MIN_PAUSE,
+            CheckpointOutcome::Incomplete => PASS_INTERVAL,
+            CheckpointOutcome::Complete => {
+                // Commits are cheaper in an allocated WAL, so a busy file keeps it if there is space.
+                let is_busy = self.reclaimer.previous_written_pages > MIN_SPARE_PAGES;
+                if !is_busy || self.ctx.shared.disk_space.is_nearly_full() {
+                    self.checkpoint(true);
+                    // Let readers reuse snapshots again, since no commit may follow.
+                    self.ctx.inline_readers.advance_epoch(self.ctx.file_index);
+                }
+                (self.reclaimer.needs_checkpoint, self.reclaimer.vacuumed_pages) = (false, 0);
+                MIN_PAUSE
+            }
+        }
+    }
+}
+
+/// Returns a predicate for whether a step may continue after the given number of pages.
+fn step_budget(max_pages: u64) -> impl Fn(u64) -> bool {
+    let stopwatch = Stopwatch::start();
+    move |pages| pages < max_pages && stopwatch.elapsed_ms() < MAX_STEP_MS
+}
+
+/// Removes free pages from the database while the budget lasts. Returns their number.
+fn incremental_vacuum(
+    connection: &Connection,
+    has_budget: impl Fn(u64) -> bool,
+) -> rusqlite::Result<u64> {
+    let mut statement = connection.prepare_cached("PRAGMA incremental_vacuum")?;
+    // The statement yields a row after each page.
+    let mut rows = statement.query([])?;
+    let mut pages = 0;
+    while rows.next()?.is_some() {
+        pages += 1;
+        if !has_budget(pages) {
+            break;
+        }
+    }
+    Ok(pages)
+}
