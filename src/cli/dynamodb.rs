@@ -6,14 +6,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
+use kinfold_client::{Client, DEFAULT_TIMEOUT};
 use rustix::process::{Pid, test_kill_process};
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::GlobalArgs;
 use super::error::CliError;
+use super::output::Output;
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
@@ -26,6 +29,8 @@ const TEMP_DIR_PREFIX: &str = "kinfold-dynamodb-";
 /// Config of the local DynamoDB node. It has few partitions, because a scan queries every partition
 /// and a stream has one shard per partition.
 const CLUSTER_CONFIG: &str = "[cluster]\npartitions = 4\n";
+/// Interval between readiness checks during startup, which takes some tens of milliseconds.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 const EXAMPLES: &str = "\
 Accepts any credentials and any region. --json prints the endpoint as one line.
@@ -107,21 +112,6 @@ pub async fn run(global_args: &GlobalArgs, args: DynamoDbArgs) -> Result<(), Cli
     let mut config = Config::parse(CLUSTER_CONFIG, "dynamodb", settings)?;
     config.node.has_built_ins = false;
     let (output, endpoint) = (global_args.output(), format!("http://{local_addr}"));
-    // Print the endpoint before starting the node: the port is already bound, and early requests
-    // wait until the node is ready.
-    match (output.json, &args.data_dir) {
-        (true, _) => output.json(&json!({ "endpoint": endpoint }))?,
-        (false, data_dir) => output.line(&format!(
-            "kinfold: the DynamoDB API is at {endpoint}, with any credentials\n\
-             tables are {}; Ctrl-C stops it\n\
-             web console: {endpoint}/console\n\n\
-             export AWS_ENDPOINT_URL_DYNAMODB={endpoint} \
-             AWS_ENDPOINT_URL_DYNAMODB_STREAMS={endpoint}",
-            data_dir
-                .as_ref()
-                .map_or("removed on exit".into(), |dir| format!("kept in {}", dir.display()))
-        ))?,
-    }
     let stop_signal = async {
         if serve::shutdown_signal().await.is_ok() {
             serve::exit_on_second_signal();
@@ -129,6 +119,33 @@ pub async fn run(global_args: &GlobalArgs, args: DynamoDbArgs) -> Result<(), Cli
     };
     // This node never reloads its config.
     let (_, reloads) = watch::channel(config.clone());
-    let result = serve::run_node(config, listener, stop_signal, reloads).await;
+    let result = tokio::select! {
+        result = serve::run_node(config, listener, stop_signal, reloads) => result,
+        Err(error) = announce_when_ready(&output, &endpoint, args.data_dir.as_deref()) => return Err(error),
+    };
     result.map_err(|source| CliError::Node { node: "dynamodb".to_owned(), source })
+}
+
+/// Prints the endpoint once the node is ready, so that a script can use it without retries.
+async fn announce_when_ready(
+    output: &Output,
+    endpoint: &str,
+    data_dir: Option<&Path>,
+) -> Result<(), CliError> {
+    let client = Client::with_timeout(endpoint, DEFAULT_TIMEOUT)?;
+    while !client.get("/readyz").await.is_ok_and(|reply| reply.status.is_success()) {
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
+    }
+    match (output.json, data_dir) {
+        (true, _) => output.json(&json!({ "endpoint": endpoint }))?,
+        (false, data_dir) => output.line(&format!(
+            "kinfold: the DynamoDB API is at {endpoint}, with any credentials\n\
+             tables are {}; Ctrl-C stops it\n\
+             web console: {endpoint}/console\n\n\
+             export AWS_ENDPOINT_URL_DYNAMODB={endpoint} \
+             AWS_ENDPOINT_URL_DYNAMODB_STREAMS={endpoint}",
+            data_dir.map_or("removed on exit".into(), |dir| format!("kept in {}", dir.display()))
+        ))?,
+    }
+    Ok(())
 }

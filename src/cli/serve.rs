@@ -190,10 +190,11 @@ pub async fn run(global_args: &GlobalArgs, args: ServeArgs) -> Result<(), CliErr
 
 fn announce(output: &Output, config: &Config, bound_address: SocketAddr) -> Result<(), CliError> {
     if output.json {
+        let scheme = if config.tls.certificate.is_some() { "https" } else { "http" };
         // Scripts that listen on port 0 read the actual endpoint from this line.
         let print_result = output.json(&json!({
             "name": &*config.node.name,
-            "endpoint": format!("http://{bound_address}"),
+            "endpoint": format!("{scheme}://{bound_address}"),
         }));
         match print_result {
             Err(error) if error.is_broken_pipe() => {

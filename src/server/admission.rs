@@ -22,7 +22,6 @@ use kinfold_cluster::membership::admission::{
 };
 use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
 use kinfold_cluster::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
-use kinfold_net::Listener;
 use kinfold_node::Node;
 use kinfold_protocol::effect::Address;
 use kinfold_protocol::format;
@@ -30,10 +29,11 @@ use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_store::sqlite;
 use kinfold_transport::http::{self, peer_report};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::placeholder::{AdmissionStatus, PeerConnectionPolicy, StartupPlaceholder};
+use super::connections::ConnectionRouter;
+use super::peer_gate::AdmissionStatus;
+use super::placeholder::StartupPlaceholder;
 use super::secrets::NodeSecrets;
 use crate::config::Config;
 
@@ -93,9 +93,6 @@ pub struct StartupState {
     /// comparison with its peers' records.
     pub stored_identity: Option<StoredIdentity>,
     pub original_dir_location: String,
-    /// Tells peer connections that arrived during startup how to proceed: keep waiting, attach to
-    /// the transport, or close.
-    pub peer_connection_policy: watch::Sender<PeerConnectionPolicy>,
     /// Whether kinfold 0.1 created the data directory.
     pub created_by_v0_1: bool,
 }
@@ -257,9 +254,9 @@ impl AdmissionController {
         &self.secrets
     }
 
-    /// Returns the identity that the node presents to peers before it has joined a cluster.
-    pub fn peer_identity(&self) -> &http::TransportIdentity {
-        &self.peer_identity
+    /// Starts the placeholder node and routes new connections to it.
+    pub fn open_placeholder<'a>(&self, router: &'a ConnectionRouter) -> StartupPlaceholder<'a> {
+        StartupPlaceholder::open(&self.identity, router, self.clock.clone(), self.secrets.clone())
     }
 
     /// Returns the node's identity with its seed list replaced by `seeds`.
@@ -299,7 +296,7 @@ impl AdmissionController {
     /// Waits until the node may join the cluster. Never returns if the rejection is permanent.
     pub async fn wait_for_admission(
         &mut self,
-        listener: &Listener,
+        placeholder: &mut StartupPlaceholder<'_>,
     ) -> anyhow::Result<StartupState> {
         let dir = self.config.node.data_dir.clone();
         let mut dir_state = tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??;
@@ -326,13 +323,19 @@ impl AdmissionController {
         let was_removed = removed_membership.is_some();
         let expected_cluster =
             stored_identity.as_ref().and_then(|stored_identity| stored_identity.cluster);
-        let placeholder =
-            self.start_placeholder(&dir_state, expected_cluster, removed_membership, listener)?;
+        if let Some(membership) = removed_membership {
+            placeholder.report_removal(&self.identity, membership, dir_state.created_by_v0_1).await;
+        }
+        placeholder.serve_admission_queries(AdmissionStatus {
+            incarnation: self.incarnation,
+            expected_cluster,
+            is_pinned_to_cluster: dir_state.is_forked() || dir_state.is_pinned_to_cluster(),
+        });
         // Report why the node may not join the cluster, unless the node has left or was removed:
         // such a node already reports its removal.
         let report_rejection = |fault: MembershipFault| {
             if !was_removed {
-                placeholder.report_rejection(fault);
+                placeholder.report_rejection(fault, dir_state.created_by_v0_1);
             }
         };
         let standalone_flags = (dir_state.is_forked(), dir_state.is_pinned_to_cluster());
@@ -340,7 +343,7 @@ impl AdmissionController {
             .wait_until_admitted(stored_identity.as_ref(), standalone_flags, report_rejection)
             .await;
         let is_forked = dir_state.is_forked();
-        let peer_connection_policy = placeholder.close().await?;
+        placeholder.report_starting();
         let admission_check = self.admission_check(None, (false, false), false);
         let self_aliases: Vec<Address> =
             admission_check.own_address_aliases(&responses).cloned().collect();
@@ -364,7 +367,6 @@ impl AdmissionController {
                 .original_dir_location
                 .take()
                 .unwrap_or(dir_state.current_dir_location),
-            peer_connection_policy,
             created_by_v0_1: dir_state.created_by_v0_1,
         };
         self.apply_decision(decision, &mut startup_state).await?;
@@ -376,29 +378,6 @@ impl AdmissionController {
             stored_identity.lease = None;
         }
         Ok(startup_state)
-    }
-
-    fn start_placeholder(
-        &self,
-        dir_state: &DataDirState,
-        expected_cluster: Option<ClusterId>,
-        removed_membership: Option<MembershipRecord>,
-        listener: &Listener,
-    ) -> anyhow::Result<StartupPlaceholder> {
-        let admission_status = AdmissionStatus {
-            incarnation: self.incarnation,
-            expected_cluster,
-            is_pinned_to_cluster: dir_state.is_forked() || dir_state.is_pinned_to_cluster(),
-        };
-        StartupPlaceholder::open(
-            &self.identity,
-            removed_membership,
-            admission_status,
-            listener,
-            self.clock.clone(),
-            &self.secrets,
-            dir_state.created_by_v0_1,
-        )
     }
 
     /// Queries peers until this node may join the cluster, and returns the decision and the peers'

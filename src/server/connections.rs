@@ -11,6 +11,7 @@
 
 mod client_stream;
 mod pause_detector;
+mod router;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -40,6 +41,8 @@ use crate::config::ServingConfig;
 pub use self::client_stream::MAX_WRITE_STALL;
 use self::client_stream::{ClientStream, ConnectionState, ReadGate};
 pub use self::pause_detector::PauseDetector;
+pub(super) use self::router::ConnectionRouter;
+use self::router::Route;
 use super::scheduling;
 use super::secrets::NodeSecrets;
 
@@ -143,13 +146,11 @@ fn connection_limit(max_files: usize) -> usize {
     client_descriptors.max(max_files / 4 + 1).min(MAX_CONNECTIONS)
 }
 
-/// Accepts connections and serves them on the current runtime until `shutdown` completes.
-pub async fn serve(
+/// Accepts connections and serves each on the current route. Never returns.
+async fn accept_connections(
     acceptor: Acceptor,
-    api: Arc<Api>,
+    routes: watch::Receiver<Option<Route>>,
     secrets: Arc<NodeSecrets>,
-    shutdown_rx: watch::Receiver<bool>,
-    shutdown: impl Future<Output = ()>,
 ) {
     // If the file limit is unknown, rely on the accept backoff when descriptors run out.
     let max_connections =
@@ -161,11 +162,9 @@ pub async fn serve(
     let overflow_permits = Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS));
     let pause_detector = Arc::new(PauseDetector::new());
     let mut detector_task = pin!(pause_detector.run());
-    let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
             accepted = acceptor.accept() => accepted,
-            () = &mut shutdown => return,
             () = &mut detector_task => unreachable!("the pause detector never returns"),
         };
         let (stream, remote_addr) = match accepted {
@@ -176,8 +175,10 @@ pub async fn serve(
                 continue;
             }
         };
+        let Route { api, shutdown_rx, .. } =
+            routes.borrow().clone().expect("accepting begins after the first route is set");
+        let secrets = secrets.clone();
         if let Ok(permit) = permits.clone().try_acquire_owned() {
-            let (api, secrets, shutdown_rx) = (api.clone(), secrets.clone(), shutdown_rx.clone());
             let pause_detector = pause_detector.clone();
             let connection_gauge_guard = api.metrics().track_connection();
             tokio::spawn(async move {
@@ -195,7 +196,6 @@ pub async fn serve(
                 drop((permit, connection_gauge_guard));
             });
         } else if let Ok(permit) = overflow_permits.clone().try_acquire_owned() {
-            let (api, secrets) = (api.clone(), secrets.clone());
             tokio::spawn(async move {
                 if let Some(stream) = negotiate_tls(stream, &secrets).await {
                     serve_overflow_connection(stream, remote_addr, api).await;
@@ -302,7 +302,8 @@ pub async fn serve_connection<S>(
     // connection.
     let connection = Arc::new(http::ConnectionAuth::new(binding));
     let service = service_fn(move |mut request: Request<Incoming>| {
-        if request.uri().path() == http::PEER_PATH {
+        let is_peer_request = request.uri().path() == http::PEER_PATH;
+        if is_peer_request {
             request.extensions_mut().insert(connection.clone());
         }
         let ctx = service_ctx.clone();
@@ -317,10 +318,14 @@ pub async fn serve_connection<S>(
                 ctx.api.handle(request, remote_addr).await
             };
             let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            // Close the keep-alive connection, so that the client reconnects to another node, if
-            // this node is stopping or draining or the request was queued during a process pause.
-            let should_close = is_stale || *ctx.shutdown_flag.borrow() || ctx.api.is_draining();
-            if should_close && !is_upgrade {
+            // Close the keep-alive connection, so that the client reconnects, if this node is
+            // starting, stopping or draining or the request was queued during a process pause.
+            let should_close = is_stale
+                || *ctx.shutdown_flag.borrow()
+                || ctx.api.is_starting()
+                || ctx.api.is_draining();
+            // A peer responds to an authentication challenge on the same connection.
+            if should_close && !is_peer_request {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             // An upgraded peer connection is exempt from client backpressure.

@@ -10,6 +10,7 @@ mod admission;
 pub mod connections;
 mod directory;
 mod health_warnings;
+mod peer_gate;
 mod placeholder;
 mod rejoin;
 mod reload;
@@ -24,19 +25,20 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use kinfold_api::Api;
-use kinfold_api::access::{AccessControl, signing_secrets};
+use kinfold_api::access::signing_secrets;
 use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_net::Listener;
 use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, gauge};
 use kinfold_store::Store;
 use kinfold_transport::http::TransportStats;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use self::admission::{AdmissionController, StartupState};
-use self::connections::ServerRuntime;
+use self::connections::{ConnectionRouter, ServerRuntime};
 pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
-use self::placeholder::PeerConnectionPolicy;
+use self::peer_gate::PeerGate;
 use self::secrets::NodeSecrets;
 use self::start::NodeComponents;
 use crate::config::Config;
@@ -45,6 +47,10 @@ use crate::config::Config;
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The process exit code after a failed fsync: `EX_IOERR` from sysexits.h.
 pub const EXIT_FAILED_SYNC: i32 = 74;
+/// How long the first connections wait for a node without built-in modules (`kinfold dynamodb`).
+/// It starts within milliseconds, and test suites often send requests as soon as its port is open.
+/// A write that waited for the full pause threshold would be rejected as stale.
+const FAST_STARTUP_GRACE: Duration = Duration::from_millis(PAUSE_THRESHOLD_MS / 2);
 
 /// Returns the gauges for the queues of outgoing peer messages.
 fn transport_metrics(stats: &TransportStats) -> Vec<MetricFamily> {
@@ -112,65 +118,49 @@ async fn serve(
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let secrets = Arc::new(NodeSecrets::open(&config, listener.address())?);
     secrets.warn_if_insecure();
+    let acceptor = listener.acceptor(secrets.certificate());
+    let acceptor = acceptor.context("failed to set up the listener")?;
+    let startup_grace = if config.node.has_built_ins { Duration::ZERO } else { FAST_STARTUP_GRACE };
+    let router = ConnectionRouter::start(acceptor, secrets.clone(), startup_grace);
     let mut admission =
         AdmissionController::new(&config, secrets, listener.address(), clock.clone());
     let mut shutdown = std::pin::pin!(shutdown);
+    let mut placeholder = admission.open_placeholder(&router);
     loop {
         let startup_state = tokio::select! {
-            startup_state = admission.wait_for_admission(&listener) => startup_state?,
+            startup_state = admission.wait_for_admission(&mut placeholder) => startup_state?,
             () = &mut shutdown => return Ok(()),
             () = supervisor::notify_waiting() => unreachable!("the notification loop never returns"),
         };
+        let peer_gate = placeholder.into_peer_gate().await;
         let config = reloads.borrow().clone();
-        let run_node = run_admitted_node(
-            &config,
-            &listener,
-            &mut admission,
-            &startup_state,
-            &clock,
-            &mut shutdown,
-            &reloads,
-        );
-        if run_node.await? {
-            return Ok(());
+        let components = start::start(&config, &admission, &startup_state, &clock).await?;
+        let node = &components.node;
+        peer_gate.serve_queries(node, admission.admission_status(&startup_state));
+        peer_gate.accept_connections(components.transport.clone());
+        let secrets = admission.secrets();
+        let api = build_api(&config, &components, &peer_gate, secrets, &startup_state, &clock);
+        let stop_tx = router.route_to(api);
+        if run_admitted_node(node, &mut admission, &startup_state, &mut shutdown, &reloads).await {
+            router.stop_accepting().await;
+            listener.shutdown();
+            return components.stop(stop_tx).await;
         }
+        placeholder = admission.open_placeholder(&router);
+        components.stop(stop_tx).await?;
     }
 }
 
-/// Adds access control and the DynamoDB handler to the HTTP API, and starts their background tasks.
-fn build_api(api: Api, node: &Arc<Node>, access_control: AccessControl) -> Arc<Api> {
-    if let Some(secrets) = access_control.secrets.clone() {
-        tokio::spawn(signing_secrets::reencrypt_loop(Arc::downgrade(node), secrets));
-    }
-    Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).with_access_control(access_control))
-}
-
-/// Runs a node that passed the admission check (peers confirmed that it may join). Returns true
-/// after a shutdown request, and false if the node must repeat the admission check.
-async fn run_admitted_node(
+/// Builds the HTTP and DynamoDB APIs of a started node, and starts their background tasks.
+fn build_api(
     config: &Config,
-    listener: &Listener,
-    admission: &mut AdmissionController,
+    components: &NodeComponents,
+    peer_gate: &PeerGate,
+    secrets: &Arc<NodeSecrets>,
     startup_state: &StartupState,
     clock: &Arc<dyn Clock>,
-    shutdown: &mut (impl Future<Output = ()> + Send + Unpin),
-    reloads: &watch::Receiver<Config>,
-) -> anyhow::Result<bool> {
-    let components = start::start(config, admission, startup_state, clock).await?;
-    let (node, metrics, transport) = (&components.node, &components.metrics, &components.transport);
-    let notify_task = tokio::spawn(supervisor::notify_when_ready(Arc::downgrade(node)));
-    // Peers and clients share a port. From here on, peer connections are handed to the transport.
-    startup_state
-        .peer_connection_policy
-        .send_replace(PeerConnectionPolicy::Accept(transport.clone()));
-    let secrets = admission.secrets().clone();
-    let peer_identity = admission.peer_identity().clone();
-    let peer_handler = placeholder::peer_handler(
-        node,
-        &startup_state.peer_connection_policy,
-        admission.admission_status(startup_state),
-        peer_identity,
-    );
+) -> Arc<Api> {
+    let NodeComponents { node, metrics, transport, .. } = components;
     let metric_sources = (secrets.clone(), clock.clone(), transport.clone());
     metrics.register_collector(Box::new(move || {
         let (secrets, clock, transport) = &metric_sources;
@@ -178,48 +168,47 @@ async fn run_admitted_node(
         families.extend(transport_metrics(&transport.stats()));
         families
     }));
-    let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_handler);
-    let api = api.with_idle_timeout(config.serving.idle_timeout);
-    let api = build_api(api, node, secrets.access_control(startup_state.created_by_v0_1));
     tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
-    let reload_task = reload::apply_reloads(reloads.clone(), Arc::downgrade(node));
-    let reload_task = tokio::spawn(reload_task);
-    let acceptor = listener.acceptor(secrets.certificate());
-    let acceptor = acceptor.context("failed to set up the listener")?;
-    let (stop_tx, stop_rx) = watch::channel(false);
-    let (stop_accepting_tx, stop_accepting_rx) = oneshot::channel::<()>();
-    let stop_accepting_rx = async move {
-        // Ignore the receive error: dropping the sender is the signal to stop accepting
-        // connections.
-        let _result = stop_accepting_rx.await;
-    };
-    let accept_task =
-        tokio::spawn(connections::serve(acceptor, api, secrets, stop_rx, stop_accepting_rx));
+    let access_control = secrets.access_control(startup_state.created_by_v0_1);
+    if let Some(secrets) = access_control.secrets.clone() {
+        tokio::spawn(signing_secrets::reencrypt_loop(Arc::downgrade(node), secrets));
+    }
+    let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_gate.handler())
+        .with_idle_timeout(config.serving.idle_timeout)
+        .with_dynamodb(kinfold_dynamodb::start(node))
+        .with_access_control(access_control);
+    Arc::new(api)
+}
+
+/// Waits until a running node must stop. Returns true after a shutdown request and the stop delay,
+/// and false if the node must repeat the admission check.
+async fn run_admitted_node(
+    node: &Arc<Node>,
+    admission: &mut AdmissionController,
+    startup_state: &StartupState,
+    shutdown: &mut (impl Future<Output = ()> + Send + Unpin),
+    reloads: &watch::Receiver<Config>,
+) -> bool {
+    let notify_task = tokio::spawn(supervisor::notify_when_ready(Arc::downgrade(node)));
+    let reload_task = tokio::spawn(reload::apply_reloads(reloads.clone(), Arc::downgrade(node)));
     let is_shutdown_requested = tokio::select! {
         () = shutdown => true,
         () = admission.monitor_admission(node, startup_state) => false,
     };
     reload_task.abort();
     notify_task.abort();
-    if is_shutdown_requested {
-        supervisor::notify_stopping();
+    if !is_shutdown_requested {
+        return false;
     }
+    supervisor::notify_stopping();
     let delay = reloads.borrow().serving.stop_delay;
-    if is_shutdown_requested && !delay.is_zero() {
-        tracing::info!(node = %config.node.name, ?delay, "stopping soon: /readyz now reports not ready");
+    if !delay.is_zero() {
+        tracing::info!(node = %node.name(), ?delay, "stopping soon: /readyz now reports not ready");
         node.announce_shutdown();
         tokio::time::sleep(delay).await;
     }
-    if is_shutdown_requested {
-        node.transfer_leadership().await;
-    }
-    drop(stop_accepting_tx);
-    accept_task.await.context("accepting connections")?;
-    if is_shutdown_requested {
-        listener.shutdown();
-    }
-    components.stop(stop_tx).await?;
-    Ok(is_shutdown_requested)
+    node.transfer_leadership().await;
+    true
 }
 
 impl NodeComponents {

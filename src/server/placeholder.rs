@@ -1,95 +1,25 @@
-//! An in-memory placeholder node that serves the port while the admission check is pending.
+//! An in-memory placeholder node that serves the port until the real node has started.
 //!
-//! Guarantees: the placeholder responds to `/healthz`, gives the reason for waiting on `/readyz`,
-//! and responds to the admission queries of peers. It never touches the disk. A node that has left
-//! the cluster or was removed keeps reporting that for as long as it runs.
+//! Guarantees: while the node starts, `/healthz` returns 200 and all other client requests get 503.
+//! If the node may not join its cluster, or has left it, the placeholder gives the reason on
+//! `/readyz` and serves `/metrics`. It never touches the disk.
 
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use kinfold_api::Api;
 use kinfold_base::clock::{Clock, SeededRng};
-use kinfold_causality::id::ClusterId;
-use kinfold_cluster::membership::admission::ProcessInstance;
 use kinfold_cluster::membership::{GossipTiming, MembershipFault, MembershipRecord, NodeIdentity};
-use kinfold_net::Listener;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{NoModules, Node, NodeServices};
 use kinfold_protocol::effect::{Effect, Input};
 use kinfold_protocol::machine::Machine;
 use kinfold_store::memory::MemoryStore;
 use kinfold_transport::DeliverFn;
-use kinfold_transport::http::{self, HttpTransport, peer_report};
-use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
+use kinfold_transport::http::HttpTransport;
 
-use super::connections;
+use super::connections::ConnectionRouter;
+use super::peer_gate::{AdmissionStatus, PeerGate};
 use super::secrets::NodeSecrets;
-
-/// The status that a node reports to a peer that is checking whether it may join the cluster (the
-/// admission check).
-#[derive(Clone, Copy, Debug)]
-pub struct AdmissionStatus {
-    pub incarnation: ProcessInstance,
-    /// The cluster id recorded in the node's data directory. Set only while the node is still
-    /// checking whether it may join that cluster.
-    pub expected_cluster: Option<ClusterId>,
-    /// Whether the node never abandons its cluster to join another one.
-    pub is_pinned_to_cluster: bool,
-}
-
-/// Determines how incoming peer connections are handled.
-#[derive(Clone)]
-pub enum PeerConnectionPolicy {
-    /// Hold the peer connection open while this node checks whether it may join the cluster. The
-    /// node takes over the connection once started, so the peer only sees a delay.
-    Wait,
-    Reject,
-    Accept(Arc<HttpTransport>),
-}
-
-/// Returns the handler for `GET /internal/v1/peer`, which accepts peer connections and responds to
-/// nodes that ask whether they may join the cluster.
-pub fn peer_handler(
-    node: &Arc<Node>,
-    peer_policy: &watch::Sender<PeerConnectionPolicy>,
-    status: AdmissionStatus,
-    peer_identity: http::TransportIdentity,
-) -> kinfold_api::PeerHandler {
-    let node = Arc::downgrade(node);
-    let peer_policy = peer_policy.subscribe();
-    Box::new(move |request| {
-        let Some(name) = peer_report::queried_node_name(request.headers()) else {
-            let mut peer_policy = peer_policy.clone();
-            return Box::pin(async move {
-                let policy = peer_policy
-                    .wait_for(|peer_policy| !matches!(peer_policy, PeerConnectionPolicy::Wait))
-                    .await;
-                let policy = policy.map(|peer_policy| peer_policy.clone());
-                match policy {
-                    Ok(PeerConnectionPolicy::Accept(transport)) => transport.accept(request),
-                    _ => peer_report::not_ready_response(),
-                }
-            });
-        };
-        if let Err(response) = peer_identity.authenticate_peer(&request) {
-            return Box::pin(std::future::ready(*response));
-        }
-        let response = match node.upgrade() {
-            Some(node) => {
-                let mut report = node.peer_report(&name);
-                report.life = Some(status.incarnation);
-                report.cluster = report.cluster.or(status.expected_cluster);
-                if status.is_pinned_to_cluster {
-                    report.would_join.clear();
-                }
-                peer_report::peer_report_response(&report)
-            }
-            None => peer_report::not_ready_response(),
-        };
-        Box::pin(std::future::ready(response))
-    })
-}
 
 /// Creates a node with an in-memory store and no WASM modules, and returns the node and its startup
 /// effects. The node stays out of the cluster protocol unless `removed_membership` is set.
@@ -124,97 +54,119 @@ fn create_in_memory_node(
     (node, initial_effects)
 }
 
-/// An in-memory node that serves health checks and peer queries while the real node waits for
-/// permission to join the cluster.
-pub struct StartupPlaceholder {
-    node: Arc<Node>,
-    transport: Arc<HttpTransport>,
-    peer_policy: watch::Sender<PeerConnectionPolicy>,
-    accept_task: JoinHandle<()>,
-    stop_accepting_tx: oneshot::Sender<()>,
-    stop_tx: watch::Sender<bool>,
+/// Starts an in-memory node and its transport. `removed_membership` is the stored membership of a
+/// node that has left or was removed.
+fn start_in_memory_node(
+    identity: &NodeIdentity,
+    removed_membership: Option<MembershipRecord>,
+    clock: &Arc<dyn Clock>,
+    metrics: &Arc<Metrics>,
+    secrets: &NodeSecrets,
+) -> (Arc<Node>, Arc<HttpTransport>) {
+    let was_removed = removed_membership.is_some();
+    let (node, initial_effects) =
+        create_in_memory_node(identity, removed_membership, clock.clone(), metrics.clone());
+    let weak_node = Arc::downgrade(&node);
+    let deliver: DeliverFn = Arc::new(move |inputs: &mut Vec<Input>| match weak_node.upgrade() {
+        Some(node) => node.step_with_inbox(inputs),
+        None => inputs.clear(),
+    });
+    let peer_identity = secrets.identity(&identity.name, &identity.address);
+    let transport = Arc::new(HttpTransport::new(peer_identity.clone(), deliver));
+    // Discard the state machine's startup effects unless the node was removed: a node that waits
+    // for admission must not act like a new node.
+    let initial_effects = if was_removed { initial_effects } else { Vec::new() };
+    node.start(transport.clone(), initial_effects, move |cluster| {
+        peer_identity.join_cluster(cluster);
+    });
+    (node, transport)
 }
 
-impl StartupPlaceholder {
-    /// Starts a placeholder node on `listener`. `removed_membership` is the stored membership of a
-    /// node that has left or was removed.
+/// An in-memory node that responds to clients and peers while the real node is not running.
+pub struct StartupPlaceholder<'a> {
+    router: &'a ConnectionRouter,
+    peer_gate: PeerGate,
+    node: Arc<Node>,
+    transport: Arc<HttpTransport>,
+    metrics: Arc<Metrics>,
+    clock: Arc<dyn Clock>,
+    secrets: Arc<NodeSecrets>,
+}
+
+impl<'a> StartupPlaceholder<'a> {
+    /// Starts a placeholder node and routes new connections to it.
     pub fn open(
         identity: &NodeIdentity,
-        removed_membership: Option<MembershipRecord>,
-        status: AdmissionStatus,
-        listener: &Listener,
+        router: &'a ConnectionRouter,
         clock: Arc<dyn Clock>,
-        secrets: &Arc<NodeSecrets>,
-        created_by_v0_1: bool,
-    ) -> anyhow::Result<Self> {
-        let was_removed = removed_membership.is_some();
+        secrets: Arc<NodeSecrets>,
+    ) -> Self {
         let metrics = Arc::new(Metrics::new());
-        let (node, initial_effects) =
-            create_in_memory_node(identity, removed_membership, clock.clone(), metrics.clone());
-        let weak_node = Arc::downgrade(&node);
-        let deliver: DeliverFn =
-            Arc::new(move |inputs: &mut Vec<Input>| match weak_node.upgrade() {
-                Some(node) => node.step_with_inbox(inputs),
-                None => inputs.clear(),
-            });
-        let peer_identity = secrets.identity(&identity.name, &identity.address);
-        let handler_identity = peer_identity.clone();
-        let transport = Arc::new(HttpTransport::new(peer_identity.clone(), deliver));
-        // Discard the state machine's startup effects unless the node was removed: a node that
-        // waits for admission must not act like a new node.
-        let initial_effects = if was_removed { initial_effects } else { Vec::new() };
-        node.start(transport.clone(), initial_effects, move |cluster| {
-            peer_identity.join_cluster(cluster);
-        });
-        let peer_policy = watch::Sender::new(if was_removed {
-            PeerConnectionPolicy::Accept(transport.clone())
-        } else {
-            PeerConnectionPolicy::Wait
-        });
-        let handle_peer_request = peer_handler(&node, &peer_policy, status, handler_identity);
-        let api = Api::new(node.clone(), metrics, clock, handle_peer_request);
-        let api = api.with_dynamodb(kinfold_dynamodb::start_placeholder(&node));
-        let api = Arc::new(api.with_access_control(secrets.access_control(created_by_v0_1)));
-        let acceptor = listener.acceptor(secrets.certificate());
-        let acceptor = acceptor.context("failed to set up the listener")?;
-        let (stop_tx, stop_rx) = watch::channel(false);
-        let (stop_accepting_tx, stop_accepting_rx) = oneshot::channel::<()>();
-        let stop_accepting_rx = async move {
-            // Ignore the receive error: dropping the sender is the signal to stop accepting
-            // connections.
-            let _result = stop_accepting_rx.await;
-        };
-        let accept_task = tokio::spawn(connections::serve(
-            acceptor,
-            api,
-            secrets.clone(),
-            stop_rx,
-            stop_accepting_rx,
-        ));
-        Ok(StartupPlaceholder {
-            node,
-            transport,
-            peer_policy,
-            accept_task,
-            stop_accepting_tx,
-            stop_tx,
-        })
+        let (node, transport) = start_in_memory_node(identity, None, &clock, &metrics, &secrets);
+        let peer_gate = PeerGate::new(secrets.identity(&identity.name, &identity.address));
+        let placeholder =
+            StartupPlaceholder { router, peer_gate, node, transport, metrics, clock, secrets };
+        placeholder.report_starting();
+        placeholder
+    }
+
+    fn api(&self, created_by_v0_1: bool) -> Api {
+        let peer_handler = self.peer_gate.handler();
+        Api::new(self.node.clone(), self.metrics.clone(), self.clock.clone(), peer_handler)
+            .with_dynamodb(kinfold_dynamodb::handler(&self.node))
+            .with_access_control(self.secrets.access_control(created_by_v0_1))
+    }
+
+    /// Rejects client requests with 503, and holds the requests of peers for the real node. Only
+    /// that node has the membership that tells a peer whether its data directory is stale.
+    pub fn report_starting(&self) {
+        self.peer_gate.hold();
+        if self.router.is_starting() {
+            // Keep the route, because replacing it would close the held peer connections.
+            return;
+        }
+        // The data directory may not have been read yet, so use the lenient `Host` check of release
+        // 0.1. No data is served in this state.
+        self.router.route_to(Arc::new(self.api(true).for_starting_node()));
+    }
+
+    /// Responds to the admission queries of peers, so that nodes that start together do not wait
+    /// for each other.
+    pub fn serve_admission_queries(&self, status: AdmissionStatus) {
+        self.peer_gate.serve_queries(&self.node, status);
     }
 
     /// Reports `reason` on `/readyz` and starts rejecting peer connections.
-    pub fn report_rejection(&self, reason: MembershipFault) {
-        self.peer_policy.send_replace(PeerConnectionPolicy::Reject);
+    pub fn report_rejection(&self, reason: MembershipFault, created_by_v0_1: bool) {
+        self.peer_gate.reject_connections();
         self.node.deny_admission(reason);
+        self.router.route_to(Arc::new(self.api(created_by_v0_1)));
     }
 
-    /// Stops the placeholder node and releases the listener for the real node. Connected clients
-    /// get their responses first. Pending peer connections wait until the caller accepts or rejects
-    /// them through the returned channel.
-    pub async fn close(self) -> anyhow::Result<watch::Sender<PeerConnectionPolicy>> {
-        drop(self.stop_accepting_tx);
-        self.accept_task.await.context("accepting connections")?;
-        self.stop_tx.send_replace(true);
+    /// Reports to clients and peers that the node has left the cluster or was removed.
+    pub async fn report_removal(
+        &mut self,
+        identity: &NodeIdentity,
+        membership: MembershipRecord,
+        created_by_v0_1: bool,
+    ) {
         self.transport.close().await;
-        Ok(self.peer_policy)
+        self.metrics = Arc::new(Metrics::new());
+        (self.node, self.transport) = start_in_memory_node(
+            identity,
+            Some(membership),
+            &self.clock,
+            &self.metrics,
+            &self.secrets,
+        );
+        self.peer_gate.accept_connections(self.transport.clone());
+        self.router.route_to(Arc::new(self.api(created_by_v0_1)));
+    }
+
+    /// Closes the placeholder's transport, and returns the gate at which peers wait for the real
+    /// node. Clients get 503 until their connections are routed to that node.
+    pub async fn into_peer_gate(self) -> PeerGate {
+        self.transport.close().await;
+        self.peer_gate
     }
 }

@@ -308,6 +308,21 @@ async fn load_modules(registry: Arc<Registry>, digests: Vec<Digest>) -> anyhow::
     Ok(task.await?)
 }
 
+/// Loads the Raft groups into the state machine. Long logs take seconds to read, so this runs off
+/// the thread that serves health checks.
+async fn load_raft_state(
+    mut machine: Machine,
+    store: Arc<SqliteStore>,
+) -> anyhow::Result<(Machine, Vec<Effect>)> {
+    let task = tokio::task::spawn_blocking(move || {
+        let state =
+            store.load_strict_state().context("failed to load the state of strict tables")?;
+        let effects = machine.load_raft_state(state);
+        anyhow::Ok((machine, effects))
+    });
+    task.await?
+}
+
 /// Opens the store, loads the modules, and starts the node.
 pub(super) async fn start(
     config: &Config,
@@ -337,9 +352,8 @@ pub(super) async fn start(
         Box::new(move || rng.next_u64()),
     );
     machine.set_repair_settings(reload::repair_settings(config));
-    let strict_state =
-        store.load_strict_state().context("failed to load the state of strict tables")?;
-    initial_effects.extend(machine.load_raft_state(strict_state));
+    let (machine, raft_effects) = load_raft_state(machine, store.clone()).await?;
+    initial_effects.extend(raft_effects);
     persist_startup_records(
         store.clone(),
         machine.encode_membership_record(),

@@ -1,6 +1,7 @@
 //! Tests the startup and shutdown of `kinfold serve`.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Stdio};
 
@@ -181,5 +182,28 @@ fn threads_use_batch_scheduling_unless_configured() {
                 assert_eq!(*policy, expected, "{name} of {section:?}");
             }
         }
+    }
+}
+
+#[test]
+fn json_endpoint_is_https_if_a_certificate_is_configured() {
+    let dir = tempfile::tempdir().unwrap();
+    let command = |arguments: &[&str]| {
+        let mut command = cli_command("http://127.0.0.1:1", arguments);
+        command.current_dir(dir.path()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+    };
+    assert!(command(&["access", "certificates", "127.0.0.1"]).output().unwrap().status.success());
+    let tls = "[tls]\ncertificate = \"certificates/127.0.0.1.pem\"\n\
+               key = \"certificates/127.0.0.1.key\"\nauthorities = \"certificates/authority.pem\"\n";
+    for (section, scheme) in [("", "http"), (tls, "https")] {
+        let config = format!("[node]\nname = \"a\"\nlisten = \"127.0.0.1:0\"\n{section}");
+        fs::write(dir.path().join("node.toml"), config).unwrap();
+        let mut child = command(&["serve", "--json", "--config", "node.toml"]).spawn().unwrap();
+        let line = BufReader::new(child.stdout.take().unwrap()).lines().next();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        let line = line.expect("the endpoint is printed").unwrap();
+        assert!(line.contains(&format!("\"{scheme}://127.0.0.1:")), "{line}");
     }
 }

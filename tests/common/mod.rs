@@ -319,10 +319,13 @@ impl Node {
         }
     }
 
-    /// Fetches `GET /v1/cluster`. Fails if the node is unreachable.
+    /// Fetches `GET /v1/cluster`. Fails if the node is unreachable or still starting.
     pub fn try_cluster_status(&self) -> Result<Value, String> {
         let response =
             self.http().try_send(Request::get("/v1/cluster")).map_err(|error| error.to_string())?;
+        if response.status == 503 {
+            return Err(response.problem().detail);
+        }
         response.json().map_err(|error| error.to_string())
     }
 

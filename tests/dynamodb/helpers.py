@@ -102,7 +102,8 @@ def with_failover(clients, call):
             return call(db)
         except (BotoCoreError, ClientError) as error:
             code = getattr(error, "response", None) and error.response["Error"]["Code"]
-            if code not in (None, "InternalServerError") or time.monotonic() > deadline:
+            is_retryable = code in (None, "InternalServerError", "ServiceUnavailable")
+            if not is_retryable or time.monotonic() > deadline:
                 raise
 
 

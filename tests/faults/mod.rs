@@ -29,6 +29,7 @@ mod partitions;
 mod pauses;
 mod power;
 mod shim;
+mod startup;
 mod strict;
 mod strict_faults;
 mod table_creation;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kinfold_base::clock::{Clock, SystemClock};
 
+use super::startup::{assert_dynamodb_error, send_dynamodb_request};
 use super::workload::WORKLOAD_TABLES;
 use crate::common::{
     Cluster, ClusterConfig, LaunchOptions, Request, ResponseExt, eventually, item_url, wait_until,
@@ -170,6 +171,7 @@ fn connection_limit_rejects_clients_but_admits_peers() {
             && response.contains("connection: close");
         if is_rejected { Ok(()) } else { Err(response) }
     });
+    assert_dynamodb_error(send_dynamodb_request(&cluster.nodes[0]), 400, "ThrottlingException");
     // Health checks still succeed, and a restarted peer can still connect.
     let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
     write!(stream, "GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n").expect("write to socket");

@@ -41,6 +41,8 @@ pub enum ErrorKind {
     TrimmedData,
     Throttling,
     Internal,
+    /// The node cannot serve requests at present, and did not execute this one.
+    Unavailable,
 }
 
 #[derive(Debug)]
@@ -76,6 +78,7 @@ impl ErrorKind {
             ErrorKind::TrimmedData => "TrimmedDataAccessException",
             ErrorKind::Throttling => "ThrottlingException",
             ErrorKind::Internal => "InternalServerError",
+            ErrorKind::Unavailable => "ServiceUnavailable",
         }
     }
 
@@ -104,6 +107,7 @@ impl ErrorKind {
     pub fn status(self) -> StatusCode {
         match self {
             ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             _ => StatusCode::BAD_REQUEST,
         }
@@ -130,6 +134,14 @@ impl Error {
         };
         let name = format!("{}#{}", self.kind.namespace(), self.kind.exception_name());
         self.extra_fields.with("__type", name).with(message_field, self.message)
+    }
+
+    /// Turns a server error into 503, for a request that was rejected before it was executed.
+    pub fn before_execution(self) -> Self {
+        match self.kind {
+            ErrorKind::Internal => Error { kind: ErrorKind::Unavailable, ..self },
+            _ => self,
+        }
     }
 
     /// Adds a field with an already serialized JSON value to the error body.
@@ -166,6 +178,7 @@ errors! {
     denied(why) AccessDenied "{why}";
     throttled(why) Throttling "{why}";
     internal(why) Internal "{why}";
+    node_not_ready(why) Unavailable "this node is not ready: {why}";
 
     // Request parameter errors.
     validation_errors(count, errors, all) Validation "{count} validation {errors} detected: {all}";

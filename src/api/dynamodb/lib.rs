@@ -61,35 +61,22 @@ struct DynamoDbService {
     signing_keys: signature::SigningKeyCache,
     /// Whether the node has been ready at least once since startup.
     is_started: AtomicBool,
-    /// How long a request waits for the node to become ready at startup, in milliseconds.
-    startup_wait_ms: u64,
 }
 
 /// Starts the background TTL task and returns the node's DynamoDB request handler.
-pub fn start(node: &Arc<Node>) -> DynamoDbHandler {
+pub fn start(node: &Arc<Node>) -> Arc<dyn DynamoDbHandler> {
     tokio::spawn(tables::expiry::run_ttl_backfill(Arc::downgrade(node)));
-    build_handler(node, context::REQUEST_TIMEOUT_MS)
+    handler(node)
 }
 
-/// Returns the DynamoDB handler for the placeholder node, which answers requests until the real
-/// node has started. The handler rejects each request after 500 ms, so that the SDK's retry can
-/// reach the real node.
-pub fn start_placeholder(node: &Arc<Node>) -> DynamoDbHandler {
-    build_handler(node, 500)
-}
-
-fn build_handler(node: &Arc<Node>, startup_wait_ms: u64) -> DynamoDbHandler {
-    let service = Arc::new(DynamoDbService {
-        startup_wait_ms,
+/// Returns the node's DynamoDB request handler without starting background tasks.
+pub fn handler(node: &Arc<Node>) -> Arc<dyn DynamoDbHandler> {
+    Arc::new(DynamoDbService {
         request_ids: wire::RequestIdGenerator::new(node),
         node: node.clone(),
         table_stats: TableStatsCache::default(),
         signing_keys: signature::SigningKeyCache::default(),
         is_started: AtomicBool::new(false),
-    });
-    Arc::new(move |gate, call| {
-        let service = service.clone();
-        Box::pin(async move { wire::handle_request(&service, gate, call).await })
     })
 }
 

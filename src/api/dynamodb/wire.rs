@@ -9,19 +9,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use hyper::{Method, Response, StatusCode};
 use kinfold_api::body::RequestBody;
-use kinfold_api::dynamodb::BEARER_AUTH_PATH;
+use kinfold_api::dynamodb::{BEARER_AUTH_PATH, DynamoDbFuture, DynamoDbHandler};
 use kinfold_api::limiter::ConcurrencyLimiter;
-use kinfold_api::problem::ProblemCode;
+use kinfold_api::problem::{Problem, ProblemCode};
 use kinfold_api::{ApiRequest, Body};
 use kinfold_node::Node;
 use kinfold_node::metrics::EndpointKind as MetricKind;
 use sha2::{Digest, Sha256};
 
 use crate::context::RequestContext;
-use crate::error::{self, Result};
+use crate::error::{self, Error, ErrorKind, Result};
 use crate::operations::Operation;
 use crate::params::Params;
 use crate::reply::JsonObject;
@@ -33,6 +33,9 @@ const MAX_BODY_BYTES: u64 = 16 << 20;
 const CONTENT_TYPES: [&str; 2] = ["application/x-amz-json-1.0", "application/json"];
 /// Interval at which a waiting request checks whether the starting node is ready.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a request waits for a started node to become ready. Long enough for a gossip round trip
+/// or the bootstrap of a single node, and short enough for the client to fail over promptly.
+const READINESS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Generates request ids of 52 uppercase hex digits: a hash of the node name and start time,
 /// followed by a counter.
@@ -62,8 +65,22 @@ pub fn header<'c>(call: &ApiRequest<'c>, name: &str) -> Option<&'c str> {
     call.parts.headers.get(name)?.to_str().ok()
 }
 
+impl DynamoDbHandler for DynamoDbService {
+    fn handle<'a>(
+        &'a self,
+        limiter: &'a ConcurrencyLimiter,
+        request: &'a mut ApiRequest<'_>,
+    ) -> DynamoDbFuture<'a> {
+        Box::pin(async move { handle_request(self, limiter, request).await })
+    }
+
+    fn reject(&self, problem: Problem) -> Response<Body> {
+        error_response(self, CONTENT_TYPES[0], Error::from(problem).before_execution())
+    }
+}
+
 /// Handles one DynamoDB HTTP request, converting any error into an error response.
-pub async fn handle_request(
+async fn handle_request(
     service: &DynamoDbService,
     limiter: &ConcurrencyLimiter,
     call: &mut ApiRequest<'_>,
@@ -88,14 +105,7 @@ pub async fn handle_request(
     let metric_kind = operation.as_ref().ok().map(|value| MetricKind::Other(value.name));
     let mut response = match execute_request(service, limiter, call, operation).await {
         Ok(reply) => build_response(service, StatusCode::OK, content_type, reply.into_json()),
-        Err(error) => {
-            let (kind, reason) =
-                (error.kind, error.kind.is_auth_error().then(|| error.message.clone()));
-            let mut response =
-                build_response(service, kind.status(), content_type, error.into_body().into_json());
-            response.extensions_mut().insert(ProblemCode(kind.exception_name(), reason));
-            response
-        }
+        Err(error) => error_response(service, content_type, error),
     };
     if let Some(metric_kind) = metric_kind {
         response.extensions_mut().insert(metric_kind);
@@ -117,7 +127,7 @@ async fn execute_request(
     let operation = operation?;
     let signer = match call.parts.uri.path() {
         BEARER_AUTH_PATH => None,
-        _ => signature::authenticate(service, call, &body)?,
+        _ => signature::authenticate(service, call, &body).map_err(Error::before_execution)?,
     };
     let call = ApiRequest {
         parts: call.parts,
@@ -125,26 +135,42 @@ async fn execute_request(
         body: RequestBody::default(),
         caller: signer.as_ref().unwrap_or(call.caller),
     };
-    call.caller.require_authenticated()?;
-    if !service.is_started.load(Ordering::Relaxed) {
-        wait_until_ready(node, service.startup_wait_ms).await?;
+    call.caller
+        .require_authenticated()
+        .map_err(|problem| Error::from(problem).before_execution())?;
+    if !service.is_started.load(Ordering::Relaxed) || node.is_shutting_down() {
+        wait_until_ready(node).await?;
         service.is_started.store(true, Ordering::Relaxed);
     }
     let context = RequestContext { service, node, call: &call, body: &body };
     (operation.handler)(&context, &params).await
 }
 
-/// Waits for a starting node to become ready. Otherwise an SDK would exhaust its retries within 100
-/// ms, and tables that the node has not learned of yet would appear to be missing.
-async fn wait_until_ready(node: &Node, timeout_ms: u64) -> Result<()> {
+/// Waits briefly for the node to become ready, and otherwise fails with 503. Tables that the node
+/// has not learned of yet would appear to be missing.
+async fn wait_until_ready(node: &Node) -> Result<()> {
     let ready = async {
         while node.readiness().is_err() && !node.is_shutting_down() {
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     };
-    let _timed_out = tokio::time::timeout(Duration::from_millis(timeout_ms), ready).await;
-    let not_ready = |reason| error::internal(format_args!("this node is not ready: {reason}"));
-    node.readiness().map_err(not_ready)
+    let _timed_out = tokio::time::timeout(READINESS_TIMEOUT, ready).await;
+    node.readiness().map_err(error::node_not_ready)
+}
+
+fn error_response(
+    service: &DynamoDbService,
+    content_type: &'static str,
+    error: Error,
+) -> Response<Body> {
+    let (kind, reason) = (error.kind, error.kind.is_auth_error().then(|| error.message.clone()));
+    let mut response =
+        build_response(service, kind.status(), content_type, error.into_body().into_json());
+    response.extensions_mut().insert(ProblemCode(kind.exception_name(), reason));
+    if kind == ErrorKind::Unavailable {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
 }
 
 fn build_response(

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use hyper::Response;
+use hyper::http::request::Parts;
 
 use crate::access::RequiredPermission;
 use crate::dispatch::track_response_bytes;
@@ -14,14 +15,20 @@ use crate::limiter::ConcurrencyLimiter;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, Body};
 
-/// Handles DynamoDB API requests, including error responses. An
-/// [`EndpointKind`](kinfold_node::metrics::EndpointKind) in the response's extensions sets the
-/// metrics label.
-pub type DynamoDbHandler = Arc<
-    dyn for<'a> Fn(&'a ConcurrencyLimiter, &'a mut ApiRequest<'_>) -> DynamoDbFuture<'a>
-        + Send
-        + Sync,
->;
+/// The implementation of the DynamoDB API.
+pub trait DynamoDbHandler: Send + Sync {
+    /// Handles a request, including error responses. An
+    /// [`EndpointKind`](kinfold_node::metrics::EndpointKind) in the response's extensions sets the
+    /// metrics label.
+    fn handle<'a>(
+        &'a self,
+        limiter: &'a ConcurrencyLimiter,
+        request: &'a mut ApiRequest<'_>,
+    ) -> DynamoDbFuture<'a>;
+
+    /// Builds the DynamoDB error response for a request that is rejected without being handled.
+    fn reject(&self, problem: Problem) -> Response<Body>;
+}
 
 /// The future returned by a [`DynamoDbHandler`].
 pub type DynamoDbFuture<'a> = Pin<Box<dyn Future<Output = Response<Body>> + Send + 'a>>;
@@ -54,15 +61,28 @@ fn handle<'a>(
         let no_handler_error =
             || Problem::new(ErrorCode::NoSuchPath, "this node lacks the DynamoDB API");
         let response =
-            api.dynamodb.as_ref().ok_or_else(no_handler_error)?(&api.limiter, request).await;
+            api.dynamodb.as_ref().ok_or_else(no_handler_error)?.handle(&api.limiter, request).await;
         Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
     })
 }
 
 impl Api {
     /// Installs the handler for the DynamoDB API.
-    pub fn with_dynamodb(mut self, dynamodb: DynamoDbHandler) -> Self {
+    pub fn with_dynamodb(mut self, dynamodb: Arc<dyn DynamoDbHandler>) -> Self {
         self.dynamodb = Some(dynamodb);
         self
+    }
+
+    /// Returns the DynamoDB handler if `path` belongs to the DynamoDB API.
+    pub(crate) fn dynamodb_for(&self, path: &str) -> Option<&dyn DynamoDbHandler> {
+        self.dynamodb.as_deref().filter(|_| matches!(path, SIGNED_PATH | BEARER_AUTH_PATH))
+    }
+
+    /// Builds the response that rejects a request before dispatch, in the error format of its API.
+    pub(crate) fn rejection_response(&self, parts: &Parts, problem: Problem) -> Response<Body> {
+        match self.dynamodb_for(parts.uri.path()) {
+            Some(dynamodb) => dynamodb.reject(problem),
+            None => problem.for_method(&parts.method).into_response(),
+        }
     }
 }

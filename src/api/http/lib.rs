@@ -71,6 +71,7 @@ pub mod response_body;
 pub mod scans;
 pub mod siblings;
 mod stale_requests;
+mod startup;
 mod strict;
 pub mod tables;
 #[cfg(test)]
@@ -214,7 +215,8 @@ pub struct Api {
     metrics: Arc<Metrics>,
     clock: Arc<dyn Clock>,
     peer_handler: PeerHandler,
-    dynamodb: Option<dynamodb::DynamoDbHandler>,
+    dynamodb: Option<Arc<dyn dynamodb::DynamoDbHandler>>,
+    is_starting: bool,
     request_ids: RequestIdGenerator,
     limiter: Arc<ConcurrencyLimiter>,
     /// A separate concurrency limiter for backups, restores and searches.
@@ -290,19 +292,15 @@ impl Api {
     ) -> Self {
         // The node name and start time make request ids unique across nodes and restarts.
         let id_prefix = format!("{}-{:x}-", node.name(), clock.now().wall_us);
-        let overloaded_responses = [Method::GET, Method::PUT].map(|method| {
-            let problem = Problem::new(
-                ErrorCode::Overloaded,
-                "this node is at capacity; nothing was done; retry shortly or on another node",
-            );
-            problem.for_method(&method).into_response()
-        });
+        let overloaded_responses = [Method::GET, Method::PUT]
+            .map(|method| overloaded_problem().for_method(&method).into_response());
         Api {
             node,
             metrics,
             clock,
             peer_handler,
             dynamodb: None,
+            is_starting: false,
             request_ids: RequestIdGenerator::new(id_prefix),
             limiter: Arc::new(ConcurrencyLimiter::new(
                 std::thread::available_parallelism().map_or(1, usize::from),
@@ -373,6 +371,7 @@ impl Api {
             outcome: None,
         };
         let keys_not_synced = self.access_control.mode == AuthMode::Enforce
+            && !self.is_starting
             && has_category(EndpointCategory::Items)
             && !self.access_control.keys_are_synced(&self.node, &*self.clock)
             && !Box::pin(self.access_control.wait_for_key_sync(&self.node, &*self.clock)).await;
@@ -413,7 +412,11 @@ impl Api {
             // Throttle logging of these error codes, because they occur in bursts.
             let is_bursty_error = matches!(
                 code,
-                "not_ready" | "quorum_unmet" | "index_building" | "InternalServerError"
+                "not_ready"
+                    | "quorum_unmet"
+                    | "index_building"
+                    | "InternalServerError"
+                    | "ServiceUnavailable"
             );
             let now_ms = || self.clock.now().monotonic_ms;
             let unlogged = if is_bursty_error && should_log {
@@ -498,6 +501,10 @@ impl Api {
             let early_response = Some(Box::new(cors::preflight_response()));
             return AccessDecision { cors_origin, early_response };
         }
+        if let Some(response) = self.startup_rejection(parts, route.map(|(endpoint, _)| *endpoint))
+        {
+            return AccessDecision { cors_origin, early_response: Some(response) };
+        }
         let authorization_result = match route {
             Some((endpoint, path_params)) => {
                 endpoint.permission.check(caller, &parts.method, path_params)
@@ -544,11 +551,14 @@ impl Api {
         let header_flags = HeaderFlags::from_headers(request.headers());
         let id = self.request_ids.for_request(header_flags, request.headers());
         let is_write = !matches!(*request.method(), Method::GET | Method::HEAD);
+        let mut response = match self.dynamodb_for(request.uri().path()) {
+            Some(dynamodb) => dynamodb.reject(overloaded_problem()),
+            None => self.overloaded_responses[usize::from(is_write)].clone(),
+        };
         RequestBody::new(header_flags, request.into_body()).discard();
         self.limiter.count_rejected();
         self.metrics.request_rejected(kind, OVERLOADED_CODE);
         self.log_overload();
-        let mut response = self.overloaded_responses[usize::from(is_write)].clone();
         response.headers_mut().insert(headers::REQUEST_ID, id);
         response.map(ResponseBody::from)
     }
@@ -574,6 +584,14 @@ impl Api {
             "a client sent an unknown header; is it a misspelt Kinfold-Context?"
         );
     }
+}
+
+/// Returns the error for a request that is rejected by load shedding.
+fn overloaded_problem() -> Problem {
+    Problem::new(
+        ErrorCode::Overloaded,
+        "this node is at capacity; nothing was done; retry shortly or on another node",
+    )
 }
 
 /// Builds a response with a JSON body.

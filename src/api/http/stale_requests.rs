@@ -15,16 +15,16 @@ impl Api {
     pub fn reject_stale_request(&self, request: Request<Incoming>) -> Response<ResponseBody> {
         let header_flags = HeaderFlags::from_headers(request.headers());
         let id = self.request_ids.for_request(header_flags, request.headers());
-        let method = request.method().clone();
-        let kind = Self::metrics_kind(request.uri().path(), &method);
-        RequestBody::new(header_flags, request.into_body()).discard();
+        let (parts, body) = request.into_parts();
+        let kind = Self::metrics_kind(parts.uri.path(), &parts.method);
+        RequestBody::new(header_flags, body).discard();
         self.metrics.request_rejected(kind, "not_ready");
         let problem = Problem::new(
             ErrorCode::NotReady,
             "the request was queued while this node was paused; nothing was done; retry if it is \
              still needed",
         );
-        let mut response = problem.for_method(&method).into_response();
+        let mut response = self.rejection_response(&parts, problem);
         response.headers_mut().insert(headers::REQUEST_ID, id);
         response.map(ResponseBody::from)
     }

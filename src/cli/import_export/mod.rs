@@ -90,7 +90,9 @@ async fn call_dynamodb(client: &Client, operation: &str, body: &str) -> Result<R
     };
     let detail = cell(error.get("message").unwrap_or(&error["Message"]));
     Err(match code {
-        "ThrottlingException" | "InternalServerError" => retryable_error(code, detail),
+        "ThrottlingException" | "InternalServerError" | "ServiceUnavailable" => {
+            retryable_error(code, detail)
+        }
         _ => CliError::Rejected {
             status: reply.status,
             code: code.to_owned(),

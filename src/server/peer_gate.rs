@@ -1,0 +1,118 @@
+//! Handles `GET /internal/v1/peer`: peer connections, and the admission queries of starting peers.
+//!
+//! Guarantees: a request that arrives while this node starts is held and then passed to the started
+//! node, so the peer only sees a delay. The peer's dial timeout bounds the wait.
+
+use std::sync::{Arc, Weak};
+
+use kinfold_causality::id::ClusterId;
+use kinfold_cluster::membership::admission::{PeerReport, ProcessInstance};
+use kinfold_node::Node;
+use kinfold_transport::http::{HttpTransport, TransportIdentity, peer_report};
+use tokio::sync::watch;
+
+/// The status that a node reports to a peer that is checking whether it may join the cluster (the
+/// admission check).
+#[derive(Clone, Copy, Debug)]
+pub struct AdmissionStatus {
+    pub incarnation: ProcessInstance,
+    /// The cluster id recorded in the node's data directory. Set only while the node is still
+    /// checking whether it may join that cluster.
+    pub expected_cluster: Option<ClusterId>,
+    /// Whether the node never abandons its cluster to join another one.
+    pub is_pinned_to_cluster: bool,
+}
+
+/// Determines how incoming peer connections are handled.
+#[derive(Clone, Default)]
+enum ConnectionPolicy {
+    #[default]
+    Hold,
+    Reject,
+    Accept(Arc<HttpTransport>),
+}
+
+#[derive(Default)]
+struct GateState {
+    connections: ConnectionPolicy,
+    /// The node that responds to admission queries, or `None` to hold them.
+    reporter: Option<(Weak<Node>, AdmissionStatus)>,
+}
+
+impl GateState {
+    /// Returns this node's record of the node `name`, or `None` if this node has stopped.
+    fn report(&self, name: &str) -> Option<PeerReport> {
+        let (node, status) = self.reporter.as_ref()?;
+        let mut report = node.upgrade()?.peer_report(name);
+        report.life = Some(status.incarnation);
+        report.cluster = report.cluster.or(status.expected_cluster);
+        if status.is_pinned_to_cluster {
+            report.would_join.clear();
+        }
+        Some(report)
+    }
+}
+
+/// Holds, rejects or accepts the requests of peers, depending on the startup phase.
+#[derive(Clone)]
+pub struct PeerGate {
+    state: watch::Sender<GateState>,
+    identity: TransportIdentity,
+}
+
+impl PeerGate {
+    /// Creates a gate that holds all requests.
+    pub fn new(identity: TransportIdentity) -> Self {
+        PeerGate { state: watch::Sender::new(GateState::default()), identity }
+    }
+
+    /// Holds connections and admission queries.
+    pub fn hold(&self) {
+        self.state.send_replace(GateState::default());
+    }
+
+    /// Responds to admission queries from the membership of `node`.
+    pub fn serve_queries(&self, node: &Arc<Node>, status: AdmissionStatus) {
+        self.state.send_modify(|state| state.reporter = Some((Arc::downgrade(node), status)));
+    }
+
+    /// Passes connections to `transport`.
+    pub fn accept_connections(&self, transport: Arc<HttpTransport>) {
+        self.state.send_modify(|state| state.connections = ConnectionPolicy::Accept(transport));
+    }
+
+    /// Rejects connections with 503.
+    pub fn reject_connections(&self) {
+        self.state.send_modify(|state| state.connections = ConnectionPolicy::Reject);
+    }
+
+    /// Returns a request handler that follows the state of this gate.
+    pub fn handler(&self) -> kinfold_api::PeerHandler {
+        let gate = self.clone();
+        Box::new(move |request| {
+            let mut state = gate.state.subscribe();
+            let Some(name) = peer_report::queried_node_name(request.headers()) else {
+                return Box::pin(async move {
+                    let is_decided =
+                        |state: &GateState| !matches!(state.connections, ConnectionPolicy::Hold);
+                    let policy =
+                        state.wait_for(is_decided).await.map(|state| state.connections.clone());
+                    match policy {
+                        Ok(ConnectionPolicy::Accept(transport)) => transport.accept(request),
+                        _ => peer_report::not_ready_response(),
+                    }
+                });
+            };
+            if let Err(response) = gate.identity.authenticate_peer(&request) {
+                return Box::pin(std::future::ready(*response));
+            }
+            Box::pin(async move {
+                let state = state.wait_for(|state| state.reporter.is_some()).await;
+                match state.ok().and_then(|state| state.report(&name)) {
+                    Some(report) => peer_report::peer_report_response(&report),
+                    None => peer_report::not_ready_response(),
+                }
+            })
+        })
+    }
+}

@@ -1,0 +1,107 @@
+//! Tests the responses of a node that is starting, or has just resumed from a pause.
+//!
+//! To hold a node in one startup phase, a test replaces a file that the phase reads with a FIFO.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use kinfold_causality::time::PAUSE_THRESHOLD_MS;
+
+use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, eventually, item_url, wait_until};
+
+const TABLE_CONFIG: &str = "[tables.raw]\nn = 1\n";
+
+fn replace_with_fifo(path: &Path) {
+    fs::remove_file(path).expect("remove the file");
+    assert!(Command::new("mkfifo").arg(path).status().expect("run mkfifo").success());
+}
+
+/// Sends a DynamoDB request on a new connection, without waiting for the response.
+pub fn send_dynamodb_request(node: &Node) -> TcpStream {
+    let mut stream = TcpStream::connect(node.address()).expect("connect");
+    let request = "POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
+        Authorization: AWS4-HMAC-SHA256 Credential=a/20260101/local/dynamodb/aws4_request, \
+        SignedHeaders=host, Signature=0\r\nX-Amz-Date: 20260101T000000Z\r\n\
+        X-Amz-Target: DynamoDB_20120810.ListTables\r\n\
+        Content-Type: application/x-amz-json-1.0\r\nContent-Length: 2\r\n\r\n{}";
+    stream.write_all(request.as_bytes()).expect("send request");
+    stream
+}
+
+/// Asserts that the response on `stream` is the DynamoDB error `name`.
+#[track_caller]
+pub fn assert_dynamodb_error(mut stream: TcpStream, status: u16, name: &str) {
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("read response until close");
+    assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
+    let error_type = format!(r#""__type":"com.amazonaws.dynamodb.v20120810#{name}""#);
+    for expected in ["application/x-amz-json-1.0", "x-amzn-requestid", "x-amz-crc32", &error_type] {
+        assert!(response.contains(expected), "{response}");
+    }
+}
+
+fn assert_responds_as_starting(node: &Node) {
+    // A keep-alive connection would still get 503 after the node has become ready.
+    assert_eq!(node.http().get("/healthz").assert_status(200).header("connection"), Some("close"));
+    let item = item_url("raw", "k");
+    for path in ["/readyz", "/metrics", "/v1/cluster", "/v1/tables", "/v1/reconcilers", &item] {
+        let detail = node.http().get(path).assert_error(503, "not_ready");
+        assert!(detail.contains("is starting"), "{path}: {detail}");
+    }
+    let response = node.http().put(&item, vec![0_u8; 500_000]).assert_status(503);
+    assert_eq!(response.json_body()["stored"], "no");
+    assert_dynamodb_error(send_dynamodb_request(node), 503, "ServiceUnavailable");
+}
+
+#[test]
+fn node_responds_while_it_reads_its_data_directory() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = &cluster.nodes[0];
+    node.stop();
+    replace_with_fifo(&node.data_dir().join("lock"));
+    node.start();
+    wait_until("the port is bound", || TcpStream::connect(node.address()).is_ok());
+    assert_responds_as_starting(node);
+}
+
+#[test]
+fn node_responds_while_it_loads_modules() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = &cluster.nodes[0];
+    node.stop();
+    let cached_files = fs::read_dir(node.data_dir().join("compiled")).expect("a code cache");
+    let fifos: Vec<_> = cached_files.map(|file| file.expect("an entry").path()).collect();
+    fifos.iter().for_each(|path| replace_with_fifo(path));
+    node.start();
+    // Opening a FIFO without blocking succeeds only if it has a reader.
+    let open = |path| File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path).ok();
+    let _writer = eventually("the node loads a module", || {
+        fifos.iter().find_map(open).ok_or_else(|| "no FIFO has a reader".to_owned())
+    });
+    assert_responds_as_starting(node);
+}
+
+#[test]
+fn dynamodb_request_gets_503_while_the_node_waits_for_its_seed() {
+    let cluster = Cluster::prepare(2, ClusterConfig::default());
+    let node = &cluster.nodes[1];
+    node.start();
+    eventually("the node has started", || node.try_cluster_status());
+    assert_dynamodb_error(send_dynamodb_request(node), 503, "ServiceUnavailable");
+}
+
+#[test]
+fn dynamodb_request_queued_during_a_pause_gets_a_dynamodb_error() {
+    let cluster = Cluster::start(1, ClusterConfig::default());
+    let node = &cluster.nodes[0];
+    node.pause();
+    let stream = send_dynamodb_request(node);
+    std::thread::sleep(Duration::from_millis(2 * PAUSE_THRESHOLD_MS));
+    node.resume();
+    assert_dynamodb_error(stream, 503, "ServiceUnavailable");
+}
