@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{TestTable, assert_rejected, call, key, merge_objects};
+use crate::{TestTable, assert_rejected, call, key, merge_objects, send};
 
 /// Enough accounts to span several of the node's four partitions.
 const ACCOUNTS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -62,4 +62,23 @@ fn a_client_request_token_deduplicates_a_transaction() {
     call("TransactWriteItems", request(1));
     assert_rejected("TransactWriteItems", request(2), "IdempotentParameterMismatchException");
     assert_eq!(balances(&table), ["9"; 6]);
+}
+
+#[test]
+fn a_delayed_first_attempt_does_not_commit_after_its_retry_was_cancelled() {
+    let table = open_accounts("delayed");
+    let request = withdrawal_request(&table, [1, 1, 1, 1, 1, 11]);
+    let send_attempt = |id, attempt| {
+        let headers = [("amz-sdk-invocation-id", id), ("amz-sdk-request", attempt)];
+        send("TransactWriteItems", &request, &headers)
+    };
+    let cancellation = send_attempt("one", "attempt=2");
+    assert_eq!(cancellation.1["CancellationReasons"][5]["Code"], "ConditionalCheckFailed");
+    table.put(merge_objects(key("f", 0), json!({"balance": {"N": "30"}})));
+    assert_eq!(send_attempt("one", "attempt=1"), cancellation);
+    // A new SDK call is evaluated again, and applied once.
+    for attempt in ["attempt=1", "attempt=2"] {
+        assert_eq!(send_attempt("two", attempt).0, 200);
+    }
+    assert_eq!(balances(&table), ["9", "9", "9", "9", "9", "19"]);
 }

@@ -154,11 +154,12 @@ export class RetryPlan {
     return headers;
   }
 
-  /** Returns whether a single-item write was retried after this attempt. */
+  /** Returns whether a single-item write or a transaction was retried after this attempt. */
   #isSuperseded(number: number): boolean {
-    const isSingleItemWrite = this.#request.kind === "write" || this.#request.kind === "operate";
+    const { kind, hasGeneratedKey } = this.#request;
+    const isDeduplicated = kind === "write" || kind === "operate" || hasGeneratedKey === true;
     const later = this.#attempts.slice(number + 1);
-    return isSingleItemWrite && later.some(({ isProbe, wasSent }) => wasSent && !isProbe);
+    return isDeduplicated && later.some(({ isProbe, wasSent }) => wasSent && !isProbe);
   }
 
   /** Returns how long to wait for a response before probing or hedging. */

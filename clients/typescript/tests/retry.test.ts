@@ -123,11 +123,16 @@ test("a slow write is not hedged", () => {
   }
 });
 
-for (const status of [404, 409, 412]) {
-  test(`a ${status} response to a superseded attempt is ignored`, () => {
+for (const [status, kind] of [
+  [404, "write"],
+  [409, "write"],
+  [412, "write"],
+  [409, "many"],
+] as const) {
+  test(`a ${status} response to a superseded attempt is ignored (${kind})`, () => {
     const plan = (...responses: readonly [number, number][]) => {
       const { nodes, clock } = virtualNodes("a", "b");
-      const plan = new RetryPlan(nodes, { ...PUT, hasGeneratedKey: true });
+      const plan = new RetryPlan(nodes, { ...PUT, kind, hasGeneratedKey: true });
       plan.next();
       // The first node hangs and does not respond to liveness probes either.
       for (let sends = 1; sends < 2; ) {

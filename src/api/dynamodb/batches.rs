@@ -15,6 +15,7 @@ use crate::keys::{ItemLocation, has_duplicates};
 use crate::params::{ParamValidator, Params, parse_table_name, truncate_list};
 use crate::reads::{ReadOptions, decode_attributes, item_from_response};
 use crate::reply::JsonObject;
+use crate::retries;
 use crate::writes::{WriteKind, WriteRequest, collection_metrics_by_table, wants_metrics};
 
 /// Maximum number of keys in a `BatchGetItem` request.
@@ -252,7 +253,13 @@ pub async fn batch_write_item(
             unprocessed = unprocessed.with_list(&table_ref, unprocessed_requests);
         }
     }
-    check_failures(failures, writes.len())?;
+    // A rejection of the whole call would hide the writes that were applied, so failed items are
+    // returned as unprocessed. But an earlier attempt may have applied those of a retry.
+    let (all_failed, is_retry) = (failures.len() == writes.len(), retries::is_retry(context.call));
+    let fails_call = |error: &Error| all_failed || (is_retry && is_retryable(error));
+    if let Some(error) = failures.into_iter().find(fails_call) {
+        return Err(error);
+    }
     let metrics = wants_metrics.then(|| collection_metrics_by_table(&writes)).flatten();
     let reply = JsonObject::default().with_object("UnprocessedItems", unprocessed);
     Ok(capacity.add_list_to_response(reply.with_json("ItemCollectionMetrics", metrics)))

@@ -15,12 +15,12 @@ use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
-use kinfold_strict::request::{RequestKind, Response};
+use kinfold_strict::request::{RequestAttempt, RequestKind, Response, StrictRequestId};
 use sha2::{Digest, Sha256};
 
 use crate::error::{self, Error, Result};
 use crate::wire::header;
-use crate::{DynamoDbService, signature};
+use crate::{DynamoDbService, retries, signature};
 
 /// How long a request waits for a Raft leader, in milliseconds. The server has to do the waiting,
 /// because SDKs use up their four attempts within 100 ms.
@@ -47,6 +47,21 @@ pub struct SdkInvocation {
     pub hash: [u8; 32],
     /// Whether the `amz-sdk-request` header marks this request as the first attempt.
     pub is_first_attempt: bool,
+}
+
+impl SdkInvocation {
+    /// Returns the identity under which this call's request for `key` is deduplicated. The time of
+    /// the first attempt is unknown, because SDKs do not send it.
+    pub fn attempt(&self, key: &ItemKey) -> RequestAttempt {
+        let request_id = hash_parts(&[&self.hash, key.as_bytes()]);
+        RequestAttempt {
+            request_id: StrictRequestId(std::array::from_fn(|index| request_id[index])),
+            // Use a constant payload digest: the request id is already a hash of the whole request.
+            digest: 1,
+            sent_us: 0,
+            is_first: self.is_first_attempt,
+        }
+    }
 }
 
 impl Deref for DynamoTable {
@@ -157,10 +172,9 @@ impl RequestContext<'_> {
     pub fn invocation(&self) -> Option<SdkInvocation> {
         let id = header(self.call, "amz-sdk-invocation-id")?;
         let target = header(self.call, "x-amz-target").unwrap_or_default();
-        let mut request_info = header(self.call, "amz-sdk-request").unwrap_or_default().split(';');
         Some(SdkInvocation {
             hash: hash_parts(&[id.as_bytes(), &self.account_id(), target.as_bytes(), self.body]),
-            is_first_attempt: request_info.any(|part| part.trim() == "attempt=1"),
+            is_first_attempt: !retries::is_retry(self.call),
         })
     }
 

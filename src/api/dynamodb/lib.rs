@@ -10,6 +10,7 @@
 //! | `wire`, `signature` | HTTP request and response format, SigV4 authentication |
 //! | `operations` | dispatch by operation name |
 //! | `error` | error types and messages |
+//! | `retries` | errors of writes that an SDK has retried |
 //! | `params`, `reply` | request parameters and response JSON |
 //! | `expression` | parses expressions and legacy parameters into `kinfold_attributes` syntax trees |
 //! | `context`, `keys` | table lookup, authorization, mapping of keys to partitions |
@@ -21,7 +22,8 @@
 //! | `partiql` | PartiQL statements |
 //!
 //! Guarantees: a request that fails validation has no effect. A write that an SDK retries is
-//! applied only once. Requests wait for a leader election instead of failing immediately.
+//! applied only once, unless its deduplication record was evicted.
+//! Requests wait for a leader election instead of failing immediately.
 
 mod batches;
 mod context;
@@ -36,6 +38,7 @@ mod partiql;
 mod query;
 mod reads;
 mod reply;
+mod retries;
 mod signature;
 mod streams;
 mod tables;

@@ -5,12 +5,16 @@
 //! transaction committed, regardless of node failures.
 //!
 //! Guarantees: a committed transaction is not applied again under the same token. A cancelled
-//! transaction is re-evaluated on retry.
+//! transaction is re-evaluated when the application submits it again. All attempts of one SDK call
+//! share a request id, so none commits after a retry was cancelled.
 
 use bytes::Bytes;
 use kinfold_attributes::Attributes;
 use kinfold_causality::id::{ItemKey, TableId};
-use kinfold_strict::request::{Condition, ExpiryPolicy, Rejection, RequestKind, Response};
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{
+    Condition, ExpiryPolicy, Rejection, RequestAttempt, RequestKind, Response,
+};
 use kinfold_strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
 
 use crate::context::{RequestContext, hash_parts, response_error, strict_request};
@@ -20,6 +24,7 @@ use crate::keys::{ItemLocation, has_duplicates};
 use crate::params::{ParamValidator, Params};
 use crate::reads::{ReadOptions, item_from_response};
 use crate::reply::JsonObject;
+use crate::retries;
 use crate::writes::{
     PreparedWrite, WriteKind, WriteRequest, collection_metrics_by_table, wants_metrics,
 };
@@ -41,6 +46,8 @@ pub struct IdempotencyToken {
     id: [u8; 32],
     /// Hash of the transaction's actions. Detects reuse of the token for a different request.
     request_hash: [u8; 32],
+    /// Whether the token is a `ClientRequestToken`, which an earlier SDK call may have used too.
+    is_client_token: bool,
 }
 
 impl IdempotencyToken {
@@ -52,7 +59,8 @@ impl IdempotencyToken {
         request: &Params<'_>,
         actions: &str,
     ) -> Result<Option<Self>> {
-        let id = if request.has("ClientRequestToken") {
+        let is_client_token = request.has("ClientRequestToken");
+        let id = if is_client_token {
             let token = validator.required_string(request, "ClientRequestToken", 1..=36)?;
             Some(hash_parts(&[&context.account_id(), token.as_bytes()]))
         } else {
@@ -61,7 +69,7 @@ impl IdempotencyToken {
         // Normalize the JSON before hashing, because a retry may order its fields differently.
         let actions: Option<serde_json::Value> = request.get(actions)?;
         let request_hash = hash_parts(&[actions.unwrap_or_default().to_string().as_bytes()]);
-        Ok(id.map(|id| IdempotencyToken { id, request_hash }))
+        Ok(id.map(|id| IdempotencyToken { id, request_hash, is_client_token }))
     }
 
     fn put_if_absent(&self, context: &RequestContext<'_>) -> TransactionPart {
@@ -83,6 +91,16 @@ impl IdempotencyToken {
     /// different actions.
     async fn is_committed(&self, context: &RequestContext<'_>) -> Result<bool> {
         let TransactionPart { partition, key, .. } = self.put_if_absent(context);
+        // Unlike a read, a condition check waits until an undecided transaction commits or aborts.
+        let check = RequestKind::Check { condition: Condition::Absent };
+        match context.node.execute_strict(strict_request(partition, key.clone(), check)).await {
+            Response::Written { outcome, .. } if !outcome.is_rejection() => return Ok(false),
+            Response::Written { .. } => {}
+            Response::Rejected(Rejection::TransactionConflict) => {
+                return Err(error::outcome_unknown());
+            }
+            other => return Err(response_error(other)),
+        }
         match item_from_response(
             context.node.execute_strict(strict_request(partition, key, RequestKind::Get)).await,
         )? {
@@ -134,10 +152,18 @@ async fn transact(
     context: &RequestContext<'_>,
     parts: Vec<TransactionPart>,
     action_count: usize,
+    attempt: Option<RequestAttempt>,
 ) -> Result<(bool, Vec<Option<Response>>)> {
     let (partition, key) = (parts[0].partition, parts[0].key.clone());
     let kind = RequestKind::Transact(Box::new(Transaction { parts }));
-    match context.node.execute_strict(strict_request(partition, key, kind)).await {
+    let request = strict_request(partition, key, kind);
+    let mut response =
+        context.node.execute_strict(StrictItemRequest { attempt, ..request.clone() }).await;
+    if attempt.is_some() && response == Response::Rejected(Rejection::DedupRecordExpired) {
+        // Start over with a new request id. The idempotency token still prevents a second commit.
+        response = context.node.execute_strict(request).await;
+    }
+    match response {
         Response::Transaction { is_committed, responses } => Ok((is_committed, responses)),
         Response::Rejected(Rejection::TransactionConflict) => Ok((
             false,
@@ -174,9 +200,15 @@ pub async fn write_atomically(
     let parts =
         writes.iter().map(|write| transaction_part(&write.location, write.request_kind(now_us)));
     let parts = parts.chain(token.as_ref().map(|token| token.put_if_absent(context)));
-    let (is_committed, mut responses) = transact(context, parts.collect(), writes.len()).await?;
+    let attempt =
+        context.invocation().map(|invocation| invocation.attempt(&writes[0].location.key));
+    let may_be_resubmitted = token.as_ref().is_some_and(|token| token.is_client_token);
+    let call_error =
+        |error| if may_be_resubmitted { retries::with_unknown_outcome(error) } else { error };
+    let (is_committed, mut responses) =
+        transact(context, parts.collect(), writes.len(), attempt).await.map_err(call_error)?;
     if let (false, Some(token)) = (is_committed, token)
-        && token.is_committed(context).await?
+        && token.is_committed(context).await.map_err(call_error)?
     {
         capacity.record_replayed_transaction(writes.iter().map(|write| &write.location.table));
         return Ok(writes);
@@ -188,9 +220,9 @@ pub async fn write_atomically(
             Some(response) => write.handle_response(context, response, capacity).await.err(),
             None => None,
         };
-        outcomes.push(match outcome {
+        outcomes.push(match outcome.filter(|_| !is_committed) {
             Some(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::NotFound) => {
-                return Err(error);
+                return Err(call_error(error));
             }
             outcome => outcome.map(|error| map_error(index, error)),
         });
@@ -198,11 +230,13 @@ pub async fn write_atomically(
     match (is_committed, outcomes.iter().any(Option::is_some)) {
         (true, _) => Ok(writes),
         (false, true) => Err(cancellation_error(outcomes)),
-        (false, false) => Err(token_responses
-            .into_iter()
-            .flatten()
-            .next()
-            .map_or_else(error::no_quorum, response_error)),
+        (false, false) => Err(call_error(
+            token_responses
+                .into_iter()
+                .flatten()
+                .next()
+                .map_or_else(error::no_quorum, response_error),
+        )),
     }
 }
 
@@ -219,7 +253,8 @@ pub async fn read_snapshot(
         return Err(error::duplicate_transaction_item());
     }
     let parts = locations.iter().map(|location| transaction_part(location, RequestKind::Get));
-    let (is_committed, responses) = transact(context, parts.collect(), locations.len()).await?;
+    let (is_committed, responses) =
+        transact(context, parts.collect(), locations.len(), None).await?;
     if !is_committed {
         return Err(cancellation_error(
             responses.into_iter().map(|response| response.map(response_error)),

@@ -25,7 +25,7 @@ use crate::error::{self, Error, ErrorKind, Result};
 use crate::operations::Operation;
 use crate::params::Params;
 use crate::reply::JsonObject;
-use crate::{DynamoDbService, signature};
+use crate::{DynamoDbService, retries, signature};
 
 /// Maximum request body size, in bytes. Matches the AWS limit.
 const MAX_BODY_BYTES: u64 = 16 << 20;
@@ -103,7 +103,11 @@ async fn handle_request(
     let target = header(call, "x-amz-target").unwrap_or_default();
     let operation = Operation::from_target(target).ok_or_else(|| error::unknown_operation(target));
     let metric_kind = operation.as_ref().ok().map(|value| MetricKind::Other(value.name));
-    let mut response = match execute_request(service, limiter, call, operation).await {
+    let mut result = execute_request(service, limiter, call, operation).await;
+    if result.is_err() && retries::is_write_retry(call) {
+        result = result.map_err(retries::with_unknown_outcome);
+    }
+    let mut response = match result {
         Ok(reply) => build_response(service, StatusCode::OK, content_type, reply.into_json()),
         Err(error) => error_response(service, content_type, error),
     };

@@ -2,7 +2,8 @@
 //! or transaction.
 //!
 //! Guarantees: all validation that does not need the stored item happens before the write is sent
-//! to the Raft leader. An SDK retry gets the original result, even after a leader change.
+//! to the Raft leader. An SDK retry gets the original result, even after a leader change. If
+//! that result was evicted, the retry is executed again, as on AWS.
 
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::condition::Condition;
@@ -12,11 +13,11 @@ use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_
 use kinfold_cluster::access::Action as Permission;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
-    self as strict, ExpiryPolicy, Item, RequestAttempt, RequestKind, Response, StrictRequestId,
-    Version, WriteOutcome,
+    self as strict, ExpiryPolicy, Item, RequestAttempt, RequestKind, Response, Version,
+    WriteOutcome,
 };
 
-use crate::context::{RequestContext, SdkInvocation, hash_parts, response_error};
+use crate::context::{RequestContext, SdkInvocation, response_error};
 use crate::cost::ConsumedCapacity;
 use crate::error::{self, Result};
 use crate::expression::RequestExpressions;
@@ -241,16 +242,11 @@ impl PreparedWrite {
         invocation: Option<&SdkInvocation>,
     ) -> StrictItemRequest {
         let now_us = context.node.cluster_time_us();
-        let attempt = invocation.map(|invocation| {
-            let request_id = hash_parts(&[&invocation.hash, self.location.key.as_bytes()]);
-            RequestAttempt {
-                request_id: StrictRequestId(std::array::from_fn(|index| request_id[index])),
-                // Use a constant payload digest: the request id is already a hash of the whole
-                // request.
-                digest: 1,
-                sent_us: if invocation.is_first_attempt { now_us } else { 0 },
-                is_first: invocation.is_first_attempt,
-            }
+        // Timestamp retries with the current time too. Otherwise a Raft group that has evicted
+        // deduplication records early would reject every retry as too old.
+        let attempt = invocation.map(|invocation| RequestAttempt {
+            sent_us: now_us,
+            ..invocation.attempt(&self.location.key)
         });
         StrictItemRequest { attempt, ..self.location.request(self.request_kind(now_us)) }
     }
@@ -315,7 +311,9 @@ impl PreparedWrite {
         context: &RequestContext<'_>,
         version: Version,
     ) -> Result<WriteReport> {
-        let item = self.read_if_version(context, version).await?;
+        // The write was applied, so a failed read must not report that nothing was changed.
+        let item =
+            self.read_if_version(context, version).await.map_err(|_| error::response_lost())?;
         let new_attributes = item.as_ref().map(decode_attributes).transpose()?;
         let returned_attributes =
             self.item_write.returned_attributes(None, new_attributes.as_ref());

@@ -459,10 +459,14 @@ impl BatchResponseBuilder {
             return self.push_text(&response, &text);
         }
         self.is_full = true;
-        self.push(&match entry.kind {
-            EntryKind::Get => EntryResponse::too_large(entry),
-            _ => EntryResponse::without_value(entry, result),
-        });
+        if entry.kind == EntryKind::Get {
+            return self.push(&EntryResponse::too_large(entry));
+        }
+        // A write has already been executed, so report its outcome even beyond the size limit.
+        match result.without_value() {
+            Some(result) => self.push(&EntryResponse::new(entry, &result, timed_out)),
+            None => self.push_text(&response, &text),
+        }
     }
 
     fn into_response(self, request_count: usize) -> Response<Body> {

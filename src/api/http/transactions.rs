@@ -75,7 +75,7 @@ impl Endpoint {
       "401": "Unauthenticated", "403": "Forbidden",
       "409": [
         "`transaction_refused`, with `answers`: each failed request has its 412, 409 or 503, and",
-        "the rest 424 `not_done`. Or `outcome_forgotten`. Nothing was done"
+        "the rest 424 `not_done`; nothing was done. Or `outcome_forgotten`: it may have committed"
       ],
       "413": "`too_large`, `answer_too_large`", "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`", "429": "Throttled",

@@ -124,15 +124,15 @@ impl StrictTables {
         let membership = &io.cluster.membership;
         let is_replicated = membership.layout().is_some_and(|layout| layout.replicas() > 1);
         if self.is_loaded_from_disk && is_replicated && membership.was_data_dir_rolled_back() {
-            self.is_state_rolled_back = true;
-            self.groups = None;
-            self.fail_pending_requests(io);
+            self.stop_after_rollback(io);
         }
     }
 
-    /// Responds to the requests that were in flight when the Raft groups stopped. Other replicas
-    /// may still commit the writes.
-    fn fail_pending_requests(&mut self, io: &mut Io<'_>) {
+    /// Stops the Raft groups, and responds to the requests in flight. Other replicas may still
+    /// commit the writes.
+    pub fn stop_after_rollback(&mut self, io: &mut Io<'_>) {
+        self.is_state_rolled_back = true;
+        self.groups = None;
         for (request_id, is_write) in std::mem::take(&mut self.pending_requests).iter() {
             let rejection = if *is_write {
                 Rejection::QuorumUnmet { may_have_applied: true }

@@ -5,6 +5,7 @@
 //! operator would. The `clients` module runs the workload and checks the responses.
 
 mod clients;
+mod outcomes;
 
 use std::collections::BTreeMap;
 

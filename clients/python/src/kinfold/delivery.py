@@ -296,8 +296,9 @@ class _Call:
         return False
 
     def _is_superseded(self, attempt: _Attempt) -> bool:
-        """Returns whether a single-item write was retried after this attempt."""
-        if self._request.kind not in (RequestKind.WRITE, RequestKind.OPERATE):
+        """Returns whether a single-item write or a transaction was retried after this attempt."""
+        is_item_write = self._request.kind in (RequestKind.WRITE, RequestKind.OPERATE)
+        if not (is_item_write or self._request.has_generated_key):
             return False
         later = itertools.takewhile(lambda other: other is not attempt, reversed(self._attempts))
         return any(other.was_sent and not other.is_probe for other in later)

@@ -23,6 +23,7 @@ use crate::params::{ParamValidator, Params, parse_table_name};
 use crate::query::ScanParams;
 use crate::reads::ReadOptions;
 use crate::reply::JsonObject;
+use crate::retries;
 use crate::transactions::{
     IdempotencyToken, build_response, parse_actions, read_snapshot, write_atomically,
 };
@@ -239,7 +240,8 @@ pub async fn batch_execute_statement(
         .iter()
         .map(|entry| StatementRequest::from_request(entry, ParamValidator::default()))
         .collect();
-    is_read_only(requests.iter().flatten())?;
+    let is_write_retry =
+        !is_read_only(requests.iter().flatten())? && retries::is_retry(context.call);
     let mut written_keys = std::collections::BTreeSet::new();
     for statement_request in
         requests.iter().flatten().filter(|statement_request| !statement_request.is_read())
@@ -267,6 +269,13 @@ pub async fn batch_execute_statement(
             Ok(statement_request) => statement_request.execute(context, &mut capacity).await,
             Err(error) => Err(error),
         };
+        let outcome = outcome.map_err(|error| match error.kind {
+            // Applications resubmit throttled statements, which an earlier attempt may have applied.
+            ErrorKind::Throttling | ErrorKind::Internal if is_write_retry => {
+                Error { kind: ErrorKind::Internal, ..retries::with_unknown_outcome(error) }
+            }
+            _ => error,
+        });
         let reply = JsonObject::from_field("TableName", table);
         responses.push(match outcome {
             Ok(item_json) => reply.with_json("Item", item_json),

@@ -19,6 +19,29 @@ pub enum EntryResult {
     Strict(StrictResponse, Precondition),
 }
 
+impl EntryResult {
+    /// Strips the resulting value from the result of a successful write. Returns `None` if the
+    /// result has no value to strip.
+    pub fn without_value(&self) -> Option<Self> {
+        let only_context = |context: &Context| {
+            Some(EntryResult::Eventual(Response::Absent { context: Some(context.clone()) }))
+        };
+        match self {
+            EntryResult::Eventual(Response::Value(value)) => only_context(&value.context),
+            EntryResult::Eventual(Response::Siblings { set, .. }) => only_context(set.context()),
+            EntryResult::Strict(result @ StrictResponse::Written { outcome, .. }, precondition)
+                if !outcome.is_rejection() =>
+            {
+                Some(EntryResult::Strict(
+                    strict::without_view(result.clone()),
+                    precondition.clone(),
+                ))
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The client-facing response to one request in a batch.
 pub struct EntryResponse<'a> {
     pub has_failed: bool,
@@ -200,17 +223,6 @@ impl<'a> EntryResponse<'a> {
             ),
         );
         Self::problem(entry, problem)
-    }
-
-    /// Builds the response for a successful write whose resulting value does not fit in the batch
-    /// response.
-    pub fn without_value(entry: &ValidatedEntry, result: &EntryResult) -> Self {
-        let context = match result {
-            EntryResult::Eventual(Response::Value(value)) => &value.context,
-            EntryResult::Eventual(Response::Siblings { set, .. }) => set.context(),
-            _ => return Self::too_large(entry),
-        };
-        Self::absent(entry, Some(context))
     }
 
     /// Builds the response for a failed request.

@@ -32,7 +32,7 @@ impl From<Rejection> for Problem {
                 (ErrorCode::WriteOutcomeUnknown, true)
             }
             Rejection::QuorumUnmet { may_have_applied: false } => (ErrorCode::QuorumUnmet, false),
-            Rejection::DedupRecordExpired => (ErrorCode::IdempotencyRecordExpired, false),
+            Rejection::DedupRecordExpired => (ErrorCode::IdempotencyRecordExpired, true),
             Rejection::IdempotencyKeyReused => (ErrorCode::IdempotencyKeyReused, false),
             Rejection::Overloaded => (ErrorCode::Overloaded, false),
             Rejection::NotReady(_) => (ErrorCode::NotReady, false),

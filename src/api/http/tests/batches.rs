@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{TestResponse, TestServer, serve};
-use crate::batches::MAX_BATCH_REQUESTS;
+use crate::batches::{MAX_BATCH_BYTES, MAX_BATCH_REQUESTS};
 
 async fn send_batch(server: &TestServer, requests: Value) -> TestResponse {
     let body = json!({ "requests": requests }).to_string();
@@ -234,6 +234,29 @@ async fn item_over_batch_response_limit_fails_individually() {
     assert_eq!(response["answers"][0]["status"], 200);
     assert_eq!(response["answers"][1]["code"], "answer_too_large");
     assert_eq!(response["answers"][2]["status"], 404);
+}
+
+#[tokio::test]
+async fn full_batch_response_reports_outcomes_of_writes() {
+    let server = serve().await;
+    server.put("/v1/tables/large", &[], r#"{"r":1,"w":1,"max_value_bytes":"9MiB"}"#).await;
+    server.put("/v1/tables/sums", &[], r#"{"consistency":"strict","reconciler":"sum"}"#).await;
+    let mut requests = Vec::new();
+    for key in ["a", "b"] {
+        let value = Bytes::from(vec![b'x'; MAX_BATCH_BYTES as usize / 2 - 500]);
+        let path = format!("/v1/tables/large/items/{key}");
+        assert_eq!(server.put(&path, &[("content-type", "text/plain")], value).await.status, 204);
+        requests.push(json!({"get": {"table": "large", "partition_key": key}}));
+    }
+    for key in (0..10).map(|key| key.to_string()) {
+        requests.push(json!({"put": {"table": "raw", "partition_key": key, "value": 1}}));
+        requests.push(json!({"operation": {"table": "sums", "partition_key": key, "body": 1}}));
+    }
+    requests.push(json!({"delete": {"table": "sums", "partition_key": "none", "if_match": "*"}}));
+    let response = send_batch(&server, requests.into()).await.json();
+    let statuses = [20, 21, 22].map(|index| response["answers"][index]["status"].as_u64());
+    assert_eq!(statuses, [204, 204, 412].map(Some));
+    assert_eq!(response["failed"], 1);
 }
 
 #[tokio::test]

@@ -207,7 +207,7 @@ async fn rejection_reports_whether_write_may_be_applied() {
     for (rejection, status, code, stored) in [
         (Rejection::QuorumUnmet { may_have_applied: false }, 503, "quorum_unmet", "no"),
         (Rejection::QuorumUnmet { may_have_applied: true }, 504, "quorum_unmet", "maybe"),
-        (Rejection::DedupRecordExpired, 409, "outcome_forgotten", "no"),
+        (Rejection::DedupRecordExpired, 409, "outcome_forgotten", "maybe"),
         (Rejection::Overloaded, 503, "overloaded", "no"),
         (Rejection::NotReady("it starts".into()), 503, "not_ready", "no"),
         (Rejection::Storage("it broke".into()), 500, "storage_failed", "no"),

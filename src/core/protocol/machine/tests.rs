@@ -242,6 +242,26 @@ fn raft_groups_start_with_first_strict_table() {
     assert_eq!(node.machine.pending_request_count(), 0);
 }
 
+#[test]
+fn pending_strict_write_has_unknown_outcome_after_disk_rollback() {
+    use kinfold_strict::request as strict;
+    let mut node = TestNode::new();
+    let item = StrictItemRequest {
+        partition: Partition(3),
+        key: ItemKey::new(node.machine.tables()["t"].id, b"k", None),
+        kind: strict::RequestKind::Delete { condition: strict::Condition::None },
+        attempt: None,
+        timeout_ms: 5_000,
+    };
+    let machine = &mut node.machine;
+    machine.strict.on_client_request(io!(machine), RequestId(1), item);
+    machine.strict.stop_after_rollback(io!(machine));
+    node.step(Input::Tick);
+    let unknown = strict::Rejection::QuorumUnmet { may_have_applied: true };
+    assert_eq!(node.strict_responses, [strict::Response::Rejected(unknown)]);
+    assert_eq!(node.machine.pending_request_count(), 0);
+}
+
 fn module_info(module_content: &str) -> ModuleInfo {
     ModuleInfo {
         digest: Digest::of(module_content.as_bytes()),

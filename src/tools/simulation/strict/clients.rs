@@ -4,7 +4,7 @@
 //!
 //! Checked guarantees: the history of each item is linearizable; the balances in every read-only
 //! transaction sum to zero; a healed cluster responds to every request and accepts a write to every
-//! item.
+//! item; the outcome reported for a write or a transfer agrees with what happened.
 
 use bytes::Bytes;
 use kinfold_base::clock::SeededRng;
@@ -17,6 +17,7 @@ use kinfold_strict::request::{
 };
 use kinfold_strict::transactions::{Transaction, TransactionPart};
 
+use super::outcomes::{Outcome, ReportedOutcomes, balance, value_after_transfer};
 use super::{ACCOUNT_COUNT, REGISTER_COUNT, StrictItemLocation};
 use crate::coverage::Check;
 use crate::{Simulation, Violation};
@@ -30,6 +31,8 @@ const REQUEST_TIMEOUT_MS: u64 = 2_000;
 const CLIENT_TIMEOUT_MS: u64 = REQUEST_TIMEOUT_MS + 200;
 /// The client abandons one in this many attempts early, while the attempt is still in flight.
 const EARLY_TIMEOUT_ONE_IN: u64 = 10;
+/// The client retries one in this many completed transfers, as if the response had been lost.
+const REDUNDANT_RETRY_ONE_IN: usize = 4;
 /// Maximum time that a healed cluster may take to respond.
 const RECOVERY_TIMEOUT_MS: u64 = 60_000;
 const POLL_INTERVAL_MS: u64 = 20;
@@ -43,6 +46,7 @@ struct PendingRequest {
     item_index: usize,
     kind: RequestKind,
     attempt: RequestAttempt,
+    /// The logical time of the invocation, which also identifies a transfer.
     started_at: u64,
     /// Request id and client-side deadline of the latest attempt.
     current_attempt: Option<(RequestId, u64)>,
@@ -68,6 +72,7 @@ pub struct StrictClients {
     logical_time: u64,
     /// Describes the first snapshot whose account balances did not sum to zero.
     balance_violation: Option<String>,
+    reported_outcomes: ReportedOutcomes,
     /// Number of requests that completed with a definite read or write result.
     pub completed_requests: u64,
 }
@@ -83,14 +88,6 @@ fn build_put_request(value: String, condition: Condition) -> RequestKind {
 
 fn if_version_matches(version: Option<Version>) -> Condition {
     version.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version]))
-}
-
-/// Returns an account's balance, which may be negative. An unwritten account has balance 0.
-fn balance(account: Option<&Item>) -> i64 {
-    account.map_or(0, |item| {
-        let text = String::from_utf8_lossy(&item.value);
-        text.parse().expect("balances are integers")
-    })
 }
 
 fn transaction_request(
@@ -122,6 +119,7 @@ impl StrictClients {
             histories: Default::default(),
             logical_time: 0,
             balance_violation: None,
+            reported_outcomes: ReportedOutcomes::default(),
             completed_requests: 0,
         })
     }
@@ -185,7 +183,8 @@ impl StrictClients {
                 [(source_account, -amount), (target_account, amount)].map(|(account, delta)| {
                     let item = accounts[account].as_ref();
                     let condition = if_version_matches(item.map(|item| item.version));
-                    (account, build_put_request((balance(item) + delta).to_string(), condition))
+                    let value = value_after_transfer(item, self.logical_time + 1, delta);
+                    (account, build_put_request(value, condition))
                 });
             return (
                 REGISTER_COUNT + source_account,
@@ -276,28 +275,53 @@ impl StrictClients {
             Response::Rejected(Rejection::DedupRecordExpired) => None,
             Response::Rejected(rejection) => {
                 assert_ne!(*rejection, Rejection::IdempotencyKeyReused, "request ids are unique");
-                pending_request.may_be_applied |=
-                    *rejection == Rejection::QuorumUnmet { may_have_applied: true };
-                // If no attempt can have been applied, abandon the rejected request half of the
-                // time instead of retrying.
-                return !pending_request.may_be_applied && self.random_index(2) == 0;
+                let outcome = Outcome::of_rejection(rejection, pending_request.may_be_applied);
+                pending_request.may_be_applied = outcome == Outcome::Unknown;
+                // Rely on the latest response alone, as an SDK does: abandon a request that was
+                // reported as not done half of the time, instead of retrying.
+                let is_abandoned = outcome == Outcome::NotDone && self.random_index(2) == 0;
+                let is_transaction = matches!(pending_request.kind, RequestKind::Transact(_));
+                if is_transaction && (is_abandoned || outcome == Outcome::Unknown) {
+                    self.reported_outcomes.record(pending_request.started_at, outcome);
+                }
+                return is_abandoned;
             }
             Response::Item(item) => {
                 let item = item.clone().map(|item| (item.version, item.value));
                 Some(RegisterResponse::Item(item))
             }
             Response::Written { outcome, .. } => Some(RegisterResponse::Write(outcome.clone())),
-            Response::Transaction { responses, .. } => {
-                if pending_request.kind.is_read() {
-                    self.check_account_snapshot(client_index, responses);
-                }
+            Response::Transaction { is_committed, responses } => {
                 self.completed_requests += 1;
+                if !pending_request.kind.is_read() {
+                    return self.on_transfer_result(pending_request, *is_committed, responses);
+                }
+                self.check_account_snapshot(client_index, responses);
                 return true;
             }
             other => unreachable!("unexpected response: {other:?}"),
         };
         self.record_operation(client_index, pending_request, outcome);
         true
+    }
+
+    /// Records that a transfer committed or aborted. Returns false to retry it nevertheless.
+    fn on_transfer_result(
+        &mut self,
+        transfer: &mut PendingRequest,
+        is_committed: bool,
+        responses: &[Option<Response>],
+    ) -> bool {
+        self.reported_outcomes.check_parts(is_committed, responses);
+        let is_final = self.random_index(REDUNDANT_RETRY_ONE_IN) != 0;
+        transfer.may_be_applied = is_committed;
+        if is_committed {
+            self.reported_outcomes.record(transfer.started_at, Outcome::Done);
+        } else if is_final {
+            // Only the last abort counts, because a retry may be evaluated again.
+            self.reported_outcomes.record(transfer.started_at, Outcome::NotDone);
+        }
+        is_final
     }
 
     fn check_account_snapshot(&mut self, client: usize, responses: &[Option<Response>]) {
@@ -401,8 +425,8 @@ impl StrictClients {
         self.retry_until_success(sim, REGISTER_COUNT, &read_all_accounts_request(&sim.strict_items))
     }
 
-    /// Checks availability, linearizability, account balances and replica equality in a healed
-    /// cluster.
+    /// Checks availability, linearizability, account balances, reported outcomes and replica
+    /// equality in a healed cluster.
     ///
     /// Set `expect_linearizable` if no disk has silently lost data. Set `clocks_are_accurate` if
     /// most clocks were correct; only then must the cluster accept writes, because skewed clocks
@@ -437,7 +461,10 @@ impl StrictClients {
             })?;
         }
         let balance_check = self.balance_violation.take().map_or(Ok(()), Err);
-        let result = balance_check.and_then(|()| sim.compare_strict_replicas());
+        let accounts = self.clients[0].account_snapshot.as_ref().expect("all accounts were read");
+        let result = balance_check
+            .and_then(|()| self.reported_outcomes.check(accounts))
+            .and_then(|()| sim.compare_strict_replicas());
         result.map_err(|message| new_violation(LINEARIZABILITY_INVARIANT, None, message))
     }
 }

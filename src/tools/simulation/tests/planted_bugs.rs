@@ -134,6 +134,24 @@ fn detects_raft_group_bugs() {
     }
 }
 
+/// Checks that the simulation detects responses that misstate the outcome of a strict write.
+#[test]
+#[ignore = "full tier"]
+fn detects_misreported_outcomes() {
+    for bug in [
+        PlantedBug::AbortReportsProvisionalWrites,
+        PlantedBug::RetryIgnoresEarlierAttempt,
+        PlantedBug::TransactionRetryIgnoresEarlierAttempt,
+    ] {
+        let plan = SimulationPlan {
+            faults: "partition,kill,pause".parse().expect("names of faults"),
+            duration_ms: 120_000,
+            ..SimulationPlan::new(Tempo::Calm, 3).with_strict_table()
+        };
+        assert_detected(bug, plan, 48);
+    }
+}
+
 /// Shows that the torn-writes fault is needed: ordinary crashes do not expose the planted bug that
 /// updates a row in two separate commits.
 #[test]

@@ -156,6 +156,16 @@ async fn retried_transaction_returns_original_response() {
 }
 
 #[tokio::test]
+async fn retry_of_rejected_transaction_reports_no_write_as_applied() {
+    let server = serve_strict_table().await;
+    let requests = [put_request("a", 1), item_request("check", "b", json!({"if_match": "*"}))];
+    for _ in 0..2 {
+        let reply = transact_with_headers(&server, &[("idempotency-key", "k")], &requests).await;
+        assert_eq!(statuses(&reply), [424, 412]);
+    }
+}
+
+#[tokio::test]
 async fn invalid_transaction_is_rejected_without_side_effects() {
     let server = serve_strict_table().await;
     let eventual_table_put = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});

@@ -1,0 +1,69 @@
+//! Accounts for earlier attempts in the errors of retried writes.
+//!
+//! An SDK shows the application only the last attempt's error. That error must therefore not
+//! suggest that a write failed if an earlier attempt may have applied it.
+
+use kinfold_api::ApiRequest;
+
+use crate::error::{self, Error, ErrorKind};
+use crate::wire::header;
+
+/// The operations that can write items.
+const WRITE_OPERATIONS: [&str; 8] = [
+    "PutItem",
+    "UpdateItem",
+    "DeleteItem",
+    "BatchWriteItem",
+    "TransactWriteItems",
+    "ExecuteStatement",
+    "BatchExecuteStatement",
+    "ExecuteTransaction",
+];
+/// Appended to an error message that describes only the latest attempt.
+const EARLIER_ATTEMPT_WARNING: &str =
+    " (this attempt only: an earlier attempt of the same request may have been applied)";
+
+/// Returns true for an SDK call that is not marked as the first attempt.
+pub fn is_retry(call: &ApiRequest<'_>) -> bool {
+    let mut request_info = header(call, "amz-sdk-request").unwrap_or_default().split(';');
+    header(call, "amz-sdk-invocation-id").is_some()
+        && !request_info.any(|part| part.trim() == "attempt=1")
+}
+
+/// Returns true for an SDK's retry of an operation that can write items.
+pub fn is_write_retry(call: &ApiRequest<'_>) -> bool {
+    let target = header(call, "x-amz-target").and_then(|target| target.split_once('.'));
+    is_retry(call) && target.is_some_and(|(_, name)| WRITE_OPERATIONS.contains(&name))
+}
+
+/// Makes a transient error report that an earlier attempt's outcome is unknown. Other errors are
+/// returned unchanged.
+pub fn with_unknown_outcome(mut error: Error) -> Error {
+    if error.message == error::no_quorum().message {
+        return error::outcome_unknown();
+    }
+    let states_outcome = error.message.ends_with(EARLIER_ATTEMPT_WARNING)
+        || error.message == error::outcome_unknown().message
+        || error.message == error::response_lost().message;
+    if matches!(error.kind, ErrorKind::Internal | ErrorKind::Throttling) && !states_outcome {
+        error.message.push_str(EARLIER_ATTEMPT_WARNING);
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_transient_errors_report_an_unknown_outcome() {
+        for error in [error::no_quorum(), error::throttled("busy"), error::internal("not ready")] {
+            let kind = error.kind;
+            let error = with_unknown_outcome(with_unknown_outcome(error));
+            assert_eq!((error.kind, error.message.matches(" may ").count()), (kind, 1));
+        }
+        for error in [error::condition_failed, error::response_lost, error::outcome_unknown] {
+            assert_eq!(with_unknown_outcome(error()).message, error().message);
+        }
+    }
+}
