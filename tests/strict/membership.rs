@@ -99,3 +99,65 @@ fn membership_changes_cause_no_client_errors() {
         wait_for_progress();
     });
 }
+
+fn write_items(node: &Node, value: &'static str) {
+    for path in (0..ITEM_COUNT).map(path) {
+        node.http().put(&path, value).assert_status(204);
+    }
+}
+
+fn assert_items(node: &Node, value: &str) {
+    for path in (0..ITEM_COUNT).map(path) {
+        assert_eq!(node.http().get(&path).assert_status(200).text(), value);
+    }
+}
+
+/// Replaces the volumes of all nodes in turn. Each node is stopped as soon as `/readyz` succeeds on
+/// the previous one, while a client increments counters through a node that is ready.
+#[test]
+fn replacing_all_volumes_waiting_only_for_readyz_loses_nothing() {
+    let cluster = start_replicated_cluster();
+    write_items(&cluster.nodes[0], "first");
+    let mut request_count = 0;
+    let mut increment_next_counter = |client: &HttpClient| {
+        let path = path(ITEM_COUNT + request_count % ITEM_COUNT);
+        let count = request_count / ITEM_COUNT;
+        if count > 0 {
+            assert_eq!(client.get(&path).assert_status(200).text(), count.to_string());
+        }
+        client.put(&path, (count + 1).to_string()).assert_status(204);
+        request_count += 1;
+    };
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        std::thread::scope(|scope| {
+            let replacement = scope.spawn(|| {
+                assert!(node.stop().success());
+                node.wipe_data();
+                cluster.restart(index);
+            });
+            while !replacement.is_finished() {
+                increment_next_counter(cluster.client((index + 2) % 3));
+            }
+        });
+    }
+    cluster.nodes[0].kill9();
+    assert_items(&cluster.nodes[2], "first");
+    (0..ITEM_COUNT).for_each(|_| increment_next_counter(cluster.client(2)));
+}
+
+/// Starts each node only once the previous one is ready, as an `OrderedReady` StatefulSet does.
+#[test]
+fn stopped_cluster_restarts_in_order_waiting_for_readyz() {
+    let cluster = start_replicated_cluster();
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
+    write_items(a, "first");
+    assert!(c.stop().success());
+    write_items(a, "second");
+    assert!(b.stop().success() && a.stop().success());
+    (0..3).for_each(|node| cluster.restart(node));
+    // The last node has applied the writes that it missed, although no request woke their groups.
+    for path in (0..ITEM_COUNT).map(path) {
+        assert_eq!(c.http().get(&format!("{path}&stale=true")).assert_status(200).text(), "second");
+    }
+    assert_items(b, "second");
+}

@@ -26,6 +26,13 @@ fn status_names_unavailable_strict_replicas() {
     assert_eq!(cluster.client(0).get("/v1/cluster").json_body()["strict"], Value::Null);
     let strict = r#"{"consistency":"strict"}"#;
     cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
+    for node in &cluster.nodes {
+        assert_eq!(
+            node.readiness_error(),
+            None,
+            "the first strict table does not affect readiness"
+        );
+    }
     wait_fully_replicated(&cluster.nodes[0]);
     assert!(!status(&cluster, 0).contains("strict"));
 

@@ -123,12 +123,16 @@ impl Endpoint {
       "type": "object",
       "description": [
         "Partitions of strict tables that lack replicas: `missing` nodes are down, `empty` ones are",
-        "being rebuilt or have lost their data."
+        "being rebuilt or have lost their data. The other lists name nodes that are up but degraded."
       ],
       "properties": {
         "partitions": {"type": "array", "items": {"type": "integer"}},
         "missing": {"type": "array", "items": {"type": "string"}},
-        "empty": {"type": "array", "items": {"type": "string"}}
+        "empty": {"type": "array", "items": {"type": "string"}},
+        "lagging": {"type": "array", "items": {"type": "string"}},
+        "disk_full": {"type": "array", "items": {"type": "string"}},
+        "stalled": {"type": "array", "items": {"type": "string"}},
+        "failing": {"type": "array", "items": {"type": "string"}}
       },
       "required": ["partitions", "missing", "empty"]
     }

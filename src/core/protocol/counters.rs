@@ -113,6 +113,18 @@ counters! {
             "Time since the oldest unpurged item expired";
         Gauge groups_without_leader, "kinfold_groups_without_leader",
             "Unavailable partitions of strict tables on this node";
+        Counter strict_reads, "kinfold_strict_requests" { "kind": "read" },
+            "Requests to Raft groups that originated on this node, by kind";
+        Counter strict_writes, "kinfold_strict_requests" { "kind": "write" },
+            "Requests to Raft groups that originated on this node, by kind";
+        Counter strict_transactions, "kinfold_strict_requests" { "kind": "transaction" },
+            "Requests to Raft groups that originated on this node, by kind";
+        Counter strict_quorum_failures, "kinfold_strict_rejections" { "reason": "quorum_unmet" },
+            "Requests to Raft groups that were rejected or timed out, by reason";
+        Counter strict_conflicts, "kinfold_strict_rejections" { "reason": "busy" },
+            "Requests to Raft groups that were rejected or timed out, by reason";
+        Counter strict_other_rejections, "kinfold_strict_rejections" { "reason": "other" },
+            "Requests to Raft groups that were rejected or timed out, by reason";
         Counter strict_rows_differing, "kinfold_strict_rows_differing",
             "Rows of strict tables that differed or were missing on another replica";
         Gauge requests_in_flight, "kinfold_coordinated_in_flight",

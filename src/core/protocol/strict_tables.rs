@@ -21,7 +21,8 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::groups::{
-    Effect as GroupEffect, Event, Message as GroupMessage, RaftGroups, UnderReplicated,
+    Effect as GroupEffect, Event, GroupMetrics, Message as GroupMessage, RaftGroups,
+    UnderReplicated,
 };
 use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
@@ -76,6 +77,9 @@ pub(super) struct StrictTables {
     /// Whether the persisted Raft state turned out to be rolled back. The node then stops
     /// participating in Raft.
     is_state_rolled_back: bool,
+    /// Whether the node was ready for traffic before it had Raft groups. If so, it has nothing to
+    /// catch up on, and creating the first strict table must not make it unready.
+    was_ready_without_groups: bool,
     /// Peers that were reported to the Raft groups as down.
     suspected_peers: BTreeSet<NodeId>,
     /// The ring last passed to the Raft groups, and whether this node's status was `Up` then.
@@ -284,6 +288,11 @@ impl StrictTables {
         request_id: RequestId,
         item_request: StrictItemRequest,
     ) {
+        match &item_request.kind {
+            RequestKind::Transact(_) => io.counters.strict_transactions += 1,
+            kind if kind.is_read() => io.counters.strict_reads += 1,
+            _ => io.counters.strict_writes += 1,
+        }
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
         let rejection_reason = match readiness {
             Err(reason) => Some(reason.to_string()),
@@ -363,6 +372,7 @@ impl StrictTables {
 
     /// Ticks the Raft groups, at a lower rate while they are idle.
     pub fn tick(&mut self, io: &mut Io<'_>) {
+        self.check_readiness(io);
         let Some(groups) = &self.groups else {
             return;
         };
@@ -372,6 +382,35 @@ impl StrictTables {
             self.update_placement(io);
             self.deliver_event(io, Event::Tick);
         }
+    }
+
+    /// Starts a readiness check if one is due. Waits until the node is otherwise ready, because its
+    /// catalog and layout may be stale before that.
+    fn check_readiness(&mut self, io: &mut Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        let is_due = !self.was_ready_without_groups
+            && self.groups.as_ref().is_none_or(|groups| groups.is_readiness_check_due(now_ms));
+        if !is_due || io.cluster.traffic_readiness(now_ms).is_err() {
+            return;
+        }
+        if self.groups.is_some() {
+            self.update_placement(io);
+            self.deliver_event(io, Event::CheckReadiness);
+        } else {
+            self.was_ready_without_groups = !io.cluster.membership.catalog().has_strict_tables();
+        }
+    }
+
+    /// Returns whether this node's replicas have caught up since startup, or it had none.
+    pub fn has_caught_up(&self) -> bool {
+        !self.is_state_rolled_back
+            && (self.was_ready_without_groups
+                || self.groups.as_deref().is_none_or(RaftGroups::has_caught_up))
+    }
+
+    /// Returns the gauges of the Raft groups, which are zero without strict tables.
+    pub fn metrics(&self) -> GroupMetrics {
+        self.groups.as_deref().map(RaftGroups::metrics).unwrap_or_default()
     }
 
     /// Signals the end of an input batch, so that all reads in the batch share one Raft ReadIndex
@@ -477,6 +516,14 @@ fn generate_attempt(io: &mut Io<'_>) -> RequestAttempt {
 }
 
 fn respond(io: &mut Io<'_>, request_id: RequestId, response: Response) {
+    match &response {
+        Response::Rejected(Rejection::QuorumUnmet { .. }) => {
+            io.counters.strict_quorum_failures += 1
+        }
+        Response::Rejected(Rejection::TransactionConflict) => io.counters.strict_conflicts += 1,
+        Response::Rejected(_) => io.counters.strict_other_rejections += 1,
+        _ => {}
+    }
     let response = Box::new(response);
     io.effects.push(Effect::Strict { request: request_id, response });
 }

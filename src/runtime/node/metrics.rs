@@ -33,7 +33,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use self::access::UnauthorizedCounter;
-pub use self::machine::protocol_metrics;
+pub use self::machine::{protocol_metrics, strict_metrics};
 pub use self::requests::EndpointKind;
 use self::requests::RequestMetrics;
 pub use self::state::{NodeState, max_open_files, node_metrics, process_metrics};

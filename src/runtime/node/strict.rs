@@ -3,7 +3,7 @@
 //! Guarantees: every request gets exactly one response. A write interrupted by shutdown is reported
 //! as possibly applied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use kinfold_causality::id::NodeId;
 use kinfold_protocol::effect::{Input, RequestId};
 use kinfold_protocol::strict_tables::{StrictItemRequest, StrictStatusQuery};
-use kinfold_strict::groups::UnderReplicated;
+use kinfold_strict::groups::{Degradation, UnderReplicated};
 use kinfold_strict::request::{Rejection, Response};
 use tokio::sync::oneshot;
 
@@ -23,8 +23,8 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for the completion of a status query or leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Safety timeout for a cluster-wide status query. The state machine normally completes it within a
-/// second.
+/// Safety timeout for a cluster-wide status query. The state machine normally completes it within
+/// two seconds.
 const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Cluster-wide availability and replication status of strict tables.
@@ -32,7 +32,7 @@ const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct StrictTablesStatus {
     /// The reason that strict tables are not ready yet, or `None` if they are.
     pub not_ready_reason: Option<String>,
-    /// The partitions that clients can neither read nor write.
+    /// The partitions without a quorum of replicas that can persist writes.
     pub unavailable_partitions: DegradedPartitions,
     /// The partitions with too few healthy replicas, including the unavailable ones.
     pub under_replicated_partitions: DegradedPartitions,
@@ -47,6 +47,8 @@ pub struct DegradedPartitions {
     /// Names of the replica nodes that are up, but have lost their data or are still receiving a
     /// snapshot.
     pub nodes_without_data: BTreeSet<Arc<str>>,
+    /// Names of the replica nodes that are up but degraded, each with the most specific cause.
+    pub degraded_nodes: BTreeMap<Arc<str>, Degradation>,
 }
 
 impl DegradedPartitions {
@@ -54,6 +56,10 @@ impl DegradedPartitions {
         self.partitions.push(group.partition.0);
         self.down_nodes.extend(group.down_nodes.iter().map(&name_of));
         self.nodes_without_data.extend(group.incomplete_nodes.iter().map(&name_of));
+        for (node, cause) in &group.degraded_nodes {
+            let known_cause = self.degraded_nodes.entry(name_of(node)).or_insert(*cause);
+            *known_cause = (*cause).min(*known_cause);
+        }
     }
 }
 

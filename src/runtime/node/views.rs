@@ -297,6 +297,7 @@ impl Node {
         families.extend(metrics::process_metrics());
         families.extend(self.services.metrics.table_metrics(self.tables().values()));
         families.extend(metrics::protocol_metrics(&counters));
+        families.extend(metrics::strict_metrics(&self.machine.lock()));
         families.extend(metrics::store_metrics(&self.services.store.stats()));
         let module_stats = self.services.modules.all_stats();
         families.extend(metrics::module_metrics(&module_stats));

@@ -32,6 +32,8 @@ const ACCOUNT_COUNT: usize = 4;
 
 /// Timeout of a Raft group status query, and the interval between queries.
 const STATUS_POLL_MS: u64 = 2_000;
+/// The timeout of a status query, which waits up to a second each for peers and for lagging replicas.
+const STATUS_TIMEOUT_MS: u64 = 3_000;
 /// Time allowed for a healed cluster to fully replicate every Raft group.
 const REPLICATION_TIMEOUT_MS: u64 = 240_000;
 
@@ -193,7 +195,7 @@ impl Simulation {
         let status = |sim: &Simulation| {
             Some(sim.machine(node)?.strict_status_result(status_query)?.to_vec())
         };
-        self.run_until(STATUS_POLL_MS, |sim| status(sim).is_some());
+        self.run_until(STATUS_TIMEOUT_MS, |sim| status(sim).is_some());
         let Some(status) = status(self) else {
             return Some(format!("the status query of n{node} timed out"));
         };

@@ -7,11 +7,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinfold_node::{DegradedPartitions, StrictTablesStatus};
+use kinfold_strict::groups::{Degradation, StoreFault};
 use serde_json::{Value, json};
 
 /// Maximum number of partition ranges listed in a warning. The remaining partitions are only
 /// counted.
 const MAX_LISTED_RANGES: usize = 8;
+
+/// Each cause of degradation, with its JSON key and its description in warnings.
+const DEGRADATIONS: [(Degradation, &str, &str); 4] = [
+    (Degradation::Store(StoreFault::DiskFull), "disk_full", "out of disk space"),
+    (Degradation::Store(StoreFault::Stalled), "stalled", "stalled on disk I/O"),
+    (Degradation::Store(StoreFault::Failing), "failing", "failing to write to disk"),
+    (Degradation::Lagging, "lagging", "lagging"),
+];
+
+fn nodes_degraded_by(degraded: &DegradedPartitions, cause: Degradation) -> BTreeSet<Arc<str>> {
+    let nodes = degraded.degraded_nodes.iter().filter(|(_, other)| **other == cause);
+    nodes.map(|(node, _)| node.clone()).collect()
+}
 
 /// Converts the strict tables' status to JSON.
 pub fn status_to_json(view: &StrictTablesStatus) -> Value {
@@ -19,11 +33,15 @@ pub fn status_to_json(view: &StrictTablesStatus) -> Value {
         let names = |nodes: &BTreeSet<Arc<str>>| -> Vec<Value> {
             nodes.iter().map(|node| json!(**node)).collect()
         };
-        json!({
+        let mut section = json!({
             "partitions": degraded.partitions,
             "missing": names(&degraded.down_nodes),
             "empty": names(&degraded.nodes_without_data),
-        })
+        });
+        for (cause, key, _) in DEGRADATIONS {
+            section[key] = names(&nodes_degraded_by(degraded, cause)).into();
+        }
+        section
     };
     json!({
         "says": warnings(view),
@@ -43,7 +61,10 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
         let data_loss_label = "without their previous replicas";
         let down: Vec<&str> =
             unavailable_partitions.down_nodes.iter().map(|node| &**node).collect();
-        let hint = if down.is_empty() {
+        // A replica that cannot write may still serve reads, and needs no forced reconfiguration.
+        let has_store_faults = !unavailable_partitions.degraded_nodes.is_empty();
+        let operations = if has_store_faults { "written" } else { "written or read" };
+        let hint = if down.is_empty() || has_store_faults {
             String::new()
         } else {
             format!(
@@ -52,7 +73,7 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
             )
         };
         warnings.push(format!(
-            "strict tables: {} cannot be written or read{}{hint}",
+            "strict tables: {} cannot be {operations}{}{hint}",
             format_partitions(&unavailable_partitions.partitions),
             describe_nodes(unavailable_partitions, data_loss_label)
         ));
@@ -72,7 +93,7 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     warnings
 }
 
-/// Describes the nodes that are down or have no data, as a suffix for a warning. For example: `: a
+/// Describes the nodes that are down, empty or degraded, as a suffix for a warning. For example: `: a
 /// and b are missing`.
 fn describe_nodes(degraded: &DegradedPartitions, no_data_label: &str) -> String {
     let describe = |nodes: &BTreeSet<Arc<str>>, state: &str| {
@@ -85,8 +106,10 @@ fn describe_nodes(degraded: &DegradedPartitions, no_data_label: &str) -> String 
         })
     };
     let down = describe(&degraded.down_nodes, "missing");
-    let clauses: Vec<String> =
-        down.into_iter().chain(describe(&degraded.nodes_without_data, no_data_label)).collect();
+    let empty = describe(&degraded.nodes_without_data, no_data_label);
+    let others =
+        DEGRADATIONS.map(|(cause, _, state)| describe(&nodes_degraded_by(degraded, cause), state));
+    let clauses: Vec<String> = [down, empty].into_iter().chain(others).flatten().collect();
     if clauses.is_empty() { String::new() } else { format!(": {}", clauses.join(", ")) }
 }
 
@@ -129,7 +152,25 @@ mod tests {
             partitions: partitions.to_vec(),
             down_nodes: names(down),
             nodes_without_data: names(empty),
+            ..DegradedPartitions::default()
         }
+    }
+
+    #[test]
+    fn degraded_replicas_are_named_with_their_cause() {
+        let mut view = StrictTablesStatus::default();
+        let full_disk = (Arc::from("b"), Degradation::Store(StoreFault::DiskFull));
+        view.under_replicated_partitions.partitions = vec![3];
+        view.under_replicated_partitions.degraded_nodes =
+            [(Arc::from("a"), Degradation::Lagging), full_disk.clone()].into();
+        assert!(warnings(&view)[0].ends_with(": b is out of disk space, a is lagging"));
+        let section = &status_to_json(&view)["under_replicated"];
+        assert_eq!((&section["lagging"], &section["disk_full"]), (&json!(["a"]), &json!(["b"])));
+        view.unavailable_partitions = degraded(&[3], &["c"], &[]);
+        view.unavailable_partitions.degraded_nodes = [full_disk].into();
+        let expected =
+            "strict tables: partition 3 cannot be written: c is missing, b is out of disk space";
+        assert_eq!(warnings(&view), [expected]);
     }
 
     #[test]

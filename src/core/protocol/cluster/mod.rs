@@ -55,6 +55,11 @@ pub(super) enum ReplicationChange {
 pub enum ReadinessError {
     #[error("no layout is known yet")]
     NoLayout,
+    #[error(
+        "this node's replicas of strict tables are catching up; wait before stopping another node, \
+         and see `kinfold cluster status` for progress"
+    )]
+    StrictReplicasBehind,
     #[error(transparent)]
     Membership(#[from] kinfold_cluster::membership::NotReadyReason),
 }
@@ -232,6 +237,12 @@ impl ClusterView {
     pub fn readiness(&self, now_ms: u64) -> Result<(), ReadinessError> {
         self.membership.is_ready(now_ms)?;
         if self.write_rings.is_empty() { Err(ReadinessError::NoLayout) } else { Ok(()) }
+    }
+
+    /// Returns `Ok` if the cluster state allows routing new client traffic to this node.
+    pub fn traffic_readiness(&self, now_ms: u64) -> Result<(), ReadinessError> {
+        self.readiness(now_ms)?;
+        Ok(self.membership.check_traffic_readiness(now_ms)?)
     }
 
     /// Records which partitions the rebuild has not finished.

@@ -9,7 +9,7 @@ use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::membership::admission::PeerReport;
 use kinfold_cluster::membership::{LeaveError, MembershipFault, RemoveError};
 use kinfold_cluster::ring::Ring;
-use kinfold_strict::groups::UnderReplicated;
+use kinfold_strict::groups::{GroupMetrics, UnderReplicated};
 use kinfold_strict::storage::StoredNode;
 
 use super::{
@@ -94,11 +94,8 @@ impl Machine {
     /// Returns `Ok` if new client traffic should be routed to this node, and otherwise the reason.
     /// The node may still serve requests that reach it.
     pub fn traffic_readiness(&self) -> Result<(), ReadinessError> {
-        self.readiness()?;
-        let membership = self.membership();
-        let membership_readiness =
-            membership.check_traffic_readiness(self.node_state.now.monotonic_ms);
-        membership_readiness.map_err(ReadinessError::Membership)
+        self.cluster.traffic_readiness(self.node_state.now.monotonic_ms)?;
+        if self.strict.has_caught_up() { Ok(()) } else { Err(ReadinessError::StrictReplicasBehind) }
     }
 
     /// Reports this node's information about the node called `name`; see [`PeerReport`].
@@ -282,6 +279,11 @@ impl Machine {
     /// progress.
     pub fn recovered_partitions(&self) -> Option<Vec<Partition>> {
         self.strict.recovered_partitions()
+    }
+
+    /// Returns the gauges of this node's Raft groups.
+    pub fn strict_metrics(&self) -> GroupMetrics {
+        self.strict.metrics()
     }
 
     /// Returns the partition's Raft leader, or `None` if it is unknown.

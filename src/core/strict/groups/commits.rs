@@ -13,12 +13,16 @@ use kinfold_causality::id::Partition;
 
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group_core::GroupCore;
+use super::membership::status::StoreFault;
 use crate::entry::{Entry, Index};
 use crate::storage::{Commit, HardState, StorageError, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
 /// faster, and the other members continue meanwhile.
 const COMMIT_RETRY_DELAY_MS: u64 = 1_000;
+/// The store counts as stalled if it completes none of a member's commits for this many
+/// milliseconds. Far longer than an fsync takes on a busy disk.
+const STALL_TIMEOUT_MS: u64 = 5_000;
 
 /// A member's store commits that are in flight or awaiting a retry.
 #[derive(Debug, Default)]
@@ -26,6 +30,8 @@ pub(crate) struct CommitPipeline {
     /// The sequence number of the most recent commit.
     last_sequence: u64,
     in_flight_count: usize,
+    /// When a commit last succeeded, or was submitted with none in flight.
+    last_progress_ms: u64,
     /// When failed commits are retried, or `None` if none has failed.
     retry_at_ms: Option<u64>,
     error: Option<StorageError>,
@@ -61,7 +67,11 @@ impl CommitPipeline {
     }
 
     /// Records that the store has completed a commit.
-    pub fn on_success(&mut self) {
+    pub fn on_success(&mut self, now_ms: u64) {
+        self.last_progress_ms = now_ms;
+        if !self.is_store_failing() {
+            self.error = None;
+        }
         self.in_flight_count -= 1;
     }
 
@@ -90,6 +100,9 @@ impl CommitPipeline {
 
     fn send_commit(&mut self, ctx: &mut GroupContext, mut batch: Box<PendingCommit>) {
         batch.commit.depends_on_previous = self.in_flight_count > 0;
+        if self.in_flight_count == 0 {
+            self.last_progress_ms = ctx.now_ms();
+        }
         self.in_flight_count += 1;
         let request = StrictStoreRequest::Commit(batch.commit.clone());
         ctx.submit_to_store(request, Job::Commit(batch.commit.group, batch));
@@ -100,6 +113,14 @@ impl CommitPipeline {
     pub fn blocking_error(&self, core: &GroupCore) -> Option<StorageError> {
         let is_sole_voter = core.raft.members().voters.len() == 1;
         self.error.as_ref().filter(|_| is_sole_voter && self.is_store_failing()).cloned()
+    }
+
+    /// Returns why commits do not succeed, or `None` if the store works.
+    pub fn fault(&self, now_ms: u64) -> Option<StoreFault> {
+        if self.in_flight_count > 0 && now_ms >= self.last_progress_ms + STALL_TIMEOUT_MS {
+            return Some(StoreFault::Stalled);
+        }
+        self.error.as_ref().map(|_| StoreFault::Failing)
     }
 
     /// Resubmits the failed commits once the retry delay has passed.

@@ -423,7 +423,7 @@ impl RaftGroup {
             }
             return self.execute_actions(ctx);
         }
-        self.commits.on_success();
+        self.commits.on_success(ctx.now_ms());
         if let Some(update) = &pending_commit.commit.snapshot_update {
             if let Some((state, _)) = &update.state {
                 self.core.store_applied_position = state.applied;

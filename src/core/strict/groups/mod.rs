@@ -23,6 +23,7 @@
 //! | `clocks` | cluster time |
 //! | `store_replies` | dispatch of store replies |
 //! | `messages` | messages between nodes |
+//! | `metrics` | gauges for leadership, lag and store faults |
 //! | `context` | state shared by all groups: store jobs and outgoing messages |
 //! | `tests` | simulation of whole nodes in virtual time |
 //!
@@ -50,6 +51,7 @@ mod group_core;
 mod local_groups;
 mod membership;
 mod messages;
+mod metrics;
 pub(crate) mod requests;
 mod store_replies;
 
@@ -77,10 +79,12 @@ use membership::bootstrap::TargetLayout;
 use membership::bootstrap_driver::BootstrapDriver;
 use membership::layout::{self, PlacementState};
 use membership::recovery::Recovery;
-use membership::status::StatusChecks;
-pub use membership::status::UnderReplicated;
+pub use membership::status::{Degradation, StoreFault, UnderReplicated};
+use membership::status_check::StatusChecks;
 pub use messages::Message;
 use messages::{ControlMessage, ForwardedRequest};
+pub use metrics::GroupMetrics;
+use metrics::LagSampler;
 use requests::dedup::DedupLimiter;
 pub use requests::operations::OperationCall;
 use requests::read_index;
@@ -120,6 +124,9 @@ pub enum Event {
     SetDerivations(Vec<Arc<Derivation>>),
     /// Starts a replication status check, see [`RaftGroups::under_replicated`].
     CheckStatus,
+    /// Starts a status check that updates [`RaftGroups::has_caught_up`]. Sent whenever
+    /// [`RaftGroups::is_readiness_check_due`], once the node knows the current layout.
+    CheckReadiness,
     /// Declares nodes permanently lost, and forces a reconfiguration of the groups that have no
     /// quorum without them. `None` cancels the recovery. [`RaftGroups::recovered_partitions`]
     /// returns the result.
@@ -162,6 +169,7 @@ pub struct RaftGroups {
     router: RequestRouter,
     coordinators: Coordinators,
     status_checks: StatusChecks,
+    lag_sampler: LagSampler,
     scrub: ScrubProgress,
     audit: ReplicaAudit,
     /// The Raft groups that this node led when shutdown began, each with its count of leadership
@@ -199,6 +207,7 @@ impl RaftGroups {
             router: RequestRouter::new(first_rpc_id),
             coordinators: Coordinators::default(),
             status_checks: StatusChecks::default(),
+            lag_sampler: LagSampler::default(),
             scrub: ScrubProgress::default(),
             audit: ReplicaAudit::default(),
             shutdown_transfers: None,
@@ -244,6 +253,7 @@ impl RaftGroups {
                 derivations.into_iter().for_each(|derivation| self.ctx.learn_derivation(derivation))
             }
             Event::CheckStatus => self.with_status(StatusChecks::start),
+            Event::CheckReadiness => self.with_status(StatusChecks::start_for_readiness),
             Event::Recover { lost_nodes } => self.on_recover(lost_nodes),
             Event::Stopping => self.on_stopping(),
             Event::Idle => self.ctx.send_read_index_probes(),
@@ -506,6 +516,7 @@ impl RaftGroups {
         self.with_coordinators(Coordinators::tick);
 
         features::expiry::tick(&mut self.ctx);
+        self.lag_sampler.tick(now_ms, &self.groups);
         self.scrub.tick(&mut self.ctx, &self.groups);
         self.audit.tick(&mut self.ctx, &mut self.groups.running);
         features::drop_table::tick(&mut self.ctx, &mut self.groups);

@@ -14,7 +14,7 @@ use super::follower::FollowerState;
 use super::leader::LeadershipTransfer;
 use super::progress::FollowerProgress;
 use super::{Action, MessageBody, Raft, Role};
-use crate::entry::{Command, Member, Membership};
+use crate::entry::{Command, Index, Member, Membership};
 
 impl Raft {
     /// Starts a membership change towards `target`, whose first voter is the preferred leader.
@@ -115,6 +115,15 @@ impl Raft {
         };
         self.append(Command::SetMembership(next_config));
         true
+    }
+
+    /// Returns each follower with its match index. Empty unless this member is the leader.
+    pub fn follower_match_indexes(&self) -> impl Iterator<Item = (Member, Index)> {
+        let followers = match &self.role {
+            Role::Leader(leader_state) => &leader_state.followers[..],
+            _ => &[],
+        };
+        followers.iter().map(|follower| (follower.member, follower.match_index))
     }
 
     /// Updates the leader's follower list to the current membership, keeping the progress of

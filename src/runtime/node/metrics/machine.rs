@@ -1,6 +1,7 @@
 //! Exports the protocol state machine's counters to `/metrics`.
 
-use kinfold_protocol::machine::{Counters, MetricKind};
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::machine::{Counters, Machine, MetricKind};
 
 use super::{MetricFamily, MetricSamples, gauge};
 
@@ -29,4 +30,33 @@ pub fn protocol_metrics(counters: &Counters) -> Vec<MetricFamily> {
         }
     }
     families
+}
+
+/// Returns the gauges of the node's Raft groups.
+pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 4] {
+    let metrics = machine.strict_metrics();
+    let replica_lags = metrics.replica_lag_ms.iter().filter_map(|(node, lag_ms)| {
+        let member = machine.membership().member(*node)?;
+        // A removed member's name may be in use again, and label values must be unique.
+        let is_current = member.status != MemberStatus::Removed;
+        is_current.then(|| (vec![("node", member.name.to_string())], *lag_ms as f64 / 1e3))
+    });
+    [
+        gauge("kinfold_strict_leaders", "Raft groups that this node leads", metrics.leader_count),
+        gauge(
+            "kinfold_strict_blocked_replicas",
+            "Local replicas whose store commits are failing or stalled",
+            metrics.store_fault_count,
+        ),
+        MetricFamily {
+            name: "kinfold_strict_replica_lag_seconds",
+            help: "How long each follower has been missing an entry that this node committed",
+            samples: MetricSamples::Gauge(replica_lags.collect()),
+        },
+        MetricFamily {
+            name: "kinfold_strict_index_lag_seconds",
+            help: "How long the oldest undelivered global index update has waited",
+            samples: MetricSamples::Gauge(vec![(Vec::new(), metrics.index_lag_ms as f64 / 1e3)]),
+        },
+    ]
 }

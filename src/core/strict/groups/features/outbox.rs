@@ -41,6 +41,9 @@ pub(crate) struct OutboxDelivery {
     /// The earliest start of the next outbox delivery pass, on the monotonic clock.
     earliest_start_ms: u64,
     delivery_pass: Option<DeliveryPass>,
+    /// When the oldest record of the running or failed pass was committed, or when this leader took
+    /// over. `None` after a successful pass.
+    backlog_since_ms: Option<u64>,
     /// The row key after which the outbox scan continues, or `None` before the first page and after
     /// the last page.
     resume_after: Option<ItemKey>,
@@ -64,7 +67,14 @@ impl OutboxDelivery {
         self.delivery_pass = None;
         if has_failed {
             (self.due_ms, self.earliest_start_ms) = (Some(now_ms), now_ms + DELIVERY_RETRY_MS);
+        } else {
+            self.backlog_since_ms = None;
         }
+    }
+
+    /// Returns how long the oldest undelivered record has waited, or 0 if there is none.
+    pub fn lag_ms(&self, now_ms: u64) -> u64 {
+        self.backlog_since_ms.or(self.due_ms).map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
     }
 
     fn next_scan(&self) -> RangeScan {
@@ -89,6 +99,7 @@ impl OutboxDelivery {
         *self = OutboxDelivery {
             earliest_start_ms: now_ms + MIN_PASS_INTERVAL_MS,
             delivery_pass: Some(DeliveryPass::default()),
+            backlog_since_ms: self.backlog_since_ms.or(self.due_ms),
             ..OutboxDelivery::default()
         };
         self.read_page(core, ctx);

@@ -10,6 +10,7 @@ use crate::groups::features::drop_table::GroupPurge;
 use crate::groups::group::RaftGroup;
 use crate::groups::membership::row_repair;
 use crate::groups::membership::snapshot::{SnapshotEnv, SnapshotReceiver};
+use crate::groups::membership::status::StoreFault;
 use crate::groups::messages::SnapshotMessage;
 use crate::storage::{SnapshotPage, StorageResult};
 
@@ -27,6 +28,16 @@ impl RaftGroup {
     /// Returns true if this member was removed from the group and is deleting its replica.
     pub fn is_deleting_replica(&self) -> bool {
         self.core.raft.is_removed() && self.snapshot.is_active()
+    }
+
+    /// Returns why this member cannot persist entries, or `None` if its store works.
+    pub fn store_fault(&self, now_ms: u64) -> Option<StoreFault> {
+        self.commits.fault(now_ms)
+    }
+
+    /// Returns how long this leader's oldest undelivered global index update has waited.
+    pub fn index_lag_ms(&self, now_ms: u64) -> u64 {
+        self.outbox.lag_ms(now_ms)
     }
 
     /// Runs `callback` on the snapshot receiver and the state that it needs.

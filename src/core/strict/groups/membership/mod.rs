@@ -8,17 +8,20 @@
 //! | `row_repair` | repair of corrupt rows from other replicas |
 //! | `bootstrap`, `bootstrap_driver` | the Paxos decision that creates all groups, and its execution |
 //! | `recovery` | forced reconfiguration after the permanent loss of a majority |
-//! | `status` | reports of under-replicated and leaderless partitions |
+//! | `status`, `status_check` | reports of under-replicated and leaderless partitions, and their collection |
+//! | `readiness` | whether this node has caught up since it started |
 //!
 //! This file dispatches the node's events that involve several of these modules.
 
 pub(super) mod bootstrap;
 pub(super) mod bootstrap_driver;
 pub(super) mod layout;
+mod readiness;
 pub(super) mod recovery;
 pub(super) mod row_repair;
 pub(super) mod snapshot;
 pub(super) mod status;
+pub(super) mod status_check;
 pub(super) mod witness;
 
 use kinfold_causality::id::{NodeId, Partition};
@@ -32,7 +35,8 @@ use crate::groups::requests::router::RequestRouter;
 use crate::request::Rejection;
 use crate::storage::StorageResult;
 use bootstrap::{BootstrapEnv, OutgoingMessages, TargetLayout};
-use status::{StatusChecks, StatusEnv, UnderReplicated};
+use status::UnderReplicated;
+use status_check::{StatusChecks, StatusEnv};
 
 impl RaftGroups {
     /// Returns true if no group depends on this node, so that it can be decommissioned.
@@ -72,7 +76,7 @@ impl RaftGroups {
         for message in messages {
             let message = match message {
                 bootstrap::BootstrapMessage::StatusRequest { check_id } => {
-                    self.with_status(|_, env| status::on_status_request(env, from, check_id));
+                    self.with_status(|_, env| status_check::on_status_request(env, from, check_id));
                     continue;
                 }
                 bootstrap::BootstrapMessage::StatusResponse {
@@ -81,11 +85,9 @@ impl RaftGroups {
                     store_id,
                     reports,
                 } => {
-                    let is_current = bootstrap_id == self.ctx.bootstrap_id;
-                    let reports = if is_current { reports } else { Vec::new() };
                     let from = Member { node: from, store_id };
                     self.with_status(|checks, env| {
-                        checks.on_response(env, from, check_id, reports)
+                        checks.on_response(env, from, check_id, bootstrap_id, reports)
                     });
                     continue;
                 }
@@ -105,7 +107,7 @@ impl RaftGroups {
                 now_ms: self.ctx.now_ms(),
                 proposal_id: (self.ctx.rng)().max(1),
                 reports: if wants_reports {
-                    status::replica_reports(&self.groups, &self.recovery)
+                    status::replica_reports(&self.groups, &self.recovery, self.ctx.now_ms())
                 } else {
                     Vec::new()
                 },
@@ -226,6 +228,17 @@ impl RaftGroups {
     /// or `None` while that check is running.
     pub fn under_replicated(&self, check_id: u64) -> Option<&[UnderReplicated]> {
         self.status_checks.result(check_id)
+    }
+
+    /// Returns true once this node has been a caught-up voter in each of its groups that can make
+    /// progress, so that a rollout may stop the next node.
+    pub fn has_caught_up(&self) -> bool {
+        self.status_checks.readiness().is_ready()
+    }
+
+    /// Returns true if [`Event::CheckReadiness`](crate::groups::Event::CheckReadiness) is due.
+    pub fn is_readiness_check_due(&self, now_ms: u64) -> bool {
+        self.status_checks.readiness().is_check_due(now_ms)
     }
 
     /// Counts this node's unavailable groups: those without a live quorum, or in which a request

@@ -1,14 +1,13 @@
 //! Replication status for operators: which partitions are under-replicated or unavailable.
 //!
-//! The status is computed on demand from the replica reports of all nodes, so it has no cost until
-//! it is requested.
+//! This file defines the replica reports and evaluates them. `status_check` collects them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kinfold_causality::format;
 use kinfold_causality::id::{NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::bootstrap::{Bootstrap, BootstrapMessage, OutgoingMessages};
 use crate::entry::{Command, Index, Member, Membership, Term};
 use crate::groups::context::GroupContext;
 use crate::groups::group::RaftGroup;
@@ -17,10 +16,6 @@ use crate::groups::membership::layout::PlacementState;
 use crate::groups::membership::recovery::Recovery;
 use crate::storage::StoredGroup;
 use crate::well_formed::{MAX_MEMBERS, are_within_peer_limit};
-
-/// How long a replication status check waits for live peers, in milliseconds. Short, because peers
-/// respond from memory.
-const STATUS_TIMEOUT_MS: u64 = 1_000;
 
 /// How long a group counts as leaderless after a request timed out waiting for a leader, in
 /// milliseconds. Longer than the retry interval of clients.
@@ -39,31 +34,58 @@ pub(crate) struct ReplicaReport {
     pub witnesses: Vec<Member>,
     /// True if the replica has all items.
     pub has_full_state: bool,
+    /// `None` in reports from release 0.3.
+    #[serde(
+        skip_serializing_if = "format::before::<6, _>",
+        deserialize_with = "format::since::<6, _, _>"
+    )]
+    pub health: Option<ReplicaHealth>,
 }
 
-/// A partition whose Raft group has fewer full replicas than the layout requires.
+/// A replica's progress, and the state of its store.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub(crate) struct ReplicaHealth {
+    pub commit_index: Index,
+    /// The index of the last entry that the store has applied.
+    pub applied_index: Index,
+    pub is_leader: bool,
+    pub store_fault: Option<StoreFault>,
+}
+
+/// The reason why a running node cannot persist log entries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum StoreFault {
+    /// Commits fail because the disk is full.
+    DiskFull,
+    /// Commits neither complete nor fail.
+    Stalled,
+    /// Commits fail for another reason, such as an I/O error.
+    Failing,
+}
+
+/// The reason why a running voter does not count as a healthy replica. Causes sort before the lag
+/// that results from them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Degradation {
+    /// The replica cannot persist log entries.
+    Store(StoreFault),
+    /// The replica has not applied the entries that were committed when the status check began.
+    Lagging,
+}
+
+/// A partition whose Raft group has fewer healthy replicas than the layout requires.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnderReplicated {
     pub partition: Partition,
-    /// True if enough members are up to serve reads and writes.
+    /// True if enough members are up and able to persist writes.
     pub is_available: bool,
     /// The unreachable nodes that should hold a replica.
     pub down_nodes: Vec<NodeId>,
     /// The reachable nodes without a full replica: they are receiving a snapshot or have lost their
     /// data.
     pub incomplete_nodes: Vec<NodeId>,
-}
-
-/// The state of the running status check, and the result of the last one.
-#[derive(Debug, Default)]
-pub(crate) struct StatusChecks {
-    /// The id of the most recently started status check.
-    last_started_id: u64,
-    last_finished_id: u64,
-    deadline_ms: u64,
-    pending_nodes: BTreeSet<NodeId>,
-    reports_by_member: BTreeMap<Member, Vec<ReplicaReport>>,
-    under_replicated: Vec<UnderReplicated>,
+    /// The reachable voters that are lagging or cannot write to their store.
+    pub degraded_nodes: Vec<(NodeId, Degradation)>,
 }
 
 impl ReplicaReport {
@@ -74,7 +96,7 @@ impl ReplicaReport {
             && member_lists.iter().all(|member_list| member_list.len() <= MAX_MEMBERS)
     }
 
-    fn from_group(group: &RaftGroup) -> Self {
+    fn from_group(group: &RaftGroup, store_fault: Option<StoreFault>) -> Self {
         let (index, term) = group.core.raft.last_log();
         let members = group.core.raft.members();
         ReplicaReport {
@@ -84,10 +106,16 @@ impl ReplicaReport {
             outgoing_voters: members.outgoing_voters.clone(),
             witnesses: members.witnesses.clone(),
             has_full_state: group.has_full_state(),
+            health: Some(ReplicaHealth {
+                commit_index: group.core.commit_index,
+                applied_index: group.core.store_applied_position.0,
+                is_leader: group.core.is_leader,
+                store_fault,
+            }),
         }
     }
 
-    fn from_stored(stored_group: &StoredGroup) -> Self {
+    fn from_stored(stored_group: &StoredGroup, store_fault: Option<StoreFault>) -> Self {
         let (index, term) = stored_group
             .unapplied_entries
             .last()
@@ -100,7 +128,22 @@ impl ReplicaReport {
             outgoing_voters: members.outgoing_voters.clone(),
             witnesses: members.witnesses.clone(),
             has_full_state: stored_group.missing_state.is_none(),
+            health: Some(ReplicaHealth {
+                commit_index: stored_group.applied.0,
+                applied_index: stored_group.applied.0,
+                is_leader: false,
+                store_fault,
+            }),
         }
+    }
+
+    fn store_fault(&self) -> Option<StoreFault> {
+        self.health?.store_fault
+    }
+
+    /// Returns the applied index, or the last log index for release 0.3, which reports only that.
+    fn applied_index(&self) -> Index {
+        self.health.map_or(self.last_log.1, |health| health.applied_index)
     }
 
     /// Returns true if the member is a voter, and during joint consensus a voter in both
@@ -188,151 +231,158 @@ pub(super) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
         && newest_report(replicas).is_some_and(|latest_report| latest_report.has_quorum(is_present))
 }
 
-/// Compares a partition's reported replicas with its primaries. Returns `None` if it is fully
-/// replicated. `initial_nodes` held the partition at bootstrap.
-fn assess_partition(
-    partition: Partition,
-    primaries: &[NodeId],
-    initial_nodes: impl Iterator<Item = NodeId>,
-    reports_by_member: &BTreeMap<Member, Vec<ReplicaReport>>,
-) -> Option<UnderReplicated> {
-    let replicas = replicas_of(partition, reports_by_member);
-    let latest_report = newest_report(&replicas);
-    let is_available = is_group_available(&replicas);
-    let voters = latest_report.map_or(&[][..], |latest_report| &latest_report.voters);
-    // Count a replica only if its member is a voter in every membership that may be in effect. This
-    // excludes a rebuilt replica whose promotion has not reached a quorum.
-    let membership_reports = possible_memberships(&replicas);
-    let is_full_voter =
-        |member: &Member| membership_reports.iter().all(|report| report.is_full_voter(member));
-    let has_replica = |node: &NodeId| {
-        let mut replicas = replicas.iter().filter(|(_, report)| report.has_full_state);
-        replicas.any(|(member, _)| member.node == *node && is_full_voter(member))
-    };
-    let replica_count = voters.iter().filter(|voter| has_replica(&voter.node)).count();
-    if is_available && replica_count >= primaries.len() {
-        return None;
-    }
-    let missing_nodes: BTreeSet<NodeId> = match latest_report {
-        _ if is_available => primaries.iter().copied().collect(),
-        Some(latest_report) => {
-            let members = latest_report.voters.iter().chain(&latest_report.outgoing_voters);
-            members.map(|member| member.node).collect()
-        }
-        None => initial_nodes.chain(primaries.iter().copied()).collect(),
-    };
-    let has_reported = |node: &NodeId| reports_by_member.keys().any(|member| member.node == *node);
-    // Do not report witnesses (log-only voters) as missing replicas: they are not expected to have
-    // items.
-    let witnesses = latest_report.map_or(&[][..], |latest_report| &latest_report.witnesses);
-    let is_witness =
-        |node: &NodeId| witnesses.iter().any(|witness| witness.node == *node) && has_reported(node);
-    let missing_nodes = missing_nodes.into_iter();
-    let missing_nodes = missing_nodes.filter(|node| !has_replica(node) && !is_witness(node));
-    let (incomplete_nodes, down_nodes) = missing_nodes.partition(has_reported);
-    Some(UnderReplicated { partition, is_available, down_nodes, incomplete_nodes })
+/// The state of one Raft group, according to the reports of its reachable replicas.
+pub(super) struct GroupStatus<'h> {
+    pub partition: Partition,
+    /// The nodes to which the layout assigns the partition.
+    pub primaries: &'h [NodeId],
+    /// The log index that a replica must have applied to count as caught up.
+    pub target_index: Index,
+    replicas: Vec<ReportedReplica<'h>>,
+    reports_by_member: &'h BTreeMap<Member, Vec<ReplicaReport>>,
 }
 
-/// The parts of a node that a status check needs.
-pub(crate) struct StatusEnv<'a> {
-    pub ctx: &'a mut GroupContext,
-    pub groups: &'a LocalGroups,
-    pub recovery: &'a Recovery,
-    pub bootstrap: &'a Bootstrap,
-}
-
-impl StatusChecks {
-    /// Requests replica reports from all live peers, unless a status check is already running.
-    pub(crate) fn start(&mut self, env: &mut StatusEnv<'_>) {
-        if self.last_started_id > self.last_finished_id {
-            return;
-        }
-        let me = env.ctx.me.node;
-        let nodes = env.bootstrap.target_layout().nodes.iter();
-        let live_peers = nodes.filter(|node| **node != me && !env.ctx.down_nodes.contains(node));
-        self.pending_nodes = live_peers.copied().collect();
-        self.last_started_id += 1;
-        self.deadline_ms = env.ctx.now_ms() + STATUS_TIMEOUT_MS;
-        self.reports_by_member.clear();
-        let check_id = self.last_started_id;
-        let request_for = |node: &NodeId| (*node, BootstrapMessage::StatusRequest { check_id });
-        let messages: OutgoingMessages = self.pending_nodes.iter().map(request_for).collect();
-        env.ctx.send_bootstrap_messages(messages);
-        self.try_finish(env);
-    }
-
-    /// Records a peer's replica reports for the running status check.
-    pub(super) fn on_response(
-        &mut self,
-        env: &mut StatusEnv<'_>,
-        from: Member,
-        check_id: u64,
-        reports: Vec<ReplicaReport>,
-    ) {
-        if check_id == self.last_started_id && self.pending_nodes.remove(&from.node) {
-            self.reports_by_member.insert(from, reports);
-            self.try_finish(env);
-        }
-    }
-
-    /// Completes the status check once all live peers have responded or the deadline has passed.
-    pub(crate) fn try_finish(&mut self, env: &mut StatusEnv<'_>) {
-        let down_nodes = &env.ctx.down_nodes;
-        let has_timed_out = env.ctx.now.monotonic_ms >= self.deadline_ms;
-        let is_complete =
-            has_timed_out || self.pending_nodes.iter().all(|node| down_nodes.contains(node));
-        if self.last_started_id == self.last_finished_id || !is_complete {
-            return;
-        }
-        let mut reports_by_member = std::mem::take(&mut self.reports_by_member);
-        reports_by_member.insert(env.ctx.me, replica_reports(env.groups, env.recovery));
-        let decision = env.bootstrap.decision();
-        let under_replicated = env.bootstrap.target_layout().primaries.iter();
-        let under_replicated = under_replicated.filter_map(|(partition, primaries)| {
-            let initial_nodes = decision.into_iter();
-            let initial_nodes = initial_nodes.flat_map(|decision| decision.members(*partition));
-            let initial_nodes = initial_nodes.map(|member| member.node);
-            assess_partition(*partition, primaries, initial_nodes, &reports_by_member)
+impl<'h> GroupStatus<'h> {
+    /// Selects a partition's reports. The target index is the highest reported commit index.
+    pub fn new(
+        partition: Partition,
+        primaries: &'h [NodeId],
+        reports_by_member: &'h BTreeMap<Member, Vec<ReplicaReport>>,
+    ) -> Self {
+        let replicas = replicas_of(partition, reports_by_member);
+        let last_index = newest_report(&replicas).map_or(0, |report| report.last_log.1);
+        let mut status =
+            GroupStatus { partition, primaries, target_index: 0, replicas, reports_by_member };
+        let commit_indexes = status.reachable_voters().map(|(_, report)| {
+            report.health.map_or(report.last_log.1.min(last_index), |health| health.commit_index)
         });
-        self.under_replicated = under_replicated.collect();
-        self.last_finished_id = self.last_started_id;
+        status.target_index = commit_indexes.max().unwrap_or(0);
+        status
     }
 
-    /// Returns the id of the most recently started replica status check.
-    pub(super) fn last_started_id(&self) -> u64 {
-        self.last_started_id
+    /// Returns the voters of the latest membership.
+    pub fn voters(&self) -> &'h [Member] {
+        newest_report(&self.replicas).map_or(&[], |report| &report.voters)
     }
 
-    /// Returns the result of check `check_id` or a later check, or `None` while that check is running.
-    pub(super) fn result(&self, check_id: u64) -> Option<&[UnderReplicated]> {
-        (self.last_finished_id >= check_id).then_some(&self.under_replicated[..])
+    fn reachable_voters(&self) -> impl Iterator<Item = ReportedReplica<'h>> {
+        let voters = self.voters();
+        self.replicas.iter().copied().filter(move |(member, _)| voters.contains(member))
     }
-}
 
-/// Responds to a peer's status request with the local replica reports.
-pub(super) fn on_status_request(env: &mut StatusEnv<'_>, from: NodeId, check_id: u64) {
-    let response = BootstrapMessage::StatusResponse {
-        check_id,
-        bootstrap_id: env.ctx.bootstrap_id,
-        store_id: env.ctx.me.store_id,
-        reports: replica_reports(env.groups, env.recovery),
-    };
-    env.ctx.send_bootstrap_messages(vec![(from, response)]);
+    /// Returns true if the node responded to the status check.
+    pub fn has_reported(&self, node: NodeId) -> bool {
+        self.reports_by_member.keys().any(|member| member.node == node)
+    }
+
+    /// Returns true if the replicas with a working store form a quorum.
+    pub fn is_available(&self) -> bool {
+        let mut replicas = self.replicas.clone();
+        replicas.retain(|(_, report)| report.store_fault().is_none());
+        is_group_available(&replicas)
+    }
+
+    /// Returns true if a replica is the leader, or runs release 0.3, which does not report that.
+    pub fn may_have_leader(&self) -> bool {
+        self.replicas.iter().any(|(_, report)| report.health.is_none_or(|health| health.is_leader))
+    }
+
+    /// Returns true if the node has all items and is a voter in every membership that may be in
+    /// effect. This excludes a rebuilt replica whose promotion has not reached a quorum.
+    pub fn has_voting_replica(&self, node: NodeId) -> bool {
+        let memberships = possible_memberships(&self.replicas);
+        self.replicas.iter().any(|(member, report)| {
+            member.node == node
+                && report.has_full_state
+                && memberships.iter().all(|membership| membership.is_full_voter(member))
+        })
+    }
+
+    /// Returns true if the node has a voting replica that is not degraded.
+    pub fn has_healthy_replica(&self, node: NodeId) -> bool {
+        self.has_voting_replica(node) && self.degraded_nodes().all(|(other, _)| other != node)
+    }
+
+    /// Returns the degraded voters. Ignores lag in a group without a quorum, where no replica can
+    /// catch up.
+    fn degraded_nodes(&self) -> impl Iterator<Item = (NodeId, Degradation)> {
+        self.reachable_voters().filter_map(|(member, report)| {
+            let is_behind = report.has_full_state && report.applied_index() < self.target_index;
+            let lag = (is_behind && self.is_available()).then_some(Degradation::Lagging);
+            Some((member.node, report.store_fault().map(Degradation::Store).or(lag)?))
+        })
+    }
+
+    /// Returns the voters that have a working store, but have not applied the target index.
+    pub fn lagging_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let nodes = self.degraded_nodes();
+        nodes.filter_map(|(node, cause)| (cause == Degradation::Lagging).then_some(node))
+    }
+
+    /// Compares the replicas with the partition's primaries. Returns `None` if the partition is
+    /// fully replicated. `initial_nodes` held the partition at bootstrap.
+    pub fn under_replicated(
+        &self,
+        initial_nodes: impl Iterator<Item = NodeId>,
+    ) -> Option<UnderReplicated> {
+        let is_available = self.is_available();
+        let healthy_voters =
+            self.voters().iter().filter(|voter| self.has_healthy_replica(voter.node));
+        if is_available && healthy_voters.count() >= self.primaries.len() {
+            return None;
+        }
+        let latest_report = newest_report(&self.replicas);
+        let expected_nodes: BTreeSet<NodeId> = match latest_report {
+            _ if is_available => self.primaries.iter().copied().collect(),
+            Some(latest_report) => {
+                let members = latest_report.voters.iter().chain(&latest_report.outgoing_voters);
+                members.map(|member| member.node).collect()
+            }
+            None => initial_nodes.chain(self.primaries.iter().copied()).collect(),
+        };
+        // Do not report witnesses (log-only voters) as missing replicas: they are not expected to
+        // have items.
+        let witnesses = latest_report.map_or(&[][..], |latest_report| &latest_report.witnesses);
+        let is_witness = |node: NodeId| {
+            witnesses.iter().any(|witness| witness.node == node) && self.has_reported(node)
+        };
+        let (incomplete_nodes, down_nodes) = expected_nodes
+            .into_iter()
+            .filter(|node| !self.has_voting_replica(*node) && !is_witness(*node))
+            .partition(|node| self.has_reported(*node));
+        Some(UnderReplicated {
+            partition: self.partition,
+            is_available,
+            down_nodes,
+            incomplete_nodes,
+            degraded_nodes: self.degraded_nodes().collect(),
+        })
+    }
 }
 
 /// Returns a report for each local replica, sorted by partition.
-pub(super) fn replica_reports(groups: &LocalGroups, recovery: &Recovery) -> Vec<ReplicaReport> {
+pub(super) fn replica_reports(
+    groups: &LocalGroups,
+    recovery: &Recovery,
+    now_ms: u64,
+) -> Vec<ReplicaReport> {
+    // All groups share one disk, so a full or stalled disk also affects the idle ones.
+    let faults = groups.running.values().filter_map(|group| group.store_fault(now_ms));
+    let disk_fault = faults.filter(|fault| *fault != StoreFault::Failing).min();
     let running_groups = groups.running.values();
     let running_groups =
         running_groups.filter(|group| !group.is_leaving() && !group.core.raft.is_removed());
-    let dormant = groups.dormant.values().map(ReplicaReport::from_stored);
+    let dormant =
+        groups.dormant.values().map(|stored| ReplicaReport::from_stored(stored, disk_fault));
     // Cloned replicas report no voters, so that they never form a quorum.
     let cloned_reports = recovery.cloned_groups().map(|stored_group| ReplicaReport {
         voters: Vec::new(),
         outgoing_voters: Vec::new(),
-        ..ReplicaReport::from_stored(stored_group)
+        ..ReplicaReport::from_stored(stored_group, disk_fault)
     });
-    let reports = running_groups.map(ReplicaReport::from_group).chain(dormant);
+    let reports = running_groups
+        .map(|group| ReplicaReport::from_group(group, disk_fault.or(group.store_fault(now_ms))))
+        .chain(dormant);
     let mut reports: Vec<ReplicaReport> = reports.chain(cloned_reports).collect();
     reports.sort_unstable_by_key(|report| report.group);
     reports

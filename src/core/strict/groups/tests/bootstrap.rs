@@ -66,6 +66,7 @@ fn replica_report(node: usize, nodes: &[usize]) -> ReplicaReport {
         outgoing_voters: Vec::new(),
         witnesses: Vec::new(),
         has_full_state: true,
+        health: None,
     }
 }
 

@@ -53,6 +53,7 @@ fn bootstrap_messages() -> Vec<bootstrap::BootstrapMessage> {
             outgoing_voters: vec![member(3)],
             witnesses: vec![member(2)],
             has_full_state: true,
+            health: None,
         }]
     };
     vec![

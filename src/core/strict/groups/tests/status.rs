@@ -1,5 +1,8 @@
 //! Tests of the replication status that operators see.
 
+mod degraded;
+mod readiness;
+
 use kinfold_causality::id::{NodeId, Partition};
 
 use super::outages::{call_node, is_success, put, three_node_cluster};
@@ -15,7 +18,7 @@ pub fn run_status_check(cluster: &mut TestCluster, node: usize) -> Vec<UnderRepl
         let check_id = groups.last_status_check();
         groups.under_replicated(check_id).map(<[UnderReplicated]>::to_vec)
     };
-    for _ in 0..1_100 {
+    for _ in 0..2_300 {
         if let Some(report) = groups(cluster) {
             return report;
         }
@@ -40,6 +43,7 @@ fn under_replicated(
         is_available,
         down_nodes: nodes(down_nodes),
         incomplete_nodes: nodes(incomplete_nodes),
+        degraded_nodes: Vec::new(),
     }
 }
 
