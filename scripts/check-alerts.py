@@ -47,6 +47,13 @@ class Scenario:
         for other in NODES:
             add("kinfold_member_up", 1, node=other)
             add("kinfold_clock_offset_seconds", 0.002 * (ord(other) - ord(node)), node=other)
+            if other != node:
+                add("kinfold_strict_replica_lag_seconds", 0, node=other)
+        add("kinfold_strict_leaders", 85)
+        add("kinfold_strict_blocked_replicas", 0)
+        add("kinfold_strict_index_lag_seconds", 0.4)
+        add("kinfold_strict_requests_total", lambda minute: 6000 * minute, kind="write")
+        add("kinfold_strict_rejections_total", lambda minute: int(minute > 30), reason="quorum_unmet")
         for gauge in ("under_replicated_partitions", "groups_without_leader", "hints_waiting_seconds", "expired_items_behind_seconds"):
             add(f"kinfold_{gauge}", 0)
         add("kinfold_quorums_total", lambda minute: 6000 * minute, outcome="met")
@@ -88,6 +95,8 @@ class Scenario:
                     samples[minute] = 0 if name == "up" else None
             elif name == "kinfold_member_up" and series_labels["node"] == node:
                 samples[since:until] = [0] * (until - since)
+            elif name == "kinfold_strict_replica_lag_seconds" and series_labels["node"] == node:
+                samples[since:until] = [60 * minute for minute in range(until - since)]
             elif name == "kinfold_under_replicated_partitions":
                 samples[since:until] = [256] * (until - since)
             elif name == "kinfold_hints_waiting_seconds":
@@ -164,6 +173,38 @@ def strict_tables_lose_quorum(scenario):
 def strict_tables_tolerate_isolated_node(scenario):
     isolated_node(scenario)
     scenario.set("kinfold_groups_without_leader", 256, instance="c")
+
+
+@case(80, "ReplicaLag node=c")
+def strict_replica_lags(scenario):
+    scenario.set("kinfold_strict_replica_lag_seconds", lambda minute: 60 * (minute % 3), node="c")
+
+
+@case(65, "ReplicasBlocked instance=b")
+def fsync_hangs(scenario):
+    scenario.set("kinfold_strict_blocked_replicas", 40, instance="b")
+
+
+@case(70, "IndexLag instance=b")
+def global_index_lags(scenario):
+    scenario.set("kinfold_strict_index_lag_seconds", lambda minute: 60 * minute, instance="b")
+
+
+@case(130, "LeadersUnbalanced instance=a")
+def one_node_leads_most_groups(scenario):
+    scenario.set("kinfold_strict_leaders", 20)
+    scenario.set("kinfold_strict_leaders", 216, instance="a")
+
+
+@case(130)
+def few_groups_in_use(scenario):
+    scenario.set("kinfold_strict_leaders", 0)
+    scenario.set("kinfold_strict_leaders", 3, instance="a")
+
+
+@case(80, "StrictRequestsFail")
+def strict_quorum_failures(scenario):
+    scenario.set("kinfold_strict_rejections_total", lambda minute: 60 * minute, instance="a")
 
 
 @case(80, "TwoClusters")

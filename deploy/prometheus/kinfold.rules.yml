@@ -64,6 +64,49 @@ groups:
           severity: page
         annotations:
           summary: "{{ $value }} strict table partitions have no leader and are unavailable"
+      # The gauge drops whenever a follower reaches the sampled index, so take its maximum.
+      - alert: KinfoldReplicaLag
+        expr: |
+          max by (job, node) (max_over_time(kinfold_strict_replica_lag_seconds[2m])) > 30
+          unless on (job, node) min by (job, node) (kinfold_member_up) == 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Strict replicas on {{ $labels.node }} are {{ $value | humanizeDuration }} behind"
+      - alert: KinfoldReplicasBlocked
+        expr: "kinfold_strict_blocked_replicas > 0"
+        for: 2m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} cannot persist strict writes: its disk is full, failing or stalled"
+      - alert: KinfoldIndexLag
+        expr: "kinfold_strict_index_lag_seconds > 60"
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Global index updates from {{ $labels.instance }} are {{ $value | humanizeDuration }} behind"
+      # Unused groups have no leader, so ignore small counts.
+      - alert: KinfoldLeadersUnbalanced
+        expr: |
+          kinfold_strict_leaders > 32
+          and kinfold_strict_leaders > on (job) group_left () (2 * avg by (job) (kinfold_strict_leaders))
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} leads {{ $value }} Raft groups, more than twice the average"
+      - alert: KinfoldStrictRequestsFail
+        expr: |
+          sum by (job) (rate(kinfold_strict_rejections_total{reason="quorum_unmet"}[5m]))
+          / sum by (job) (rate(kinfold_strict_requests_total[5m])) > 0.001
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of strict requests fail to reach a quorum"
       - alert: KinfoldHintsWait
         expr: "kinfold_hints_waiting_seconds > 3600"
         for: 5m
