@@ -152,6 +152,22 @@ fn errors_have_exit_code_and_remedy() {
 }
 
 #[test]
+fn commands_fail_over_from_a_starting_node() {
+    const STARTING: &str = "503 Service Unavailable\nkinfold-starting: true\n\n{\"code\":\"not_ready\",\"detail\":\"starting\"}";
+    const FORBIDDEN: &str = "403 Forbidden\n\n{\"code\":\"forbidden\",\"detail\":\"second node\"}";
+    // A write is preceded by a health probe.
+    let cases: [(&[&str], &[&str]); 2] = [
+        (&["cluster", "status"], &[STARTING]),
+        (&["table", "delete", "t", "--yes"], &["200 OK", STARTING]),
+    ];
+    for (args, responses) in cases {
+        let endpoints = [mock_server(responses).0, mock_server(&[FORBIDDEN, FORBIDDEN]).0];
+        let (_, line) = run_cli(&endpoints.join(","), args).unwrap_err();
+        assert!(line.contains("second node"), "{line}");
+    }
+}
+
+#[test]
 fn unreachable_node_exits_with_5() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

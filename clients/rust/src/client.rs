@@ -170,12 +170,12 @@ impl Client {
         self.inner.preferred_endpoint.store(endpoint_index, Ordering::Relaxed);
     }
 
-    /// Sends a request to the first endpoint that accepts a connection. Returns that endpoint's
-    /// index and the result.
+    /// Sends a request to the first endpoint that accepts a connection and is not starting. Returns
+    /// that endpoint's index and the result.
     async fn send_once(&self, request: &Request) -> (usize, Result<Reply, ClientError>) {
         let inner = &*self.inner;
         let (count, first_index) = (inner.endpoints.len(), self.preferred_endpoint());
-        let mut connect_error = None;
+        let (mut connect_error, mut starting_reply) = (None, None);
         let mut http_request = match self.build_http_request(request) {
             Ok(http_request) => http_request,
             Err(error) => return (first_index, Err(error)),
@@ -193,6 +193,13 @@ impl Client {
                     let endpoint = endpoint.url.clone();
                     return (endpoint_index, Err(ClientError::NoNode { endpoint }));
                 }
+                Ok(Ok(reply)) if is_from_starting_node(&reply) => {
+                    starting_reply = Some((endpoint_index, Ok(reply)));
+                    http_request = match self.build_http_request(request) {
+                        Ok(http_request) => http_request,
+                        Err(error) => return (endpoint_index, Err(error)),
+                    };
+                }
                 Ok(Ok(reply)) => return (endpoint_index, Ok(reply)),
                 Ok(Err(SendError::Failed(error) | SendError::StaleConnection(error)))
                 | Err(error) => {
@@ -206,7 +213,7 @@ impl Client {
                 }
             }
         }
-        (first_index, Err(self.unreachable_error(connect_error)))
+        starting_reply.unwrap_or_else(|| (first_index, Err(self.unreachable_error(connect_error))))
     }
 
     /// Builds the error for when no endpoint accepted a connection.
@@ -232,6 +239,12 @@ pub(crate) enum SendError {
     /// received the request.
     StaleConnection(ClientError),
     Failed(ClientError),
+}
+
+/// Returns true if a node rejected the request unprocessed because it is still starting. Like a
+/// refused connection, this allows any request to fail over.
+pub(crate) fn is_from_starting_node(reply: &Reply) -> bool {
+    reply.headers.contains_key("kinfold-starting")
 }
 
 /// Returns false for a successful response without the request id header that every node sets. This

@@ -10,6 +10,7 @@ use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
 use tokio::time::Instant;
 
+use crate::client::is_from_starting_node;
 use crate::endpoint_health::{EndpointHealth, RequestClass};
 use crate::{ClientError, Reply};
 
@@ -324,7 +325,8 @@ impl<'s> RetryState<'s> {
                 self.was_sent_this_round = true;
                 let is_failure = self.profile.is_write && reply.status.as_u16() >= 400;
                 self.may_be_stored |= is_failure && reply.problem().is_outcome_unknown();
-                let is_transient = self.profile.retry_transient && is_transient(reply.status);
+                let is_transient = (self.profile.retry_transient && is_transient(reply.status))
+                    || (is_from_starting_node(&reply) && !self.untried_endpoints.is_empty());
                 let is_latency_sample = !is_transient && self.profile.long_poll.is_zero();
                 let latency = is_latency_sample.then_some((self.profile.kind, now - started_at));
                 self.health.record_response(endpoint_index, now, latency);

@@ -1,6 +1,7 @@
 //! The API of a node that is still starting. It serves only `/healthz` and peers.
 
 use hyper::Response;
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 
 use crate::endpoint::Endpoint;
@@ -33,6 +34,10 @@ impl Api {
             return None;
         }
         let detail = "this node is starting; retry shortly or on another node";
-        Some(Box::new(self.rejection_response(parts, Problem::new(ErrorCode::NotReady, detail))))
+        let mut response =
+            self.rejection_response(parts, Problem::new(ErrorCode::NotReady, detail));
+        // Tells clients that no endpoint of this node works yet, so any request may fail over.
+        response.headers_mut().insert("kinfold-starting", HeaderValue::from_static("true"));
+        Some(Box::new(response))
     }
 }
