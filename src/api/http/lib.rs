@@ -227,8 +227,6 @@ pub struct Api {
     /// nothing.
     overloaded_responses: [Response<Body>; 2],
     overload_log_throttle: LogThrottle,
-    /// Throttles logging of errors that occur in bulk, such as an unreachable quorum.
-    failure_log_throttle: LogThrottle,
     unknown_header_log_throttle: LogThrottle,
 }
 
@@ -310,7 +308,6 @@ impl Api {
             idle_timeout: IDLE_TIMEOUT,
             overloaded_responses,
             overload_log_throttle: LogThrottle::default(),
-            failure_log_throttle: LogThrottle::default(),
             unknown_header_log_throttle: LogThrottle::default(),
         }
     }
@@ -409,30 +406,13 @@ impl Api {
             // Do not log failed health probes, or peer connections to a non-participating node
             // (logged once elsewhere). Overload rejections are logged in aggregate, once a second.
             let should_log = status.is_server_error() && !has_category(EndpointCategory::Health);
-            // Throttle logging of these error codes, because they occur in bursts.
-            let is_bursty_error = matches!(
-                code,
-                "not_ready"
-                    | "quorum_unmet"
-                    | "index_building"
-                    | "InternalServerError"
-                    | "ServiceUnavailable"
-            );
-            let now_ms = || self.clock.now().monotonic_ms;
-            let unlogged = if is_bursty_error && should_log {
-                self.failure_log_throttle.should_log(now_ms())
-            } else {
-                Some(0)
-            };
-            let should_log = should_log && code != OVERLOADED_CODE;
-            if let (true, Some(unlogged)) = (should_log, unlogged) {
-                let unlogged = (unlogged > 0).then_some(unlogged);
+            if should_log && code != OVERLOADED_CODE {
                 let status = status.as_u16();
                 if span.is_none() {
                     let (id, path) = (id_text(), path());
-                    tracing::warn!(%id, %method, %path, status, code, unlogged, "answered");
+                    tracing::warn!(%id, %method, %path, status, code, "answered");
                 } else {
-                    tracing::warn!(status, code, unlogged, "answered");
+                    tracing::warn!(status, code, "answered");
                 }
             } else {
                 tracing::debug!(status = status.as_u16(), code, "answered");

@@ -4,9 +4,11 @@
 //! used only on a terminal, and stdout is reserved for command output.
 //!
 //! Guarantees: logging never blocks on the process that reads stderr. Lines that it does not
-//! consume are dropped and counted ([`dropped_lines`]).
+//! consume are dropped and counted ([`dropped_lines`]). Warnings and errors with the same cause are
+//! logged about once a second.
 
 mod queue;
+mod repeats;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -18,12 +20,16 @@ use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 
 use self::queue::LogQueue;
+use self::repeats::{RepeatFilter, Repeats};
 
 /// How long an exiting process waits for queued log lines to be written.
 const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The global log queue, set by [`init`].
 static LOG_QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
+
+/// The warnings and errors that were logged recently.
+static REPEATS: Repeats = Repeats::new();
 
 /// A callback that replaces the active log filter.
 type FilterReloader = Box<dyn Fn(EnvFilter) -> Result<(), LoggingError> + Send + Sync>;
@@ -165,14 +171,16 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     let log_queue = stderr
         .and_then(|stderr| LogQueue::start(File::from(stderr), format_drop_notice))
         .map_err(LoggingError::WriterStartFailed)?;
-    let writer = log_queue.clone();
+    let (writer, is_terminal) = (log_queue.clone(), io::stderr().is_terminal());
     let builder = tracing_subscriber::fmt()
         .with_env_filter(env_filter)
         .with_writer(move || QueueWriter(writer.clone()))
-        .with_ansi(io::stderr().is_terminal());
+        .with_ansi(is_terminal);
     let (init_result, reload_filter): (_, FilterReloader) = match format {
         LogFormat::Text => {
-            let builder = builder.with_filter_reloading();
+            let builder = builder
+                .map_event_format(|inner| RepeatFilter::new(inner.with_ansi(is_terminal), &REPEATS))
+                .with_filter_reloading();
             let handle = builder.reload_handle();
             (
                 builder.try_init(),
@@ -182,7 +190,11 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
             )
         }
         LogFormat::Json => {
-            let builder = builder.json().flatten_event(true).with_filter_reloading();
+            let builder = builder
+                .json()
+                .flatten_event(true)
+                .map_event_format(|inner| RepeatFilter::new(inner, &REPEATS))
+                .with_filter_reloading();
             let handle = builder.reload_handle();
             (
                 builder.try_init(),
@@ -199,12 +211,25 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     if LOG_QUEUE.set(log_queue).is_err() {
         return Err(LoggingError::AlreadyInitialized);
     }
+    let report_periodically = || loop {
+        std::thread::sleep(repeats::REPORT_INTERVAL);
+        report_repeats();
+    };
+    let thread = std::thread::Builder::new().name("log-repeats".to_owned());
+    thread.spawn(report_periodically).map_err(LoggingError::WriterStartFailed)?;
     // Log panics through the queue, because the default panic hook would block on a stalled log
     // consumer. Tests keep the default hook.
     if cfg!(not(test)) {
         std::panic::set_hook(Box::new(log_panic));
     }
     Ok(())
+}
+
+/// Logs one line for each cause that has repeated since the previous call.
+fn report_repeats() {
+    if let Some(log_queue) = LOG_QUEUE.get() {
+        REPEATS.end_interval(|line| log_queue.push(line.as_bytes()));
+    }
 }
 
 fn log_panic(panic: &PanicHookInfo<'_>) {
@@ -224,6 +249,7 @@ pub fn print_to_stderr(line: &str) {
     let line = format!("{line}\n");
     match LOG_QUEUE.get() {
         Some(log_queue) => {
+            report_repeats();
             log_queue.push(line.as_bytes());
             log_queue.flush(EXIT_FLUSH_TIMEOUT);
         }
@@ -234,6 +260,7 @@ pub fn print_to_stderr(line: &str) {
 
 /// Waits briefly for queued log lines to be written. Call this before the process exits.
 pub fn flush() {
+    report_repeats();
     if let Some(log_queue) = LOG_QUEUE.get() {
         log_queue.flush(EXIT_FLUSH_TIMEOUT);
     }
