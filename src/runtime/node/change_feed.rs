@@ -5,6 +5,8 @@
 //! changes, so only those groups are polled again. Groups without a local replica are polled every
 //! second.
 
+mod page;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -28,6 +30,7 @@ use kinfold_strict::request::{
 use kinfold_strict::storage::StrictStoreRequest;
 use tokio::sync::Notify;
 
+use self::page::PageBuilder;
 use crate::{Node, lock};
 
 /// Timeout for a Raft group's response, long enough to span a leader election.
@@ -39,8 +42,6 @@ const LOCAL_POLL_INTERVAL_MS: u64 = 10_000;
 /// Delay between a change notification and the next poll, so that a burst of changes is returned
 /// together.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
-/// Approximate size limit of one Raft group's response. Hundreds of groups may respond at once.
-const MAX_GROUP_RESPONSE_BYTES: u32 = 64 << 10;
 
 /// Builds the request sent to each Raft group: a change feed read or a history read.
 type FeedRequestBuilder<'a> = &'a (dyn Fn(ChangeQuery) -> RequestKind + Sync);
@@ -165,7 +166,7 @@ impl Node {
     ) -> Result<ChangeFeedPage, Rejection> {
         let (changed_items, cursor, has_more) =
             self.long_poll_groups(table, request, &RequestKind::ReadChanges).await?;
-        let items = changed_items.into_iter().map(to_page_item).collect();
+        let items = page::latest_per_item(changed_items).into_iter().map(to_page_item).collect();
         Ok(ChangeFeedPage { items, cursor, has_more })
     }
 
@@ -235,8 +236,8 @@ impl Node {
         (0..).zip(positions).map(new_group_state).collect()
     }
 
-    /// Polls the given Raft groups once and advances their positions. Returns the changes and
-    /// whether more are available.
+    /// Polls the given Raft groups for one page and advances their positions. Returns the changes
+    /// and whether more are available.
     async fn poll_groups(
         &self,
         (table, build_request): (&Table, FeedRequestBuilder<'_>),
@@ -245,57 +246,29 @@ impl Node {
         limit: u32,
     ) -> Result<(Vec<ChangedItem>, bool), Rejection> {
         let polled_at_ms = self.services.clock.now().monotonic_ms;
-        let build_group_request = |group: &mut &mut GroupFeedState| {
+        for group in &mut groups {
             (group.seen_change_count, group.polled_at_ms) =
                 (Some(notifier.change_count(group.partition)), polled_at_ms);
-            StrictItemRequest {
-                partition: group.partition,
+        }
+        let mut page = PageBuilder::new(groups, limit);
+        while let Some(queries) = page.next_round() {
+            let requests = queries.into_iter().map(|(partition, query)| StrictItemRequest {
+                partition,
                 // Use a placeholder item key: the Raft group reads only the table id from the key.
                 key: ItemKey::new(table.id, &[0], None),
-                kind: build_request(ChangeQuery {
-                    start: group.position,
-                    limit: limit.max(1),
-                    max_bytes: MAX_GROUP_RESPONSE_BYTES,
-                }),
+                kind: build_request(query),
                 attempt: None,
                 timeout_ms: GROUP_TIMEOUT_MS,
-            }
-        };
-        let requests = groups.iter_mut().map(build_group_request);
-        let responses = self.execute_strict_batch(requests.collect()).await;
-        let mut pages = Vec::with_capacity(responses.len());
-        for responses in responses {
-            match responses {
-                StrictResponse::Changes(page) => pages.push(page),
-                StrictResponse::Rejected(rejection) => {
-                    return Err(self.to_scan_rejection(rejection));
-                }
+            });
+            let responses = self.execute_strict_batch(requests.collect()).await;
+            let batches = responses.into_iter().map(|response| match response {
+                StrictResponse::Changes(batch) => Ok(batch),
+                StrictResponse::Rejected(rejection) => Err(self.to_scan_rejection(rejection)),
                 other => unreachable!("unexpected response to a change feed read: {other:?}"),
-            }
+            });
+            page.add_round(batches.collect::<Result<_, _>>()?);
         }
-        // Rotate the starting group, so that a busy group cannot starve the others.
-        let first_group_index =
-            self.services.clock.now().monotonic_ms as usize % pages.len().max(1);
-        let (mut items, mut has_more) = (Vec::new(), false);
-        let mut pages: Vec<_> = pages.into_iter().enumerate().collect();
-        pages.rotate_left(first_group_index);
-        for (group_index, page) in pages {
-            let group = &mut groups[group_index];
-            let change_time_us = |changed_item: &ChangedItem| changed_item.changed_at_us;
-            if items.len() + page.changes.len() > limit as usize {
-                (group.seen_change_count, has_more) = (None, true);
-                group.oldest_unread_us = page.changes.first().map(change_time_us);
-                continue;
-            }
-            group.oldest_unread_us =
-                page.changes.last().filter(|_| !page.is_caught_up).map(change_time_us);
-            if !page.is_caught_up {
-                (group.seen_change_count, has_more) = (None, true);
-            }
-            group.position = FeedPosition::After(page.cursor);
-            items.extend(page.changes);
-        }
-        Ok((items, has_more))
+        Ok(page.finish())
     }
 
     /// Encodes each Raft group's feed position (a version number) into one cursor. The positions

@@ -18,8 +18,12 @@ use super::scanner::{PartitionScanner, RowLookup};
 use crate::sqlite::strict::{change_records, encoding, raft_log};
 use crate::strict::unknown_group_error;
 
-/// Maximum number of change records scanned per response, including superseded ones.
+/// Maximum number of change records read at once, including superseded ones. A response scans at
+/// most three times as many.
 const MAX_SCANNED_CHANGES: u32 = 4_096;
+/// Number of change records read beyond the page limit, so that a few superseded records do not
+/// shorten the page.
+const LOOKAHEAD_CHANGES: u32 = 16;
 
 impl PartitionScanner<'_> {
     /// Executes a range scan of a strict table and wraps the page in a store reply.
@@ -68,8 +72,32 @@ impl PartitionScanner<'_> {
     /// the cursor are no longer retained.
     pub fn read_strict_changes(
         &mut self,
+        (table, mut after): (TableId, Option<Version>),
+        (limit, max_bytes): (u32, u32),
+    ) -> rusqlite::Result<StoreResult> {
+        // Size the scan by the limit, and extend it only while all records are superseded.
+        let mut window = limit.saturating_add(LOOKAHEAD_CHANGES).min(MAX_SCANNED_CHANGES);
+        loop {
+            match self.read_change_window((table, after), (limit, max_bytes), window)? {
+                Ok(StoreReply::Strict(StrictStoreReply::Changes(Some(page))))
+                    if page.changes.is_empty()
+                        && !page.is_caught_up
+                        && window < MAX_SCANNED_CHANGES =>
+                {
+                    after = Some(page.cursor);
+                    window = (2 * window).min(MAX_SCANNED_CHANGES);
+                }
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    /// Builds a page of the change feed from the next `window` change records.
+    fn read_change_window(
+        &mut self,
         (table, after): (TableId, Option<Version>),
         (limit, max_bytes): (u32, u32),
+        window: u32,
     ) -> rusqlite::Result<StoreResult> {
         let snapshot = self.connection.unchecked_transaction()?;
         let state = match raft_log::read_group_state(self.connection, self.partition)? {
@@ -86,7 +114,7 @@ impl PartitionScanner<'_> {
         let after = after.or(feed_start).unwrap_or_default();
         let cursor = (table, after);
         let (records, reached_end) =
-            change_records::read(self.connection, self.partition, cursor, MAX_SCANNED_CHANGES)?;
+            change_records::read(self.connection, self.partition, cursor, window)?;
         // Release the snapshot and read the items in their current state. An item that has changed
         // again is skipped here and returned with its later change record.
         drop(snapshot);

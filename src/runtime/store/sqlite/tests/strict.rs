@@ -44,6 +44,35 @@ fn strict_store_is_created_only_on_bootstrap() {
 }
 
 #[test]
+fn change_feed_scans_only_as_far_as_the_page_requires() {
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
+    bootstrap_groups(&*store, 0..1);
+    let table = key("a").table();
+    let mut log = vec![entry(1, Command::TrackChanges(table)), put_entry(2, "a", "one")];
+    log.extend((3..500).map(|index| put_entry(index, "hot", "two")));
+    assert_committed(&*store, commit(0, &log, &log));
+    let read_page = |after| {
+        let request = StrictStoreRequest::ReadChanges {
+            group: Partition(0),
+            table,
+            after,
+            limit: 1,
+            max_bytes: 10_000,
+        };
+        match execute_strict(&*store, request) {
+            Ok(StrictStoreReply::Changes(Some(page))) => page,
+            other => panic!("not changes: {other:?}"),
+        }
+    };
+    // The cursor passes every superseded record that was scanned.
+    let first_page = read_page(None);
+    assert!(first_page.cursor.0 - first_page.changes[0].version.0 < 50, "{first_page:?}");
+    let second_page = read_page(Some(first_page.cursor));
+    assert_eq!((&second_page.changes[0].key, second_page.is_caught_up), (&key("hot"), true));
+}
+
+#[test]
 fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
     let dir = new_temp_dir();
     let store = open_store(&dir, 1);
