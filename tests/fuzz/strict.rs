@@ -19,6 +19,8 @@ use serde::de::DeserializeOwned;
 
 use super::{MemoryBound, fuzz, fuzz_frames};
 
+/// The format version of [`GOLDEN_ENCODINGS`].
+const GOLDEN_VERSION: u32 = 5;
 const GOLDEN_ENCODINGS: &str = include_str!("../../src/core/strict/tests/pins/5.txt");
 
 /// Limit on the peak memory of the strict table decoders. High because one input byte can decode to
@@ -56,7 +58,7 @@ fn fuzz_type<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str) {
 fn fuzz_raft_and_bootstrap_frames() {
     let message = |bytes: &Vec<u8>| Message::Strict {
         id: MessageId(1),
-        message: format::decode(bytes, NEWEST).expect("a pinned message"),
+        message: format::decode(bytes, GOLDEN_VERSION).expect("a pinned message"),
     };
     let messages: Vec<Message> =
         golden_encodings_as_bytes("group-message").iter().map(message).collect();

@@ -5,7 +5,7 @@
 //! request returns an error.
 
 use kinfold_attributes::{json, size_of_item};
-use kinfold_strict::request::{Rejection, RequestKind, Response};
+use kinfold_strict::request::{RequestKind, Response};
 use serde_json::value::RawValue;
 
 use crate::context::RequestContext;
@@ -235,8 +235,12 @@ pub async fn batch_write_item(
     let results = context.node.execute_strict_batch(strict_requests.collect()).await;
     // A write with an unknown outcome must not be reported as unprocessed. Fail the call instead:
     // the SDK's retry is deduplicated and returns the outcome.
-    if results.contains(&Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true })) {
-        return Err(error::outcome_unknown());
+    for result in &results {
+        if let Response::Rejected(rejection) = result
+            && rejection.may_have_applied()
+        {
+            return Err(rejection.clone().into());
+        }
     }
     let mut results = writes.iter().zip(results);
     let (mut unprocessed, mut failures) = (JsonObject::default(), Vec::new());

@@ -269,6 +269,7 @@ errors! {
     conflict() TransactionConflict "Transaction is ongoing for the item";
     no_quorum() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";
     outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again";
+    stalled(cause) Internal "The write did not complete, because {cause}; it may still be applied, so read the item before you write again";
     response_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew";
 
     // Batch and transaction errors.
@@ -398,6 +399,7 @@ impl From<Rejection> for Error {
         match rejection {
             Rejection::QuorumUnmet { may_have_applied: false } => no_quorum(),
             Rejection::QuorumUnmet { may_have_applied: true } => outcome_unknown(),
+            Rejection::Indeterminate(cause) => stalled(cause),
             Rejection::Overloaded => throttled(rejection),
             Rejection::TransactionConflict => conflict(),
             Rejection::TableDropped => no_table(),

@@ -80,7 +80,8 @@ impl Endpoint {
       "413": "`too_large`, `answer_too_large`", "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`", "429": "Throttled",
       "503": "`busy`: other transactions held the items until the timeout. Or `Unavailable`",
-      "504": "`quorum_unmet`: it may have committed. Retry the same request"
+      "504": "`quorum_unmet`: it may have committed. Retry the same request",
+      "507": "`storage_full`"
     }
   },
   "schemas": {

@@ -349,6 +349,7 @@ impl StrictTables {
             Err(corruption @ StoreError::Corrupt(_)) => {
                 Ok(StrictStoreReply::Unreadable(corruption.to_string()))
             }
+            Err(StoreError::Full) => Err(StorageError::Full),
             Err(error) => Err(StorageError::Failed(error.to_string())),
         };
         self.deliver_event(io, Event::StoreReply { job: job_id, reply });

@@ -8,6 +8,7 @@ use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use crate::derived::{IndexTask, KeyPrefix};
+use crate::storage::DISK_FULL_MESSAGE;
 use crate::transactions::{Transaction, TransactionRecord, TransactionStep, intent};
 
 /// Identifies a request across retries. Derived from the client's `Idempotency-Key` and the item,
@@ -470,4 +471,50 @@ pub enum Rejection {
     /// The value exceeds a size limit of an index or of the table's history.
     #[error("{0}; nothing was changed: shorten it, or change the table")]
     ValueRejected(String),
+    /// A quorum is reachable but did not complete the write, and this or an earlier attempt may
+    /// still commit. Created by the client's node, and never stored or sent to a peer.
+    #[error("{0}; the write may still be stored, so retry with the same Idempotency-Key")]
+    #[serde(skip)]
+    Indeterminate(StallCause),
+}
+
+impl Rejection {
+    /// Returns true if the rejected write may have been committed, or may still be.
+    pub fn may_have_applied(&self) -> bool {
+        matches!(
+            self,
+            Rejection::QuorumUnmet { may_have_applied: true } | Rejection::Indeterminate(_)
+        )
+    }
+
+    /// Returns the cause if it is contention or a full disk, and `None` otherwise.
+    pub fn stall_cause(&self) -> Option<StallCause> {
+        match self {
+            Rejection::TransactionConflict => Some(StallCause::Contention),
+            Rejection::Storage(reason) if reason == DISK_FULL_MESSAGE => Some(StallCause::DiskFull),
+            Rejection::Indeterminate(cause) => Some(*cause),
+            _ => None,
+        }
+    }
+}
+
+/// Why a write cannot proceed although its Raft group has a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+pub enum StallCause {
+    /// The write timed out behind other writes to the same item.
+    #[error("other transactions are using the same items")]
+    Contention,
+    /// Too few replicas have the disk space to commit the write.
+    #[error("the disk is full")]
+    DiskFull,
+}
+
+impl From<StallCause> for Rejection {
+    /// Returns the rejection for a write that was certainly not applied.
+    fn from(cause: StallCause) -> Self {
+        match cause {
+            StallCause::Contention => Rejection::TransactionConflict,
+            StallCause::DiskFull => Rejection::Storage(DISK_FULL_MESSAGE.to_owned()),
+        }
+    }
 }

@@ -340,14 +340,22 @@ pub enum StrictStoreRequest {
     CollectGarbage,
 }
 
-/// Why a [`StrictStoreRequest`] failed. Each variant carries the store's error message.
+/// The text that identifies a full disk in [`Rejection::Storage`]. Part of the wire format: release
+/// 0.3 sends the same text.
+pub(crate) const DISK_FULL_MESSAGE: &str =
+    "the disk is full; reads continue, writes resume when space is available";
+
+/// Why a [`StrictStoreRequest`] failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StorageError {
     /// The request hit corrupt data that cannot be repaired row by row. Converted from the store's
     /// [`StrictStoreReply::Unreadable`] reply.
     #[error("{0}")]
     Corrupt(String),
-    /// The store could not execute the request, for example because the disk is full.
+    /// The disk has no space for the write.
+    #[error("{DISK_FULL_MESSAGE}")]
+    Full,
+    /// The store could not execute the request for another reason.
     #[error("{0}")]
     Failed(String),
 }

@@ -22,12 +22,13 @@ use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::range::{KeyRange, SortKeyBounds};
 use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use kinfold_protocol::effect::StoreError;
 use kinfold_protocol::message::Rejection as NodeRejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::request::{
     Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
-    ScanProjection, Version, WriteOutcome,
+    ScanProjection, StallCause, Version, WriteOutcome,
 };
 use serde_json::{Value, json};
 
@@ -108,6 +109,10 @@ impl From<Rejection> for AdminError {
                     may_be_applied: may_have_applied,
                 })
             }
+            Rejection::Indeterminate(_) => {
+                AdminError::TableName(TableNameError::QuorumUnmet { may_be_applied: true })
+            }
+            _ if rejection.stall_cause() == Some(StallCause::DiskFull) => StoreError::Full.into(),
             Rejection::Overloaded => AdminError::Rejected(NodeRejection::Overloaded),
             Rejection::NotReady(reason) => AdminError::Rejected(NodeRejection::NotReady(reason)),
             other => AdminError::TableName(TableNameError::UnreadableRecord(other.to_string())),

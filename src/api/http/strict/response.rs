@@ -12,7 +12,7 @@ use hyper::header::{ETAG, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
 use kinfold_causality::id::ItemKey;
 use kinfold_strict::request::{
-    Condition, Item, Rejection, Response as NodeResponse, Version, WriteOutcome,
+    Condition, Item, Rejection, Response as NodeResponse, StallCause, Version, WriteOutcome,
 };
 
 use super::condition::{IfMatch, Precondition, version_to_context};
@@ -36,6 +36,13 @@ impl From<Rejection> for Problem {
             Rejection::IdempotencyKeyReused => (ErrorCode::IdempotencyKeyReused, false),
             Rejection::Overloaded => (ErrorCode::Overloaded, false),
             Rejection::NotReady(_) => (ErrorCode::NotReady, false),
+            Rejection::Indeterminate(StallCause::Contention) => {
+                (ErrorCode::TransactionContention, true)
+            }
+            Rejection::Indeterminate(StallCause::DiskFull) => (ErrorCode::StorageFull, true),
+            Rejection::Storage(_) if rejection.stall_cause() == Some(StallCause::DiskFull) => {
+                (ErrorCode::StorageFull, false)
+            }
             Rejection::Storage(_) => (ErrorCode::StorageFailed, false),
             Rejection::ModuleFailed(_) => (ErrorCode::ReconcileFailed, false),
             Rejection::Quarantined(_) => (ErrorCode::Quarantined, false),

@@ -7,7 +7,8 @@ mod transactions;
 
 use kinfold_base::clock::Clock as _;
 use kinfold_node::Node;
-use kinfold_strict::request::Rejection;
+use kinfold_protocol::effect::StoreError;
+use kinfold_strict::request::{Rejection, StallCause};
 use serde_json::json;
 
 use super::*;
@@ -211,6 +212,12 @@ async fn rejection_reports_whether_write_may_be_applied() {
         (Rejection::Overloaded, 503, "overloaded", "no"),
         (Rejection::NotReady("it starts".into()), 503, "not_ready", "no"),
         (Rejection::Storage("it broke".into()), 500, "storage_failed", "no"),
+        (StallCause::Contention.into(), 503, "busy", "no"),
+        (Rejection::Indeterminate(StallCause::Contention), 503, "busy", "maybe"),
+        (StallCause::DiskFull.into(), 507, "storage_full", "no"),
+        (Rejection::Indeterminate(StallCause::DiskFull), 507, "storage_full", "maybe"),
+        // A leader of release 0.3 sends the text of the store's error.
+        (Rejection::Storage(StoreError::Full.to_string()), 507, "storage_full", "no"),
     ] {
         for method in [Method::PUT, Method::GET] {
             let problem = Problem::from(rejection.clone()).for_method(&method);

@@ -15,12 +15,14 @@ use super::features::coordinators::InternalQueues;
 use super::features::drop_table::PurgeScheduler;
 use super::features::expiry::ExpirySweep;
 use super::features::intents::InternalRequest;
+use super::full_disks::FullDisks;
 use super::membership::bootstrap::{self, BootstrapDecision};
 use super::membership::snapshot::SnapshotSlots;
 use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::operations::{LoadedRequest, OperationCall};
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
 use super::requests::response_queue::ReadRound;
+use super::requests::wait_queue::Turn;
 use super::{ControlMessage, Effect, ForwardedRequest, Message};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
@@ -97,6 +99,8 @@ pub(crate) struct PendingRequest {
     /// The memory reservation of a forwarded request. `None` for local requests, whose memory the
     /// request router accounts for.
     pub _permit: Option<MemoryPermit>,
+    /// Set while the request is at the head of its item's wait queue.
+    pub turn: Option<Turn>,
 }
 
 /// An outstanding store request, module call or internal request, with the state needed to handle
@@ -244,6 +248,8 @@ pub(crate) struct GroupContext {
     pub purge_scheduler: PurgeScheduler,
     /// The nodes that the failure detector suspects.
     pub down_nodes: BTreeSet<NodeId>,
+    /// The nodes that are out of disk space.
+    pub full_disks: FullDisks,
     /// The groups that hold one of this node's snapshot transfer slots.
     pub snapshot_slots: SnapshotSlots,
     /// The groups that this node has left and has yet to remove from memory.
@@ -286,6 +292,7 @@ impl GroupContext {
             expiry_sweep: ExpirySweep::default(),
             purge_scheduler: PurgeScheduler::default(),
             down_nodes: BTreeSet::new(),
+            full_disks: FullDisks::default(),
             snapshot_slots: SnapshotSlots::default(),
             departed_groups: Vec::new(),
             last_write_ms: None,
@@ -471,11 +478,17 @@ impl GroupContext {
 
     /// Emits the messages queued while handling the current event, one per peer.
     pub fn flush(&mut self) {
+        for peer in self.full_disks.take_due_notifications(self.now.monotonic_ms) {
+            if !self.down_nodes.contains(&peer) {
+                self.message_to(peer);
+            }
+        }
         for (to, mut message) in self.outgoing_messages.drain(..) {
             message.read_index.term_changes = self.term_changes.reported_count();
             message.bootstrap_id = self.bootstrap_id;
             message.store_id = self.me.store_id;
             message.wall_us = self.now.wall_us;
+            message.is_disk_full = self.full_disks.is_local_disk_full();
             self.effects.push(Effect::Send { to, message });
         }
     }

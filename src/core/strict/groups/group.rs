@@ -32,7 +32,8 @@ use super::requests::response_queue::{PendingResponse, ResponseQueue};
 use crate::entry::{Command, Entry, Member, Membership, Term};
 use crate::raft::{self, Action, Raft};
 use crate::storage::{
-    DroppedTables, MissingState, StorageResult, StoredGroup, StrictStoreRequest, TrackedTables,
+    DroppedTables, MissingState, StorageError, StorageResult, StoredGroup, StrictStoreRequest,
+    TrackedTables,
 };
 
 /// A group used within this many milliseconds holds an election as soon as its leader seems down.
@@ -84,6 +85,7 @@ impl RaftGroup {
             leadership_epoch: ctx.last_job_id(),
             commit_index: stored_group.applied.0,
             last_proposed_index: 0,
+            last_value_index: 0,
             is_leader: false,
             state: stored_group.state(),
             proposed_dedup_horizon_us: stored_group.dedup_horizon_us,
@@ -168,7 +170,10 @@ impl RaftGroup {
     /// Executes all pending Raft actions, including any that they trigger, and submits the store
     /// changes as one commit.
     pub fn execute_actions(&mut self, ctx: &mut GroupContext) {
-        while !self.core.actions.is_empty() || self.core.responses.needs_round() {
+        while !self.core.actions.is_empty()
+            || self.core.responses.needs_round()
+            || self.serve_waiters(ctx)
+        {
             // Take the queued Raft actions; any new actions run in the next iteration. The vector
             // is dropped instead of reused, because it would be out of the CPU cache by this
             // group's next event.
@@ -277,6 +282,18 @@ impl RaftGroup {
         self.core.responses.on_committed(self.core.commit_index, &mut released_responses);
         send_responses(ctx, released_responses);
         self.resume_parked(ctx);
+        self.transfer_if_disk_full(ctx);
+    }
+
+    /// Transfers leadership if this member's disk is full and the others can commit without it.
+    /// Otherwise no successor could be elected, and the attempt would interrupt reads.
+    fn transfer_if_disk_full(&mut self, ctx: &GroupContext) {
+        if ctx.full_disks.is_group_failing(self.core.id)
+            && self.core.raft.can_serve()
+            && !self.core.is_out_of_space(ctx)
+        {
+            self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
+        }
     }
 
     fn on_became_leader(&mut self, ctx: &mut GroupContext) {
@@ -321,6 +338,7 @@ impl RaftGroup {
         self.purge.reset();
         // Forget the uncommitted proposals: the new leader may overwrite them with a shorter log.
         self.core.last_proposed_index = self.core.commit_index;
+        self.core.last_value_index = 0;
         self.derivations = PendingDerivations::default();
         self.outbox = OutboxDelivery::default();
         self.core.overlay.on_became_follower(self.core.commit_index);
@@ -346,6 +364,7 @@ impl RaftGroup {
     pub fn on_deadline(&mut self, ctx: &mut GroupContext, due_ms: u64) {
         self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
         self.commits.retry(ctx);
+        self.fail_stalled_writes(ctx);
         self.time_out_parked(ctx);
         self.intents.tick(&self.core, ctx);
         self.outbox.tick(&mut self.core, ctx);
@@ -369,7 +388,11 @@ impl RaftGroup {
             return;
         };
         if self.deadline_ms.is_none_or(|scheduled_ms| earliest_ms < scheduled_ms) {
-            if let Some(scheduled_ms) = self.deadline_ms {
+            // Keep the old timer if it may also be the deadline of a waiting request.
+            if let Some(scheduled_ms) = self.deadline_ms
+                && self.core.parked_requests.is_empty()
+                && self.intents.waiters.is_empty()
+            {
                 ctx.deadlines.remove(&(scheduled_ms, self.core.id));
             }
             ctx.deadlines.insert((earliest_ms, self.core.id));
@@ -410,6 +433,13 @@ impl RaftGroup {
         }
     }
 
+    /// Reports a recovered node to Raft, and resumes the writes that waited for a quorum.
+    pub fn on_node_up(&mut self, ctx: &mut GroupContext, node: NodeId) {
+        self.core.raft.on_node_up(ctx.now_ms(), node, &mut self.core.actions);
+        self.resume_parked(ctx);
+        self.execute_actions(ctx);
+    }
+
     /// Handles the completion or failure of a store commit.
     pub fn on_store_commit(
         &mut self,
@@ -418,12 +448,22 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         if let Err(error) = reply {
-            if self.commits.on_failure(ctx, pending_commit, error) {
+            if error == StorageError::Full {
+                ctx.full_disks.on_commit_failed(self.core.id, ctx.now_ms());
+            }
+            let is_first_failure = self.commits.on_failure(ctx, pending_commit, error);
+            if ctx.full_disks.is_group_failing(self.core.id) {
+                // With uncommitted entries, wait until a commit shows that the followers have space.
+                if self.core.last_proposed_index <= self.core.commit_index {
+                    self.transfer_if_disk_full(ctx);
+                }
+            } else if is_first_failure {
                 self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
             }
             return self.execute_actions(ctx);
         }
         self.commits.on_success(ctx.now_ms());
+        ctx.full_disks.on_commit_stored(self.core.id);
         if let Some(update) = &pending_commit.commit.snapshot_update {
             if let Some((state, _)) = &update.state {
                 self.core.store_applied_position = state.applied;

@@ -31,6 +31,8 @@ pub(crate) struct GroupCore {
     pub commit_index: Index,
     /// The index of the last entry that this member proposed as leader.
     pub last_proposed_index: Index,
+    /// The index of the last proposed entry that a full disk would reject.
+    pub last_value_index: Index,
     /// True if this member is the leader. Stays true during a leadership transfer, when it cannot
     /// serve.
     pub is_leader: bool,
@@ -48,6 +50,30 @@ impl GroupCore {
     pub fn propose(&mut self, now_ms: u64, command: Command) -> Option<Index> {
         self.last_proposed_index = self.raft.propose(now_ms, command, &mut self.actions)?;
         Some(self.last_proposed_index)
+    }
+
+    /// Returns true if the voters that are not suspected form a quorum.
+    pub fn has_live_quorum(&self, ctx: &GroupContext) -> bool {
+        ctx.down_nodes.is_empty() || self.raft.is_quorum(|node| !ctx.down_nodes.contains(&node))
+    }
+
+    /// Returns true if a quorum is up, but too few of its voters have disk space for new values.
+    pub fn is_out_of_space(&self, ctx: &GroupContext) -> bool {
+        let is_up = |node| !ctx.down_nodes.contains(&node);
+        let is_full = |node| {
+            if node == ctx.me.node {
+                ctx.full_disks.is_local_disk_full()
+            } else {
+                ctx.full_disks.is_peer_full(node, ctx.now_ms())
+            }
+        };
+        !self.raft.is_quorum(|node| is_up(node) && !is_full(node)) && self.raft.is_quorum(is_up)
+    }
+
+    /// Returns true if the log is waiting for disk space, so that not even a deletion can commit.
+    pub fn is_log_stalled(&self, ctx: &GroupContext) -> bool {
+        (ctx.full_disks.is_group_failing(self.id) || self.last_value_index > self.commit_index)
+            && self.is_out_of_space(ctx)
     }
 
     /// Submits a store read. Until the read's handler calls `end_read`, newer writes stay in memory

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,12 @@ pub struct Message {
     /// Replies to forwarded requests, by RPC id.
     pub(super) replies: Vec<(u64, MemberReply)>,
     pub(super) read_index: read_index::ReadIndexHeader,
+    /// True if the sender is out of disk space.
+    #[serde(
+        skip_serializing_if = "format::before::<6, _>",
+        deserialize_with = "format::since::<6, _, _>"
+    )]
+    pub(super) is_disk_full: bool,
 }
 
 /// A message for snapshot transfer, replica audit or row repair.

@@ -20,6 +20,7 @@
 //! | `group` | one group member, which executes Raft's actions and dispatches events to features |
 //! | `local_groups` | the running and dormant members of a node |
 //! | `commits` | pipelining and retry of store commits |
+//! | `full_disks` | which nodes are out of disk space |
 //! | `clocks` | cluster time |
 //! | `store_replies` | dispatch of store replies |
 //! | `messages` | messages between nodes |
@@ -46,6 +47,7 @@ mod clocks;
 mod commits;
 mod context;
 mod features;
+mod full_disks;
 mod group;
 mod group_core;
 mod local_groups;
@@ -368,6 +370,7 @@ impl RaftGroups {
             requests,
             replies,
             read_index,
+            is_disk_full,
         } = message;
         self.clocks.observe(self.ctx.now, from, wall_us);
         self.on_bootstrap_messages(from, bootstrap);
@@ -375,6 +378,7 @@ impl RaftGroups {
             return self.bootstrap.on_mismatch(&mut self.ctx, from, bootstrap_id);
         }
         self.bootstrap.clear_mismatch(from);
+        self.ctx.full_disks.on_peer_report(from, is_disk_full, self.ctx.now.monotonic_ms);
         let from = Member { node: from, store_id };
         self.layout.record_store_id(&mut self.ctx, from);
         if hello {
@@ -457,6 +461,7 @@ impl RaftGroups {
             request: forwarded.request,
             deadline_ms: self.ctx.now_ms() + forwarded.timeout_ms,
             _permit: permit,
+            turn: None,
         };
         self.groups.serve(&mut self.ctx, pending);
     }
@@ -480,9 +485,7 @@ impl RaftGroups {
         self.layout.record_liveness(node, true, now_ms);
         self.ctx.needs_membership_check = true;
         for group in self.groups.running.values_mut() {
-            group.with_raft(&mut self.ctx, |raft, now_ms, actions| {
-                raft.on_node_up(now_ms, node, actions);
-            });
+            group.on_node_up(&mut self.ctx, node);
         }
     }
 
@@ -512,6 +515,9 @@ impl RaftGroups {
             self.with_group(partition, |group, ctx| group.on_deadline(ctx, due_ms));
         }
         read_index::time_out_probes(&mut self.ctx, &mut self.groups);
+        // Deliver the groups' rejections first. They state a cause and a definite outcome, unlike
+        // a timeout of the same request in the router.
+        self.drain_local_messages();
         self.with_router(RequestRouter::tick);
         self.with_coordinators(Coordinators::tick);
 

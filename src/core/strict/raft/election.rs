@@ -75,6 +75,11 @@ impl Raft {
         self.removed_as_of.is_none() && self.log.has_voter(self.me)
     }
 
+    /// Returns true if the voters on the nodes that satisfy `includes` form a quorum.
+    pub fn is_quorum(&self, includes: impl Fn(NodeId) -> bool) -> bool {
+        quorum_value(self.members(), |member| u64::from(includes(member.node))) > 0
+    }
+
     pub(super) fn is_down(&self, member: Member) -> bool {
         self.down_nodes.contains(&member.node)
     }

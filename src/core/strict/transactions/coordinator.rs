@@ -22,7 +22,8 @@ use super::{
 };
 use crate::evaluate::DEDUP_RETENTION_US;
 use crate::request::{
-    Condition, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
+    Condition, Rejection, Request, RequestAttempt, RequestKind, Response, StallCause,
+    StrictRequestId,
 };
 use two_phase_commit::timeout_response;
 
@@ -342,7 +343,19 @@ impl Coordinator {
             CoordinatorPhase::BackingOff { until_ms } if env.now_ms >= until_ms => {
                 self.attempt_number += 1;
                 self.txn = self.txn.next_attempt();
-                self.begin_attempt(env, actions);
+                if self.is_client_retry && !self.is_read_only {
+                    // Do not queue for intents under an attempt that an earlier coordinator aborted.
+                    self.intents.clear();
+                    self.phase = CoordinatorPhase::QueryingStatus;
+                    self.query_status(
+                        StepKind::QueryStatus,
+                        StatusRequester::Coordinator,
+                        env,
+                        actions,
+                    );
+                } else {
+                    self.begin_attempt(env, actions);
+                }
             }
             CoordinatorPhase::WritingIntents
                 if env.now_ms >= self.last_heartbeat_ms + HEARTBEAT_INTERVAL_MS =>
@@ -458,6 +471,7 @@ impl Coordinator {
                 self.finish_with(response, actions);
             }
             Ok(ReadProgress::Contended) => {
+                self.had_conflict = true;
                 for part in &mut self.parts {
                     part.kind = RequestKind::Check { condition: Condition::None };
                 }
@@ -471,11 +485,14 @@ impl Coordinator {
     /// acquiring intents.
     fn time_out(&mut self, env: &mut CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
         let response = match &self.phase {
+            _ if self.is_read_only && self.had_conflict => {
+                self.stall_response(StallCause::Contention)
+            }
             _ if self.is_read_only => timeout_response(),
             CoordinatorPhase::Deciding(ProposedDecision::Commit)
             | CoordinatorPhase::SingleGroup => self.indeterminate_response(),
+            _ if self.had_conflict => self.stall_response(StallCause::Contention),
             _ if self.is_client_retry => self.indeterminate_response(),
-            _ if self.had_conflict => Response::Rejected(Rejection::TransactionConflict),
             _ => self.aborted_response(),
         };
         self.respond(response, actions);

@@ -20,9 +20,9 @@ impl Outcome {
     /// Interprets a rejection. `was_unknown` is true if an earlier attempt's outcome was unknown.
     pub fn of_rejection(rejection: &Rejection, was_unknown: bool) -> Self {
         match rejection {
-            Rejection::QuorumUnmet { may_have_applied: true } | Rejection::DedupRecordExpired => {
-                Outcome::Unknown
-            }
+            Rejection::QuorumUnmet { may_have_applied: true }
+            | Rejection::Indeterminate(_)
+            | Rejection::DedupRecordExpired => Outcome::Unknown,
             // A node that does not admit a request reports only on that attempt.
             Rejection::NotReady(_) | Rejection::Overloaded if was_unknown => Outcome::Unknown,
             _ => Outcome::NotDone,

@@ -240,5 +240,6 @@ fn internal_read(ctx: &GroupContext, partition: Partition, key: ItemKey) -> Pend
         request: Arc::new(request),
         deadline_ms: ctx.now_ms() + SWEEP_RETRY_MS,
         _permit: None,
+        turn: None,
     }
 }

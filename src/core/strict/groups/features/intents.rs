@@ -20,9 +20,10 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::requests::read_index::GroupReadIndex;
 use crate::groups::requests::response_queue::{PendingResponse, ReadRound};
 use crate::groups::requests::scan::start_scan;
+use crate::groups::requests::wait_queue::WaitQueues;
 use crate::groups::requests::{generate_request_id, reject};
 use crate::request::{
-    Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
+    Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response, StallCause,
     StrictRequestId, Version,
 };
 use crate::transactions::intent::WriteIntent;
@@ -43,6 +44,8 @@ const MAX_TRACKED_COORDINATORS: usize = 4_096;
 pub(crate) struct IntentTracker {
     /// The write intents that block requests or have passed their cleanup deadline, by item key.
     blocking_intents: BTreeMap<ItemKey, BlockingIntent>,
+    /// The writes that wait for contended items.
+    pub waiters: WaitQueues,
     /// The time of the last coordinator heartbeat, for each transaction whose record is in this
     /// group.
     last_heartbeats: BTreeMap<StrictRequestId, u64>,
@@ -50,11 +53,10 @@ pub(crate) struct IntentTracker {
     pending_scans: BTreeMap<u64, PendingScan>,
 }
 
-/// A write intent that must be resolved, with the requests that it blocks.
+/// A write intent that must be resolved.
 #[derive(Debug)]
 struct BlockingIntent {
     txn: TransactionAttempt,
-    blocked_requests: Vec<PendingRequest>,
     /// When to query the transaction's status next, or `None` while a query is in flight.
     next_status_query_ms: Option<u64>,
 }
@@ -109,24 +111,19 @@ impl IntentTracker {
     /// Resets the tracker after losing leadership, and returns all waiting requests.
     pub fn drain(&mut self) -> impl Iterator<Item = PendingRequest> + use<> {
         let intents = std::mem::take(self);
-        let blocking_intent = intents
-            .blocking_intents
-            .into_values()
-            .flat_map(|blocking_intent| blocking_intent.blocked_requests);
-        blocking_intent.chain(
+        intents.waiters.into_requests().chain(
             intents.pending_scans.into_values().map(|pending_scan| pending_scan.pending_request),
         )
     }
 
-    /// Returns the requests that were blocked by an intent on `key`, which has just been
-    /// overwritten.
-    pub fn on_write(&mut self, key: &ItemKey) -> Vec<PendingRequest> {
-        if self.blocking_intents.is_empty() {
-            return Vec::new();
-        }
-        self.blocking_intents
-            .remove(key)
-            .map_or_else(Vec::new, |blocking_intent| blocking_intent.blocked_requests)
+    /// Forgets the intent on `key`, which has just been overwritten, so that the next waiter runs.
+    pub fn on_write(&mut self, key: &ItemKey) {
+        self.blocking_intents.remove(key);
+    }
+
+    /// Returns the first waiter of each item that no intent or earlier waiter holds.
+    pub fn take_ready_waiters(&mut self) -> Vec<PendingRequest> {
+        self.waiters.take_ready(|key| self.blocking_intents.contains_key(key))
     }
 
     /// Returns true if a blocked writer may abort the transaction because its coordinator has timed
@@ -187,7 +184,7 @@ impl IntentTracker {
         if is_expiry_sweep {
             // Resolve the write intent: the background TTL sweep found it past its cleanup
             // deadline.
-            return self.wait_for_intent(core, ctx, &pending_request.request.key, intent.txn, None);
+            return self.track_intent(core, ctx, &pending_request.request.key, intent.txn);
         }
         if !participant::must_query_status(&pending_request.request.kind) {
             return read_index.respond_to_read(
@@ -231,8 +228,8 @@ impl IntentTracker {
                 core.park_request(ctx, pending_request)
             }
             Evaluation::BlockedByIntent(intent) => {
-                let key = pending_request.request.key.clone();
-                self.wait_for_intent(core, ctx, &key, intent.txn, Some(pending_request));
+                self.track_intent(core, ctx, &pending_request.request.key, intent.txn);
+                self.waiters.wait(ctx, pending_request);
             }
             Evaluation::UnresolvedIntents(decision) => {
                 if let Some(txn) = decision.attempt(&pending_request.request.key, core.id) {
@@ -251,30 +248,22 @@ impl IntentTracker {
         None
     }
 
-    /// Starts resolving a blocking or overdue intent, and queues the blocked request, if any.
-    fn wait_for_intent(
+    /// Starts resolving a blocking or overdue intent.
+    fn track_intent(
         &mut self,
         core: &GroupCore,
         ctx: &mut GroupContext,
         key: &ItemKey,
         txn: TransactionAttempt,
-        pending_request: Option<PendingRequest>,
     ) {
-        if let Some(pending_request) = &pending_request {
-            ctx.deadlines.insert((pending_request.deadline_ms, core.id));
-        }
         if let Some(blocking_intent) = self.blocking_intents.get_mut(key) {
             if blocking_intent.txn != txn {
                 (blocking_intent.txn, blocking_intent.next_status_query_ms) =
                     (txn, Some(ctx.now_ms()));
             }
-            return blocking_intent.blocked_requests.extend(pending_request);
+            return;
         }
-        let blocking_intent = BlockingIntent {
-            txn,
-            blocked_requests: pending_request.into_iter().collect(),
-            next_status_query_ms: None,
-        };
+        let blocking_intent = BlockingIntent { txn, next_status_query_ms: None };
         self.blocking_intents.insert(key.clone(), blocking_intent);
         query_blocking_intent(core, ctx, key.clone(), txn);
     }
@@ -283,14 +272,17 @@ impl IntentTracker {
     /// deadline has passed.
     pub fn tick(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
+        if !self.waiters.is_empty() {
+            // Without disk space, the blocking transaction can be neither committed nor aborted.
+            let cause = if core.is_out_of_space(ctx) {
+                StallCause::DiskFull
+            } else {
+                StallCause::Contention
+            };
+            self.waiters.time_out(ctx, &cause.into());
+        }
         let mut due_queries = Vec::new();
         for (key, blocking_intent) in &mut self.blocking_intents {
-            for pending_request in blocking_intent
-                .blocked_requests
-                .extract_if(.., |waiter| waiter.deadline_ms <= now_ms)
-            {
-                reject(ctx, &pending_request, Rejection::TransactionConflict);
-            }
             if blocking_intent.next_status_query_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
                 due_queries.push((key.clone(), blocking_intent.txn));
             }

@@ -16,12 +16,12 @@ use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group_core::GroupCore;
-use crate::groups::requests::proposer::Proposer;
+use crate::groups::requests::proposer::{Proposer, adds_value};
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::groups::requests::{evaluation_context, is_expired, reject};
 use crate::request::{
-    Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
-    WriteOutcome,
+    Item, Rejection, Request, RequestAttempt, RequestKind, Response, StallCause, StrictRequestId,
+    Version, WriteOutcome,
 };
 use crate::storage::{StorageError, StorageResult, StrictStoreRequest};
 use crate::transactions::intent::is_intent;
@@ -141,6 +141,7 @@ pub(crate) fn finish(
     transaction_reads: TransactionReads,
 ) -> Option<PendingRequest> {
     if transaction_reads.pending_request.deadline_ms <= ctx.now_ms() {
+        reject(ctx, &transaction_reads.pending_request, Rejection::Overloaded);
         return None;
     }
     if transaction_reads.leadership_epoch != proposer.core.leadership_epoch
@@ -162,9 +163,11 @@ fn evaluate_and_propose(
         // Fall back to the multi-step protocol, whose single-item requests wait for a row repair.
         return reject(ctx, &pending_request, Rejection::TransactionConflict);
     }
-    if let Some(error) =
-        transaction_reads.error.or_else(|| proposer.commits.blocking_error(proposer.core))
-    {
+    let commit_error = proposer
+        .commits
+        .blocking_error(proposer.core)
+        .filter(|_| !pending_request.request.kind.is_read());
+    if let Some(error) = transaction_reads.error.or(commit_error) {
         return reject(ctx, &pending_request, error.into());
     }
     let Some(transaction) = transaction_of(&pending_request) else {
@@ -208,6 +211,9 @@ fn evaluate_and_propose(
             observed_index,
             response,
         );
+    }
+    if writes.iter().any(|write| adds_value(write)) && proposer.core.is_out_of_space(ctx) {
+        return reject(ctx, &pending_request, StallCause::DiskFull.into());
     }
     let command = Command::WriteBatch(writes.clone());
     let Some(index) = proposer.propose_command(ctx, command, &writes) else {
@@ -271,6 +277,7 @@ fn evaluate_transaction_writes(
         evaluated_txn.observed_index = evaluated_txn.observed_index.max(index);
         let request_id = txn.intent_request_id(position);
         if dedup_record.is_some()
+            || proposer.intents.waiters.is_contended(&part.key)
             || proposer.core.overlay.dedup_record(&part.key, request_id).is_some()
         {
             return Err(Rejection::TransactionConflict);

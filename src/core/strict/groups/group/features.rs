@@ -180,10 +180,8 @@ impl RaftGroup {
                 self.finish_outbox_page(ctx);
             }
             InternalRequest::ResolveIntent { key } => {
-                // Retry the blocked requests. Any that encounters another intent waits again.
-                for pending in self.intents.on_write(&key) {
-                    self.dispatch_request(ctx, pending);
-                }
+                // Retry the first waiter. If it encounters another intent, it waits again.
+                self.intents.on_write(&key);
             }
         }
         self.execute_actions(ctx);

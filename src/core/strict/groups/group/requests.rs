@@ -19,7 +19,7 @@ use crate::groups::requests::operations::LoadedRequest;
 use crate::groups::requests::read_index::{BatchedRead, TermChangeCount};
 use crate::groups::requests::response_queue::ReadRound;
 use crate::groups::requests::{evaluation_context, is_expired, reject, scan};
-use crate::request::{Item, Rejection, RequestKind, StrictRequestId, Version};
+use crate::request::{Item, Rejection, RequestKind, StallCause, StrictRequestId, Version};
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;
 use crate::transactions::intent::WriteIntent;
@@ -37,8 +37,20 @@ impl RaftGroup {
 
     /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
     pub(super) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        let is_write = !pending.request.kind.is_read();
+        if is_write && self.core.is_log_stalled(ctx) {
+            return reject(ctx, &pending, StallCause::DiskFull.into());
+        }
         if !self.core.is_leader || !self.core.raft.can_serve() {
             return self.core.redirect_or_park(ctx, pending);
+        }
+        if is_write && !self.core.has_live_quorum(ctx) {
+            // Keep the write out of the log, where it could commit after the client's timeout.
+            // Heartbeats either disprove the suspicion or make this leader step down.
+            if self.core.parked_requests.is_empty() {
+                self.core.raft.wake(ctx.now_ms(), &mut self.core.actions);
+            }
+            return self.core.park_request(ctx, pending);
         }
         if self.purge.targets_dropped_table(&self.core, &pending) {
             return reject(ctx, &pending, Rejection::TableDropped);
@@ -78,7 +90,7 @@ impl RaftGroup {
                 None,
             );
         }
-        if let Some(error) = self.commits.blocking_error(&self.core) {
+        if is_write && let Some(error) = self.commits.blocking_error(&self.core) {
             return reject(ctx, &pending_request, error.into());
         }
         let read = StrictStoreRequest::Read {
@@ -88,6 +100,41 @@ impl RaftGroup {
         };
         let leadership_epoch = self.core.leadership_epoch;
         self.core.submit_read(ctx, read, Job::ReadForWrite { leadership_epoch, pending_request });
+    }
+
+    /// Dispatches the writes whose turn has come in their items' wait queues. Returns false if
+    /// there were none.
+    pub(super) fn serve_waiters(&mut self, ctx: &mut GroupContext) -> bool {
+        if self.intents.waiters.is_empty() {
+            return false;
+        }
+        let ready = self.intents.take_ready_waiters();
+        let has_ready = !ready.is_empty();
+        for pending in ready {
+            self.dispatch_request(ctx, pending);
+        }
+        has_ready
+    }
+
+    /// Fails the pending writes if the log is waiting for disk space.
+    pub(super) fn fail_stalled_writes(&mut self, ctx: &mut GroupContext) {
+        if !self.core.is_log_stalled(ctx) {
+            return;
+        }
+        // A redirect tells the sender whether its write is in the log. The resent request is then
+        // rejected with the cause.
+        let leader = Some(ctx.me.node);
+        for write in self.core.responses.take_uncommitted_writes() {
+            ctx.reply(
+                write.sender,
+                MemberReply::NotLeader { leader, may_have_applied: write.is_logged },
+            );
+        }
+        for pending in
+            self.core.parked_requests.extract_if(.., |pending| !pending.request.kind.is_read())
+        {
+            reject(ctx, &pending, StallCause::DiskFull.into());
+        }
     }
 
     /// Dispatches all requests that were waiting for a leader.
@@ -117,12 +164,18 @@ impl RaftGroup {
 
     /// Rejects the parked requests whose deadline has passed.
     pub(super) fn time_out_parked(&mut self, ctx: &mut GroupContext) {
+        let is_out_of_space =
+            !self.core.parked_requests.is_empty() && self.core.is_out_of_space(ctx);
         let now_ms = ctx.now_ms();
         for pending in
             self.core.parked_requests.extract_if(.., |pending| pending.deadline_ms <= now_ms)
         {
             self.last_leaderless_ms = Some(now_ms);
-            ctx.reply(pending.sender, MemberReply::NoLeader);
+            if is_out_of_space && !pending.request.kind.is_read() {
+                reject(ctx, &pending, StallCause::DiskFull.into());
+            } else {
+                ctx.reply(pending.sender, MemberReply::NoLeader);
+            }
         }
     }
 
@@ -205,7 +258,14 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match reply {
-            _ if pending_request.deadline_ms <= ctx.now_ms() => {}
+            _ if pending_request.deadline_ms <= ctx.now_ms() => {
+                let rejection = if self.intents.waiters.is_contended(&pending_request.request.key) {
+                    Rejection::TransactionConflict
+                } else {
+                    Rejection::Overloaded
+                };
+                reject(ctx, &pending_request, rejection)
+            }
             _ if epoch != self.core.leadership_epoch || !self.core.raft.can_serve() => {
                 self.dispatch_request(ctx, pending_request)
             }
@@ -258,6 +318,13 @@ impl RaftGroup {
             self.core.park_request(ctx, loaded_request.pending_request);
             return false;
         }
+        // A duplicate of an executed write does not wait: its own intent may be blocking the queue.
+        if self.intents.waiters.would_overtake(&loaded_request.pending_request)
+            && self.find_dedup_record(ctx, &loaded_request).1.is_none()
+        {
+            self.intents.waiters.wait(ctx, loaded_request.pending_request);
+            return false;
+        }
         let coordinator_timed_out =
             self.intents.coordinator_timed_out(ctx, &loaded_request.pending_request.request.kind);
         loop {
@@ -287,6 +354,10 @@ impl RaftGroup {
                 }
                 Evaluation::RunOperation => {
                     let item = latest_item.cloned();
+                    if module_run.is_some() {
+                        // Another write invalidated the result. Prevent that from happening again.
+                        self.intents.waiters.reserve(&mut loaded_request.pending_request);
+                    }
                     self.operations.run_operation(&self.core, ctx, loaded_request, item.as_ref());
                     return true;
                 }
@@ -402,8 +473,16 @@ impl RaftGroup {
         if loaded_request.pending_request.deadline_ms > ctx.now_ms() {
             self.evaluate_request(ctx, loaded_request, Some(module_run));
         } else {
-            self.core.overlay.end_read(loaded_request.read_job_id);
+            queued_operations.push_front(loaded_request);
         }
+        queued_operations.retain(|queued| {
+            let is_expired = queued.pending_request.deadline_ms <= ctx.now_ms();
+            if is_expired {
+                self.core.overlay.end_read(queued.read_job_id);
+                reject(ctx, &queued.pending_request, Rejection::TransactionConflict);
+            }
+            !is_expired
+        });
         while !self.operations.is_running(&key)
             && let Some(next) = queued_operations.pop_front()
         {

@@ -10,6 +10,7 @@
 //! | `dedup` | expiry and size limit of deduplication tables |
 //! | `operations` | operations that run in a data type module |
 //! | `scan` | range scans |
+//! | `wait_queue` | FIFO queues of the writes to contended items |
 
 pub(super) mod dedup;
 pub(super) mod operations;
@@ -19,6 +20,7 @@ pub(crate) mod read_index;
 pub(super) mod response_queue;
 pub(super) mod router;
 pub(super) mod scan;
+pub(super) mod wait_queue;
 
 use crate::evaluate::EvaluationContext;
 use crate::groups::context::{GroupContext, PendingRequest};

@@ -16,8 +16,15 @@ use crate::groups::features::expiry::LeaseTracker;
 use crate::groups::features::intents::IntentTracker;
 use crate::groups::group_core::GroupCore;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
+use crate::groups::requests::reject;
 use crate::groups::requests::response_queue::PendingResponse;
-use crate::request::{Item, RequestKind, Response, Version};
+use crate::request::{Item, RequestKind, Response, StallCause, Version};
+use crate::transactions::TransactionStep;
+
+/// Returns true if the write stores a value, which a store rejects when its disk is nearly full.
+pub(crate) fn adds_value(write: &Write) -> bool {
+    matches!(write.change, Change::Put { .. })
+}
 
 /// The parts of a group member that proposing a write reads or updates.
 pub(crate) struct Proposer<'a> {
@@ -59,6 +66,14 @@ impl Proposer<'_> {
                 return true;
             }
         };
+        // Never reject the resolution of an intent: its transaction is already decided.
+        let resolves_intent = matches!(&pending.request.kind, RequestKind::TransactionStep(step)
+            if matches!(**step, TransactionStep::ResolveIntent { .. }));
+        let needs_space = adds_value(&write) || rows.iter().any(|row| adds_value(row));
+        if needs_space && !resolves_intent && self.core.is_out_of_space(ctx) {
+            reject(ctx, pending, StallCause::DiskFull.into());
+            return true;
+        }
         let Some(index) = self.propose_write(ctx, write, rows) else {
             return false;
         };
@@ -74,14 +89,14 @@ impl Proposer<'_> {
     }
 
     /// Proposes a command, and adds its writes to the in-memory overlay of unapplied writes.
-    /// Returns the log index, or `None` under backpressure.
+    /// Returns the log index, or `None` under backpressure or without a live quorum.
     pub fn propose_command(
         &mut self,
         ctx: &GroupContext,
         command: Command,
         writes: &[Arc<Write>],
     ) -> Option<Index> {
-        if self.core.overlay.is_full() {
+        if self.core.overlay.is_full() || !self.core.has_live_quorum(ctx) {
             return None;
         }
         let now_ms = ctx.now_ms();
@@ -92,7 +107,10 @@ impl Proposer<'_> {
                 let times_us = (write.written_at_us, expires_at_us);
                 self.leases.record_write(now_ms, version, times_us);
             }
-            self.core.parked_requests.extend(self.intents.on_write(&write.key));
+            if adds_value(write) {
+                self.core.last_value_index = index;
+            }
+            self.intents.on_write(&write.key);
         }
         self.core.overlay.propose(index, writes);
         Some(index)

@@ -128,6 +128,16 @@ impl ResponseQueue {
         }
     }
 
+    /// Removes and returns the responses to writes that wait for a commit.
+    pub fn take_uncommitted_writes(&mut self) -> Vec<PendingResponse> {
+        let (writes, reads): (VecDeque<_>, _) =
+            std::mem::take(&mut self.awaiting_commit).into_iter().partition(|(.., pending)| {
+                pending.is_logged || matches!(pending.response, Response::Written { .. })
+            });
+        self.awaiting_commit = reads;
+        writes.into_iter().map(|(.., pending)| pending).collect()
+    }
+
     /// Empties the queue after losing leadership, and returns the unsent responses.
     pub fn drain(&mut self) -> impl Iterator<Item = PendingResponse> + use<> {
         let queue = std::mem::take(self);

@@ -4,9 +4,9 @@
 //! times out or goes down, the request is retried on another node with the same request id, until
 //! the client's deadline.
 //!
-//! Guarantees: each client gets exactly one response. Only the reply to the latest attempt counts,
-//! because an earlier rejection says nothing about a later attempt. A write that may still be in
-//! flight is never reported as not applied.
+//! Guarantees: each client gets exactly one response. A rejection is final only if it is for the
+//! latest attempt, because an earlier rejection says nothing about a later attempt. A write is
+//! reported as not applied only if every attempt is known to have failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +21,15 @@ use crate::groups::membership::bootstrap_driver::BootstrapDriver;
 use crate::groups::membership::layout::candidate_nodes;
 use crate::groups::messages::MemberReply;
 use crate::groups::{ControlMessage, Effect};
-use crate::request::{Rejection, Request, RequestKind, Response};
+use crate::request::{Rejection, Request, RequestKind, Response, StallCause, WriteOutcome};
 use crate::transactions::coordinator::StepId;
 
 /// How long a node waits for a reply before it wakes the group and tries another member, in
 /// milliseconds. Roughly the time until an election starts. Doubles with each attempt.
 const INITIAL_ATTEMPT_TIMEOUT_MS: u64 = 500;
+/// An unanswered write is not resent during the last 1/4 of its timeout. The rejection of such a
+/// late attempt might not arrive in time, which would leave the outcome unknown.
+const RESEND_CUTOFF_DIVISOR: u64 = 4;
 /// The delay before a retry when no leader is known, in milliseconds.
 const RETRY_DELAY_MS: u64 = 20;
 /// How many leader redirects are followed without a delay. More redirects indicate a loop, which
@@ -58,6 +61,8 @@ struct RoutedRequest {
     origin: RequestOrigin,
     request: Arc<Request>,
     deadline_ms: u64,
+    /// The time from which an unanswered write is no longer resent.
+    resend_cutoff_ms: u64,
     /// When the current attempt times out or the next retry is due.
     timer_due_ms: u64,
     attempt_timeout_ms: u64,
@@ -71,8 +76,11 @@ struct RoutedRequest {
     should_relay: bool,
     /// The number of redirects followed since the last retry delay.
     redirect_count: u32,
-    /// True if an earlier attempt may have been executed, or may still be.
+    /// True if an earlier attempt may have been executed, and no further reply will tell.
     may_have_applied: bool,
+    /// The target and RPC id of each earlier attempt of a write that has had no reply, for example
+    /// because it waits for a contended item. Short, because the attempt timeout doubles.
+    unanswered_attempts: Vec<(NodeId, u64)>,
 }
 
 /// The parts of a node that the router needs to find a leader and send requests to it.
@@ -87,6 +95,8 @@ pub(crate) struct RouterEnv<'a> {
 pub(crate) struct RequestRouter {
     /// The pending requests, by the RPC id of their latest attempt.
     requests: PendingMap<u64, RoutedRequest>,
+    /// Maps each unanswered earlier attempt to the RPC id of its request's latest attempt.
+    latest_rpc_ids: BTreeMap<(NodeId, u64), u64>,
     /// A lower bound on the time of the next timeout or retry of any pending request.
     earliest_timer_ms: u64,
     last_rpc_id: u64,
@@ -105,6 +115,7 @@ impl RequestRouter {
     pub fn new(first_rpc_id: u64) -> Self {
         RequestRouter {
             requests: PendingMap::new(),
+            latest_rpc_ids: BTreeMap::new(),
             earliest_timer_ms: u64::MAX,
             last_rpc_id: first_rpc_id,
             pending_bytes: 0,
@@ -117,7 +128,7 @@ impl RequestRouter {
         !self.requests.is_empty()
     }
 
-    /// Stores a request under a new RPC id, so that replies to earlier attempts are ignored.
+    /// Stores a request under a new RPC id, which distinguishes its reply from earlier ones.
     fn insert(&mut self, routed_request: RoutedRequest) -> u64 {
         self.last_rpc_id += 1;
         self.insert_with_id(self.last_rpc_id, routed_request);
@@ -126,11 +137,18 @@ impl RequestRouter {
 
     fn insert_with_id(&mut self, rpc_id: u64, routed_request: RoutedRequest) {
         self.earliest_timer_ms = self.earliest_timer_ms.min(routed_request.timer_due_ms);
+        for attempt in &routed_request.unanswered_attempts {
+            self.latest_rpc_ids.insert(*attempt, rpc_id);
+        }
         self.requests.insert(rpc_id, routed_request);
     }
 
     fn remove(&mut self, rpc_id: u64) -> Option<RoutedRequest> {
-        self.requests.remove(&rpc_id)
+        let routed_request = self.requests.remove(&rpc_id)?;
+        for attempt in &routed_request.unanswered_attempts {
+            self.latest_rpc_ids.remove(attempt);
+        }
+        Some(routed_request)
     }
 
     /// Returns the RPC ids of the requests with an expired timer, earliest first.
@@ -177,6 +195,7 @@ impl RequestRouter {
         let mut routed_request = RoutedRequest {
             origin,
             deadline_ms: now_ms + timeout_ms,
+            resend_cutoff_ms: now_ms + timeout_ms - timeout_ms / RESEND_CUTOFF_DIVISOR,
             timer_due_ms: 0,
             attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS,
             sent_to: None,
@@ -185,6 +204,7 @@ impl RequestRouter {
             should_relay: false,
             redirect_count: 0,
             may_have_applied: false,
+            unanswered_attempts: Vec::new(),
             request,
         };
         routed_request.may_have_applied = !routed_request.request.attempt.is_first
@@ -246,7 +266,7 @@ impl RequestRouter {
         routed_request.should_relay = should_relay;
         routed_request.timer_due_ms = now_ms + routed_request.attempt_timeout_ms.min(remaining_ms);
         let mut request = routed_request.request.clone();
-        if routed_request.may_have_applied && request.attempt.is_first {
+        if routed_request.is_outcome_unknown() && request.attempt.is_first {
             Arc::make_mut(&mut request).attempt.is_first = false;
         }
         // Give the target a shorter timeout, so that the target's error arrives before this node's
@@ -268,6 +288,7 @@ impl RequestRouter {
             deadline_ms: now_ms + timeout_ms,
             request,
             _permit: None,
+            turn: None,
         };
         env.groups.serve(env.ctx, pending);
     }
@@ -300,6 +321,20 @@ impl RequestRouter {
         let mut candidates: Vec<NodeId> = cached_leader.into_iter().collect();
         candidates.extend(candidate_nodes(env.bootstrap.state(), partition));
         candidates.retain(|node| *node != me);
+        if !routed_request.is_read() {
+            // Probe suspected nodes instead of sending them a write, whose outcome would be unknown.
+            let is_exhausted = |node: &NodeId| {
+                !is_eligible(node, &env.ctx.down_nodes) || routed_request.non_members.contains(node)
+            };
+            let should_probe = candidates.iter().all(is_exhausted);
+            candidates.retain(|node| {
+                let is_down = env.ctx.down_nodes.contains(node);
+                if is_down && should_probe {
+                    env.ctx.send_hello(*node);
+                }
+                !is_down
+            });
+        }
         let may_be_member = |node: &&NodeId| !routed_request.non_members.contains(node);
         candidates
             .iter()
@@ -319,9 +354,7 @@ impl RequestRouter {
         reply: MemberReply,
     ) {
         let Some(mut routed_request) = self.remove(rpc_id) else {
-            // Ignore the reply: the attempt was superseded by a retry, or the request has timed
-            // out.
-            return;
+            return self.on_earlier_attempt_reply(env, (from, rpc_id), reply);
         };
         if routed_request.sent_to != Some(from) {
             self.insert_with_id(rpc_id, routed_request);
@@ -333,7 +366,7 @@ impl RequestRouter {
             {
                 // Treat a response of the wrong kind as lost, and retry: the request may have been
                 // executed.
-                routed_request.mark_response_lost();
+                routed_request.mark_response_lost(rpc_id);
                 routed_request.timer_due_ms =
                     routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
                 self.insert(routed_request);
@@ -375,6 +408,39 @@ impl RequestRouter {
         }
     }
 
+    /// Handles the reply to an attempt that has since been resent. A committed write completes the
+    /// request, and a definite failure rules the attempt out. Other replies are ignored.
+    fn on_earlier_attempt_reply(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        attempt: (NodeId, u64),
+        reply: MemberReply,
+    ) {
+        let Some(&rpc_id) = self.latest_rpc_ids.get(&attempt) else {
+            return;
+        };
+        let Some(mut routed_request) = self.remove(rpc_id) else {
+            return;
+        };
+        let has_failed = match reply {
+            MemberReply::Response(response)
+                if is_successful_write(&response)
+                    && response.matches_request(&routed_request.request.kind) =>
+            {
+                return self.finish_request(env, routed_request, response);
+            }
+            MemberReply::Response(Response::Rejected(rejection)) => {
+                !rejection.may_have_applied() && rejection != Rejection::DedupRecordExpired
+            }
+            MemberReply::Response(_) => false,
+            MemberReply::NotLeader { may_have_applied, .. } => !may_have_applied,
+            MemberReply::NoLeader => true,
+        };
+        routed_request.may_have_applied |= !has_failed;
+        routed_request.unanswered_attempts.retain(|other| *other != attempt);
+        self.insert_with_id(rpc_id, routed_request);
+    }
+
     /// Logs that a response did not match its request, at most once per [`MISMATCH_LOG_INTERVAL_MS`].
     fn report_mismatch(&mut self, env: &mut RouterEnv<'_>, from: NodeId) {
         let now_ms = env.ctx.now_ms();
@@ -403,7 +469,7 @@ impl RequestRouter {
     pub fn reroute_from(&mut self, env: &mut RouterEnv<'_>, node: NodeId) {
         for rpc_id in self.requests_sent_to(node) {
             if let Some(mut routed_request) = self.remove(rpc_id) {
-                routed_request.mark_response_lost();
+                routed_request.mark_response_lost(rpc_id);
                 self.route(env, routed_request, None);
             }
         }
@@ -414,7 +480,7 @@ impl RequestRouter {
         let entries = self.requests.iter();
         for rpc_id in sorted_rpc_ids(entries.map(|(rpc_id, _)| *rpc_id)) {
             if let Some(mut routed_request) = self.remove(rpc_id) {
-                routed_request.mark_response_lost();
+                routed_request.mark_response_lost(rpc_id);
                 routed_request.failed_node = None;
                 self.route(env, routed_request, None);
             }
@@ -447,7 +513,12 @@ impl RequestRouter {
                 self.try_relay(env, rpc_id, routed_request);
                 continue;
             }
-            routed_request.mark_response_lost();
+            if !routed_request.is_read() && now_ms >= routed_request.resend_cutoff_ms {
+                routed_request.timer_due_ms = routed_request.deadline_ms;
+                self.insert_with_id(rpc_id, routed_request);
+                continue;
+            }
+            routed_request.mark_response_lost(rpc_id);
             self.route(env, routed_request, None);
         }
     }
@@ -470,6 +541,8 @@ impl RequestRouter {
             relay_node.filter(|_| {
                 routed_request.may_relay()
                     && !group.core.is_leader
+// A relay reports the failure of a resent write as an unknown outcome.
+&& (routed_request.unanswered_attempts.is_empty() || group.core.has_live_quorum(env.ctx))
                     && group.core.unpark(sender).is_some()
             })
         });
@@ -483,10 +556,13 @@ impl RequestRouter {
 
     /// Fails a request whose client deadline has passed.
     fn time_out_request(&mut self, env: &mut RouterEnv<'_>, mut routed_request: RoutedRequest) {
-        routed_request.mark_response_lost();
+        routed_request.may_have_applied |=
+            routed_request.sent_to.is_some() && !routed_request.is_read();
         let reason = match env.bootstrap.not_ready_reason(env.ctx) {
             Some(rejection) => rejection,
-            None => Rejection::QuorumUnmet { may_have_applied: routed_request.may_have_applied },
+            None => {
+                Rejection::QuorumUnmet { may_have_applied: routed_request.is_outcome_unknown() }
+            }
         };
         self.finish_request(env, routed_request, Response::Rejected(reason));
     }
@@ -498,7 +574,7 @@ impl RequestRouter {
         mut response: Response,
     ) {
         self.pending_bytes -= size_bytes(&routed_request.request);
-        if routed_request.may_have_applied
+        if routed_request.is_outcome_unknown()
             && let Response::Rejected(rejection) = &mut response
             && matches!(
                 rejection,
@@ -513,9 +589,20 @@ impl RequestRouter {
         {
             // Report the outcome as unknown: these errors imply that nothing was written, but an
             // earlier attempt may have been applied.
-            *rejection = Rejection::QuorumUnmet { may_have_applied: true };
+            *rejection = routed_request.unknown_outcome(rejection.stall_cause());
         }
         deliver_response(env, routed_request.origin, response);
+    }
+}
+
+/// Returns true if the response reports a successful write or transaction.
+fn is_successful_write(response: &Response) -> bool {
+    match response {
+        Response::Written { outcome, .. } => {
+            !outcome.is_rejection() && *outcome != WriteOutcome::NotFound
+        }
+        Response::Transaction { is_committed, .. } => *is_committed,
+        _ => false,
     }
 }
 
@@ -537,10 +624,28 @@ impl RoutedRequest {
         !matches!(self.origin, RequestOrigin::Node(_)) && self.request.kind != RequestKind::GetStale
     }
 
+    /// Returns true if an earlier attempt may have been executed, or may still be.
+    fn is_outcome_unknown(&self) -> bool {
+        self.may_have_applied || !self.unanswered_attempts.is_empty()
+    }
+
+    /// Returns the rejection for an unknown outcome, with its cause if the origin can use it.
+    fn unknown_outcome(&self, cause: Option<StallCause>) -> Rejection {
+        let cause = cause.filter(|cause| match (self.origin, cause) {
+            (RequestOrigin::Node(_) | RequestOrigin::Internal(_), _) => false,
+            (_, StallCause::DiskFull) => true,
+            // Reporting contention invites a retry, which is safe only if it is deduplicated.
+            (_, StallCause::Contention) => !self.request.attempt.is_first,
+        });
+        cause.map_or(Rejection::QuorumUnmet { may_have_applied: true }, Rejection::Indeterminate)
+    }
+
     /// Abandons the current attempt, which the unresponsive target may still execute.
-    fn mark_response_lost(&mut self) {
+    fn mark_response_lost(&mut self, rpc_id: u64) {
         self.failed_node = self.sent_to.take();
-        self.may_have_applied |= self.failed_node.is_some() && !self.is_read();
+        if !self.is_read() {
+            self.unanswered_attempts.extend(self.failed_node.map(|node| (node, rpc_id)));
+        }
     }
 }
 

@@ -243,8 +243,7 @@ impl TestCluster {
         match response {
             Response::Rejected(rejection) => {
                 assert_ne!(rejection, Rejection::IdempotencyKeyReused, "request ids are unique");
-                client_operation.may_have_applied |=
-                    rejection == Rejection::QuorumUnmet { may_have_applied: true };
+                client_operation.may_have_applied |= rejection.may_have_applied();
                 if client_operation.may_have_applied
                     && rejection != Rejection::DedupRecordExpired
                     && client_operation.attempt_count < 6

@@ -4,10 +4,12 @@
 use std::ops::Range;
 use std::panic::catch_unwind;
 
+mod admission;
 mod audit;
 mod bootstrap;
 mod clients;
 mod compaction;
+mod contention;
 mod corruption;
 mod dedup;
 mod derived;

@@ -18,7 +18,7 @@ use crate::request::{
 };
 use crate::tests::assert_bug_detected;
 
-fn add_request(number: i64) -> RequestKind {
+pub fn add_request(number: i64) -> RequestKind {
     RequestKind::ApplyOperation {
         operation: number.to_string().into(),
         expiry: ExpiryPolicy::Unchanged,
@@ -27,7 +27,7 @@ fn add_request(number: i64) -> RequestKind {
 }
 
 /// Returns the counter value that an operation produced, or `None` if it did not succeed.
-fn counter_value(response: &Response) -> Option<i64> {
+pub fn counter_value(response: &Response) -> Option<i64> {
     match response {
         Response::Written { outcome: WriteOutcome::OperationApplied { value, .. }, .. } => {
             std::str::from_utf8(value).ok()?.parse().ok()

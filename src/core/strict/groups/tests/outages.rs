@@ -13,7 +13,7 @@ use super::test_cluster::{NodeEvent, SimulationConfig, TestCluster};
 use crate::groups::{Event, RaftGroups};
 use crate::request::{
     Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId, WriteOutcome,
+    StallCause, StrictRequestId, WriteOutcome,
 };
 use crate::tests::seeded_tests;
 
@@ -224,10 +224,10 @@ fn single_node_with_full_disk_reports_storage_error() {
     cluster.nodes[0].store.is_full = true;
     // Expect an unknown outcome for the first write on the full disk: the node may still persist
     // that write when it retries the commit.
-    let unknown_outcome = Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true });
+    let unknown_outcome = Response::Rejected(Rejection::Indeterminate(StallCause::DiskFull));
     assert_eq!(call_node(&mut cluster, 0, &put("second"), 500), unknown_outcome);
     let rejection = call_node(&mut cluster, 0, &put("third"), 500);
-    let disk_full_error = Rejection::Storage("the disk is full".into());
+    let disk_full_error = StallCause::DiskFull.into();
     assert_eq!(rejection, Response::Rejected(disk_full_error));
     cluster.nodes[0].store.is_full = false;
     cluster.run_until(cluster.now_ms + 2_000);

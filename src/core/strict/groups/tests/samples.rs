@@ -124,6 +124,7 @@ fn full_message() -> Message {
         requests: vec![forwarded_request],
         replies: (35..).zip(replies()).collect(),
         read_index: ReadIndexHeader { term_changes: 40, probe_id: 41, acked_probe_id: 42 },
+        is_disk_full: false,
     }
 }
 

@@ -10,6 +10,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 
 use super::rng::Rng;
 use crate::entry::{DedupRecord, Entry, Index, Term};
+use crate::groups::requests::proposer::adds_value;
 use crate::in_memory::{ChangeRecords, GroupRows, scan_items};
 use crate::request::{Item, StrictRequestId, Version};
 use crate::storage::{
@@ -42,6 +43,8 @@ pub struct SimulatedStore {
     last_commit_sequences: BTreeMap<Partition, u64>,
     /// True if every commit fails, as on a full disk.
     pub is_full: bool,
+    /// True if commits that append values fail, as when only the reserve for deletions is left.
+    pub is_nearly_full: bool,
     /// True if every range scan fails.
     pub fails_scans: bool,
     /// The number of further writes that complete before the store stalls, or `None` if it never
@@ -92,11 +95,10 @@ impl SimulatedStore {
             if matches!(request, StrictStoreRequest::LoadNode) {
                 return (job, Ok(StrictStoreReply::StoredNode(Box::new(self.stored_node()))));
             }
-            let result = if self.is_full {
-                Err("the disk is full".into())
-            } else {
-                self.apply_write(request)
-            };
+            if self.is_full || (self.is_nearly_full && appends_values(&request)) {
+                return (job, Err(StorageError::Full));
+            }
+            let result = self.apply_write(request);
             (job, result.map(|()| StrictStoreReply::Done).map_err(StorageError::Failed))
         });
         replies.collect()
@@ -404,4 +406,10 @@ impl StoredReplica {
 
 fn unknown_group() -> StorageError {
     StorageError::Failed("there is no such group".into())
+}
+
+fn appends_values(request: &StrictStoreRequest) -> bool {
+    let StrictStoreRequest::Commit(commit) = request else { return false };
+    let mut writes = commit.entries_to_append.iter().flat_map(|entry| entry.command.writes());
+    writes.any(|write| adds_value(write))
 }

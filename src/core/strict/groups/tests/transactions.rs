@@ -335,10 +335,9 @@ impl Bank {
                     continue;
                 };
                 let response = self.cluster.responses.remove(&pending_request.correlation_id);
-                let unknown_outcome = Rejection::QuorumUnmet { may_have_applied: true };
                 let needs_retry = match &response {
                     None => self.cluster.now_ms >= pending_request.deadline_ms,
-                    Some(Response::Rejected(rejection)) => *rejection == unknown_outcome,
+                    Some(Response::Rejected(rejection)) => rejection.may_have_applied(),
                     Some(_) => false,
                 };
                 if needs_retry {

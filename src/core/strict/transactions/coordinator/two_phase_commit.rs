@@ -9,7 +9,7 @@ use super::{
     Coordinator, CoordinatorAction, CoordinatorEnv, CoordinatorPhase, IntentStatus,
     ProposedDecision, StepKind,
 };
-use crate::request::{Rejection, Response, StrictRequestId, Version, WriteOutcome};
+use crate::request::{Rejection, Response, StallCause, StrictRequestId, Version, WriteOutcome};
 use crate::transactions::responses::{only_rejections, trim_for_record};
 use crate::transactions::{TransactionRecord, TransactionStep};
 
@@ -20,6 +20,9 @@ const CLEANUP_TIMEOUT_MS: u64 = 10_000;
 /// `MAX_BACKOFF_DOUBLINGS` times.
 const INITIAL_BACKOFF_MS: u64 = 8;
 const MAX_BACKOFF_DOUBLINGS: u32 = 5;
+/// The most time that is reserved for writing the transaction record, in milliseconds. Enough for a
+/// Raft write; the rest of the timeout is available for waiting on contended items.
+const MAX_DECISION_RESERVE_MS: u64 = 200;
 
 impl Coordinator {
     /// Starts an attempt. The first attempt requests all intents in parallel, and later ones
@@ -49,8 +52,9 @@ impl Coordinator {
             waits_on_conflict: self.attempt_number > 0,
         };
         let item_location = (part.partition, part.key.clone());
-        // Reserve a fifth of the remaining time for writing the transaction record.
-        let timeout_ms = self.remaining_ms(env) * 4 / 5;
+        // Reserve up to a fifth of the remaining time for writing the transaction record.
+        let remaining_ms = self.remaining_ms(env);
+        let timeout_ms = remaining_ms - (remaining_ms / 5).min(MAX_DECISION_RESERVE_MS);
         let request_id = self.txn.intent_request_id(position);
         self.send_step(
             StepKind::WriteIntent(position),
@@ -88,6 +92,14 @@ impl Coordinator {
         if self.intents[position] != IntentStatus::Requested {
             return;
         }
+        if let Response::Rejected(rejection) = &response
+            && let Some(cause) = rejection.stall_cause()
+            && (cause == StallCause::DiskFull || self.attempt_number > 0)
+        {
+            // Another attempt cannot help: the disk is full, or the request has used up the timeout
+            // in the item's wait queue.
+            self.respond(self.stall_response(cause), actions);
+        }
         self.intents[position] = match response {
             // Treat a response without the item as a conflict, so that the read-only transaction
             // retries. A response replayed from the deduplication table omits the item.
@@ -100,7 +112,7 @@ impl Coordinator {
                 IntentStatus::Acquired(response)
             }
             Response::Rejected(Rejection::TransactionConflict) => IntentStatus::Conflict,
-            Response::Rejected(Rejection::QuorumUnmet { .. }) => {
+            Response::Rejected(Rejection::QuorumUnmet { .. } | Rejection::Indeterminate(_)) => {
                 IntentStatus::Rejected(timeout_response())
             }
             Response::Rejected(
@@ -158,7 +170,12 @@ impl Coordinator {
             && !is_outcome_final
         {
             // Report the outcome as unknown: an earlier attempt by the client may still commit.
-            self.respond(self.indeterminate_response(), actions);
+            let response = if self.had_conflict {
+                self.stall_response(StallCause::Contention)
+            } else {
+                self.indeterminate_response()
+            };
+            self.respond(response, actions);
         }
         let holds_no_intent = |intent: &IntentStatus| {
             matches!(intent, IntentStatus::NotRequested | IntentStatus::Conflict)
@@ -243,12 +260,15 @@ impl Coordinator {
             {
                 self.finish_with(Response::Rejected(rejection), actions);
             }
+            (Response::Rejected(rejection), _)
+                if rejection.stall_cause() == Some(StallCause::DiskFull) =>
+            {
+                self.finish_with(self.stall_response(StallCause::DiskFull), actions)
+            }
             (_, ProposedDecision::Commit) => {
                 self.finish_with(self.indeterminate_response(), actions)
             }
-            (_, ProposedDecision::Reject) if !self.is_client_retry => {
-                self.finish_with(self.aborted_response(), actions)
-            }
+            _ if !self.is_client_retry => self.finish_with(self.aborted_response(), actions),
             _ => self.finish_with(self.indeterminate_response(), actions),
         }
     }
@@ -344,8 +364,12 @@ impl Coordinator {
         };
         self.phase = CoordinatorPhase::Finished;
         if should_retry && !self.has_responded {
-            let max_backoff_ms =
-                INITIAL_BACKOFF_MS << self.attempt_number.min(MAX_BACKOFF_DOUBLINGS);
+            // An attempt that an earlier coordinator aborted is skipped without a backoff.
+            let max_backoff_ms = if self.intents.is_empty() {
+                1
+            } else {
+                INITIAL_BACKOFF_MS << self.attempt_number.min(MAX_BACKOFF_DOUBLINGS)
+            };
             self.phase = CoordinatorPhase::BackingOff {
                 until_ms: env.now_ms + 1 + (env.rng)() % max_backoff_ms,
             };
@@ -392,21 +416,26 @@ impl Coordinator {
     /// Builds the response that reports why the transaction aborted. A read-only transaction
     /// returns no partial results.
     pub(super) fn aborted_response(&self) -> Response {
-        if self.is_read_only {
-            let mut intents = self.intents.iter();
-            return match intents.find(|intent| matches!(intent, IntentStatus::Rejected(_))) {
-                Some(IntentStatus::Rejected(rejection)) => rejection.clone(),
-                _ => timeout_response(),
-            };
+        let item_rejection = self.intents.iter().find_map(|intent| match intent {
+            IntentStatus::Rejected(reason) if *reason != timeout_response() => Some(reason),
+            _ => None,
+        });
+        match item_rejection {
+            Some(rejection) if self.is_read_only => rejection.clone(),
+            Some(_) => Response::Transaction {
+                is_committed: false,
+                responses: only_rejections(self.responses()),
+            },
+            None if self.had_conflict => self.stall_response(StallCause::Contention),
+            None => timeout_response(),
         }
-        let has_timed_out = |intent: &IntentStatus| match intent {
-            IntentStatus::Rejected(reason) => *reason == timeout_response(),
-            intent => *intent == IntentStatus::Requested,
-        };
-        if self.intents.iter().all(has_timed_out) {
-            return timeout_response();
-        }
-        Response::Transaction { is_committed: false, responses: only_rejections(self.responses()) }
+    }
+
+    /// Returns the response for a transaction that this coordinator will not commit. On a retry,
+    /// the coordinator of an earlier attempt still may.
+    pub(super) fn stall_response(&self, cause: StallCause) -> Response {
+        let may_commit = self.is_client_retry && !self.is_read_only;
+        Response::Rejected(if may_commit { Rejection::Indeterminate(cause) } else { cause.into() })
     }
 
     /// Returns the response for a transaction that may or may not have committed.
