@@ -24,6 +24,8 @@ mod module_authoring;
 mod module_lifecycle;
 mod quorums;
 mod reconcilers;
+#[cfg(target_os = "linux")]
+mod request_memory;
 mod scans_and_batches;
 mod strict;
 mod texts;

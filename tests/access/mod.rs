@@ -3,6 +3,7 @@
 mod browser;
 mod minority;
 mod rate_limits;
+mod rejections;
 mod rollout;
 mod secure_dev;
 

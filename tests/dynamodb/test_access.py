@@ -20,7 +20,10 @@ class AuthenticatedNode:
             f'[node]\nname = "a"\nlisten = "{address}"\ndata_dir = "{directory}/data"\n'
             f'[cluster]\npartitions = 4\n[access]\nmode = "enforce"\nsecret_file = "{self.secret}"\n'
         )
-        self.node = subprocess.Popen([BINARY, "serve", "--config", directory / "node.toml"])
+        self.log = directory / "node.log"
+        with self.log.open("w") as log:
+            command = [BINARY, "serve", "--config", directory / "node.toml"]
+            self.node = subprocess.Popen(command, stdout=log, stderr=log)
         wait_until(self.is_ready)
 
     def is_ready(self):
@@ -121,6 +124,18 @@ def test_permissions_are_enforced(server):
     ]:
         with expect_error("AccessDeniedException", "the access key lacks"):
             call()
+
+
+def test_log_names_the_key_of_a_denied_request(server):
+    _, credentials = server.key("reporting", "read:reports")
+    with expect_error("AccessDeniedException"):
+        client(server.endpoint, credentials=credentials).scan(TableName="payroll")
+
+    def is_logged():
+        lines = server.log.read_text().splitlines()
+        return any("read:payroll" in line and "reporting" in line for line in lines)
+
+    wait_until(is_logged)
 
 
 def test_credentials_survive_cluster_secret_rotation(server):

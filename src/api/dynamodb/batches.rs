@@ -53,13 +53,13 @@ fn parse_gets<'j>(
     mut validator: ParamValidator,
 ) -> Result<Vec<TableGetRequests<'j>>> {
     let tables = request_items(request, "BatchGetItem")?;
-    let mut by_table = Vec::new();
+    let (mut by_table, mut total_count) = (Vec::new(), 0);
     for table_ref in tables.names() {
         parse_table_name(table_ref, "requestItems")?;
         let request = tables.object(table_ref)?.unwrap_or_default();
-        let keys: Vec<&RawValue> = request.get("Keys")?.unwrap_or_default();
+        let key_count = request.list_len("Keys")?;
         let param_path = format!("RequestItems.{table_ref}.member.Keys");
-        match keys.len() {
+        match key_count {
             0 => validator
                 .add_violation_without_value(&param_path, error::below_minimum("length", 1)),
             1..=MAX_BATCH_GETS => {}
@@ -68,15 +68,18 @@ fn parse_gets<'j>(
                 error::above_maximum("length", MAX_BATCH_GETS),
             ),
         }
-        by_table.push(TableGetRequests {
-            table_ref: table_ref.to_owned(),
-            read_options: ReadOptions::from_request(&request)?,
-            request,
-            keys,
-        });
+        total_count += key_count;
+        if key_count > 0 && total_count <= MAX_BATCH_GETS {
+            by_table.push(TableGetRequests {
+                table_ref: table_ref.to_owned(),
+                read_options: ReadOptions::from_request(&request)?,
+                keys: request.get("Keys")?.unwrap_or_default(),
+                request,
+            });
+        }
     }
     validator.finish()?;
-    match by_table.iter().map(|table_gets| table_gets.keys.len()).sum() {
+    match total_count {
         0..=MAX_BATCH_GETS => Ok(by_table),
         _ => Err(error::too_many_items("BatchGetItem")),
     }
@@ -170,11 +173,11 @@ fn parse_writes<'j>(
     mut validator: ParamValidator,
 ) -> Result<Vec<(String, Vec<&'j RawValue>)>> {
     let tables = request_items(request, "BatchWriteItem")?;
-    let mut by_table = Vec::new();
+    let (mut by_table, mut total_count) = (Vec::new(), 0);
     for table_ref in tables.names() {
         parse_table_name(table_ref, "requestItems")?;
-        let requests: Vec<&RawValue> = tables.get(table_ref)?.unwrap_or_default();
-        if !(1..=MAX_BATCH_WRITES).contains(&requests.len()) {
+        let write_count = tables.list_len(table_ref)?;
+        if !(1..=MAX_BATCH_WRITES).contains(&write_count) {
             let displayed_value = format!(
                 "{{{table_ref}={}}}",
                 truncate_list(tables.raw_json(table_ref).unwrap_or("[]"))
@@ -189,10 +192,13 @@ fn parse_writes<'j>(
                 error::map_value_constraint(too_long.message, too_short.message),
             );
         }
-        by_table.push((table_ref.to_owned(), requests));
+        total_count += write_count;
+        if write_count > 0 && total_count <= MAX_BATCH_WRITES {
+            by_table.push((table_ref.to_owned(), tables.get(table_ref)?.unwrap_or_default()));
+        }
     }
     validator.finish()?;
-    match by_table.iter().map(|(_, requests)| requests.len()).sum() {
+    match total_count {
         0..=MAX_BATCH_WRITES => Ok(by_table),
         _ => Err(error::too_many_items("BatchWriteItem")),
     }

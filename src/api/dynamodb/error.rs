@@ -6,7 +6,7 @@
 use std::fmt::Display;
 
 use hyper::StatusCode;
-use kinfold_api::problem::Problem;
+use kinfold_api::problem::{Problem, bounded_message};
 use kinfold_attributes::AttributeError;
 use kinfold_strict::request::Rejection;
 
@@ -156,7 +156,7 @@ impl Error {
 macro_rules! errors {
     ($($name:ident($($part:ident),*) $kind:ident $text:literal;)*) => {$(
         pub fn $name($($part: impl Display),*) -> Error {
-            let message = std::fmt::format(format_args!($text $(, $part = $part)*));
+            let message = bounded_message(format_args!($text $(, $part = $part)*));
             Error { kind: ErrorKind::$kind, message, extra_fields: JsonObject::default() }
         }
     )*};
@@ -190,6 +190,7 @@ errors! {
     invalid_name_characters() Validation "Member must satisfy regular expression pattern: [a-zA-Z0-9_.-]+";
     map_value_constraint(most, least) Validation "Map value must satisfy constraint: [{most}, {least}]";
     required(member) Validation "The parameter '{member}' is required but was not present in the request";
+    request_too_complex() Validation "The request has too many parameters, or repeats large placeholders too often; split it into smaller requests";
     invalid(why) Validation "One or more parameter values were invalid: {why}";
 
     // Attribute value errors.
@@ -266,6 +267,7 @@ errors! {
     missing_operand() ItemValidation "The provided expression refers to an attribute that does not exist in the item";
     wrong_operand() ItemValidation "An operand in the update expression has an incorrect data type";
     invalid_update_path() ItemValidation "The document path provided in the update expression is invalid for update";
+    redacted_write_error() ItemValidation "The write is not valid for the stored item, and nothing was changed; the reason is shown only to an access key with read permission";
     conflict() TransactionConflict "Transaction is ongoing for the item";
     no_quorum() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";
     outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again";
@@ -377,6 +379,7 @@ impl From<AttributeError> for Error {
             AttributeError::Underflow => underflow(),
             AttributeError::TooDeep => too_deep(),
             AttributeError::BadName => bad_name(),
+            AttributeError::TooManyElements => item_too_large(),
             AttributeError::GrewTooLarge => grew_too_large(),
             AttributeError::MissingOperand => missing_operand(),
             AttributeError::WrongOperand => wrong_operand(),

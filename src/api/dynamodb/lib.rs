@@ -12,6 +12,8 @@
 //! | `error` | error types and messages |
 //! | `retries` | errors of writes that an SDK has retried |
 //! | `params`, `reply` | request parameters and response JSON |
+//! | `parse_budget` | the memory limit for parsing a request |
+//! | `canonical_json` | normalizes a transaction for its idempotency token |
 //! | `expression` | parses expressions and legacy parameters into `kinfold_attributes` syntax trees |
 //! | `context`, `keys` | table lookup, authorization, mapping of keys to partitions |
 //! | `reads`, `writes`, `batches`, `transactions` | item operations |
@@ -26,6 +28,7 @@
 //! Requests wait for a leader election instead of failing immediately.
 
 mod batches;
+mod canonical_json;
 mod context;
 mod cost;
 mod error;
@@ -34,6 +37,7 @@ mod keys;
 mod operations;
 mod pages;
 mod params;
+mod parse_budget;
 mod partiql;
 mod query;
 mod reads;

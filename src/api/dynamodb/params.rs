@@ -1,33 +1,87 @@
 //! Reads request parameters and validates them against the constraints of the DynamoDB API model.
 //!
 //! Guarantees: `null` is treated as absent. Unknown parameters are ignored, because newer SDKs may
-//! send them. A parameter of the wrong JSON type causes a `SerializationException`.
+//! send them. A parameter of the wrong JSON type causes a `SerializationException`. Every list and
+//! object is charged to the request's [`ParseBudget`].
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 
-use kinfold_attributes::{Attributes, Value, json};
-use serde::Deserialize;
+use kinfold_attributes::{Attributes, SortedMap, Value, json};
+use serde::de::{self, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use crate::error::{self, Error, Result};
+use crate::parse_budget::ParseBudget;
 
 /// Maximum number of characters of an invalid value that an error message quotes.
 const MAX_ERROR_VALUE_CHARS: usize = 1_000;
+/// Maximum number of violations that an error message lists. Each element of a list can add some.
+const MAX_LISTED_VIOLATIONS: usize = 50;
 
 /// A JSON object of request parameters, each parsed lazily on access.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub struct Params<'j>(#[serde(borrow)] BTreeMap<String, &'j RawValue>);
+#[derive(Clone, Debug, Default)]
+pub struct Params<'j> {
+    members: SortedMap<&'j RawValue>,
+    budget: ParseBudget,
+}
+
+/// Collects the members of an object, and stops when the budget is exhausted.
+struct MemberVisitor<'b> {
+    budget: &'b ParseBudget,
+    budget_error: &'b mut Option<Error>,
+}
+
+impl<'j> Visitor<'j> for MemberVisitor<'_> {
+    type Value = SortedMap<&'j RawValue>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'j>>(self, mut map: A) -> std::result::Result<Self::Value, A::Error> {
+        let mut members = Vec::new();
+        while let Some(member) = map.next_entry::<String, &RawValue>()? {
+            if let Err(error) = self.budget.charge_entries(1) {
+                *self.budget_error = Some(error);
+                return Err(de::Error::custom("too many members"));
+            }
+            members.push(member);
+        }
+        Ok(members.into_iter().collect())
+    }
+}
 
 impl<'j> Params<'j> {
+    /// Parses a request body.
     pub fn parse(body: &'j [u8]) -> Result<Self> {
-        serde_json::from_slice(body).map_err(error::malformed)
+        Self::parse_object(body, None, ParseBudget::for_body(body))
+    }
+
+    /// Parses an object. `name` is the parameter that contains it, for error messages.
+    fn parse_object(json: &'j [u8], name: Option<&str>, budget: ParseBudget) -> Result<Self> {
+        let mut deserializer = serde_json::Deserializer::from_slice(json);
+        let mut budget_error = None;
+        let members = deserializer
+            .deserialize_map(MemberVisitor { budget: &budget, budget_error: &mut budget_error });
+        match members.and_then(|members| deserializer.end().map(|()| members)) {
+            Ok(members) => Ok(Params { members, budget }),
+            Err(cause) => Err(budget_error.unwrap_or_else(|| match name {
+                Some(name) => error::malformed(format_args!("{name}: {cause}")),
+                None => error::malformed(cause),
+            })),
+        }
+    }
+
+    /// Returns the budget of the request that these parameters belong to.
+    pub fn budget(&self) -> &ParseBudget {
+        &self.budget
     }
 
     /// Returns a parameter's raw JSON, or `None` if it is absent or `null`.
     pub fn raw_json(&self, name: &str) -> Option<&'j str> {
-        let json = self.0.get(name).map(|param| param.get());
+        let json = self.members.get(name).map(|param| param.get());
         json.filter(|json| *json != "null")
     }
 
@@ -36,10 +90,23 @@ impl<'j> Params<'j> {
     }
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.members.iter().map(|(name, _)| name.as_str())
     }
 
+    /// Parses a scalar or a flat list. Returns `None` if the parameter is absent.
     pub fn get<T: Deserialize<'j>>(&self, name: &str) -> Result<Option<T>> {
+        if self.raw_json(name).is_some_and(|json| json.starts_with('[')) {
+            self.budget.charge_entries(self.list_len(name)?)?;
+        }
+        self.deserialize(name)
+    }
+
+    /// Counts the elements of a list without allocating. Returns 0 if the parameter is absent.
+    pub fn list_len(&self, name: &str) -> Result<usize> {
+        Ok(self.deserialize::<Vec<IgnoredAny>>(name)?.map_or(0, |list| list.len()))
+    }
+
+    fn deserialize<T: Deserialize<'j>>(&self, name: &str) -> Result<Option<T>> {
         let parsed = self.raw_json(name).map(serde_json::from_str).transpose();
         parsed.map_err(|cause| error::malformed(format_args!("{name}: {cause}")))
     }
@@ -49,11 +116,17 @@ impl<'j> Params<'j> {
     }
 
     pub fn object(&self, name: &str) -> Result<Option<Params<'j>>> {
-        self.get(name)
+        let parse =
+            |json: &'j str| Self::parse_object(json.as_bytes(), Some(name), self.budget.clone());
+        self.raw_json(name).map(parse).transpose()
     }
 
     pub fn objects(&self, name: &str) -> Result<Option<Vec<Params<'j>>>> {
-        self.get(name)
+        let parse = |json: &'j RawValue| {
+            Self::parse_object(json.get().as_bytes(), Some(name), self.budget.clone())
+        };
+        let elements: Option<Vec<&RawValue>> = self.get(name)?;
+        elements.map(|elements| elements.into_iter().map(parse).collect()).transpose()
     }
 
     /// Parses a parameter as an attribute map (an item or a key). Returns `None` if it is absent.
@@ -111,6 +184,8 @@ pub fn table_name_from_arn(arn: &str) -> Option<&str> {
 #[derive(Debug, Default)]
 pub struct ParamValidator {
     violations: Vec<String>,
+    /// The number of violations, including those beyond [`MAX_LISTED_VIOLATIONS`].
+    violation_count: usize,
     /// Path of the nested object being validated, such as `keySchema.1.member.`.
     pub path_prefix: String,
 }
@@ -130,14 +205,24 @@ impl ParamValidator {
         let value = value.map_or("null ".to_owned(), |value| quote_value(value.to_string()));
         let (first, rest) = param_path.split_at(1);
         let param_path = format!("{}{}{rest}", self.path_prefix, first.to_ascii_lowercase());
-        self.violations
-            .push(error::constraint_violation(value, param_path, constraint.message).message);
+        self.record(error::constraint_violation(value, param_path, constraint.message));
     }
 
     /// Records a constraint violation without quoting the value, as AWS does for some operations.
     pub fn add_violation_without_value(&mut self, param_path: &str, constraint: Error) {
-        self.violations
-            .push(error::constraint_violation("", param_path, constraint.message).message);
+        self.record(error::constraint_violation("", param_path, constraint.message));
+    }
+
+    fn record(&mut self, violation: Error) {
+        self.violation_count += 1;
+        if self.violations.len() < MAX_LISTED_VIOLATIONS {
+            self.violations.push(violation.message);
+        }
+    }
+
+    /// Returns true if no violation has been recorded.
+    pub fn is_valid(&self) -> bool {
+        self.violation_count == 0
     }
 
     pub fn require(&mut self, params: &Params<'_>, name: &str) {
@@ -207,7 +292,8 @@ impl ParamValidator {
         Ok(text.unwrap_or_default())
     }
 
-    /// Reads a required list of objects and checks its length.
+    /// Reads a required list of objects. If its length is invalid, records a violation and returns
+    /// an empty list without parsing the elements.
     pub fn required_list<'j>(
         &mut self,
         params: &Params<'j>,
@@ -215,11 +301,14 @@ impl ParamValidator {
         length: RangeInclusive<i64>,
     ) -> Result<Vec<Params<'j>>> {
         self.require(params, name);
-        let list = params.objects(name)?;
-        if let (Some(list), Some(json)) = (&list, params.raw_json(name)) {
-            self.check_length(name, &truncate_list(json), list.len(), length);
+        if let Some(json) = params.raw_json(name)
+            && let Some(violation) =
+                range_violation("length", params.list_len(name)? as i64, &length)
+        {
+            self.add_violation(Some(truncate_list(json)), name, violation);
+            return Ok(Vec::new());
         }
-        Ok(list.unwrap_or_default())
+        Ok(params.objects(name)?.unwrap_or_default())
     }
 
     /// Checks the characters and length of a table or index name.
@@ -244,10 +333,10 @@ impl ParamValidator {
         read
     }
 
-    /// Returns a `ValidationException` that lists all recorded violations, if there are any.
+    /// Returns a `ValidationException` that lists the recorded violations, if there are any.
     pub fn finish(self) -> Result<()> {
         let messages = self.violations.join("; ");
-        match self.violations.len() {
+        match self.violation_count {
             0 => Ok(()),
             1 => Err(error::validation_errors(1, "error", messages)),
             count => Err(error::validation_errors(count, "errors", messages)),

@@ -94,21 +94,27 @@ pub fn region(call: &ApiRequest<'_>) -> String {
     region.unwrap_or(DEFAULT_REGION).to_owned()
 }
 
-/// Returns the caller that signed the request. Returns `None` if authentication is off, or if the
-/// signature is invalid and authentication is not enforced.
+/// Returns the caller that signed the request, or `None` if authentication is off or the request
+/// names no access key. The result is an error if the signature is invalid and authentication is
+/// enforced; the caller is then unauthenticated, and identifies the key for the log.
 pub fn authenticate<'c>(
     service: &DynamoDbService,
     call: &ApiRequest<'c>,
     body: &[u8],
-) -> Result<Option<Caller<'c>>> {
+) -> (Option<Caller<'c>>, Result<()>) {
     let caller = call.caller;
     if caller.is_auth_disabled() {
-        return Ok(None);
+        return (None, Ok(()));
     }
     match verify_signature(service, call, body) {
-        Ok(id) => Ok(Some(caller.with_verified_key(id, &service.node))),
-        Err(error) if caller.is_enforced() => Err(error),
-        Err(_) => Ok(None),
+        Ok(id) => (Some(caller.with_verified_key(id, &service.node)), Ok(())),
+        Err(error) => {
+            let signer = signature_param(call, "Credential").map(|credential| {
+                let id = credential.split('/').next().and_then(KeyId::from_aws_access_key_id);
+                caller.with_unverified_key(id)
+            });
+            (signer, if caller.is_enforced() { Err(error) } else { Ok(()) })
+        }
     }
 }
 

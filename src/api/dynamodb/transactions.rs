@@ -17,6 +17,7 @@ use kinfold_strict::request::{
 };
 use kinfold_strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
 
+use crate::canonical_json::canonicalize;
 use crate::context::{RequestContext, hash_parts, response_error, strict_request};
 use crate::cost::ConsumedCapacity;
 use crate::error::{self, Error, ErrorKind, Result};
@@ -52,7 +53,8 @@ pub struct IdempotencyToken {
 
 impl IdempotencyToken {
     /// Derives the token from `ClientRequestToken`, or else from the SDK invocation id. Returns
-    /// `None` if the request has neither. `actions` names the parameter that lists the actions.
+    /// `None` if the request has neither or is invalid. `actions` names the parameter that lists
+    /// the actions.
     pub fn from_request(
         context: &RequestContext<'_>,
         validator: &mut ParamValidator,
@@ -66,10 +68,13 @@ impl IdempotencyToken {
         } else {
             context.invocation().map(|invocation| invocation.hash)
         };
+        let Some(id) = id.filter(|_| validator.is_valid()) else {
+            return Ok(None);
+        };
         // Normalize the JSON before hashing, because a retry may order its fields differently.
-        let actions: Option<serde_json::Value> = request.get(actions)?;
-        let request_hash = hash_parts(&[actions.unwrap_or_default().to_string().as_bytes()]);
-        Ok(id.map(|id| IdempotencyToken { id, request_hash, is_client_token }))
+        let request_hash =
+            hash_parts(&[&canonicalize(request.raw_json(actions).unwrap_or("null"))?]);
+        Ok(Some(IdempotencyToken { id, request_hash, is_client_token }))
     }
 
     fn put_if_absent(&self, context: &RequestContext<'_>) -> TransactionPart {

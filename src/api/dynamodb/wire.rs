@@ -2,8 +2,9 @@
 //! response.
 //!
 //! Guarantees: every response has a request id and a CRC32 of its body. An overloaded node rejects
-//! a request before reading its body. Errors have the same precedence as on AWS: method and content
-//! type, JSON syntax, operation name, credentials, parameters.
+//! a request before reading its body. The body is parsed only after the client is authenticated.
+//! Errors have this precedence: method and content type, credentials, JSON syntax, operation name,
+//! parameters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,6 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use hyper::{Method, Response, StatusCode};
+use kinfold_api::access::Caller;
+use kinfold_api::access::signing_secrets::SignerIdentity;
 use kinfold_api::body::RequestBody;
 use kinfold_api::dynamodb::{BEARER_AUTH_PATH, DynamoDbFuture, DynamoDbHandler};
 use kinfold_api::limiter::ConcurrencyLimiter;
@@ -103,13 +106,20 @@ async fn handle_request(
     let target = header(call, "x-amz-target").unwrap_or_default();
     let operation = Operation::from_target(target).ok_or_else(|| error::unknown_operation(target));
     let metric_kind = operation.as_ref().ok().map(|value| MetricKind::Other(value.name));
-    let mut result = execute_request(service, limiter, call, operation).await;
+    let mut identity = None;
+    let mut result = execute_request(service, limiter, call, operation, &mut identity).await;
     if result.is_err() && retries::is_write_retry(call) {
         result = result.map_err(retries::with_unknown_outcome);
     }
     let mut response = match result {
         Ok(reply) => build_response(service, StatusCode::OK, content_type, reply.into_json()),
-        Err(error) => error_response(service, content_type, error),
+        Err(error) => {
+            let mut response = error_response(service, content_type, error);
+            if let Some(identity) = identity {
+                response.extensions_mut().insert(identity);
+            }
+            response
+        }
     };
     if let Some(metric_kind) = metric_kind {
         response.extensions_mut().insert(metric_kind);
@@ -117,22 +127,24 @@ async fn handle_request(
     response
 }
 
+/// Authenticates and executes a request. Sets `identity` if the request is signed.
 async fn execute_request(
     service: &DynamoDbService,
     limiter: &ConcurrencyLimiter,
     call: &mut ApiRequest<'_>,
     operation: Result<&Operation>,
+    identity: &mut Option<SignerIdentity>,
 ) -> Result<JsonObject> {
     let node = &*service.node;
     let mut permit = limiter.try_acquire()?;
     permit.reserve_body(call.body.expected_bytes(MAX_BODY_BYTES))?;
     let body = call.body.read(MAX_BODY_BYTES).await?;
-    let params = Params::parse(&body)?;
-    let operation = operation?;
-    let signer = match call.parts.uri.path() {
-        BEARER_AUTH_PATH => None,
-        _ => signature::authenticate(service, call, &body).map_err(Error::before_execution)?,
+    let (signer, verification) = match call.parts.uri.path() {
+        BEARER_AUTH_PATH => (None, Ok(())),
+        _ => signature::authenticate(service, call, &body),
     };
+    *identity = signer.as_ref().map(Caller::signer_identity);
+    verification.map_err(Error::before_execution)?;
     let call = ApiRequest {
         parts: call.parts,
         header_flags: call.header_flags,
@@ -142,6 +154,8 @@ async fn execute_request(
     call.caller
         .require_authenticated()
         .map_err(|problem| Error::from(problem).before_execution())?;
+    let params = Params::parse(&body)?;
+    let operation = operation?;
     if !service.is_started.load(Ordering::Relaxed) || node.is_shutting_down() {
         wait_until_ready(node).await?;
         service.is_started.store(true, Ordering::Relaxed);

@@ -10,10 +10,10 @@ use kinfold_attributes::condition::Condition;
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction, WriteReport};
 use kinfold_attributes::update::Update;
 use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_of_item};
-use kinfold_cluster::access::Action as Permission;
+use kinfold_cluster::access::{Action as Permission, Scope};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
-    self as strict, ExpiryPolicy, Item, RequestAttempt, RequestKind, Response, Version,
+    self as strict, ExpiryPolicy, Item, Rejection, RequestAttempt, RequestKind, Response, Version,
     WriteOutcome,
 };
 
@@ -252,13 +252,22 @@ impl PreparedWrite {
     }
 
     /// Converts the leader's response into returned attributes or a DynamoDB error, and records the
-    /// consumed capacity.
+    /// consumed capacity. A caller without read permission is not told why the item rejected a write.
     pub async fn handle_response(
         &self,
         context: &RequestContext<'_>,
         response: Response,
         capacity: &mut ConsumedCapacity,
     ) -> Result<Option<String>> {
+        let depends_on_item = matches!(
+            response,
+            Response::Written { outcome: WriteOutcome::OperationRejected { .. }, .. }
+                | Response::Rejected(Rejection::ValueRejected(_))
+        );
+        let scope = Scope::Items(&self.location.table.name, &self.location.partition_key);
+        if depends_on_item && !context.call.caller.is_allowed(Permission::Read, scope) {
+            return Err(error::redacted_write_error());
+        }
         let Response::Written { outcome, returned_item: current_item } = response else {
             return Err(response_error(response));
         };

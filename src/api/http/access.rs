@@ -35,7 +35,7 @@ use self::cors::BrowserPolicy;
 use self::rejection_log::{ClientId, RejectionLog};
 use crate::headers::{self, HeaderFlags};
 use crate::path;
-use crate::problem::{ErrorCode, Problem, ProblemCode};
+use crate::problem::{ErrorCode, Problem, ProblemCode, bounded_message};
 
 pub use self::permissions::RequiredPermission;
 
@@ -79,6 +79,8 @@ pub enum AuthFailure {
     MissingKey,
     /// The access key does not exist, or its secret is wrong.
     UnknownKey,
+    /// A signed request names an existing access key, but its signature is invalid.
+    InvalidSignature,
     Expired,
     Revoked,
     /// This node has not yet synced the access keys from its peers.
@@ -90,7 +92,7 @@ impl AuthFailure {
     fn as_str(self) -> &'static str {
         match self {
             AuthFailure::MissingKey => "no_key",
-            AuthFailure::UnknownKey => "unknown_key",
+            AuthFailure::UnknownKey | AuthFailure::InvalidSignature => "unknown_key",
             AuthFailure::Expired => "expired",
             AuthFailure::Revoked => "revoked",
             AuthFailure::KeysNotSynced => "not_ready",
@@ -104,7 +106,7 @@ impl AuthFailure {
                 "authentication required: send Authorization: Bearer kf_…; an administrator can \
                  create an access key with `kinfold access create`",
             ),
-            AuthFailure::UnknownKey => (
+            AuthFailure::UnknownKey | AuthFailure::InvalidSignature => (
                 ErrorCode::Unauthenticated,
                 "unknown access key; a new key may take a moment to reach all nodes",
             ),
@@ -175,6 +177,9 @@ impl fmt::Display for Caller<'_> {
             (Principal::Key(_) | Principal::Unauthenticated(_), Some(id)) => {
                 let key = self.catalog.as_ref().and_then(|catalog| catalog.key(id));
                 let name = key.map(|key| &*key.name).unwrap_or_default();
+                if self.principal == Principal::Unauthenticated(AuthFailure::InvalidSignature) {
+                    f.write_str("a client with an invalid signature for ")?;
+                }
                 write!(f, "the key {id} ({name:?})")
             }
         }
@@ -349,14 +354,19 @@ pub struct ReadAuthorization {
     key: Option<KeyId>,
     table: Arc<str>,
     partition_key: Option<Vec<u8>>,
+    stale_after: Option<Duration>,
 }
 
 impl ReadAuthorization {
-    /// Fails if the access key has since expired, been revoked or lost the read permission.
+    /// Fails if the access key has since expired, been revoked or lost the read permission, or if
+    /// the node has been isolated for `stale_after`.
     pub fn check(&self, node: &Node) -> Result<(), Problem> {
         let Some(id) = self.key else {
             return Ok(());
         };
+        if self.stale_after.is_some() && node.time_since_peer_contact() >= self.stale_after {
+            return Err(stale_keys_error());
+        }
         let scope = match &self.partition_key {
             Some(key) => Scope::Items(&self.table, key),
             None => Scope::Table(&self.table),
@@ -390,6 +400,7 @@ impl Caller<'_> {
             },
             table: table.clone(),
             partition_key: partition_key.map(<[u8]>::to_vec),
+            stale_after: self.access_control.stale_after,
         }
     }
 
@@ -505,13 +516,15 @@ impl Caller<'_> {
     /// Throttles logging per client and reason. Returns `None` to suppress the message, or else the
     /// number of messages suppressed since the last one, if any.
     fn should_log(&self, reason: &'static str) -> Option<Option<u64>> {
-        let is_expired_or_revoked = matches!(
+        let names_existing_key = matches!(
             self.principal,
-            Principal::Unauthenticated(AuthFailure::Expired | AuthFailure::Revoked)
+            Principal::Unauthenticated(
+                AuthFailure::Expired | AuthFailure::Revoked | AuthFailure::InvalidSignature
+            )
         );
         let client = match (self.principal, self.presented_key_id) {
             (Principal::Key(id), _) => ClientId::Key(id),
-            (_, Some(id)) if is_expired_or_revoked => ClientId::Key(id),
+            (_, Some(id)) if names_existing_key => ClientId::Key(id),
             _ => ClientId::Anonymous(self.remote_addr.map(|remote_addr| remote_addr.ip())),
         };
         let rejection_log = &self.access_control.state.rejection_log;
@@ -551,11 +564,7 @@ impl Caller<'_> {
     /// Builds the error for a caller that is unauthenticated or lacks `missing_grant`.
     fn access_error(&self, missing_grant: &str) -> Problem {
         match self.principal {
-            _ if self.is_stale => Problem::new(
-                ErrorCode::NotReady,
-                "this node cannot validate access keys: no peer contact since startup or for \
-                 longer than access.stale_after; try another node",
-            ),
+            _ if self.is_stale => stale_keys_error(),
             Principal::Unauthenticated(failure) => failure.problem(),
             Principal::ClusterSecret => AuthFailure::MissingKey.problem().with_prefix(
                 "a request that is signed with the cluster's secret is valid for /v1/access/keys \
@@ -564,6 +573,16 @@ impl Caller<'_> {
             Principal::AuthDisabled | Principal::Key(_) => forbidden(missing_grant),
         }
     }
+}
+
+/// Builds the error of a node that has been isolated for so long that it may have missed
+/// revocations.
+fn stale_keys_error() -> Problem {
+    Problem::new(
+        ErrorCode::NotReady,
+        "this node cannot validate access keys: no peer contact since startup or for longer than \
+         access.stale_after; try another node",
+    )
 }
 
 /// Builds a 403 `forbidden` error that names the missing grant.
@@ -579,7 +598,9 @@ fn forbidden(missing_grant: &str) -> Problem {
 fn required_grant(action: Action, scope: Scope<'_>) -> String {
     match scope {
         Scope::Cluster => format!("{action}:*"),
-        Scope::Table(table) => format!("{action}:{table}"),
-        Scope::Items(table, key) => format!("{action}:{table}/{}", crate::path::segment(key)),
+        Scope::Table(table) => bounded_message(format_args!("{action}:{table}")),
+        Scope::Items(table, key) => {
+            bounded_message(format_args!("{action}:{table}/{}", path::segment(key)))
+        }
     }
 }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Response, StatusCode};
 use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo, Table};
 use kinfold_node::dry_run::comparison::{
     ComparisonOutcome, DEFAULT_EXAMPLE_COUNT, DryRunExample, DryRunResults, MAX_REQUESTED_EXAMPLES,
@@ -33,6 +34,7 @@ use kinfold_reconcile::wasm::exceeded_limit;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
+use crate::access::Caller;
 use crate::headers::{self, JSON};
 use crate::lookup_errors::no_such_table;
 use crate::pagination::NDJSON;
@@ -343,19 +345,31 @@ fn example_to_json(table: &str, names: &explain::NodeNames, entry: &DryRunExampl
     Value::Object(document)
 }
 
-/// Converts a rejected catalog change to an error response, attaching any dry run reports.
-pub(super) fn rejection_with_reports(node: &Node, error: AdminError) -> Problem {
-    let dry_runs: Option<Vec<Value>> = match &error {
-        AdminError::BreakingChange { reports: dry_runs, .. } => {
-            Some(dry_runs.iter().map(|entry| report_to_json(node, entry)).collect())
-        }
-        _ => None,
+/// Converts a rejected catalog change to an error response. Dry run reports contain stored values,
+/// so they are included only if the caller may read all of their tables.
+pub(super) fn rejection_with_reports(
+    node: &Node,
+    caller: &Caller<'_>,
+    error: AdminError,
+) -> Problem {
+    let AdminError::BreakingChange { name, reports, .. } = &error else {
+        return error.into();
     };
-    let problem = Problem::from(error);
-    match dry_runs {
-        Some(dry_runs) => problem.with_field("trials", json!(dry_runs)),
-        None => problem,
+    if !reports
+        .iter()
+        .all(|report| caller.is_allowed(Action::Read, Scope::Table(&report.table.name)))
+    {
+        return Problem::new(
+            ErrorCode::NeedsConfirm,
+            format_args!(
+                "the change would alter read results, and details are shown only to an access key \
+                 with read permission; nothing was changed. Add ?confirm={name} if this is what \
+                 you want"
+            ),
+        );
     }
+    let reports = reports.iter().map(|report| report_to_json(node, report)).collect();
+    Problem::from(error).with_field("trials", reports)
 }
 
 /// Returns caveats about the dry run's coverage, for the operator.

@@ -75,25 +75,37 @@ pub async fn handle(
         write_checks::ensure_writable(&table)?;
     }
     let target = parse_target(table, keys, &request.parts.method)?;
+    let result = execute(node, metrics, &target, request, permit).await;
+    result.map_err(|problem| if target.may_read(request) { problem } else { problem.redacted() })
+}
+
+/// Dispatches an item request by table type and method.
+async fn execute(
+    node: &Node,
+    metrics: &Metrics,
+    target: &ItemTarget<'_>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
     if target.table.definition.is_strict() {
-        return strict::handle(node, &target, request, permit).await;
+        return strict::handle(node, target, request, permit).await;
     }
     if target.is_operation {
-        return apply_operation(node, &target, request, permit).await;
+        return apply_operation(node, target, request, permit).await;
     }
     match request.parts.method {
         Method::GET | Method::HEAD => {
             let rate_limits = RateLimitScope::new(request.caller, &target.table);
             rate_limits.admit(node, usage::SINGLE_READ)?;
-            let response = get(node, metrics, &target, request, permit).await?;
+            let response = get(node, metrics, target, request, permit).await?;
             rate_limits.charge(node, usage::for_response(&response));
             Ok(response)
         }
-        Method::PUT => put(node, &target, request, permit).await,
+        Method::PUT => put(node, target, request, permit).await,
         Method::DELETE => {
             let rate_limits = RateLimitScope::new(request.caller, &target.table);
             rate_limits.admit(node, usage::for_write(0))?;
-            delete(node, &target, request, permit).await
+            delete(node, target, request, permit).await
         }
         _ => Err(Problem::method_not_allowed(
             write_checks::allowed_methods(&target.table),

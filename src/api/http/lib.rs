@@ -427,7 +427,9 @@ impl Api {
             && let Some(problem_code) = response.extensions().get::<ProblemCode>()
             && (access::is_access_error(status) || problem_code.1.is_some())
         {
-            caller.log_rejection(&parts, &id, problem_code);
+            let signer =
+                response.extensions().get().map(|identity| caller.with_identity(*identity));
+            signer.as_ref().unwrap_or(&caller).log_rejection(&parts, &id, problem_code);
         }
         // Warn about unknown `Kinfold-*` headers, except in peer handshakes, which use additional
         // ones.

@@ -9,6 +9,8 @@
 //! a write may have been applied and does not.
 
 mod admin;
+mod message;
+mod redaction;
 
 use std::fmt::Display;
 
@@ -22,6 +24,7 @@ use kinfold_protocol::effect::StoreError;
 use kinfold_protocol::message::Rejection;
 use serde_json::{Map, Value, json};
 
+pub use self::message::bounded_message;
 use crate::Body;
 
 /// The default `Retry-After` value, in seconds. Kept at the minimum, because conditions such as a
@@ -293,7 +296,7 @@ impl Problem {
         Problem {
             code,
             stored: None,
-            detail: detail.to_string(),
+            detail: bounded_message(detail),
             headers: Vec::new(),
             extra_fields: Map::new(),
         }

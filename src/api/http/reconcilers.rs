@@ -305,7 +305,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     let upload = node
         .add_reconciler(&name, bytes, options, timeout_ms)
         .await
-        .map_err(|error| dry_run::rejection_with_reports(node, error))?;
+        .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     if upload.was_changed {
         let digest = upload.module.digest;
         tracing::info!(
@@ -355,7 +355,8 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     let change = CatalogChange::RollBack { name: name.as_str().into(), digest };
     if query.get("confirm") != Some(name.as_str()) {
         let dry_run_result = node.preflight_catalog_change(&change, &name).await;
-        dry_run_result.map_err(|error| dry_run::rejection_with_reports(node, error))?;
+        dry_run_result
+            .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     }
     let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
     let catalog = node.catalog();

@@ -281,7 +281,8 @@ async fn create_or_update(
     };
     if !is_confirmed {
         let dry_run_result = node.preflight_catalog_change(&change, &name).await;
-        dry_run_result.map_err(|error| dry_run::rejection_with_reports(node, error))?;
+        dry_run_result
+            .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     }
     let change_outcome = publish(node, request, change, timeout_ms).await?;
     Ok(change_response(&name, &definition, &change_outcome, &warnings))

@@ -223,7 +223,11 @@ fn to_http_response(
         NodeResponse::Transaction { is_committed: committed, responses: results } => {
             (committed, results)
         }
-        NodeResponse::Rejected(rejection) => return Err(rejection_to_problem(rejection)),
+        NodeResponse::Rejected(rejection) => {
+            let problem = rejection_to_problem(rejection);
+            let may_read = entries.iter().all(|entry| entry.may_read_value);
+            return Err(if may_read { problem } else { problem.redacted() });
+        }
         other => unreachable!("unexpected response to a transaction: {other:?}"),
     };
     let result = entries.iter().zip(result).map(|(entry, result)| {

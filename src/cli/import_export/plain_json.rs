@@ -30,7 +30,7 @@ fn parse_value(json: &str, depth: usize) -> Result<Value, String> {
         _ if depth > MAX_NESTING_DEPTH => {
             return Err(format!("the value is nested more than {MAX_NESTING_DEPTH} levels deep"));
         }
-        b'{' => Value::Map(parse_object(json, depth + 1)?),
+        b'{' => Value::Map(parse_object(json, depth + 1)?.into_iter().collect()),
         b'[' => {
             let elements: Vec<&RawValue> = serde_json::from_str(json).map_err(to_message)?;
             let elements = elements.iter().map(|json| parse_value(json.get(), depth + 1));
@@ -48,9 +48,9 @@ pub fn quote_json_string(text: &str) -> String {
 }
 
 /// Formats DynamoDB attributes as a plain JSON object.
-pub fn format_item(item: &Attributes) -> String {
+pub fn format_item<'i>(item: impl IntoIterator<Item = (&'i String, &'i Value)>) -> String {
     let elements = item
-        .iter()
+        .into_iter()
         .map(|(name, value)| format!("{}:{}", quote_json_string(name), format_value(value)));
     format!("{{{}}}", elements.collect::<Vec<_>>().join(","))
 }
@@ -61,7 +61,7 @@ fn format_value(value: &Value) -> String {
         Value::Number(number) => return number.to_string(),
         Value::Boolean(flag) => return flag.to_string(),
         Value::Null => return "null".to_owned(),
-        Value::Map(map) => return format_item(map),
+        Value::Map(map) => return format_item(map.iter()),
         Value::StringSet(set) => set.iter().map(|text| quote_json_string(text)).collect(),
         Value::NumberSet(set) => set.iter().map(ToString::to_string).collect(),
         Value::BinarySet(set) => {

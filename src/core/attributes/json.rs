@@ -4,11 +4,11 @@
 //! feeds and the console treat items as plain JSON.
 //!
 //! Guarantees: equal items serialize to identical bytes. Every parsed value is valid and nested at
-//! most 32 levels deep.
+//! most 32 levels deep. Parsing stops as soon as the input has more elements than an item can have.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::fmt;
+use std::io::{Cursor, Write};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,7 +16,7 @@ use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor
 use serde::{Deserialize, Deserializer};
 
 use crate::value::MAX_NESTING_DEPTH;
-use crate::{AttributeError, Attributes, Value};
+use crate::{AttributeError, Attributes, MAX_ITEM_BYTES, SortedSet, Value};
 
 /// The content type of stored items.
 pub const CONTENT_TYPE: &str = "application/json";
@@ -25,45 +25,64 @@ pub const CONTENT_TYPE: &str = "application/json";
 pub const MAX_JSON_BYTES: u64 = 4 << 20;
 /// Maximum size of an attribute name.
 const MAX_NAME_BYTES: usize = 65_535;
+/// Maximum number of values and set members in an item. Each adds at least a byte to its size.
+const MAX_ELEMENTS: usize = MAX_ITEM_BYTES;
+/// Maximum length of a parser error message, which may quote a string of any length.
+const MAX_MESSAGE_BYTES: usize = 1_000;
+
+/// The state that the visitors of one JSON document share.
+#[derive(Default)]
+struct ParseState {
+    /// The typed cause of a failure, because serde errors are only strings.
+    validation_error: Cell<Option<AttributeError>>,
+    element_count: Cell<usize>,
+}
 
 /// Parses an item, or any other JSON object of attribute values.
 pub fn parse_item(json: &[u8]) -> Result<Attributes, AttributeError> {
-    let validation_error = Cell::new(None);
-    let item = parse(json, MapVisitor(ValueVisitor::new(&validation_error)), &validation_error)?;
+    let state = ParseState::default();
+    let mut item = Attributes::new();
+    item.extend(parse(json, MapVisitor(ValueVisitor::new(&state)), &state)?);
     let is_valid_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
     if item.keys().all(is_valid_name) { Ok(item) } else { Err(AttributeError::BadName) }
 }
 
 /// Parses a single attribute value.
 pub fn parse_value(json: &[u8]) -> Result<Value, AttributeError> {
-    let validation_error = Cell::new(None);
-    parse(json, ValueVisitor::new(&validation_error), &validation_error)
+    let state = ParseState::default();
+    parse(json, ValueVisitor::new(&state), &state)
 }
 
 fn parse<'j, S: DeserializeSeed<'j>>(
     json: &'j [u8],
     seed: S,
-    validation_error: &Cell<Option<AttributeError>>,
+    state: &ParseState,
 ) -> Result<S::Value, AttributeError> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let parse = seed.deserialize(&mut deserializer);
     let parse = parse.and_then(|parse| deserializer.end().map(|()| parse));
     parse.map_err(|error| {
-        validation_error.take().unwrap_or(AttributeError::Malformed(error.to_string()))
+        state.validation_error.take().unwrap_or_else(|| {
+            let mut buffer = Cursor::new([0; MAX_MESSAGE_BYTES]);
+            let _truncated = write!(buffer, "{error}");
+            let message = &buffer.get_ref()[..buffer.position() as usize];
+            AttributeError::Malformed(String::from_utf8_lossy(message).into_owned())
+        })
     })
 }
 
-/// Deserializes an attribute value at a given nesting depth. serde errors are only strings, so the
-/// typed error is passed through a `Cell`.
+/// Deserializes an attribute value at a given nesting depth.
 #[derive(Clone, Copy)]
 struct ValueVisitor<'f> {
     depth: usize,
-    validation_error: &'f Cell<Option<AttributeError>>,
+    state: &'f ParseState,
 }
 
 /// Deserializes the entries of a map or item.
 struct MapVisitor<'f>(ValueVisitor<'f>);
 struct ListVisitor<'f>(ValueVisitor<'f>);
+/// Deserializes the members of a set as strings.
+struct SetVisitor<'f>(ValueVisitor<'f>);
 
 #[derive(Deserialize)]
 #[serde(field_identifier, rename_all = "UPPERCASE")]
@@ -87,13 +106,24 @@ enum TypeDescriptor {
 struct Nullable<S>(S);
 
 impl<'f> ValueVisitor<'f> {
-    fn new(validation_error: &'f Cell<Option<AttributeError>>) -> Self {
-        ValueVisitor { depth: 1, validation_error }
+    fn new(state: &'f ParseState) -> Self {
+        ValueVisitor { depth: 1, state }
     }
 
     fn reject<E: de::Error>(self, validation_error: AttributeError) -> E {
-        self.validation_error.set(Some(validation_error));
+        self.state.validation_error.set(Some(validation_error));
         E::custom("invalid attribute value")
+    }
+
+    /// Counts a value or set member, and fails if there are more than [`MAX_ELEMENTS`].
+    fn count_element<E: de::Error>(self) -> Result<(), E> {
+        let count = self.state.element_count.get() + 1;
+        self.state.element_count.set(count);
+        if count > MAX_ELEMENTS {
+            Err(self.reject(AttributeError::TooManyElements))
+        } else {
+            Ok(())
+        }
     }
 
     /// Parses the value after a type descriptor. Returns `None` for `null` or an unknown
@@ -118,18 +148,20 @@ impl<'f> ValueVisitor<'f> {
             TypeDescriptor::Null => (map.next_value::<Option<bool>>()?).map(|raw_value| {
                 raw_value.then_some(Value::Null).ok_or(AttributeError::NullIsFalse)
             }),
-            TypeDescriptor::Ss => (map.next_value::<Option<Vec<String>>>()?).map(|elements| {
-                parse_set("SS", &elements, |raw_value| Ok(raw_value.to_owned()))
-                    .map(Value::StringSet)
-            }),
-            TypeDescriptor::Ns => (map.next_value::<Option<Vec<String>>>()?)
+            TypeDescriptor::Ss => {
+                (map.next_value_seed(Nullable(SetVisitor(self)))?).map(|elements| {
+                    parse_set("SS", &elements, |raw_value| Ok(raw_value.to_owned()))
+                        .map(Value::StringSet)
+                })
+            }
+            TypeDescriptor::Ns => (map.next_value_seed(Nullable(SetVisitor(self)))?)
                 .map(|elements| parse_set("NS", &elements, str::parse).map(Value::NumberSet)),
-            TypeDescriptor::Bs => (map.next_value::<Option<Vec<String>>>()?)
+            TypeDescriptor::Bs => (map.next_value_seed(Nullable(SetVisitor(self)))?)
                 .map(|elements| parse_set("BS", &elements, decode_base64).map(Value::BinarySet)),
             TypeDescriptor::L => (map.next_value_seed(Nullable(ListVisitor(child_visitor)))?)
                 .map(|raw_value| Ok(Value::List(raw_value))),
             TypeDescriptor::M => (map.next_value_seed(Nullable(MapVisitor(child_visitor)))?)
-                .map(|raw_value| Ok(Value::Map(raw_value))),
+                .map(|raw_value| Ok(Value::Map(raw_value.into_iter().collect()))),
             TypeDescriptor::Unknown => map.next_value::<IgnoredAny>().map(|_| None)?,
         };
         value.transpose().map_err(|validation_error| self.reject(validation_error))
@@ -147,9 +179,9 @@ fn parse_set<T: Ord>(
     type_name: &str,
     members: &[String],
     parse_element: impl Fn(&str) -> Result<T, AttributeError>,
-) -> Result<BTreeSet<T>, AttributeError> {
+) -> Result<SortedSet<T>, AttributeError> {
     let set = members.iter().map(|member| parse_element(member));
-    let set = set.collect::<Result<BTreeSet<T>, AttributeError>>()?;
+    let set = set.collect::<Result<SortedSet<T>, AttributeError>>()?;
     match set.len() {
         0 => Err(AttributeError::EmptySet(type_name.to_owned())),
         count if count < members.len() => {
@@ -163,6 +195,7 @@ impl<'j> DeserializeSeed<'j> for ValueVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Value, D::Error> {
+        self.count_element::<D::Error>()?;
         match self.depth {
             0..=MAX_NESTING_DEPTH => json.deserialize_map(self),
             _ => Err(self.reject(AttributeError::TooDeep)),
@@ -191,24 +224,24 @@ impl<'j> Visitor<'j> for ValueVisitor<'_> {
 }
 
 impl<'j> DeserializeSeed<'j> for MapVisitor<'_> {
-    type Value = Attributes;
+    type Value = Vec<(String, Value)>;
 
-    fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Attributes, D::Error> {
+    fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_map(self)
     }
 }
 
 impl<'j> Visitor<'j> for MapVisitor<'_> {
-    type Value = Attributes;
+    type Value = Vec<(String, Value)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object of attributes")
     }
 
-    fn visit_map<A: MapAccess<'j>>(self, mut map: A) -> Result<Attributes, A::Error> {
-        let mut members = Attributes::new();
+    fn visit_map<A: MapAccess<'j>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut members = Vec::with_capacity(1);
         while let Some(name) = map.next_key()? {
-            members.insert(name, map.next_value_seed(self.0)?);
+            members.push((name, map.next_value_seed(self.0)?));
         }
         Ok(members)
     }
@@ -230,7 +263,40 @@ impl<'j> Visitor<'j> for ListVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'j>>(self, mut list: A) -> Result<Vec<Value>, A::Error> {
-        std::iter::from_fn(|| list.next_element_seed(self.0).transpose()).collect()
+        let mut elements = Vec::with_capacity(1);
+        while let Some(element) = list.next_element_seed(self.0)? {
+            elements.push(element);
+        }
+        elements.shrink_to_fit();
+        Ok(elements)
+    }
+}
+
+impl<'j> DeserializeSeed<'j> for SetVisitor<'_> {
+    type Value = Vec<String>;
+
+    fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Vec<String>, D::Error> {
+        json.deserialize_seq(self)
+    }
+}
+
+impl<'j> Visitor<'j> for SetVisitor<'_> {
+    type Value = Vec<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'j>>(self, mut set: A) -> Result<Vec<String>, A::Error> {
+        let mut members = Vec::new();
+        while let Some(member) = set.next_element()? {
+            // Leave one member uncounted: a set may contain the empty string, whose size is zero.
+            if !members.is_empty() {
+                self.0.count_element::<A::Error>()?;
+            }
+            members.push(member);
+        }
+        Ok(members)
     }
 }
 
@@ -265,7 +331,7 @@ pub fn serialize_item(item: &Attributes) -> String {
     json
 }
 
-fn write_map(json: &mut String, map: &Attributes) {
+fn write_map<'m>(json: &mut String, map: impl IntoIterator<Item = (&'m String, &'m Value)>) {
     write_delimited(json, ['{', '}'], map, |json, (name, member)| {
         write_string(json, name);
         json.push(':');
@@ -286,12 +352,12 @@ fn write_value(json: &mut String, value: &Value) {
         Value::Boolean(false) => json.push_str("false"),
         Value::Boolean(true) | Value::Null => json.push_str("true"),
         Value::StringSet(set) => {
-            write_delimited(json, ['[', ']'], set, |json, scalar| write_string(json, scalar))
+            write_delimited(json, ['[', ']'], set.iter(), |json, scalar| write_string(json, scalar))
         }
-        Value::NumberSet(set) => write_delimited(json, ['[', ']'], set, write_number),
-        Value::BinarySet(set) => write_delimited(json, ['[', ']'], set, write_binary),
+        Value::NumberSet(set) => write_delimited(json, ['[', ']'], set.iter(), write_number),
+        Value::BinarySet(set) => write_delimited(json, ['[', ']'], set.iter(), write_binary),
         Value::List(list) => write_delimited(json, ['[', ']'], list, self::write_value),
-        Value::Map(map) => write_map(json, map),
+        Value::Map(map) => write_map(json, map.iter()),
     }
     json.push('}');
 }

@@ -24,6 +24,7 @@ pub mod nesting;
 mod number;
 pub mod path;
 pub mod schema;
+mod sorted;
 #[cfg(test)]
 mod tests;
 pub mod update;
@@ -31,4 +32,5 @@ mod value;
 
 pub use self::error::AttributeError;
 pub use self::number::Number;
+pub use self::sorted::{SortedMap, SortedSet};
 pub use self::value::{Attributes, MAX_ITEM_BYTES, Value, size_of_item};

@@ -53,19 +53,18 @@ impl Path {
     /// Sets the value at this path, or removes it if `value` is `None`. An index past the end of a
     /// list appends. Returns `None` if the parent is missing or has the wrong type.
     pub(crate) fn set(&self, item: &mut Attributes, value: Option<Value>) -> Option<()> {
-        let set_member = |map: &mut Attributes, name: &String, value| match value {
-            Some(value) => drop(map.insert(name.clone(), value)),
-            None => drop(map.remove(name)),
-        };
         let Some((last_segment, segments)) = self.segments.split_last() else {
-            set_member(item, &self.attribute, value);
+            match value {
+                Some(value) => item.insert(self.attribute.clone(), value),
+                None => item.remove(&self.attribute),
+            };
             return Some(());
         };
         let top_level_value = item.get_mut(&self.attribute)?;
         let parent =
             segments.iter().try_fold(top_level_value, |value, segment| segment.get_mut(value));
         match (last_segment, parent?) {
-            (PathSegment::MapKey(name), Value::Map(map)) => set_member(map, name, value),
+            (PathSegment::MapKey(name), Value::Map(map)) => map.set(name, value),
             (PathSegment::ListIndex(index), Value::List(list)) => {
                 match (value, *index < list.len()) {
                     (Some(value), true) => list[*index] = value,
@@ -98,7 +97,7 @@ fn project_value(value: &Value, subpaths: &[&[PathSegment]]) -> Option<Value> {
     if subpaths[0].is_empty() {
         return Some(value.clone());
     }
-    let (mut map, mut list) = (Attributes::new(), Vec::new());
+    let (mut map, mut list) = (Vec::new(), Vec::new());
     for subpaths in subpaths.chunk_by(|a, b| a[0] == b[0]) {
         let (segment, remaining_subpaths) =
             (&subpaths[0][0], subpaths.iter().map(|segments| &segments[1..]));
@@ -108,14 +107,14 @@ fn project_value(value: &Value, subpaths: &[&[PathSegment]]) -> Option<Value> {
             segment.get(value).and_then(|value| project_value(value, &remaining_subpaths)),
         ) {
             (PathSegment::MapKey(name), Some(projected_value)) => {
-                drop(map.insert(name.clone(), projected_value))
+                map.push((name.clone(), projected_value))
             }
             (_, projected_value) => list.extend(projected_value),
         }
     }
     match (map.is_empty(), list.is_empty()) {
         (true, true) => None,
-        (false, _) => Some(Value::Map(map)),
+        (false, _) => Some(Value::Map(map.into_iter().collect())),
         (true, false) => Some(Value::List(list)),
     }
 }

@@ -3,14 +3,16 @@
 //! Guarantees: all actions read the item as it was before the update, so `SET a = b, b = a` swaps,
 //! and list indexes refer to the old list. Memory use stays close to the maximum item size.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::nesting::nested;
 use crate::path::Path;
 use crate::value::MAX_NESTING_DEPTH;
 use crate::{AttributeError, Attributes, MAX_ITEM_BYTES, Value, size_of_item};
+
+/// Maximum total size of the intermediate results of nested `list_append` calls. They all become
+/// part of the item, so a valid update stays well below this.
+const MAX_PENDING_BYTES: usize = 2 * MAX_ITEM_BYTES;
 
 /// The right-hand side of a `SET` action.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -61,18 +63,30 @@ impl SetOperand {
         }
     }
 
-    fn evaluate(&self, item: &Attributes) -> Result<Value, AttributeError> {
+    /// Computes the operand's value. `pending_bytes` is the size of the left operands that enclosing
+    /// functions hold in memory meanwhile.
+    fn evaluate(&self, item: &Attributes, pending_bytes: usize) -> Result<Value, AttributeError> {
+        if pending_bytes > MAX_PENDING_BYTES {
+            return Err(AttributeError::GrewTooLarge);
+        }
         let (left, right) = match self {
             SetOperand::Path(path) => {
                 return path.get(item).cloned().ok_or(AttributeError::MissingOperand);
             }
             SetOperand::Value(value) => return Ok(value.clone()),
             SetOperand::IfNotExists(path, right) => {
-                return path.get(item).cloned().map_or_else(|| right.evaluate(item), Ok);
+                return path
+                    .get(item)
+                    .cloned()
+                    .map_or_else(|| right.evaluate(item, pending_bytes), Ok);
             }
             SetOperand::ListAppend(left, right)
             | SetOperand::Plus(left, right)
-            | SetOperand::Minus(left, right) => (left.evaluate(item)?, right.evaluate(item)?),
+            | SetOperand::Minus(left, right) => {
+                let left = left.evaluate(item, pending_bytes)?;
+                let right = right.evaluate(item, pending_bytes + left.size())?;
+                (left, right)
+            }
         };
         match (self, left, right) {
             (SetOperand::ListAppend(..), Value::List(mut left), Value::List(right)) => {
@@ -94,37 +108,31 @@ impl SetOperand {
 impl UpdateAction {
     /// Returns the value at `path` after this action, or `None` if it is removed.
     fn new_value(&self, path: &Path, item: &Attributes) -> Result<Option<Value>, AttributeError> {
-        fn difference<T: Ord + Clone>(
-            set: &BTreeSet<T>,
-            removed: &BTreeSet<T>,
-        ) -> Option<BTreeSet<T>> {
-            Some(set - removed).filter(|remaining| !remaining.is_empty())
-        }
         use Value::{BinarySet, Number, NumberSet, StringSet};
         Ok(match (self, path.get(item)) {
-            (UpdateAction::Set(operand), _) => Some(operand.evaluate(item)?),
+            (UpdateAction::Set(operand), _) => Some(operand.evaluate(item, 0)?),
             (UpdateAction::Remove, _) | (UpdateAction::Delete(_), None) => None,
             (UpdateAction::Add(value), None) => Some(value.clone()),
             (UpdateAction::Add(Number(added)), Some(Number(old))) => {
                 Some(Number(old.checked_add(added)?))
             }
             (UpdateAction::Add(StringSet(added)), Some(StringSet(old))) => {
-                Some(StringSet(old | added))
+                Some(StringSet(old.union(added)))
             }
             (UpdateAction::Add(NumberSet(added)), Some(NumberSet(old))) => {
-                Some(NumberSet(old | added))
+                Some(NumberSet(old.union(added)))
             }
             (UpdateAction::Add(BinarySet(added)), Some(BinarySet(old))) => {
-                Some(BinarySet(old | added))
+                Some(BinarySet(old.union(added)))
             }
             (UpdateAction::Delete(StringSet(removed)), Some(StringSet(old))) => {
-                difference(old, removed).map(StringSet)
+                old.difference(removed).map(StringSet)
             }
             (UpdateAction::Delete(NumberSet(removed)), Some(NumberSet(old))) => {
-                difference(old, removed).map(NumberSet)
+                old.difference(removed).map(NumberSet)
             }
             (UpdateAction::Delete(BinarySet(removed)), Some(BinarySet(old))) => {
-                difference(old, removed).map(BinarySet)
+                old.difference(removed).map(BinarySet)
             }
             _ => return Err(AttributeError::WrongOperand),
         })

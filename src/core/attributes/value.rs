@@ -1,19 +1,19 @@
 //! DynamoDB attribute values, and the size rules that limits and capacity units are based on.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Number;
 use crate::nesting::nested;
+use crate::{Number, SortedMap, SortedSet};
 
 /// Maximum item size, as computed by [`size_of_item`].
 pub const MAX_ITEM_BYTES: usize = 400 << 10;
 /// Maximum nesting depth of a value. A top-level attribute has depth 1.
 pub(crate) const MAX_NESTING_DEPTH: usize = 32;
 
-/// Attribute values by name: an item, a primary key or a map value.
+/// Attribute values by name: an item or a primary key.
 pub type Attributes = BTreeMap<String, Value>;
 
 /// The value of an attribute. Sets are never empty.
@@ -24,11 +24,11 @@ pub enum Value {
     Binary(Vec<u8>),
     Boolean(bool),
     Null,
-    StringSet(BTreeSet<String>),
-    NumberSet(BTreeSet<Number>),
-    BinarySet(BTreeSet<Vec<u8>>),
+    StringSet(SortedSet<String>),
+    NumberSet(SortedSet<Number>),
+    BinarySet(SortedSet<Vec<u8>>),
     List(#[serde(deserialize_with = "nested")] Vec<Value>),
-    Map(#[serde(deserialize_with = "nested")] Attributes),
+    Map(#[serde(deserialize_with = "nested")] SortedMap<Value>),
 }
 
 /// Returns an item's size in bytes by DynamoDB's rules, including attribute names.
@@ -68,8 +68,26 @@ impl Value {
             Value::NumberSet(set) => set.iter().map(Number::size).sum(),
             Value::BinarySet(set) => set.iter().map(Vec::len).sum(),
             Value::List(list) => 3 + list.len() + list.iter().map(Value::size).sum::<usize>(),
-            Value::Map(map) => 3 + map.len() + size_of_item(map),
+            Value::Map(map) => {
+                3 + map.iter().map(|(name, value)| 1 + name.len() + value.size()).sum::<usize>()
+            }
         }
+    }
+
+    /// Estimates the memory that a copy of the value takes, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let content_bytes = match self {
+            Value::StringSet(set) => size_of_val(&set[..]) + self.size(),
+            Value::NumberSet(set) => size_of_val(&set[..]) + self.size(),
+            Value::BinarySet(set) => size_of_val(&set[..]) + self.size(),
+            Value::List(list) => list.iter().map(Value::memory_bytes).sum(),
+            Value::Map(map) => map
+                .iter()
+                .map(|(name, value)| size_of::<String>() + name.len() + value.memory_bytes())
+                .sum(),
+            _ => self.size(),
+        };
+        size_of::<Value>() + content_bytes
     }
 
     /// Returns the nesting depth, which is 1 for a scalar or set.

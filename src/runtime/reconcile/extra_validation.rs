@@ -6,10 +6,11 @@
 //!
 //! Guarantees: operations are never modified, and each rule affects only one module.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use kinfold_cluster::catalog::Digest;
-use serde_json::{Map, Value};
+use serde_json::value::RawValue;
 
 use crate::registry::built_ins;
 
@@ -25,8 +26,8 @@ pub fn rejection_reason(module: Digest, operation: &[u8]) -> Option<&'static str
     if !has_null || Some(module) != *OR_CART_DIGEST {
         return None;
     }
-    let fields: Map<String, Value> = serde_json::from_slice(operation).ok()?;
-    fields.get("quantity")?.is_null().then_some(
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(operation).ok()?;
+    (fields.get("quantity")?.get() == "null").then_some(
         "the quantity is null; leave it out to add one. JavaScript writes null for a number that \
          is not one (NaN)",
     )

@@ -100,7 +100,7 @@ fn build_comparison(path: Path, operator: &str, values: Vec<Value>) -> Result<Co
         ("NULL", []) => return Ok(Condition::Exists(path).negated()),
         ("NOT_NULL", []) => return Ok(Condition::Exists(path)),
         ("IN", [_, ..]) => {
-            return Ok(Condition::In(attribute, values.iter().map(operand).collect()));
+            return Ok(Condition::In(attribute, values.into_iter().map(Operand::Value).collect()));
         }
         ("BETWEEN", [low, high]) => {
             check_between_bounds(low, high).map_err(|error| error::invalid(error.message))?;

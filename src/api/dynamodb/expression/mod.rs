@@ -21,6 +21,7 @@ use kinfold_attributes::update::Update;
 use self::parser::{Parser, ValueSource};
 use crate::error::{self, ErrorKind, Result};
 use crate::params::Params;
+use crate::parse_budget::ParseBudget;
 
 const ATTRIBUTE_NAMES_PARAM: &str = "ExpressionAttributeNames";
 const ATTRIBUTE_VALUES_PARAM: &str = "ExpressionAttributeValues";
@@ -36,6 +37,7 @@ pub struct Placeholders {
     used_placeholders: BTreeSet<String>,
     /// Total size of the names and values substituted so far, in bytes.
     substituted_bytes: usize,
+    budget: ParseBudget,
 }
 
 /// Parses the expressions of one request, falling back to the equivalent legacy parameters.
@@ -67,7 +69,8 @@ fn placeholder_definitions<'j>(
 
 impl Placeholders {
     fn from_request(request: &Params<'_>) -> Result<Self> {
-        let mut placeholders = Placeholders::default();
+        let mut placeholders =
+            Placeholders { budget: request.budget().clone(), ..Placeholders::default() };
         let (names, values) = (
             placeholder_definitions(request, ATTRIBUTE_NAMES_PARAM, '#')?,
             placeholder_definitions(request, ATTRIBUTE_VALUES_PARAM, ':')?,

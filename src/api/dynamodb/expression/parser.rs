@@ -64,6 +64,27 @@ pub fn format_path(path: &Path) -> String {
     format!("[{}{}]", path.attribute, segments.collect::<String>())
 }
 
+impl Placeholders {
+    /// Marks a defined placeholder as used. Fails if the substitutions exceed
+    /// [`MAX_SUBSTITUTED_BYTES`], or if a repeated use exceeds the request's parse budget.
+    fn record_use(&mut self, placeholder: &str) -> Result<()> {
+        let is_first_use = self.used_placeholders.insert(placeholder.to_owned());
+        let name_bytes = self.names.get(placeholder).map_or(0, String::len);
+        let value = self.values.get(placeholder);
+        // Stop measuring once the limit is exceeded, because it traverses the value.
+        if self.substituted_bytes <= MAX_SUBSTITUTED_BYTES {
+            self.substituted_bytes += value.map_or(name_bytes, Value::size);
+        }
+        if self.substituted_bytes > MAX_SUBSTITUTED_BYTES {
+            Err(error::substitutions_too_long())
+        } else if is_first_use {
+            Ok(())
+        } else {
+            self.budget.charge(value.map_or(name_bytes, Value::memory_bytes))
+        }
+    }
+}
+
 impl<'t> Parser<'t> {
     pub fn new(text: &'t str, source: ValueSource<'t>) -> Self {
         Parser {
@@ -187,19 +208,19 @@ impl<'t> Parser<'t> {
         parsed
     }
 
-    /// Marks a placeholder as used and adds `bytes` to the request's total substituted size.
-    /// Returns false if that total exceeds [`MAX_SUBSTITUTED_BYTES`].
-    fn record_substitution(&mut self, placeholder: &str, bytes: usize) -> bool {
-        let ValueSource::Placeholders(placeholders) = &mut self.source else {
-            return false;
-        };
-        placeholders.used_placeholders.insert(placeholder.to_owned());
-        placeholders.substituted_bytes += bytes;
-        let is_within_limit = placeholders.substituted_bytes <= MAX_SUBSTITUTED_BYTES;
-        if !is_within_limit {
-            self.defer_error(error::substitutions_too_long());
+    /// Accounts for one use of a defined placeholder, and returns the definitions to copy it from.
+    /// Defers an error and returns `None` if the copy would exceed a limit.
+    fn record_substitution(&mut self, placeholder: &str) -> Option<&Placeholders> {
+        if let ValueSource::Placeholders(placeholders) = &mut self.source
+            && let Err(error) = placeholders.record_use(placeholder)
+        {
+            self.defer_error(error);
+            return None;
         }
-        is_within_limit
+        match &self.source {
+            ValueSource::Placeholders(placeholders) => Some(&**placeholders),
+            ValueSource::Parameters(_) => None,
+        }
     }
 
     /// Parses an attribute name, map key or table name, resolving `#name` placeholders.
@@ -218,17 +239,16 @@ impl<'t> Parser<'t> {
                 token.text.to_owned()
             }
             (TokenKind::NamePlaceholder, ValueSource::Placeholders(placeholders)) => {
-                match placeholders.names.get(token.text).cloned() {
-                    Some(name) => Some(name)
-                        .filter(|name| self.record_substitution(token.text, name.len()))
-                        .unwrap_or_default(),
-                    None => {
-                        self.defer_error_with_priority(
-                            ErrorPriority::UndefinedPlaceholder,
-                            error::undefined_name(token.text),
-                        );
-                        String::new()
-                    }
+                if placeholders.names.contains_key(token.text) {
+                    let placeholders = self.record_substitution(token.text);
+                    placeholders
+                        .map_or_else(String::new, |defined| defined.names[token.text].clone())
+                } else {
+                    self.defer_error_with_priority(
+                        ErrorPriority::UndefinedPlaceholder,
+                        error::undefined_name(token.text),
+                    );
+                    String::new()
                 }
             }
             _ => return Err(self.syntax_error()),
@@ -301,15 +321,15 @@ impl<'t> Parser<'t> {
             ValueSource::Placeholders(placeholders) => placeholders,
         };
         self.position += 1;
-        let value = placeholders.values.get(token.text).cloned();
-        if value.is_none() {
+        if !placeholders.values.contains_key(token.text) {
             self.defer_error_with_priority(
                 ErrorPriority::UndefinedPlaceholder,
                 error::undefined_value(token.text),
             );
+            return Ok(Some(Value::Null));
         }
-        let value = value.filter(|value| self.record_substitution(token.text, value.size()));
-        Ok(Some(value.unwrap_or(Value::Null)))
+        let placeholders = self.record_substitution(token.text);
+        Ok(Some(placeholders.map_or(Value::Null, |defined| defined.values[token.text].clone())))
     }
 
     /// Records an error, reported after parsing, if the operator or function `name` does not accept

@@ -1,6 +1,8 @@
 //! PartiQL `SELECT`. Runs one query per partition key in the `WHERE` clause, or a scan if the
 //! clause does not restrict the partition key.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kinfold_attributes::condition::{Condition, Operand};
@@ -26,9 +28,10 @@ pub fn project_selection(paths: Option<&[Path]>, item: &Attributes) -> String {
             PathSegment::ListIndex(index) => format!("{name}[{index}]"),
         })
     };
-    let selected_attributes =
-        paths.iter().filter_map(|path| Some((name(path), path.get(item)?.clone())));
-    json::serialize_item(&selected_attributes.collect())
+    // Deduplicate before copying, because a statement can select one path thousands of times.
+    let selected: BTreeMap<String, &Value> =
+        paths.iter().filter_map(|path| Some((name(path), path.get(item)?))).collect();
+    json::serialize_item(&selected.into_iter().map(|(name, value)| (name, value.clone())).collect())
 }
 
 /// Returns the values that `attribute` can have if `condition` holds, or `None` if the condition

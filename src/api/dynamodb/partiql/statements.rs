@@ -72,7 +72,8 @@ impl Parser<'_> {
                     return Err(self.syntax_error());
                 };
                 // Round-trip through JSON to apply the same validation as for `PutItem`.
-                let item = json::parse_item(json::serialize_item(&item).as_bytes())?;
+                let item_json = json::serialize_item(&item.into_iter().collect());
+                let item = json::parse_item(item_json.as_bytes())?;
                 (table, None, StatementKind::Insert(item))
             }
             "UPDATE" => {
@@ -193,8 +194,8 @@ fn build_set(members: Vec<Value>) -> Option<Value> {
     }
     match count {
         0 => None,
-        _ if strings.len() == count => Some(Value::StringSet(strings)),
-        _ if numbers.len() == count => Some(Value::NumberSet(numbers)),
-        _ => (binaries.len() == count).then_some(Value::BinarySet(binaries)),
+        _ if strings.len() == count => Some(Value::StringSet(strings.into_iter().collect())),
+        _ if numbers.len() == count => Some(Value::NumberSet(numbers.into_iter().collect())),
+        _ => (binaries.len() == count).then_some(Value::BinarySet(binaries.into_iter().collect())),
     }
 }

@@ -25,7 +25,7 @@ use kinfold_node::Node;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{AuthFailure, Principal, audit, forbidden, signing_secrets};
+use super::{AuthFailure, Principal, audit, forbidden, signing_secrets, stale_keys_error};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::siblings::rfc3339;
@@ -136,6 +136,9 @@ impl KeyIssuer {
         let caller = request.caller;
         if caller.principal == Principal::ClusterSecret {
             return Self::from_signature(node.cluster_time_us(), request, body);
+        }
+        if caller.is_stale {
+            return Err(stale_keys_error());
         }
         if let Some(key) = caller.key()
             && let Principal::Key(id) = caller.principal

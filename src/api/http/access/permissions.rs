@@ -109,7 +109,7 @@ impl AuthorizationRequest<'_> {
             let mut grants = key.grants.iter();
             grants.any(|grant| grant.has_action(Action::Define))
         });
-        if is_in_use || has_define_grant {
+        if is_in_use || (has_define_grant && !caller.is_stale) {
             Ok(())
         } else {
             caller.deny_or_warn(Action::Define, "define for a table")

@@ -26,6 +26,14 @@ pub(super) fn encryption_pads(secrets: &Secrets, id: KeyId) -> Vec<OneTimePad> {
     secrets.raw_fingerprints().into_iter().zip(encryption_pads).collect()
 }
 
+/// A response extension that names the access key of a signed request, for the rejection log. Only
+/// the handler can establish it, because the signature covers the body.
+#[derive(Clone, Copy, Debug)]
+pub struct SignerIdentity {
+    principal: Principal,
+    presented_key_id: Option<KeyId>,
+}
+
 impl<'a> Caller<'a> {
     /// Returns true if unauthenticated clients are rejected.
     pub fn is_enforced(&self) -> bool {
@@ -62,6 +70,29 @@ impl<'a> Caller<'a> {
             ..*self
         };
         caller.with_keys_not_synced(self.keys_not_synced)
+    }
+
+    /// Returns an unauthenticated copy of this caller, for a request with an invalid signature. `id`
+    /// is the access key that the request names, or `None` if that is malformed.
+    pub fn with_unverified_key(&self, id: Option<KeyId>) -> Caller<'a> {
+        let key = id.and_then(|id| self.catalog.as_ref()?.key(id));
+        let failure =
+            if key.is_some() { AuthFailure::InvalidSignature } else { AuthFailure::UnknownKey };
+        self.with_identity(SignerIdentity {
+            principal: Principal::Unauthenticated(failure),
+            presented_key_id: id,
+        })
+    }
+
+    /// Returns this caller's identity, to attach to an error response.
+    pub fn signer_identity(&self) -> SignerIdentity {
+        SignerIdentity { principal: self.principal, presented_key_id: self.presented_key_id }
+    }
+
+    /// Returns a copy of this caller with another identity.
+    pub(crate) fn with_identity(&self, identity: SignerIdentity) -> Caller<'a> {
+        let SignerIdentity { principal, presented_key_id } = identity;
+        Caller { principal, presented_key_id, catalog: self.catalog.clone(), ..*self }
     }
 }
 

@@ -149,16 +149,13 @@ struct QuorumValue(String);
 
 impl<'de> Deserialize<'de> for QuorumValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(untagged, expecting = "r and w are a number, \"quorum\" or \"all\"")]
-        enum NumberOrName {
-            Number(u32),
-            Word(String),
-        }
-        NumberOrName::deserialize(deserializer).map(|given| match given {
-            NumberOrName::Number(number) => QuorumValue(number.to_string()),
-            NumberOrName::Word(word) => QuorumValue(word),
-        })
+        // An untagged enum would build a tree of any JSON value before rejecting it.
+        let json = <&RawValue>::deserialize(deserializer)?.get();
+        let number = json.parse::<u32>().map(|number| number.to_string());
+        number
+            .or_else(|_| serde_json::from_str(json))
+            .map(QuorumValue)
+            .map_err(|_| serde::de::Error::custom("r and w are a number, \"quorum\" or \"all\""))
     }
 }
 

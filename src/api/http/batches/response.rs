@@ -231,6 +231,7 @@ impl<'a> EntryResponse<'a> {
             EntryKind::Get | EntryKind::Check => problem,
             _ => problem.for_method(&Method::PUT),
         };
+        let problem = if entry.may_read_value { problem } else { problem.redacted() };
         let may_have_written = problem.may_be_stored();
         let mut body = problem.to_json_map();
         body.remove("type");

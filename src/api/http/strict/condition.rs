@@ -113,7 +113,7 @@ impl Precondition {
             precondition.condition = intersect(precondition.condition, if_match.condition());
         }
         if !raw.if_none_match.is_empty() {
-            if EtagToken::parse_list(&raw.if_none_match) != [EtagToken::Any] {
+            if EtagToken::parse_list(&raw.if_none_match).ne([EtagToken::Any]) {
                 return Err(Problem::bad_request(
                     "If-None-Match of a write is *, without quotes: write only if there is no such \
                      item. To replace what you have read, send its ETag as If-Match",
@@ -166,8 +166,8 @@ impl IfMatch {
             return Ok(None);
         }
         let mut if_match = IfMatch::default();
-        let etags = EtagToken::parse_list(values);
-        if etags.is_empty() {
+        let mut etags = EtagToken::parse_list(values).peekable();
+        if etags.peek().is_none() {
             return Err(Problem::bad_request(
                 "If-Match is empty; send the ETag of a response, or *",
             ));
@@ -231,15 +231,12 @@ enum EtagToken<'a> {
 }
 
 impl<'a> EtagToken<'a> {
-    fn parse_list(values: &[&'a [u8]]) -> Vec<Self> {
-        let mut etags = Vec::new();
-        for mut rest in values.iter().copied() {
-            while let Some((etag, after)) = Self::parse_next(rest) {
-                etags.push(etag);
-                rest = after;
-            }
-        }
-        etags
+    /// Parses the list lazily, because in a batch it can be as long as the request body.
+    fn parse_list(values: &[&'a [u8]]) -> impl Iterator<Item = Self> {
+        let parse = |value: &'a [u8]| {
+            std::iter::successors(Self::parse_next(value), |&(_, rest)| Self::parse_next(rest))
+        };
+        values.iter().copied().flat_map(parse).map(|(etag, _)| etag)
     }
 
     /// Parses the first list element and returns it with the remaining input, or `None` at the end.
@@ -278,7 +275,7 @@ mod tests {
     fn parses_strong_weak_unquoted_and_wildcard_etags() {
         let etags = |values: &[&'static str]| {
             let values: Vec<&[u8]> = values.iter().map(|value| value.as_bytes()).collect();
-            EtagToken::parse_list(&values)
+            EtagToken::parse_list(&values).collect::<Vec<_>>()
         };
         let expected = [
             EtagToken::Strong(b"\"a,b\""),

@@ -1,5 +1,6 @@
 //! HTTP tests of authentication, authorization, CORS and rate limits.
 
+mod redaction;
 mod revocation;
 
 use hyper::Method;

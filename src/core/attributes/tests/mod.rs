@@ -44,14 +44,18 @@ fn value() -> impl Strategy<Value = Value> {
         bytes().prop_map(Value::Binary),
         any::<bool>().prop_map(Value::Boolean),
         Just(Value::Null),
-        btree_set(".{0,3}", 1..3).prop_map(Value::StringSet),
-        btree_set(number(), 1..3).prop_map(Value::NumberSet),
-        btree_set(bytes(), 1..3).prop_map(Value::BinarySet),
+        btree_set(".{0,3}", 1..3)
+            .prop_map(|members| Value::StringSet(members.into_iter().collect())),
+        btree_set(number(), 1..3)
+            .prop_map(|members| Value::NumberSet(members.into_iter().collect())),
+        btree_set(bytes(), 1..3)
+            .prop_map(|members| Value::BinarySet(members.into_iter().collect())),
     ];
     leaf_value.prop_recursive(3, 12, 3, |inner| {
         prop_oneof![
             vec(inner.clone(), 0..3).prop_map(Value::List),
-            btree_map(".{0,3}", inner, 0..3).prop_map(Value::Map),
+            btree_map(".{0,3}", inner, 0..3)
+                .prop_map(|members| Value::Map(members.into_iter().collect())),
         ]
     })
 }

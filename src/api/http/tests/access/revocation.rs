@@ -26,11 +26,25 @@ async fn partitioned_node_stops_accepting_access_keys() {
     let key = server.create_key(1, &["read:raw"]).await;
     let get = || server.send_with_key(Method::GET, "/v1/tables/raw/items/a", &key, "");
     assert_eq!(get().await.status, 404);
+    let admin = server.create_key(2, &["read,define,grant:*"]).await;
     let is_stale = |node: &Node| node.time_since_peer_contact() >= Some(stale_after);
     server.cluster.set_partitioned(true);
     server.cluster.advance_until(is_stale).await;
     server.clock.advance_ms(2_000);
     get().await.assert_problem(503, "not_ready");
+    let new_key = r#"{"name":"late","allow":"read:raw"}"#;
+    for (method, path, body) in [
+        (Method::GET, ACCESS_KEYS_PATH, ""),
+        (Method::POST, ACCESS_KEYS_PATH, new_key),
+        (Method::DELETE, "/v1/reconcilers/unused", ""),
+    ] {
+        server.send_with_key(method, path, &admin, body).await.assert_problem(503, "not_ready");
+    }
+    // The cluster secret cannot be revoked through the catalog, so it stays valid.
+    assert_eq!(
+        server.send_signed(Method::GET, ACCESS_KEYS_PATH, &Value::Null, 3).await.status,
+        200
+    );
     // The readiness check fails, so that load balancers stop routing clients to this node.
     server.get("/readyz").await.assert_problem(503, "not_ready");
     server.cluster.set_partitioned(false);

@@ -36,7 +36,7 @@ fn values() -> Vec<Value> {
         Value::NumberSet([number("1"), number("2e30")].into()),
         Value::BinarySet([vec![1], vec![2, 3]].into()),
         Value::List(vec![Value::Null, string("element")]),
-        Value::Map(attributes()),
+        Value::Map(attributes().into_iter().collect()),
     ]
 }
 
