@@ -131,9 +131,9 @@ def test_rejection_of_superseded_attempt_is_ignored(status: int) -> None:
 
 def test_late_abort_of_resent_transaction_is_ignored() -> None:
     commit = Request("POST", "/v1/transaction", FRESH_PUT.headers, b"", has_generated_key=True)
-    late = DelayedReply(response(409), 4)
+    late = DelayedReply(response(409), 1.7)
     simulation = Simulation("a", "b")
-    assert simulation.send(commit, [late, DelayedReply(response(200), 3)]).status == 200
+    assert simulation.send(commit, [late, DelayedReply(response(200), 0.5)]).status == 200
 
 
 def test_rejection_is_final_if_no_later_attempt_was_sent() -> None:
