@@ -109,8 +109,9 @@ fn random_timestamps(rng: &mut Dice) -> [u64; 3] {
         0 => [1, 1, 1],
         1 | 2 => [1, 2, 3],
         3 => [NOW_US, NOW_US, NOW_US + 1],
-        // If a module treats timestamps within some window as equal, there is a power of two for
-        // which one step is inside the window and two steps are outside.
+        // Catch modules that treat timestamps within some tolerance as equal. For the right power
+        // of two, adjacent timestamps then compare equal while the first and last do not, which
+        // makes the merge depend on grouping.
         _ => {
             let step = 64 << rng.below(24);
             [NOW_US, NOW_US + step, NOW_US + 2 * step]

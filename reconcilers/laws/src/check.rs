@@ -57,7 +57,8 @@ impl Settings {
 /// The outcome of a law check.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Verdict {
-    /// No counterexample was found. `cases` counts the cases that the module resolved.
+    /// No counterexample was found. `cases` counts the cases in which the module merged the
+    /// siblings into one result.
     NoCounterexample { cases: u64 },
     /// No case could be checked, for the given human-readable reason.
     Unchecked { reason: String },
@@ -455,8 +456,9 @@ impl LawCheck<'_> {
         }
     }
 
-    /// Merges a single value. Exceeding a limit is a violation, because the value is small. A trap
-    /// is a violation only on the module's own samples.
+    /// Merges a single value. `is_own` is true for the module's own samples, on which any trap or
+    /// exceeded limit is a violation. On other values, only running out of fuel, memory or stack is
+    /// a violation.
     fn fold_single(&self, value: &[u8], is_own: bool) -> Result<Answer, SamplingError> {
         let sibling = Sibling {
             value: Some(value.to_vec()),

@@ -60,7 +60,8 @@ impl Law {
 pub struct Side {
     /// The expression, such as `fold(fold(a, b), c)`.
     pub formula: String,
-    /// A description of the expression, such as "a and b first, then c".
+    /// The merge order of `formula` in English, for the report: "a and b first, then c" for
+    /// `fold(fold(a, b), c)`.
     pub words: String,
     pub answer: Answer,
     /// The results of nested merges, in execution order.

@@ -46,7 +46,8 @@ pub(crate) fn run_history(
         // A write's timestamp never precedes the state it was applied to, regardless of clock skew.
         let seen_us = ours.as_ref().map_or(0, |ours| ours.written_at_us);
         let event = Event {
-            // One counter for the whole history: unique, rising for each actor.
+            // Use the step number as the counter, so that each actor's dots are unique and
+            // increasing.
             dot: dot(step.replica, index as u64 + 1),
             written_at_us: seen_us.max(now_us + history.clock_skew_us[step.replica]),
         };
@@ -119,7 +120,8 @@ impl HistoryRunner<'_> {
                 stale.map(|index| self.past_states[index % self.past_states.len()].clone()),
             );
         }
-        // Give stale states priority over final ones, so that both kinds are merged together.
+        // Put the intermediate (stale) states first, so that truncation does not leave only final
+        // states.
         siblings.reverse();
         siblings.truncate(history.max_final_siblings);
         siblings.sort_by(|one, other| one.dot.cmp(&other.dot));
@@ -145,8 +147,8 @@ impl HistoryRunner<'_> {
         self.subject.fold(self.item, siblings)
     }
 
-    /// Checks that a state renders. The first state is rendered twice to check determinism, because
-    /// state leaked between calls shows early.
+    /// Checks that a state renders. The first state is rendered twice to check determinism, which
+    /// catches a module that keeps data from one call to the next.
     fn check_render(&self, sibling: &Sibling, origin: &str) -> Result<(), BoxedViolation> {
         let Some(state) = &sibling.value else {
             return Ok(());

@@ -162,7 +162,8 @@ impl MergeChecker<'_> {
         other_item.table = "another-table".to_owned();
         other_item.partition_key = b"another item".to_vec();
         other_item.sort_key = Some(b"s".to_vec());
-        // Only the side effects of this call matter.
+        // Merge another item and ignore the result, to expose a module that keeps data between
+        // calls.
         let last = &all[all.len() - 1].sibling;
         drop(self.subject.fold(&other_item, &[last]));
         let repeated = self.fold(all);
@@ -305,8 +306,9 @@ impl MergeChecker<'_> {
         self.check_nested(expected, all)
     }
 
-    /// Checks overlapping subsets, as replicas produce them. Tries both orders, because their
-    /// results may have the same dot.
+    /// Checks merging the results of two subsets that share a sibling, as happens when two replicas
+    /// merge independently. Both results may inherit that sibling's dot, so sorting by dot does not
+    /// fix their order, and both orders are tried.
     fn check_overlapping<'a>(
         &self,
         expected: &Answer,

@@ -109,8 +109,8 @@ fn simpler_siblings(values: &SiblingSet) -> Vec<SiblingSet> {
             });
         }
     }
-    // Prefer the timestamps 1, 2, 3, so that a tie is not mistaken for the cause. If a tie is the
-    // cause, set as many as possible to 1.
+    // Prefer the distinct timestamps 1, 2, 3, so that the report does not suggest that equal
+    // timestamps cause the violation. If they do cause it, set as many as possible to 1.
     let is_sequential = (1..).zip(siblings).all(|(time, sibling)| sibling.written_at_us == time);
     if !is_sequential {
         push(&|other| {
@@ -237,7 +237,8 @@ fn simpler_histories(history: &History) -> Vec<History> {
     simpler
 }
 
-/// Returns values of strictly lower weight, which guarantees that shrinking terminates.
+/// Returns values that are strictly simpler than the input according to [`weight`], which
+/// guarantees that shrinking terminates.
 fn simpler_values(value: &[u8]) -> Vec<Vec<u8>> {
     let mut simpler: Vec<Vec<u8>> = Vec::new();
     match serde_json::from_slice::<Json>(value) {

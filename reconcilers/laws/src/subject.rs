@@ -221,8 +221,9 @@ fn merged_content_type(inputs: &[&Sibling], value: &[u8]) -> String {
 /// Converts the result of merging `inputs` (at least one) to a sibling for later merges. It gets
 /// the greatest `(written_at_us, dot)` pair of the inputs.
 ///
-/// Taking the two maxima separately would make last-write-wins non-associative, because one write's
-/// dot could break a tie between others.
+/// Taking the greatest timestamp and the greatest dot separately would make last-write-wins
+/// non-associative: the result could win a later timestamp tie with the dot of a write that had
+/// lost.
 pub fn stand_in(inputs: &[&Sibling], value: Option<Vec<u8>>) -> Sibling {
     let newest = inputs.iter().map(|input| (input.written_at_us, &input.dot)).max();
     let (written_at_us, dot) = newest.expect("a fold has at least one input");

@@ -161,8 +161,8 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
                 // the join is commutative even then.
                 Some(their) if their.counter == our_write.counter => joined
                     .push(Write { content: our_write.content.max(their.content), ..our_write }),
-                // Each side has seen its own dot, so at most one of the actor's two dots is unseen
-                // by the other side.
+                // Keep the write that the other state has not seen. At most one qualifies: the
+                // state with the actor's later write has also seen the earlier one.
                 their => {
                     if our_write.counter > other.seen_counter(our_write.actor) {
                         joined.push(our_write);

@@ -55,7 +55,7 @@ pub trait JsonDataType: Serialize + DeserializeOwned + Default {
     /// Joins two states. Must be commutative, associative and idempotent.
     fn join(self, other: Self) -> Self;
 
-    /// Applies an operation, or rejects it with an error. Must be inflationary:
+    /// Applies an operation, or rejects it with an error. The new state must include the old one:
     /// `before.join(after)` equals `after`.
     fn apply(&mut self, operation: Self::Operation, event: &Event) -> Result<(), String>;
 

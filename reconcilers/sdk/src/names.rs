@@ -101,9 +101,9 @@ impl<'a> Names<'a> {
         twins
     }
 
-    /// Removes and returns `actor`'s records of operations that a lower actor also applied; the
-    /// lowest actor keeps its record. If `written_at` is given, removes only records that are due
-    /// for eviction at that time.
+    /// Removes and returns `actor`'s records of operations that an actor with a lower id also
+    /// applied, so that the caller can revert these duplicates. If `written_at` is given, removes
+    /// only records that are due for eviction at that time.
     pub fn yielded(
         &mut self,
         actor: &'a [u8],
@@ -142,10 +142,10 @@ impl<'a> Names<'a> {
         duplicates: &Twins<'a>,
     ) {
         let is_expired = |record: &Named| record.is_expired(written_at);
-        // A duplicate must stay recorded until one of its actors has reverted it.
+        // Keep the record of an amount that two actors counted, until one of them reverts it.
         let is_evictable =
             |record: &Named| record.amount == 0 || !duplicates.contains_key(&record.name);
-        // Only its own actor may shorten a list. An inactive actor's list is dropped entirely.
+        // Never shorten another actor's list, but drop it once all of its records can expire.
         self.0.retain(|list_actor, list| {
             *list_actor == actor
                 || !list.last().is_some_and(is_expired)
@@ -190,7 +190,7 @@ impl<'a> Names<'a> {
         theirs: Vec<Named>,
         seen: (u64, u64),
     ) {
-        // With equal counters the shorter list wins, because it results from an eviction.
+        // At equal counters, the lists can differ only by an eviction, so keep the shorter one.
         let rank = |list: &Vec<Named>| (list.len(), list.clone());
         let list = match seen.0.cmp(&seen.1) {
             std::cmp::Ordering::Greater => ours,

@@ -10,7 +10,7 @@ use crate::diff::{self, Hunk};
 use crate::draft::Draft;
 use crate::run::ElementKind;
 
-/// The maximum number of steps per operation. Each step may scan the entire state.
+/// The maximum number of [`EditStep`]s per operation. Each one may scan the entire state.
 const MAX_STEPS: usize = 1_000;
 
 /// Descriptions of valid operations for error messages, indexed by element kind.

@@ -10,17 +10,17 @@ use kinfold_reconciler::{Dot, Span};
 use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
 use crate::state::{StateReader, StateWriter, union_of_actors};
 
-/// The minimum amount of deleted content that a state retains. Diffing a stale document needs it to
-/// avoid reinserting deleted text. Larger states retain an eighth of their live size.
+/// How much deleted content a state retains: this many bytes, or an eighth of its live content if
+/// that is more. A diff against an old version needs the content that was deleted since.
 const MIN_RETAINED_BYTES: usize = 8 << 10;
-/// Content deleted within this many edits is retained beyond the normal budget, so that a large
-/// deletion is not purged by the next keystroke.
+/// Content deleted within this many edits may be retained in excess of [`MIN_RETAINED_BYTES`], so
+/// that the next keystroke does not discard the content of a large deletion.
 const RECENT_EDITS: u32 = 1_000;
 /// The limit on recently deleted content: a quarter of the default maximum value size.
 const MAX_RECENTLY_DELETED_BYTES: usize = 256 << 10;
 
-/// Placeholders for a purged character and a purged value. U+FFFF is a noncharacter in text and is
-/// not a JSON value.
+/// Placeholders for a deleted character and a deleted value whose content was discarded (purged).
+/// U+FFFF is a noncharacter in text and is not a JSON value.
 const PURGED_PLACEHOLDERS: [&str; 2] = ["\u{ffff}", "\u{ffff}\n"];
 
 /// Whether a run is visible in the version that the client read.
@@ -209,8 +209,8 @@ impl<'a> Draft<'a> {
         });
     }
 
-    /// Replaces `count` elements. The new content goes inside the deleted range, so that concurrent
-    /// insertions on either side stay on that side.
+    /// Replaces `count` elements. The new content goes after the first deleted element, so that
+    /// concurrent insertions before or after the range stay before or after the new content.
     pub fn replace(&mut self, position: u32, count: u32, content: &'a str) {
         let first = count.min(1);
         self.insert(position + first, content);
@@ -254,9 +254,9 @@ impl<'a> Draft<'a> {
         deleted
     }
 
-    /// Completes a move by reinserting runs returned by [`Draft::delete`]. Concurrently deleted
-    /// characters stay deleted. A list value is restored unless it was purged, and records its
-    /// original id so that it appears only once.
+    /// Completes a move by reinserting runs returned by [`Draft::delete`]. A concurrently deleted
+    /// character stays deleted, but such a list value is restored if its content is still stored. A
+    /// value records its original id, so that it appears only once after concurrent moves.
     pub fn reinsert(&mut self, position: u32, runs: Vec<Run<'a>>) {
         self.seek(position);
         for run in runs {
@@ -277,7 +277,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Purges old deleted content and encodes the new state.
+    /// Discards (purges) the content of the oldest deleted elements, and encodes the new state.
     pub fn finish(mut self) -> Vec<u8> {
         self.runs.rotate_right(self.runs_before_cursor);
         let purge_horizon = self.purge_horizon();

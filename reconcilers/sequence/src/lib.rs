@@ -17,8 +17,8 @@
 //! | `types` | the two data types |
 //!
 //! The merge laws hold because a state is a grow-only set of elements, each with a grow-only set of
-//! deletions and content that may have been purged. A merge takes the union, content purged on
-//! either side stays purged, and the encoding is canonical.
+//! deletions and content that may have been discarded (purged). A merge takes the union, content
+//! purged on either side stays purged, and the encoding is canonical.
 
 #![forbid(unsafe_code)]
 

@@ -66,8 +66,8 @@ pub struct ElementId {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Deletion {
     Live,
-    /// The edit that deleted the first element, and the stamp increment per element: 0 for a
-    /// selection, 1 for the delete key, -1 for backspace.
+    /// One edit per element: the stamp of the first element's deletion, and the *step* from each
+    /// element's stamp to the next: 0 for a selection, 1 for the delete key, -1 for backspace.
     Single(EditStamp, i8),
     /// Several edits, sorted, each of which deleted the entire run.
     Multiple(Vec<EditStamp>),
@@ -125,7 +125,7 @@ pub struct Run<'a> {
     pub deletion: Deletion,
     /// The original id of a moved value. A moved value always has its own run.
     pub origin: Option<Box<ElementId>>,
-    /// The elements' content. Empty if they were deleted and then purged.
+    /// The elements' content. Empty if it was purged: discarded after deletion to save space.
     pub content: &'a str,
 }
 
@@ -184,8 +184,8 @@ impl<'a> Run<'a> {
         next.split(count, kind).1
     }
 
-    /// Returns the id pattern and deletion step with which `next` continues this run, or `None` if
-    /// it does not.
+    /// Returns the [`Run::is_keystrokes`] and [`Deletion::step`] values that this run would have
+    /// after being extended with `next`, or `None` if `next` does not continue it.
     fn continuation(&self, next: &Run<'_>) -> Option<(bool, i8)> {
         let is_single = self.len == 1;
         let fits = |is_keystrokes: &bool| {

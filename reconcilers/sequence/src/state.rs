@@ -21,12 +21,12 @@ use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The low three bits of a run's flags: 0 if it is live, 2 + step if one edit deleted it, or a
-/// `DELETED_*` code.
+/// Selects the deletion code in a run's flags: 0 if the run is live; 1, 2 or 3 if it was deleted by
+/// backspace, as a selection or by the delete key ([`Deletion::Single`]); or a `DELETED_*` code.
 const DELETION_MASK: u8 = 0b111;
 const DELETED_BY_MULTIPLE: u8 = 4;
-/// The deletion is delta-encoded against the previous one and has step 0. The code is one less for
-/// step -1.
+/// The deletion code of a run that was deleted as a selection, if the deletion's stamp is
+/// delta-encoded against the previous deletion. The corresponding code for backspace is one less.
 const DELETED_NEAR_PREVIOUS: u8 = 6;
 /// The run was deleted by the same edit as the previous deleted run.
 const DELETED_BY_PREVIOUS: u8 = 7;
@@ -45,7 +45,7 @@ pub struct StateReader<'a> {
     kind: ElementKind,
     content: &'a str,
     runs: Reader<'a>,
-    /// For each actor, its index in returned stamps and its most recent lag.
+    /// Per actor: its index in returned stamps, and its latest lag (Lamport time minus counter).
     actor_map: Vec<(u32, u64)>,
     last: EditStamp,
     last_deletion: EditStamp,
@@ -255,7 +255,7 @@ impl<'a> StateWriter<'a> {
         let is_single = run.len == 1;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
         let (run_stamp, previous) = (run.first.stamp, self.last_deletion);
-        // The step is irrelevant for a single element, so normalize it.
+        // A single element has no deletion direction. Write 0 to keep the encoding canonical.
         let step = if is_single { 0 } else { run.deletion.step() };
         let is_near = |stamp: EditStamp| {
             stamp.time.abs_diff(previous.time) < stamp.time.abs_diff(run_stamp.time)
@@ -325,8 +325,8 @@ pub fn union_of_actors<'a>(one: &[&'a [u8]], other: &[&'a [u8]]) -> Vec<&'a [u8]
 
 /// Joins two encoded states.
 ///
-/// Where they differ, the element with the greater id comes first: it is either the newer insertion
-/// after the same predecessor, or a descendant of that insertion.
+/// Where the states' next elements differ, the one with the greater id comes first: it is either
+/// the newer insertion after the same predecessor, or was inserted behind that insertion.
 pub fn join(one: &[u8], other: &[u8], kind: ElementKind) -> Result<Vec<u8>, Fault> {
     let (mut one, mut other) = (StateReader::open(one, kind)?, StateReader::open(other, kind)?);
     let actors = union_of_actors(&one.actors, &other.actors);

@@ -10,7 +10,7 @@ use crate::crdts::{Crdt, Yrs};
 struct YjsText;
 
 impl DataType for YjsText {
-    const SUMMARY: &str = "A text of Yjs";
+    const SUMMARY: &str = "A collaborative text document backed by the Yjs CRDT";
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
         let states: Vec<&[u8]> =

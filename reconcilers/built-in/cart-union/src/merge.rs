@@ -11,8 +11,8 @@
 //! whitespace and minimal escaping. Keys are not Unicode-normalized, so the two encodings of `"é"`
 //! are different items.
 //!
-//! A sibling that still contains a removed item restores it, and likewise a lowered quantity. For
-//! this reason the module is not eager. `or-cart` does not have this anomaly.
+//! A sibling that predates a removal or a lowered quantity undoes that change when merged. Replicas
+//! therefore do not merge before a client reads (`EAGER` is false). `or-cart` avoids this anomaly.
 //!
 //! The merge laws hold because carts form a lattice under pointwise comparison, and the merge is
 //! its join. Timestamps and dots are not used.

@@ -37,8 +37,8 @@
 //! on malformed states.
 //!
 //! The merge laws hold because states form a join semilattice ([`kinfold_reconciler::causal`],
-//! keyed by field name) and operations are inflationary. The winner is chosen at render time. The
-//! siblings' own timestamps and dots are not used.
+//! keyed by field name) and operations only move a state upwards in it. The winner is chosen at
+//! render time. The siblings' own timestamps and dots are not used.
 
 use kinfold_reconciler::causal::{Causal, Content};
 use kinfold_reconciler::json::text;

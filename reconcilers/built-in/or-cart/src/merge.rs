@@ -25,8 +25,8 @@
 //! [`OrCart::apply`] describes the expected format in its errors, and [`OrCart::render`] fails only
 //! on malformed states.
 //!
-//! The merge laws hold because states form a join semilattice and operations are inflationary. The
-//! siblings' own timestamps and dots are not used.
+//! The merge laws hold because states form a join semilattice and operations only move a state
+//! upwards in it. The siblings' own timestamps and dots are not used.
 
 use kinfold_reconciler::{
     CountsOnce, DataType, Dice, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, Sibling, Strict,

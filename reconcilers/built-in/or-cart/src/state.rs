@@ -38,9 +38,9 @@
 //! # Retried additions
 //!
 //! Two nodes may apply the same addition concurrently. Both record its operation id, dot and amount
-//! ([`kinfold_reconciler::names`]), so the view counts it once. Every actor but the lowest reverts
-//! its duplicate before it evicts the record. Removing one duplicate also removes the other, unless
-//! that one has been compacted.
+//! ([`kinfold_reconciler::names`]), so the view counts it once. The actor with the lowest id keeps
+//! its addition; the others subtract theirs when they evict the record. Removing one duplicate also
+//! removes the other, if that is still stored separately.
 //!
 //! # Layout
 //!
@@ -129,8 +129,8 @@ impl<'a> State<'a> {
         let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
         self.record_dot(actor, counter)?;
         let duplicates = self.dedup_log.twins();
-        // Revert a duplicate only when its record is evicted. Until then, the record is needed so
-        // that removing one duplicate also removes the other.
+        // Subtract an addition that another actor also applied only when its deduplication record
+        // is evicted. Until then, the record lets a removal of one duplicate find the other.
         for record in self.dedup_log.yielded(actor, &duplicates, Some(event.written_at)) {
             self.revert_addition(actor, record.counter, record.amount.unsigned_abs());
         }
@@ -244,8 +244,8 @@ impl<'a> State<'a> {
         dots
     }
 
-    /// Removes the remaining duplicates of an operation if one of them was removed or replaced.
-    /// Compacted additions are kept.
+    /// Removes the remaining duplicates of a retried operation if one of them was removed or
+    /// replaced. A duplicate that compaction has summed with another addition is kept.
     fn drop_removed_duplicates(&mut self) {
         let duplicates = self.dedup_log.twins();
         if duplicates.is_empty() {
@@ -349,15 +349,15 @@ impl Entry {
         self.set.is_none() && self.added.is_empty()
     }
 
-    /// Joins with an `older` entry of the same actor. Its state has seen counters up to `seen`, and
-    /// this one up to `newest >= seen`. The result is a subset of `self`, so it is well-formed.
+    /// Joins with an `older` entry of the same actor. `seen` and `newest` are the actor's highest
+    /// counters in the older state and in this one. The result is a subset of `self`.
     fn join_older(&self, older: &Entry, seen: u64, newest: u64) -> Entry {
         let join = |ours: &[Contribution], theirs: &[Contribution]| -> Vec<Contribution> {
             ours.iter()
                 .filter_map(|contribution| {
                     let theirs = theirs.iter().find(|their| their.counter == contribution.counter);
                     match theirs {
-                        // The newer side may have compacted or reverted additions under this dot.
+                        // Prefer the newer state: compaction or a revert can change a quantity.
                         Some(_) if newest > seen => Some(*contribution),
                         // Nodes never write two quantities with the same dot; the maximum keeps the
                         // join commutative even then.

@@ -27,8 +27,8 @@
 //! on malformed states.
 //!
 //! The merge laws hold because states form a join semilattice ([`kinfold_reconciler::causal`],
-//! keyed by canonical JSON) and operations are inflationary. The siblings' own timestamps and dots
-//! are not used.
+//! keyed by canonical JSON) and operations only move a state upwards in it. The siblings' own
+//! timestamps and dots are not used.
 
 use std::collections::BTreeSet;
 

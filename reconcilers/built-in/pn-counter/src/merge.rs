@@ -40,7 +40,7 @@
 //! ```
 //!
 //! The merge laws hold because the join is the per-actor maximum of `(counter, sum)`, which
-//! operations only increase. An actor's deduplication records follow the winning pair.
+//! operations only increase. Deduplication records come from the state with the greater pair.
 
 use std::collections::BTreeMap;
 

@@ -32,8 +32,8 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
         ));
     }
     let round_tripped = Decimal::read(&format!("{double:e}"));
-    // Compare only the number of digits: when two shortest decimals are equally close to a double,
-    // Rust and other formatters may choose differently.
+    // Detect precision loss by digit count, not by the digits: two shortest decimals can be equally
+    // close to a double, and the client's formatter may not pick the same one as Rust.
     if decimal.digits.len() > round_tripped.digits.len() {
         return Err("number exceeds double precision (about 16 digits); \
              round it, or send it as a string"
