@@ -237,11 +237,13 @@ impl Context {
         counters.fold(10, |total, counters| total + 46 + 10 * counters.dot_cloud.len())
     }
 
-    /// Drops all but the `max_actors` most recent actors, except those for which `is_live` is true.
-    /// Idempotency keys have their own limit, [`MAX_IDEMPOTENCY_KEYS`], so they never evict nodes.
+    /// Drops the entries of old actors. An actor is kept if it is among the `max_actors` most
+    /// recent, or if `is_live` returns true for it. Idempotency keys are also stored as actors, but
+    /// count towards a separate limit, [`MAX_IDEMPOTENCY_KEYS`], so they never displace a node's
+    /// entry.
     ///
-    /// Actors are ranked by a monotonically increasing timestamp, then by id, so all replicas keep
-    /// the same entries regardless of merge order.
+    /// Actors are ranked by the timestamp of their latest write, which only increases, then by id,
+    /// so all replicas keep the same entries regardless of merge order.
     pub fn truncate(&mut self, max_actors: usize, is_live: impl Fn(Actor) -> bool) {
         if self.actors.len() <= max_actors
             && self.idempotency_keys().count() <= MAX_IDEMPOTENCY_KEYS

@@ -52,16 +52,17 @@ pub struct ChangeLogEntry {
 pub struct ChangeLogPosition {
     /// Identifies the log. A store that may have lost data starts a log with a new id.
     pub log_id: u64,
-    /// The last sequence number read from each store file. Partition `p` is in file `p %
-    /// sequences.len()`.
-    pub sequences: Vec<u64>,
+    /// The sequence number of the last change record read from each store file. Partition `p` is in
+    /// file `p % last_read_sequences.len()`.
+    #[serde(rename = "sequences")]
+    pub last_read_sequences: Vec<u64>,
 }
 
 impl ChangeLogPosition {
     /// Returns the last sequence number read from the partition's store file.
     pub fn sequence_for(&self, partition: Partition) -> u64 {
-        let file_count = self.sequences.len().max(1);
-        let sequence = self.sequences.get(partition.0 as usize % file_count);
+        let file_count = self.last_read_sequences.len().max(1);
+        let sequence = self.last_read_sequences.get(partition.0 as usize % file_count);
         sequence.copied().unwrap_or_default()
     }
 }

@@ -116,7 +116,7 @@ impl MerkleTrees {
             let last_sequence = self.last_sequence.get(&partition).copied();
             self.log_position.sequence_for(partition).max(last_sequence.unwrap_or_default())
         });
-        (!self.log_position.sequences.is_empty()).then(|| PartitionLogPositions {
+        (!self.log_position.last_read_sequences.is_empty()).then(|| PartitionLogPositions {
             log_id: self.log_position.log_id,
             sequences: sequences.collect(),
         })

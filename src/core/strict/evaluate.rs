@@ -43,7 +43,7 @@ pub struct EvaluationContext<'a> {
     /// The version that the item gets if this request changes it.
     pub next_version: Version,
     /// The result of the request's operation, if the table's module has already run it.
-    pub module_run: Option<&'a OperationRun>,
+    pub module_run: Option<&'a VersionedOperationResult>,
     /// True if the transaction's coordinator has sent no heartbeat for so long that the transaction
     /// may be aborted.
     pub coordinator_timed_out: bool,
@@ -51,7 +51,7 @@ pub struct EvaluationContext<'a> {
 
 /// The result of running an operation in a data type module, with the item version it was based on.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OperationRun {
+pub struct VersionedOperationResult {
     /// The version of the item that the operation ran on, or `None` if the item did not exist.
     pub base_version: Option<Version>,
     pub result: OperationResult,
@@ -198,7 +198,7 @@ fn compute_change(
         }
         RequestKind::ApplyOperation { expiry, .. } => {
             let base_version = current_item.map(|item| item.version);
-            let ran_on_current_version = |module_run: &&OperationRun| {
+            let ran_on_current_version = |module_run: &&VersionedOperationResult| {
                 module_run.base_version == base_version
                     || is_planted(PlantedBug::OperationOnStaleState)
             };
@@ -251,7 +251,7 @@ fn evaluate_restore(
 
 /// Converts the module's result for an operation into a write outcome and a change.
 fn evaluate_operation(
-    module_run: &OperationRun,
+    module_run: &VersionedOperationResult,
     expiry: ExpiryPolicy,
     context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
@@ -312,7 +312,8 @@ pub(super) fn deduplicate(
     if let Some(dedup_record) = context.dedup_record {
         return Some(replay_response(attempt, dedup_record));
     }
-    // A request without a timestamp is assumed to be as old as the retention period.
+    // Assume that a request without a timestamp was first sent one retention period ago. It is then
+    // rejected only if deduplication records were expired early.
     let sent_us = match attempt.sent_us {
         0 => context.now_us.saturating_sub(DEDUP_RETENTION_US),
         sent_us => sent_us,
@@ -520,7 +521,7 @@ mod tests {
         };
         let evaluate_with = |base_version: u64, result: OperationResult, condition| {
             let base_version = Some(Version(base_version));
-            let module_run = OperationRun { base_version, result };
+            let module_run = VersionedOperationResult { base_version, result };
             let context = EvaluationContext {
                 module_run: Some(&module_run),
                 ..context_for(Some(&existing_item))

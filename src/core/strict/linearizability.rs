@@ -352,7 +352,7 @@ impl<'a> LinearizationSearch<'a> {
         }
     }
 
-    fn register_version(&self, register: RegisterState) -> Option<Version> {
+    fn observed_item_version(&self, register: RegisterState) -> Option<Version> {
         match register {
             RegisterState::Observed(write_index) => Some(self.observed_writes[write_index].version),
             RegisterState::Absent | RegisterState::Unobserved => None,
@@ -376,7 +376,7 @@ impl<'a> LinearizationSearch<'a> {
                 is_absent && matches!(operation.condition(), Condition::None | Condition::Absent)
             }
             Some((_, RegisterResponse::Write(WriteOutcome::ConditionFailed { version }))) => {
-                let is_state_known = is_absent || self.register_version(register).is_some();
+                let is_state_known = is_absent || self.observed_item_version(register).is_some();
                 let condition_holds = match operation.condition() {
                     Condition::None => true,
                     Condition::Exists => !is_absent,
@@ -385,7 +385,9 @@ impl<'a> LinearizationSearch<'a> {
                         version.is_some_and(|candidate| versions.contains(&candidate))
                     }
                 };
-                is_state_known && *version == self.register_version(register) && !condition_holds
+                is_state_known
+                    && *version == self.observed_item_version(register)
+                    && !condition_holds
             }
             _ => false,
         }

@@ -206,8 +206,9 @@ pub struct RangeScanPage {
 }
 
 impl RangeScanPage {
-    /// Builds a page from as many items as the scan's limits allow. `resume_after` is the key up to
-    /// which `items` were read.
+    /// Builds a page from `items`, up to the scan's item and byte limits. `resume_after` is where
+    /// the next page starts if all of `items` fit, with `None` for the end of the range. If they do
+    /// not fit, the next page starts after the last item included.
     pub fn new(
         scan: &RangeScan,
         items: impl Iterator<Item = (ItemKey, Item)>,

@@ -1,8 +1,8 @@
 //! Validation of strict-table data that arrives from peers.
 //!
-//! A message can decode and still be one that no correct node sends. The checks here reject what would
-//! make the receiver panic, overflow its stack or corrupt its log. They do not make Raft tolerate
-//! Byzantine faults: a plausible lie is still believed.
+//! A message can decode and still be one that no correct node sends. The checks here reject what
+//! would make the receiver panic, overflow its stack or corrupt its log. They do not make Raft
+//! tolerate Byzantine faults: a well-formed message with false contents is accepted.
 //!
 //! Item versions, and timestamps inside items and requests, are not bounded, because a client can choose
 //! them in a restore. Code that computes with them must not overflow.

@@ -291,7 +291,7 @@ impl Node {
                 partitions: partitions.collect(),
                 position: ChangeLogPosition {
                     log_id: min_version,
-                    sequences: versions.map(|version| version - min_version).collect(),
+                    last_read_sequences: versions.map(|version| version - min_version).collect(),
                 },
                 caught_up: CatchUpPoint::default(),
             }],
@@ -330,7 +330,7 @@ fn decode_feed_cursor(
     let [segment] = &cursor.sources[..] else {
         return Err(Rejection::CursorExpired);
     };
-    let ChangeLogPosition { log_id, sequences } = &segment.position;
+    let ChangeLogPosition { log_id, last_read_sequences: sequences } = &segment.position;
     if sequences.len() != partition_count as usize {
         return Err(Rejection::CursorExpired);
     }

@@ -99,9 +99,10 @@ impl Parser<'_> {
         let Some(sign) = ["+", "-"].into_iter().find(|sign| self.eat(sign)) else {
             return Ok(first);
         };
-        let join = if sign == "+" { SetOperand::Plus } else { SetOperand::Minus };
+        let build_sum_or_difference =
+            if sign == "+" { SetOperand::Plus } else { SetOperand::Minus };
         let second = self.parse_term()?;
-        Ok(self.build_binary_term(sign, "N", [first, second], join))
+        Ok(self.build_binary_term(sign, "N", [first, second], build_sum_or_difference))
     }
 
     fn build_binary_term(

@@ -246,7 +246,8 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "check_values",
         min_version: 4,
         kind: SettingType::Flag,
-        help: "Whether a PUT of a value that the reconciler rejects gets 422",
+        help: "Whether the reconciler validates the value of each PUT; an invalid value is \
+             rejected with HTTP 422",
     },
     SettingInfo {
         name: "limits",
@@ -271,8 +272,8 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "restoring",
         min_version: 4,
         kind: SettingType::Text,
-        help: "Set by `kinfold restore` and `kinfold table copy` while they fill the table: client \
-             requests are rejected until it is cleared",
+        help: "Identifies the `kinfold restore` or `kinfold table copy` run that is loading data \
+             into the table; client requests are rejected while this is set",
     },
     SettingInfo {
         name: consistency::CONSISTENCY_SETTING,
@@ -285,8 +286,9 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "moved_to",
         min_version: 5,
         kind: SettingType::Text,
-        help: "Set by `kinfold table copy --switch`: writes are rejected with this table's name; \
-             \"\" accepts them again",
+        help: "Name of the table that replaces this one, set by `kinfold table copy --switch`. \
+             Writes are rejected with an error that names the replacement; set to \"\" to \
+             accept writes again",
     },
     SettingInfo {
         name: "history",

@@ -452,8 +452,9 @@ impl ChangeFeedCoordinator {
         // peers once per interval.
         let pause_ms = if node == io.me { 0 } else { POLL_INTERVAL_MS };
         poll.next_poll_ms = io.now.monotonic_ms + pause_ms;
-        let position =
-            response.ok().map(|response| (response.position.log_id, response.position.sequences));
+        let position = response
+            .ok()
+            .map(|response| (response.position.log_id, response.position.last_read_sequences));
         // Wake the consumers on the first poll response too, since a change may have been logged
         // after their last fetch.
         if position.is_none() || poll.last_position != position {
@@ -532,7 +533,9 @@ impl FeedConsumer {
             let same_log_source = cursor_sources.iter_mut().find(|other| {
                 other.node == source.node && source.is_fully_read && {
                     let is_same_log = other.position.log_id == position.log_id;
-                    is_same_log && other.position.sequences.len() == position.sequences.len()
+                    is_same_log
+                        && other.position.last_read_sequences.len()
+                            == position.last_read_sequences.len()
                 }
             });
             match same_log_source {
@@ -542,7 +545,11 @@ impl FeedConsumer {
                     other.caught_up = other.caught_up.min(source.catch_up_point);
                     let partitions = other.partitions.iter().chain(source.partitions.iter());
                     other.partitions = partitions.collect();
-                    let sequences = other.position.sequences.iter_mut().zip(&position.sequences);
+                    let sequences = other
+                        .position
+                        .last_read_sequences
+                        .iter_mut()
+                        .zip(&position.last_read_sequences);
                     sequences.for_each(|(sequence, other)| *sequence = (*sequence).min(*other));
                 }
                 None => cursor_sources.push(CursorSource {

@@ -147,7 +147,10 @@ impl ChangeLog {
         let change_count = self.change_counts.get(&table).copied().unwrap_or_default();
         let response = Ok(ChangeBatch {
             rows: Vec::new(),
-            position: ChangeLogPosition { log_id: io.incarnation, sequences: vec![change_count] },
+            position: ChangeLogPosition {
+                log_id: io.incarnation,
+                last_read_sequences: vec![change_count],
+            },
             done: true,
         });
         io.send_response::<ChangeLogRequest>(sender, response);

@@ -194,9 +194,10 @@ impl CommitPipeline {
         self.submit(ctx, batch);
     }
 
-    /// Returns true if a lagging member has caught up, and no write is in progress whose commit
-    /// would compact the log. A single entry is not worth a commit: the slowest follower's
-    /// acknowledgement releases one after every write.
+    /// Returns true if log compaction needs a store commit of its own: a lagging member has caught
+    /// up, and no write is in progress whose commit would compact the log. Requires more than one
+    /// compactable entry, because every write leaves one once the slowest follower acknowledges it,
+    /// which would cost an extra commit per write.
     fn needs_compaction_commit(&self, core: &GroupCore) -> bool {
         let index = core.raft.compaction_index();
         self.is_idle() && index == core.commit_index && index > self.compaction_index + 1

@@ -306,8 +306,9 @@ impl GroupContext {
         }
     }
 
-    /// Adopts the bootstrap id and the per-group minimum item versions from the Paxos decision that
-    /// created or reconfigured the Raft groups.
+    /// Copies two values from `decision`, which created or last reconfigured the Raft groups: its
+    /// id, which outgoing messages carry, and each reconfigured group's [`Self::min_version`]. Also
+    /// schedules a membership check. `decision` is `None` before the groups exist.
     pub fn set_bootstrap(&mut self, decision: Option<&BootstrapDecision>) {
         self.bootstrap_id = decision.map_or(0, |decision| decision.id);
         let reset = decision.into_iter().flat_map(|decision| &decision.resets);

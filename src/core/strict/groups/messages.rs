@@ -1,6 +1,6 @@
 //! Messages between the Raft groups of two nodes.
 //!
-//! Guarantees: everything that one step produces for a peer is sent in a single message.
+//! Guarantees: everything produced for a peer while handling one event is sent in a single message.
 
 use std::sync::Arc;
 

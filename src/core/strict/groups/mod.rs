@@ -65,7 +65,7 @@ use kinfold_causality::time::Now;
 
 use crate::derived::Derivation;
 use crate::entry::Member;
-use crate::evaluate::{OperationResult, OperationRun};
+use crate::evaluate::{OperationResult, VersionedOperationResult};
 use crate::raft::Raft;
 use crate::request::{Rejection, Request, RequestKind, Response};
 use crate::storage::{StorageResult, StoredNode, StrictStoreRequest};
@@ -316,7 +316,7 @@ impl RaftGroups {
             self.ctx.jobs.remove(&job)
         {
             let partition = loaded_request.pending_request.request.partition;
-            let module_run = OperationRun { base_version, result };
+            let module_run = VersionedOperationResult { base_version, result };
             self.with_group(partition, |group, ctx| {
                 group.on_operation_result(ctx, leadership_epoch, *loaded_request, &module_run);
             });

@@ -36,8 +36,9 @@ impl Job {
         }
     }
 
-    /// Returns true if the job reads item rows, which can be repaired from other replicas. A
-    /// single-group transaction leaves the repair to the multi-step protocol.
+    /// Returns true if corruption found by this job should start a row repair from other replicas.
+    /// False for a single-group transaction: it is retried with one request per item, and those
+    /// requests start the repair.
     fn reads_rows(&self) -> bool {
         let is_for_peer = matches!(self, Job::ReadSnapshotPage { .. } | Job::ReadRowForPeer { .. });
         let is_transaction = matches!(self, Job::ReadTransactionPart { .. });

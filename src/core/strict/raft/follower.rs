@@ -78,7 +78,8 @@ impl Raft {
         follower.is_quiescent = quiesce && is_caught_up;
         follower.matching_index = follower.matching_index.max(matching_index.unwrap_or(0));
         follower.rejected_index = matching_index.is_none().then_some(prev_log.0);
-        // New entries are acknowledged after they are persisted, and duplicates immediately.
+        // Respond now if the entries are already persisted; new entries are acknowledged after
+        // their disk write. A heartbeat needs a response unless it announces quiescence.
         let expects_response = if has_entries { is_persisted } else { !quiesce };
         follower.response_due |=
             matching_index.is_none() || read_round > follower.read_round || expects_response;

@@ -424,9 +424,11 @@ impl Raft {
         Some(index)
     }
 
-    /// Requests a ReadIndex round to confirm leadership before a read or rejection (thesis §6.4).
-    /// [`Action::ReadReady`] follows, possibly immediately, with the returned round or a higher
-    /// one. Returns `None` if this member cannot serve.
+    /// Starts confirming with a quorum that this member is still the leader (ReadIndex, thesis
+    /// §6.4). A response without a log entry, such as a read result or a failed condition, must
+    /// wait for that. Returns a round number: leadership is confirmed once [`Action::ReadReady`]
+    /// reports that number or a higher one, possibly during this call. Returns `None` if
+    /// [`Raft::can_serve`] is false.
     pub fn request_read_index(&mut self, now_ms: u64, actions: &mut Vec<Action>) -> Option<u64> {
         self.now_ms = now_ms;
         if !self.can_serve() {

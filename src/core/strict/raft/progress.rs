@@ -135,8 +135,8 @@ impl FollowerProgress {
     ) -> bool {
         let has_regressed = is_rejection && match_index < self.match_index;
         self.regressed_since_ms = has_regressed.then(|| self.regressed_since_ms.unwrap_or(now_ms));
-        let has_outlasted_timeout = |since_ms| now_ms >= since_ms + ELECTION_TIMEOUT_MS;
-        self.regressed_since_ms.is_some_and(has_outlasted_timeout)
+        let election_timeout_elapsed_since = |since_ms| now_ms >= since_ms + ELECTION_TIMEOUT_MS;
+        self.regressed_since_ms.is_some_and(election_timeout_elapsed_since)
             && !is_planted(PlantedBug::FollowerLogLossIgnored)
     }
 

@@ -220,7 +220,8 @@ impl Coordinator {
         });
     }
 
-    /// Starts the multi-step protocol, for a transaction that cannot commit in a single log entry.
+    /// Starts a transaction that cannot commit in a single log entry, and so needs separate
+    /// requests for each item.
     fn begin_distributed(
         &mut self,
         env: &mut CoordinatorEnv<'_>,

@@ -67,8 +67,8 @@ fn write_intent(
             Evaluation::Respond(Response::Rejected(Rejection::TransactionConflict))
         };
     }
-    // Evaluate as a first attempt, so that a rejection is not logged here. Only the transaction
-    // record stores rejections.
+    // Mark the request as a first attempt, because rejecting one writes no deduplication record. A
+    // transaction's rejections are stored only in its transaction record.
     let standalone_request = Request {
         partition: request.partition,
         key: request.key.clone(),

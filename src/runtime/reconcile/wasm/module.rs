@@ -195,7 +195,7 @@ pub(super) fn link(
                 abi::EDITING_INTERFACE,
                 "edit",
             )?,
-            strict: strict_exports(interface)?,
+            strict: find_strict_table_exports(interface)?,
             apply: interface.typed_func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
             render: interface.typed_func::<abi::RenderParams, abi::RenderResult>("render")?,
             operations: interface
@@ -209,7 +209,7 @@ pub(super) fn link(
 }
 
 /// Looks up the exports for strict tables. Returns `None` if the component lacks that interface.
-fn strict_exports(
+fn find_strict_table_exports(
     interface: ExportedInterface<'_>,
 ) -> Result<Option<StrictExports>, InvalidModule> {
     let interface = ExportedInterface { name: abi::STRICT_INTERFACE, ..interface };

@@ -129,7 +129,7 @@ impl MemoryChangeLog {
                 *entry_table != table || *sequence > pruned_through[*file as usize]
             });
         }
-        ChangeLogPosition { log_id: 0, sequences: self.last_sequences.to_vec() }
+        ChangeLogPosition { log_id: 0, last_read_sequences: self.last_sequences.to_vec() }
     }
 
     pub fn record_sync_points(
@@ -221,7 +221,7 @@ impl StoreSnapshot {
         let (mut rows, mut total_bytes) = (Vec::new(), 0);
         let position = |cursor_sequences: FileSequences| ChangeLogPosition {
             log_id,
-            sequences: cursor_sequences.to_vec(),
+            last_read_sequences: cursor_sequences.to_vec(),
         };
         for file in 0..FILE_COUNT {
             let cursor = &mut cursor_sequences[file as usize];

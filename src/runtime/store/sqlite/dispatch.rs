@@ -159,7 +159,7 @@ impl SqliteStore {
                 self.write_to_all_files(writes, callback, |shared, last_sequences| {
                     StoreReply::RetentionApplied(ChangeLogPosition {
                         log_id: shared.incarnation.load(Ordering::SeqCst),
-                        sequences: last_sequences,
+                        last_read_sequences: last_sequences,
                     })
                 });
             }

@@ -331,8 +331,8 @@ impl<'a> ItemCopier<'a> {
             ItemConversion::Number(resolver) => {
                 let number = serde_json::from_slice::<i64>(&value.value);
                 let number = number.map_err(|_| ConversionError::NotAnInteger)?;
-                let set = resolver.apply_operations(key, &[json!({ "set": number })]);
-                set.ok_or(ConversionError::ValueRejected)?.0
+                let state_and_view = resolver.apply_operations(key, &[json!({ "set": number })]);
+                state_and_view.ok_or(ConversionError::ValueRejected)?.0
             }
         };
         let written_us = value.written_at_us.unwrap_or(now_us);

@@ -12,7 +12,7 @@ use crate::rpc::{PeerRequest, PeerResponse};
 
 /// Returns one of each change feed request and response.
 pub fn messages(id: MessageId) -> Vec<Message> {
-    let position = || ChangeLogPosition { log_id: 99, sequences: vec![300, 0] };
+    let position = || ChangeLogPosition { log_id: 99, last_read_sequences: vec![300, 0] };
     let log_positions = || PartitionLogPositions { log_id: 99, sequences: vec![300] };
     let read_request = |start| Message::PeerRequest {
         id,

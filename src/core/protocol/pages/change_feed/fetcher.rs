@@ -184,7 +184,7 @@ mod tests {
             partitions,
             start: ChangeLogStart::After(ChangeLogPosition {
                 log_id: 1,
-                sequences: vec![sequence],
+                last_read_sequences: vec![sequence],
             }),
             subscribed_at_us,
             is_within_retention: true,

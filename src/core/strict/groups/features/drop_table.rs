@@ -31,13 +31,15 @@ use crate::storage::{
 /// The maximum number of items of a dropped table that one log entry deletes. Each may modify a
 /// different page, and client writes wait behind the concurrent batches of all leaders.
 const PURGE_BATCH_SIZE: u32 = 128;
-/// The size of the items at which a batch ends, since large values take longer to delete.
+/// The maximum total size of a dropped table's items that one log entry deletes. Large values take
+/// longer to delete.
 const PURGE_BATCH_BYTES: u32 = 1 << 20;
-/// The limits of the batch in the entry that drops the table. That entry is not rate-limited, so
-/// they are just enough to spare a small table a second entry.
+/// The maximum number and size of the items deleted by the log entry that drops a table. All groups
+/// write that entry at once, so the limits are low: just enough to delete a small table without a
+/// second entry.
 const FIRST_BATCH_SIZE: u32 = 4;
 const FIRST_BATCH_BYTES: u32 = 16 << 10;
-/// How many groups of a node purge items concurrently.
+/// How many groups of a node delete the items of dropped tables concurrently.
 const MAX_CONCURRENT_PURGES: usize = 4;
 /// The delay before a failed scan is retried, in milliseconds. Other groups purge in the meantime.
 const SCAN_RETRY_DELAY_MS: u64 = 5_000;
@@ -95,7 +97,8 @@ impl GroupPurge {
                 }
                 (keys.into_iter().take(PURGE_BATCH_SIZE as usize).collect(), false)
             }
-            // An unreadable table can still be dropped. Its items are left to the purge.
+            // The scan failed, but a client is waiting for the drop. Log the drop without deleting
+            // any items; later background batches delete them.
             _ if pending_request.is_some() => (BTreeSet::new(), false),
             reply => {
                 if let (Err(error), None) = (&reply, self.retry_at_ms) {

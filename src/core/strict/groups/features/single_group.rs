@@ -160,7 +160,8 @@ fn evaluate_and_propose(
 ) {
     let pending_request = transaction_reads.pending_request;
     if matches!(transaction_reads.error, Some(StorageError::Corrupt(_))) {
-        // Fall back to the multi-step protocol, whose single-item requests wait for a row repair.
+        // Report a conflict, so that the coordinator retries with one request per item. Unlike this
+        // request, those can wait for a corrupt row to be repaired.
         return reject(ctx, &pending_request, Rejection::TransactionConflict);
     }
     let commit_error = proposer
@@ -226,7 +227,7 @@ fn evaluate_and_propose(
 }
 
 /// Reads the committed items of a read-only transaction. Reports a conflict if one has a write
-/// intent or has expired, so that the coordinator uses the multi-step protocol.
+/// intent or has expired, so that the coordinator retries with one request per item.
 fn evaluate_transaction_reads(
     proposer: &Proposer<'_>,
     ctx: &GroupContext,
@@ -332,8 +333,9 @@ fn evaluate_transaction_writes(
 }
 
 impl EvaluatedTransaction {
-    /// Discards the parts that would have succeeded. Logs the rejections only for a resent request,
-    /// where they prevent the delayed original from committing.
+    /// Discards the parts of an aborted transaction that would have succeeded. If the request is a
+    /// retry, the rejections are still logged as deduplication records. Otherwise the original
+    /// request could arrive late and commit after the client was told of the abort.
     fn keep_only_rejections(mut self, attempt: &RequestAttempt) -> Self {
         let must_log = !attempt.is_first && !is_planted(PlantedBug::SingleGroupOutcomeNotRecorded);
         self.writes.retain(|write| must_log && write.dedup_record.outcome.is_rejection());
@@ -342,8 +344,9 @@ impl EvaluatedTransaction {
     }
 }
 
-/// Creates the write of a committed transaction's record. Without it, a retry that times out would
-/// record an abort, and the next retry would execute the transaction again.
+/// Creates the write of a committed transaction's record. Without the record, a client retry that
+/// times out would find no decision and record an abort. The next retry would execute the
+/// transaction again.
 fn commit_record(request: &Request, responses: &[Option<Response>], now_us: u64) -> Write {
     let txn = TransactionAttempt::from_request(request);
     let record = TransactionRecord {

@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{DedupRecord, Index};
-use crate::evaluate::{self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun};
+use crate::evaluate::{
+    self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, VersionedOperationResult,
+};
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::features::{change_feed, drop_table};
 use crate::groups::group::RaftGroup;
@@ -282,14 +284,15 @@ impl RaftGroup {
         self.execute_actions(ctx);
     }
 
-    /// Evaluates a request. Unless the request must wait for the table's module, also ends its
-    /// store read, so that applied writes can be evicted from memory. `module_run` is the module's
-    /// result, if available.
+    /// Evaluates a request, then ends its store read, which lets the overlay evict the writes that
+    /// it kept in memory for that read. If the table's module must run the request's operation
+    /// first, the read stays open, and this method is called again with the module's result in
+    /// `module_run`.
     fn evaluate_request(
         &mut self,
         ctx: &mut GroupContext,
         loaded_request: LoadedRequest,
-        module_run: Option<&OperationRun>,
+        module_run: Option<&VersionedOperationResult>,
     ) {
         let read_job = loaded_request.read_job_id;
         if !self.run_evaluation(ctx, loaded_request, module_run) {
@@ -303,7 +306,7 @@ impl RaftGroup {
         &mut self,
         ctx: &mut GroupContext,
         mut loaded_request: LoadedRequest,
-        module_run: Option<&OperationRun>,
+        module_run: Option<&VersionedOperationResult>,
     ) -> bool {
         if self.purge.targets_dropped_table(&self.core, &loaded_request.pending_request) {
             reject(ctx, &loaded_request.pending_request, Rejection::TableDropped);
@@ -459,7 +462,7 @@ impl RaftGroup {
         ctx: &mut GroupContext,
         epoch: u64,
         loaded_request: LoadedRequest,
-        module_run: &OperationRun,
+        module_run: &VersionedOperationResult,
     ) {
         let key = loaded_request.pending_request.request.key.clone();
         let mut queued_operations = self.operations.finish(&key);

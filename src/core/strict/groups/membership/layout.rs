@@ -398,13 +398,14 @@ impl PlacementState {
         partition: Partition,
         message: &raft::Message,
     ) -> bool {
-        // Ignore partitions that do not exist: joining creates a Raft group on disk.
+        // Ignore a message whose partition number is out of range. Joining would persist a Raft
+        // group for a partition that does not exist. The count is 0 until the layout is known.
         let partitions = ctx.partition_count;
         if partitions > 0 && partition.0 >= partitions {
             return false;
         }
-        // Accept a vote request only for a group that is already in the store: a node becomes a
-        // voter only after responding to a leader.
+        // Accept a vote request only for a group that is already in the store. A node becomes a
+        // voter only after responding to a leader, and it stores the group before it responds.
         let may_vote = message.is_vote_request() && self.inactive_groups.contains_key(&partition);
         if !message.is_append_entries() && !may_vote {
             return false;

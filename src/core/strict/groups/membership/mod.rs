@@ -162,8 +162,8 @@ impl RaftGroups {
         self.bootstrap.tick(&mut self.ctx, &self.recovery);
     }
 
-    /// Stops the groups if this node's disk was cloned from another cluster. The first seed then
-    /// starts a forced reconfiguration, and repeats it whenever nodes join.
+    /// Stops the groups if this node's disk was cloned from another cluster. The first seed node
+    /// then starts a forced reconfiguration, and repeats it whenever nodes join.
     fn recover_if_cloned(&mut self, is_first_seed: bool) {
         if self.bootstrap.state_mut().fork_if_cloned() {
             // Cloned groups must send no messages until they are reset.

@@ -29,7 +29,8 @@ pub(crate) struct StartupReadiness {
     is_ready: bool,
     /// The groups that no longer affect readiness.
     finished_groups: BTreeSet<Partition>,
-    /// The other assigned groups. For each that cannot make progress, the cause and when it began.
+    /// The assigned groups in which this node has not caught up yet. For a group that cannot make
+    /// progress, the value holds the cause and the time at which it began.
     pending_groups: BTreeMap<Partition, Option<(Blocker, u64)>>,
 }
 
@@ -55,7 +56,8 @@ impl Blocker {
     /// Returns what blocks the group, or `None` if node `me` can expect to catch up.
     fn of(group: &GroupStatus<'_>, me: NodeId, has_all_reports: bool) -> Option<Blocker> {
         let is_voter = |node: NodeId| group.voters().iter().any(|voter| voter.node == node);
-        // A leader promotes all new voters together, so one that is down blocks the others.
+        // A leader promotes all new members to voters together, so a new member that is down also
+        // blocks this node's promotion.
         let is_promotion_blocked = !group.has_voting_replica(me)
             && group.primaries.iter().any(|node| !is_voter(*node) && !group.has_reported(*node));
         if group.is_available() && !is_promotion_blocked {

@@ -236,9 +236,10 @@ impl PendingReset {
     }
 }
 
-/// Removes the groups that cannot start yet from `stored_groups`. Returns the groups with an
-/// unapplied forced reconfiguration, and the groups copied from another cluster that still await a
-/// reconfiguration.
+/// Removes the groups that need a forced reconfiguration before they can start from
+/// `stored_groups`, and returns them in two maps. The first holds the groups that `decision`
+/// reconfigures but whose stored state is older. The second holds the groups on a disk cloned from
+/// another cluster, for which no reconfiguration has been decided yet.
 fn extract_outdated_groups(
     me: Member,
     decision: Option<&BootstrapDecision>,

@@ -165,8 +165,8 @@ impl SnapshotTransfer {
     }
 
     /// Returns true if the transfer's next step copies or deletes items, and so counts towards
-    /// [`MAX_CONCURRENT_SNAPSHOTS`]. Waiting for the leader does not count, to avoid a deadlock
-    /// with transfers that the leader waits for.
+    /// [`MAX_CONCURRENT_SNAPSHOTS`]. A transfer that only waits for the leader holds no slot: the
+    /// leader may itself be waiting for a transfer that needs the slot, which would deadlock.
     fn needs_transfer_slot(&self, is_witness: Option<bool>) -> bool {
         match self.missing_state {
             _ if is_witness == Some(true) => false,
@@ -206,23 +206,23 @@ impl SnapshotTransfer {
 /// Limits how many groups of a node receive snapshots concurrently.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSlots {
-    holders: BTreeSet<Partition>,
+    groups_with_slot: BTreeSet<Partition>,
 }
 
 impl SnapshotSlots {
     /// Acquires or keeps a snapshot transfer slot for the group. Returns false if all slots are
     /// taken.
     fn try_acquire(&mut self, group: Partition) -> bool {
-        let has_slot =
-            self.holders.len() < MAX_CONCURRENT_SNAPSHOTS || self.holders.contains(&group);
+        let has_slot = self.groups_with_slot.len() < MAX_CONCURRENT_SNAPSHOTS
+            || self.groups_with_slot.contains(&group);
         if has_slot {
-            self.holders.insert(group);
+            self.groups_with_slot.insert(group);
         }
         has_slot
     }
 
     fn release(&mut self, group: Partition) {
-        self.holders.remove(&group);
+        self.groups_with_slot.remove(&group);
     }
 }
 
@@ -328,7 +328,7 @@ impl SnapshotReceiver {
             self.discard_replica(env, ctx);
             if let Some(transfer) = &mut self.transfer {
                 transfer.announced_witness_role = Some((applied.0, is_witness));
-                // Never clear the flag here: a page without items may be in flight, and
+                // Never clear `needs_state_only` here: a page without items may be in flight, and
                 // must not be mistaken for a complete snapshot.
                 transfer.needs_state_only |= is_witness;
             }

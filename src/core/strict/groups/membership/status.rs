@@ -63,8 +63,8 @@ pub enum StoreFault {
     Failing,
 }
 
-/// The reason why a running voter does not count as a healthy replica. Causes sort before the lag
-/// that results from them.
+/// The reason why a running voter does not count as a healthy replica. `Store` sorts before
+/// `Lagging`, because a store fault also causes lag.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Degradation {
     /// The replica cannot persist log entries.
@@ -141,7 +141,8 @@ impl ReplicaReport {
         self.health?.store_fault
     }
 
-    /// Returns the applied index, or the last log index for release 0.3, which reports only that.
+    /// Returns the replica's applied index. Release 0.3 does not report one, so its last log index
+    /// is used instead.
     fn applied_index(&self) -> Index {
         self.health.map_or(self.last_log.1, |health| health.applied_index)
     }
@@ -243,7 +244,8 @@ pub(super) struct GroupStatus<'h> {
 }
 
 impl<'h> GroupStatus<'h> {
-    /// Selects a partition's reports. The target index is the highest reported commit index.
+    /// Collects the replica reports for one partition. A replica counts as caught up once it has
+    /// applied the highest commit index that a voter reported.
     pub fn new(
         partition: Partition,
         primaries: &'h [NodeId],
@@ -282,7 +284,8 @@ impl<'h> GroupStatus<'h> {
         is_group_available(&replicas)
     }
 
-    /// Returns true if a replica is the leader, or runs release 0.3, which does not report that.
+    /// Returns true if a replica reports being the leader. Also true if a replica runs release 0.3,
+    /// whose reports do not say whether it is the leader.
     pub fn may_have_leader(&self) -> bool {
         self.replicas.iter().any(|(_, report)| report.health.is_none_or(|health| health.is_leader))
     }

@@ -32,7 +32,8 @@ const BUCKET_WIDTH_US: u64 = 5_000_000;
 /// Records younger than this many microseconds are retained regardless of size, so that a leader
 /// with a fast clock does not reject a fresh request as too old.
 const MIN_RETENTION_US: u64 = 10_000_000;
-/// The maximum age of a group's deduplication records right after a write, in microseconds.
+/// The age at which a deduplication record is overdue for expiry, in microseconds. Writes trigger
+/// expiry before this age, so only an idle group has older records.
 const MAX_RECORD_AGE_US: u64 = DEDUP_RETENTION_US + 2 * DEDUP_EXPIRY_INTERVAL_US;
 /// How often a node checks its deduplication tables, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 1_000;
@@ -61,8 +62,9 @@ impl DedupUsage {
     }
 
     /// Returns the time before which deduplication records should be expired, or `None` if no
-    /// record is overdue. The result is capped at the end of the newest record's time bucket, so
-    /// that a clock far ahead cannot cause future requests to be rejected as too old.
+    /// record is older than [`MAX_RECORD_AGE_US`]. Requests first sent before the returned time
+    /// will be rejected as too old. It is therefore the end of a time bucket that holds records: a
+    /// cutoff computed from a fast clock alone could lie in the future and reject new requests.
     fn overdue_horizon(&self, time_us: u64) -> Option<u64> {
         let buckets_older_than = |age_us| {
             self.bytes_by_time_bucket.range(..time_us.saturating_sub(age_us) / BUCKET_WIDTH_US)

@@ -245,9 +245,11 @@ impl GroupReadIndex {
         }
     }
 
-    /// Responds to a read if the peer's term change counter is unchanged, and otherwise falls back
-    /// to the group's own ReadIndex round. `count` is 0 if unknown. Returns true after a fallback,
-    /// when the caller must execute the Raft actions.
+    /// Completes a read that waited for a ReadIndex probe. `count` is the number of term changes
+    /// that the probed node reported, or 0 if the probe failed or was inconclusive. If it equals
+    /// the count stored in `read`, the follower on that node has voted for no newer leader, so the
+    /// response is sent. Otherwise the read waits for a ReadIndex round of this group. Returns true
+    /// in that case, and the caller must then execute the pending Raft actions.
     pub fn finish_batched_read(
         &mut self,
         core: &mut GroupCore,
@@ -272,8 +274,9 @@ impl GroupReadIndex {
         true
     }
 
-    /// Queues the response to a read until leadership is confirmed. The item was current at
-    /// `group_version`.
+    /// Queues the response to a read until leadership is confirmed. `group_version` is the group's
+    /// item version counter at the time of the read, which read-only transactions use to detect
+    /// changes.
     pub fn respond_to_read(
         &self,
         core: &mut GroupCore,

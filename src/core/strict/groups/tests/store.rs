@@ -319,8 +319,8 @@ impl StoredReplica {
             self.state = state;
         }
         for (table, since) in update.tracked_tables {
-            let tracked_since = self.state.tracked_tables.entry(table).or_insert(since);
-            *tracked_since = since.max(*tracked_since);
+            let change_feed_start_version = self.state.tracked_tables.entry(table).or_insert(since);
+            *change_feed_start_version = since.max(*change_feed_start_version);
         }
         self.change_records.merge(update.change_records);
         for key in &update.deleted_keys {

@@ -431,14 +431,15 @@ impl TestCluster {
     pub fn run_until(&mut self, until_ms: u64) {
         loop {
             let event_ms = self.event_queue.first_key_value().map(|((at_ms, _), _)| *at_ms);
-            let action_ms = self.scheduled_actions.first_key_value().map(|((at_ms, _), _)| *at_ms);
-            let next_ms = [event_ms, action_ms].into_iter().flatten().min();
+            let next_scheduled_action_at_ms =
+                self.scheduled_actions.first_key_value().map(|((at_ms, _), _)| *at_ms);
+            let next_ms = [event_ms, next_scheduled_action_at_ms].into_iter().flatten().min();
             let Some(next_ms) = next_ms.filter(|next_ms| *next_ms <= until_ms) else {
                 break;
             };
             self.now_ms = self.now_ms.max(next_ms);
             self.logical_time += 1;
-            if action_ms == Some(next_ms) {
+            if next_scheduled_action_at_ms == Some(next_ms) {
                 let (_, action) =
                     self.scheduled_actions.pop_first().expect("an action is scheduled");
                 self.handle_scenario_event(action);

@@ -151,8 +151,8 @@ impl Coordinator {
         }
     }
 
-    /// Writes the commit or abort decision to the transaction record. Skips the write for a
-    /// rejected attempt that left no write intents and has no responses to store for retries.
+    /// Writes the commit or abort decision to the transaction record. A rejected attempt needs the
+    /// record only if it may have left write intents, or has responses to store for retries.
     pub(super) fn record_decision(
         &mut self,
         proposed_decision: ProposedDecision,
@@ -288,7 +288,8 @@ impl Coordinator {
         let is_resolved = committed && decision.unresolved_items.is_empty();
         let response = match decision.responses {
             Some(responses) => {
-                // Release 0.3 also recorded the provisional writes of an aborted transaction.
+                // For an aborted transaction, replay only the rejections. Records written by
+                // release 0.3 also hold success responses for writes that never took effect.
                 let responses = if committed { responses } else { only_rejections(responses) };
                 Some(Response::Transaction { is_committed: committed, responses })
             }

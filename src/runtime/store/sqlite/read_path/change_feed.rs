@@ -86,7 +86,7 @@ impl<'r> ChangeFeedReader<'r> {
         }
         Ok(Some(ChangeBatch {
             rows: self.rows,
-            position: ChangeLogPosition { log_id, sequences },
+            position: ChangeLogPosition { log_id, last_read_sequences: sequences },
             done,
         }))
     }
@@ -118,7 +118,7 @@ impl<'r> ChangeFeedReader<'r> {
         for partition in self.request.partitions.iter().filter(is_in_file) {
             let sequence = cursor.sequence_for(partition);
             let sequence = if cursor.log_id == log_id
-                && cursor.sequences.len() == self.connections.len()
+                && cursor.last_read_sequences.len() == self.connections.len()
             {
                 Some(sequence).filter(|sequence| *sequence >= truncated_through)
             } else {

@@ -197,7 +197,7 @@ pub fn peer_cursor_resumes_at_sync_point(store: &impl TestStore) {
     let cursor = set_retention(store, 3 * DAY_US + 1, &[1]);
     put(store, 0, "b", "b");
     let peer_cursor = |sequence| {
-        ChangeLogStart::After(ChangeLogPosition { log_id: 99, sequences: vec![sequence] })
+        ChangeLogStart::After(ChangeLogPosition { log_id: 99, last_read_sequences: vec![sequence] })
     };
     assert_eq!(read_feed(store, &[0], peer_cursor(50), 9), None);
     let sync_point = LogSyncPoint {
@@ -228,7 +228,10 @@ pub fn new_replica_accepts_only_recent_peer_cursors(store: &impl TestStore) {
     let feed_request = |is_within_retention| ChangeLogRead {
         table: TableId(1),
         partitions: [Partition(0)].into_iter().collect(),
-        start: ChangeLogStart::After(ChangeLogPosition { log_id: 99, sequences: vec![50] }),
+        start: ChangeLogStart::After(ChangeLogPosition {
+            log_id: 99,
+            last_read_sequences: vec![50],
+        }),
         subscribed_at_us: 2 * DAY_US,
         is_within_retention,
         limit: 9,
@@ -261,7 +264,7 @@ pub fn restored_change_log_never_reuses_sequence_numbers(store: &impl TestStore)
     set_retention(store, 3 * DAY_US, &[1]);
     // Simulate a cursor that is ahead of the log, as after restoring the disk from a backup.
     let mut future_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
-    future_cursor.sequences.iter_mut().for_each(|sequence| *sequence += 100);
+    future_cursor.last_read_sequences.iter_mut().for_each(|sequence| *sequence += 100);
     let retention_at_restart = ChangeRetention {
         now_us: 3 * DAY_US + 1_000_000,
         retention_us_by_table: vec![(TableId(1), DAY_US)],

@@ -170,7 +170,7 @@ impl ChangeFeedModel {
             partitions: [PARTITION].into_iter().collect(),
             start: ChangeLogStart::After(ChangeLogPosition {
                 log_id: reader.log_id,
-                sequences: vec![reader.sequence],
+                last_read_sequences: vec![reader.sequence],
             }),
             subscribed_at_us: START_US,
             is_within_retention: is_cursor_recent || self.has_bug(FeedBug::IncompleteLogTrusted),
