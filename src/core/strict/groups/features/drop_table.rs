@@ -222,8 +222,10 @@ impl PurgeScheduler {
         (self.needs_gc, self.due_ms) = (true, self.last_run_ms + PURGE_INTERVAL_MS);
     }
 
+    /// Returns true if the next batches may start. They wait for the previous garbage collection
+    /// step, which the store delays while it is behind with releasing the freed space.
     fn is_due(&self, now_ms: u64) -> bool {
-        (!self.groups.is_empty() || self.needs_gc) && now_ms >= self.due_ms
+        (!self.groups.is_empty() || self.needs_gc) && !self.is_gc_running && now_ms >= self.due_ms
     }
 
     /// Handles the result of a garbage collection pass, and schedules another unless it finished.
@@ -267,7 +269,7 @@ pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups) {
         } else {
             DEDUP_CHECK_INTERVAL_MS
         };
-    if purges.needs_gc && !purges.is_gc_running {
+    if purges.needs_gc {
         (purges.needs_gc, purges.is_gc_running) = (false, true);
         ctx.submit_to_store(StrictStoreRequest::CollectGarbage, Job::CollectGarbage);
     }

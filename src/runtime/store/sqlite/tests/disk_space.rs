@@ -75,6 +75,17 @@ fn file_shrinks_without_further_writes() {
 }
 
 #[test]
+fn purge_waits_for_vacuum_to_catch_up() {
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
+    let scan = StoreRequest::ScanLeaves { partition: Partition(0), after: None, limit: 1 };
+    fill_and_purge(&store);
+    execute(&*store, scan).expect("scan");
+    let free_pages = file::free_pages(&external_connection(&dir, 0)).expect("count");
+    assert!(free_pages * file::PAGE_BYTES <= 4 * MIB, "{free_pages} free pages");
+}
+
+#[test]
 fn shrinking_resumes_after_restart() {
     let dir = new_temp_dir();
     let store = open_store(&dir, 1);

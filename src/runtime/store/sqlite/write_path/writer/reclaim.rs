@@ -3,6 +3,10 @@
 //! A pass deletes compacted Raft log entries, removes free pages with SQLite's incremental vacuum,
 //! and checkpoints the WAL, which truncates the database file.
 //!
+//! SQLite searches the freelist for each page that it vacuums, so a long freelist takes quadratic
+//! time. To keep it short, the writer applies backpressure to the purges of dropped tables: it delays
+//! the background requests that precede each batch until the vacuum has caught up.
+//!
 //! Guarantees: each step is a short transaction followed by a pause, so requests and reclamation
 //! cannot starve each other. On a nearly full disk the WAL is truncated after every step, so a pass
 //! fits in the space reserved for deletions. An idle writer with nothing to reclaim does not wake up.
@@ -16,9 +20,11 @@ use rusqlite::Connection;
 
 use super::{
     CHECKPOINT_THRESHOLD_PAGES, CheckpointOutcome, MAX_WRITE_BATCH_SIZE, MIN_RECLAIMABLE_WAL_PAGES,
-    TransactionError, Writer, WriterJob,
+    OrderedRead, TransactionError, Writer, WriterJob, WriterRequest,
 };
 use crate::sqlite::files::file;
+use crate::sqlite::strict::writes::StrictWrite;
+use crate::sqlite::write_path::write_op::WriteOp;
 
 /// Interval between passes while the file is being written.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,8 +41,12 @@ const LOW_SPACE_STEP_PAGES: u64 = 64;
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// Free pages that are not worth a vacuum (1 MiB).
 const MIN_SPARE_PAGES: u64 = 256;
-/// Free pages that a busy file may keep (64 MiB): several batches of Raft log compaction.
-const MAX_SPARE_PAGES: u64 = 16_384;
+/// Free pages that a busy file may keep (32 MiB): two batches of Raft log compaction.
+const MAX_SPARE_PAGES: u64 = if cfg!(test) { 512 } else { 8_192 };
+/// Length of the freelist above which background deletions wait for the vacuum.
+const BACKLOG_PAGES: u64 = 2 * MAX_SPARE_PAGES;
+/// Maximum delay of a background request, so that a blocked vacuum cannot stop repair or purges.
+const MAX_DELAY_MS: u64 = if cfg!(test) { 120_000 } else { 10_000 };
 /// A file keeps the free pages that this many pass intervals of writes would reuse, so that it does
 /// not shrink and grow in turns.
 const SPARE_INTERVALS: u64 = 8;
@@ -67,6 +77,12 @@ pub struct Reclaimer {
     /// Set when a step finds corruption, which moving pages could spread.
     is_disabled: bool,
     has_suggested_conversion: bool,
+    /// Background requests that wait for the vacuum. There are few, because their senders wait for
+    /// each reply.
+    delayed_jobs: Vec<WriterJob>,
+    since_first_delayed: Stopwatch,
+    /// The length of the freelist when such requests last ran. They wait only for growth beyond it.
+    accepted_free_pages: u64,
 }
 
 impl Reclaimer {
@@ -82,6 +98,9 @@ impl Reclaimer {
             needs_checkpoint: false,
             is_disabled: false,
             has_suggested_conversion: false,
+            delayed_jobs: Vec::new(),
+            since_first_delayed: Stopwatch::start(),
+            accepted_free_pages: 0,
         }
     }
 
@@ -113,14 +132,48 @@ impl Writer<'_> {
             if timeout.is_zero() {
                 self.run_reclaim_step();
             }
-            if self.ctx.queue.pop_batch_timeout(timeout, MAX_WRITE_BATCH_SIZE, jobs) {
+            self.ctx.queue.pop_batch_timeout(timeout, MAX_WRITE_BATCH_SIZE, jobs);
+            self.apply_backpressure(jobs);
+            if !jobs.is_empty() {
                 return true;
             }
             if self.ctx.queue.is_closed() {
                 break;
             }
         }
-        self.ctx.queue.pop_batch(MAX_WRITE_BATCH_SIZE, jobs)
+        jobs.extend(self.reclaimer.delayed_jobs.drain(..));
+        !jobs.is_empty() || self.ctx.queue.pop_batch(MAX_WRITE_BATCH_SIZE, jobs)
+    }
+
+    /// Removes the requests that pace purges from `jobs` while the vacuum is behind, and adds them
+    /// again once it has caught up.
+    fn apply_backpressure(&mut self, jobs: &mut VecDeque<WriterJob>) {
+        if self.reclaimer.delayed_jobs.is_empty() {
+            if !jobs.iter().any(paces_purge) {
+                return;
+            }
+            self.reclaimer.since_first_delayed = Stopwatch::start();
+        }
+        let free_pages = self.vacuumable_pages();
+        let reclaimer = &mut self.reclaimer;
+        if free_pages > reclaimer.accepted_free_pages.max(BACKLOG_PAGES)
+            && reclaimer.since_first_delayed.elapsed_ms() < MAX_DELAY_MS
+        {
+            let (delayed, others): (VecDeque<_>, _) = jobs.drain(..).partition(paces_purge);
+            reclaimer.delayed_jobs.extend(delayed);
+            *jobs = others;
+        } else {
+            reclaimer.accepted_free_pages = free_pages;
+            reclaimer.delayed_jobs.drain(..).rev().for_each(|job| jobs.push_front(job));
+        }
+    }
+
+    /// Returns the length of the freelist, or 0 if the file cannot shrink or cannot be read.
+    fn vacuumable_pages(&self) -> u64 {
+        match file::free_pages(self.connection) {
+            Ok(pages @ 1..) if file::can_shrink(self.connection) == Ok(true) => pages,
+            _ => 0,
+        }
     }
 
     /// Runs one step and schedules the next.
@@ -147,6 +200,10 @@ impl Writer<'_> {
         let max_pages = if is_nearly_full { LOW_SPACE_STEP_PAGES } else { MAX_STEP_PAGES };
         self.reclaimer.phase = match self.reclaimer.phase {
             Phase::Start => self.start_pass(),
+            Phase::DeleteLogEntries if self.vacuumable_pages() > BACKLOG_PAGES => {
+                self.vacuum(max_pages, max_pages)?;
+                Phase::DeleteLogEntries
+            }
             Phase::DeleteLogEntries => self.delete_log_entries(max_pages)?,
             Phase::Vacuum => {
                 let excess_pages = self.excess_pages(is_nearly_full);
@@ -202,7 +259,7 @@ impl Writer<'_> {
         if file::can_shrink(self.connection)? {
             return Ok(free_pages - spare_pages);
         }
-        if (is_nearly_full || free_pages > MAX_SPARE_PAGES) && !reclaimer.has_suggested_conversion {
+        if (is_nearly_full || free_pages > BACKLOG_PAGES) && !reclaimer.has_suggested_conversion {
             reclaimer.has_suggested_conversion = true;
             tracing::info!(
                 path = self.connection.path(),
@@ -253,6 +310,17 @@ impl Writer<'_> {
             }
         }
     }
+}
+
+/// Returns whether the purge of a dropped table waits for this request between its batches: a
+/// Merkle leaf scan for eventual tables, and garbage collection for strict tables. Later writes may
+/// overtake either, because replies are still sent in execution order.
+fn paces_purge(job: &WriterJob) -> bool {
+    matches!(
+        job.request,
+        WriterRequest::OrderedRead(OrderedRead::ScanLeaves { .. })
+            | WriterRequest::Write(WriteOp::Strict(StrictWrite::CollectGarbage))
+    )
 }
 
 /// Returns a predicate for whether a step may continue after the given number of pages.
