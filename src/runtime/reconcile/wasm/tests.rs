@@ -32,6 +32,9 @@ fn test_limits() -> SandboxLimits {
     SandboxLimits {
         // Enough fuel for the tests' merges, but quickly exhausted by an infinite loop.
         fuel: 50_000_000,
+        // Only fuel may end a call. Long calls run at low priority, so on a busy host they can reach
+        // the default wall-clock deadline first.
+        deadline_ms: 3_600_000,
         workers: 2,
         ..SandboxLimits::default()
     }

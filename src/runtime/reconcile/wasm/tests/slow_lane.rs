@@ -8,8 +8,7 @@ use crate::wasm::scheduler::MAX_SLOW_CALLS;
 /// Starts one worker with effectively unlimited fuel and time, so that an infinite loop runs until
 /// shutdown.
 fn single_worker_pool() -> WorkerPool {
-    let limits =
-        SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, workers: 1, ..test_limits() };
+    let limits = SandboxLimits { fuel: u64::MAX / 2, workers: 1, ..test_limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(built_in_module("lww")).expect("a module");
     WorkerPool::start(sandbox).expect("a thread")
