@@ -120,7 +120,10 @@ impl CommitPipeline {
         if self.in_flight_count > 0 && now_ms >= self.last_progress_ms + STALL_TIMEOUT_MS {
             return Some(StoreFault::Stalled);
         }
-        self.error.as_ref().map(|_| StoreFault::Failing)
+        self.error.as_ref().map(|error| match error {
+            StorageError::Full => StoreFault::DiskFull,
+            StorageError::Corrupt(_) | StorageError::Failed(_) => StoreFault::Failing,
+        })
     }
 
     /// Resubmits the failed commits once the retry delay has passed.
