@@ -112,8 +112,8 @@ spec:
             #   valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
             - {name: http, containerPort: 8101}
-          # The first start after an upgrade may migrate data, taking a few seconds per million
-          # items.
+          # Releases before 0.4 do not respond to /healthz while they migrate data, which takes a few
+          # seconds per million items.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
