@@ -24,7 +24,7 @@ fn replace_with_fifo(path: &Path) {
 /// Sends a DynamoDB request on a new connection, without waiting for the response.
 pub fn send_dynamodb_request(node: &Node) -> TcpStream {
     let mut stream = TcpStream::connect(node.address()).expect("connect");
-    let request = "POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
+    let request = "POST / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
         Authorization: AWS4-HMAC-SHA256 Credential=a/20260101/local/dynamodb/aws4_request, \
         SignedHeaders=host, Signature=0\r\nX-Amz-Date: 20260101T000000Z\r\n\
         X-Amz-Target: DynamoDB_20120810.ListTables\r\n\
