@@ -1,6 +1,7 @@
 //! Tests of deduplication, and of the size limit and expiry of the deduplication tables.
 
 use kinfold_causality::id::Partition;
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 
 use super::clients::key;
 use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster};
@@ -26,6 +27,16 @@ fn single_group_transaction_is_applied_once_although_a_retry_times_out() {
         let retry = call_with_id(&mut cluster, 1, &request, 1_000, (id, false));
         assert_eq!(retry, first, "after a timeout of {timeout_ms} ms");
     }
+}
+
+#[test]
+#[ignore = "full tier"]
+#[should_panic(expected = "after a timeout of")]
+fn detects_single_group_commit_without_record() {
+    planted_bugs::with_bug(
+        PlantedBug::SingleGroupOutcomeNotRecorded,
+        single_group_transaction_is_applied_once_although_a_retry_times_out,
+    );
 }
 
 #[test]
