@@ -118,6 +118,10 @@ fn waiters_that_time_out_are_busy_and_not_applied() {
         cluster.run_until(cluster.now_ms + 200);
         ids.extend((0..4).map(|node| send(&mut cluster, node, (0, add_request(1)), 900, is_first)));
         let mut failures: Vec<Response> = ids.iter().map(|id| receive(&mut cluster, *id)).collect();
+        assert!(
+            failures[100..].iter().all(|late| ticket(late).is_none()),
+            "a write overtook the queue"
+        );
         failures.retain(|response| ticket(response).is_none());
         assert!((10..90).contains(&failures.len()), "{} failed", failures.len());
         let busy = if is_first {
