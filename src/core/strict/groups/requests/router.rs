@@ -538,11 +538,13 @@ impl RequestRouter {
         let relay_node = group.and_then(|group| {
             let relay_node =
                 group.core.nodes().find(|node| *node != me && !down_nodes.contains(node));
+            // A relay reports the failure of a resent write as an unknown outcome.
+            let would_obscure_outcome = !routed_request.unanswered_attempts.is_empty()
+                && !group.core.has_live_quorum(env.ctx);
             relay_node.filter(|_| {
                 routed_request.may_relay()
                     && !group.core.is_leader
-// A relay reports the failure of a resent write as an unknown outcome.
-&& (routed_request.unanswered_attempts.is_empty() || group.core.has_live_quorum(env.ctx))
+                    && !would_obscure_outcome
                     && group.core.unpark(sender).is_some()
             })
         });
