@@ -43,7 +43,7 @@ fn dry_run_reports_require_read_permission() {
     let (admin, _) = create_key(&cluster, "read,write,define:*");
     let (definer, _) = create_key(&cluster, "define:*");
     let table = "/v1/tables/carts";
-    send(&cluster, &admin, Request::put(table, r#"{"reconciler":"cart-union"}"#))
+    send(&cluster, &admin, Request::put(table, r#"{"reconciler":"cart-union","n":1,"r":1,"w":1}"#))
         .assert_status(201);
     for value in [r#"{"apple":1}"#, r#"{"pear":1}"#] {
         send(&cluster, &admin, Request::put(item_url("carts", "bob"), value)).assert_status(204);
