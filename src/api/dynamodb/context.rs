@@ -62,6 +62,12 @@ impl SdkInvocation {
             is_first: self.is_first_attempt,
         }
     }
+
+    /// Like [`Self::attempt`], for a single write. Retries get the current time too: otherwise a
+    /// Raft group that has evicted deduplication records early would reject them all as too old.
+    pub fn write_attempt(&self, key: &ItemKey, now_us: u64) -> RequestAttempt {
+        RequestAttempt { sent_us: now_us, ..self.attempt(key) }
+    }
 }
 
 impl Deref for DynamoTable {

@@ -53,7 +53,36 @@ pub fn with_unknown_outcome(mut error: Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::{ItemKey, Partition, TableId};
+    use kinfold_strict::evaluate::{DEDUP_RETENTION_US, Evaluation, EvaluationContext, evaluate};
+    use kinfold_strict::request::{Condition, Request, RequestKind, Version};
+
     use super::*;
+    use crate::context::SdkInvocation;
+
+    #[test]
+    fn retry_is_executed_after_early_eviction_of_deduplication_records() {
+        let now_us = 2 * DEDUP_RETENTION_US;
+        let leader_state = EvaluationContext {
+            item: None,
+            is_expired: false,
+            dedup_record: None,
+            dedup_horizon_us: now_us - DEDUP_RETENTION_US / 10,
+            now_us,
+            next_version: Version(1),
+            module_run: None,
+            coordinator_timed_out: false,
+        };
+        let key = ItemKey::new(TableId(1), b"key", None);
+        let is_executed = |attempt| {
+            let kind = RequestKind::Delete { condition: Condition::None };
+            let request = Request { partition: Partition(0), key: key.clone(), kind, attempt };
+            matches!(evaluate(&request, &leader_state), Evaluation::Propose { .. })
+        };
+        let retry = SdkInvocation { hash: [1; 32], is_first_attempt: false };
+        assert!(is_executed(retry.write_attempt(&key, now_us)));
+        assert!(!is_executed(retry.attempt(&key)), "a retry without a timestamp is too old");
+    }
 
     #[test]
     fn only_transient_errors_report_an_unknown_outcome() {

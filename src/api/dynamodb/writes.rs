@@ -13,8 +13,7 @@ use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_
 use kinfold_cluster::access::{Action as Permission, Scope};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
-    self as strict, ExpiryPolicy, Item, Rejection, RequestAttempt, RequestKind, Response, Version,
-    WriteOutcome,
+    self as strict, ExpiryPolicy, Item, Rejection, RequestKind, Response, Version, WriteOutcome,
 };
 
 use crate::context::{RequestContext, SdkInvocation, response_error};
@@ -242,12 +241,8 @@ impl PreparedWrite {
         invocation: Option<&SdkInvocation>,
     ) -> StrictItemRequest {
         let now_us = context.node.cluster_time_us();
-        // Timestamp retries with the current time too. Otherwise a Raft group that has evicted
-        // deduplication records early would reject every retry as too old.
-        let attempt = invocation.map(|invocation| RequestAttempt {
-            sent_us: now_us,
-            ..invocation.attempt(&self.location.key)
-        });
+        let attempt =
+            invocation.map(|invocation| invocation.write_attempt(&self.location.key, now_us));
         StrictItemRequest { attempt, ..self.location.request(self.request_kind(now_us)) }
     }
 
