@@ -8,7 +8,7 @@
 //! | 3 | 0.1 | initial format; rows and tokens start with 1, the membership record with 3 |
 //! | 4 | 0.2 | table settings encoded by name, the catalog encoded per entry, a response to undecodable messages |
 //! | 5 | 0.3 | reads that look up an idempotency key; deduplication of operations applied on several nodes; one generic peer request/response pair |
-//! | 6 | 0.4 | identifies the release to peers |
+//! | 6 | 0.4 | strict group messages report a full disk; status reports include replica health |
 //!
 //! Guarantees:
 //!
