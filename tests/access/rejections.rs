@@ -110,3 +110,19 @@ fn invalid_signature_is_rejected_before_parsing_and_logged_with_its_key() {
         log.lines().any(|line| line.contains("invalid signature") && line.contains("read:carts"))
     });
 }
+
+#[test]
+fn small_unsigned_request_gets_errors_in_the_same_order_as_on_aws() {
+    let cluster = start_secured_node();
+    for (operation, body, expected) in [
+        ("Unknown", "not JSON".to_owned(), "SerializationException"),
+        ("Unknown", "{}".to_owned(), "UnknownOperationException"),
+        ("ListTables", "{}".to_owned(), "MissingAuthenticationTokenException"),
+        ("Unknown", "not JSON".repeat(1_000), "MissingAuthenticationTokenException"),
+    ] {
+        let request = with_header(Request::post("/", body), "content-type", "application/json");
+        let target = format!("DynamoDB_20120810.{operation}");
+        let text = cluster.client(0).send(with_header(request, "x-amz-target", &target)).text();
+        assert!(text.contains(expected), "{text}");
+    }
+}

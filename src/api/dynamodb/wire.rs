@@ -2,9 +2,9 @@
 //! response.
 //!
 //! Guarantees: every response has a request id and a CRC32 of its body. An overloaded node rejects
-//! a request before reading its body. The body is parsed only after the client is authenticated.
-//! Errors have this precedence: method and content type, credentials, JSON syntax, operation name,
-//! parameters.
+//! a request before reading its body. A signature is verified before the body is parsed. For a small
+//! unsigned request, errors have the same precedence as on AWS: method and content type, JSON
+//! syntax, operation name, credentials.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,6 +32,8 @@ use crate::{DynamoDbService, retries, signature};
 
 /// Maximum request body size, in bytes. Matches the AWS limit.
 const MAX_BODY_BYTES: u64 = 16 << 20;
+/// The largest unsigned body whose syntax is checked, so that anonymous requests stay cheap.
+const MAX_UNSIGNED_PARSE_BYTES: usize = 4 << 10;
 /// The accepted request content types. A response uses the content type of its request.
 const CONTENT_TYPES: [&str; 2] = ["application/x-amz-json-1.0", "application/json"];
 /// Interval at which a waiting request checks whether the starting node is ready.
@@ -144,7 +146,13 @@ async fn execute_request(
         _ => signature::authenticate(service, call, &body),
     };
     *identity = signer.as_ref().map(Caller::signer_identity);
-    verification.map_err(Error::before_execution)?;
+    if let Err(error) = verification {
+        if signer.is_none() && body.len() <= MAX_UNSIGNED_PARSE_BYTES {
+            Params::parse(&body)?;
+            operation?;
+        }
+        return Err(error.before_execution());
+    }
     let call = ApiRequest {
         parts: call.parts,
         header_flags: call.header_flags,
