@@ -151,8 +151,8 @@ impl SimulateArgs {
             (Some(seed), _) => seed..seed.saturating_add(1),
             (None, Some(range)) => range.clone(),
             (None, None) => {
-                let first = SeededRng::from_system().next_u64() % MAX_RANDOM_SEED;
-                first..u64::MAX
+                let first_seed = SeededRng::from_system().next_u64() % MAX_RANDOM_SEED;
+                first_seed..u64::MAX
             }
         }
     }

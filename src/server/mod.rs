@@ -47,9 +47,9 @@ use crate::config::Config;
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The process exit code after a failed fsync: `EX_IOERR` from sysexits.h.
 pub const EXIT_FAILED_SYNC: i32 = 74;
-/// How long the first connections wait for a node without built-in modules (`kinfold dynamodb`).
-/// It starts within milliseconds, and test suites often send requests as soon as its port is open.
-/// A write that waited for the full pause threshold would be rejected as stale.
+/// How long `kinfold dynamodb` queues early connections before it responds with 503. It compiles no
+/// modules and starts within milliseconds, and test suites often connect as soon as the port opens.
+/// Must stay below `PAUSE_THRESHOLD_MS`, because writes that were queued for longer are rejected.
 const FAST_STARTUP_GRACE: Duration = Duration::from_millis(PAUSE_THRESHOLD_MS / 2);
 
 /// Returns the gauges for the queues of outgoing peer messages.

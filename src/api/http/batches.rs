@@ -41,7 +41,7 @@ use crate::{ApiRequest, Body, items, json_body};
 pub const MAX_BATCH_REQUESTS: usize = 1_000;
 /// Maximum size of a batch's request body and of its response.
 pub const MAX_BATCH_BYTES: u64 = 16 << 20;
-/// The number of batch requests executed concurrently: enough to share a commit, but within the
+/// How many requests of one batch run concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
 /// Number of batched requests per concurrency permit. This many batched requests cost about as much

@@ -45,8 +45,8 @@ pub enum AttributeError {
     IndexKeyEmpty { index: String, attribute: String, is_binary: bool },
     /// An index key attribute exceeds the size limit of `most` bytes.
     IndexKeyTooLong { index: String, attribute: String, bytes: usize, most: usize },
-    /// The JSON has more elements than fit into 400 KB. Never sent to peers, because stored items
-    /// are within the limit.
+    /// The JSON has so many elements that the item must exceed 400 KB. This error arises only while
+    /// a request is parsed, so it is never sent to peers.
     #[serde(skip_deserializing)]
     TooManyElements,
 }

@@ -114,7 +114,7 @@ impl ItemOperation {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Response {
     Value(ValueResponse),
-    /// The unmerged siblings, because no module merged them or the client requested `raw`.
+    /// Unmerged siblings: the table has no module, the merge failed, or the client requested `raw`.
     Siblings {
         set: SiblingSet,
         /// Why the module did not merge the siblings; `None` if no merge was attempted.

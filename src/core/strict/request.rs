@@ -44,8 +44,8 @@ pub struct RequestAttempt {
     /// unknown. Must not be in the future, because the retention of the deduplication record starts
     /// then.
     pub sent_us: u64,
-    /// True if this is known to be the first attempt. Rejecting a first attempt needs no log entry
-    /// or deduplication record.
+    /// True if this is known to be the first attempt. A failed precondition is then not logged. A
+    /// retry's failure must be logged, or a delayed earlier attempt could still succeed.
     pub is_first: bool,
 }
 

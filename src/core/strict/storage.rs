@@ -164,8 +164,8 @@ pub enum ChangeKind {
 /// The data that a replica is still missing during a snapshot transfer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum MissingState {
-    /// The local rows are unusable and must be deleted first. Meanwhile, applied entries write
-    /// neither items nor deduplication records.
+    /// The replica needs the whole snapshot, and must delete its old rows before it stores a page.
+    /// Until then, applied entries write neither items nor deduplication records.
     Everything,
     /// The replica needs the items after this key, the deduplication records, and the log up to
     /// `catch_up_index`.

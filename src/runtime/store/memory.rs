@@ -52,7 +52,7 @@ struct StoredRow {
 }
 
 impl StoredRow {
-    fn if_readable(&self) -> Option<&StoredRow> {
+    fn intact_row(&self) -> Option<&StoredRow> {
         (!self.is_corrupt).then_some(self)
     }
 }
@@ -166,7 +166,7 @@ impl MemoryStore {
     pub fn row(&self, partition: Partition, key: &ItemKey) -> Option<Row> {
         let state = self.lock_state();
         let entry = state.contents.rows.get(&(partition, key.clone()))?;
-        entry.if_readable().map(|entry| entry.row.clone())
+        entry.intact_row().map(|entry| entry.row.clone())
     }
 
     /// Marks a row as corrupt until it is repaired. Returns false if it does not exist.
@@ -298,7 +298,7 @@ fn check_readable<'a>(
     corruption_count: &mut u64,
 ) -> Result<Option<&'a StoredRow>, StoreError> {
     let Some(stored_row) = stored_row else { return Ok(None) };
-    match stored_row.if_readable() {
+    match stored_row.intact_row() {
         None => {
             *corruption_count += 1;
             Err(corruption_error(key))

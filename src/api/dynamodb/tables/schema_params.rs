@@ -102,7 +102,7 @@ pub fn resolve_keys(
     elements: &KeySchemaElements,
     definitions: &[KeyAttribute],
 ) -> Result<KeySchema> {
-    let key = |name: &String| {
+    let key_attribute = |name: &String| {
         let names = || definitions.iter().map(|key| &*key.name).collect::<Vec<_>>().join(", ");
         let found = definitions.iter().find(|key| key.name == *name).cloned();
         found.ok_or_else(|| error::key_undefined(name, names()))
@@ -114,7 +114,10 @@ pub fn resolve_keys(
         [(_, "HASH"), ..] => return Err(error::key_order("second", "RANGE")),
         _ => return Err(error::key_order("first", "HASH")),
     };
-    Ok(KeySchema { partition: key(partition)?, sort: sort.map(key).transpose()? })
+    Ok(KeySchema {
+        partition: key_attribute(partition)?,
+        sort: sort.map(key_attribute).transpose()?,
+    })
 }
 
 /// Parses `ProvisionedThroughput`. If `is_on_demand`, zeros are accepted and treated as absent,

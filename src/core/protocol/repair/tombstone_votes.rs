@@ -62,7 +62,7 @@ impl TombstoneVotes {
         matching_cohort.map(|cohort| cohort.history).unwrap_or_default()
     }
 
-    /// Removes the vote history of the given tombstones.
+    /// Discards the recorded replica votes on whether these tombstones may be purged.
     pub fn remove(&mut self, partition: Partition, state_hashes: impl Iterator<Item = StateHash>) {
         let Some(cohorts) = self.cohorts_by_partition.get_mut(&partition) else {
             return;

@@ -211,8 +211,8 @@ pub(crate) struct PendingCommit {
     pub commit: Commit,
     /// The write id to pass to Raft once the commit is durable.
     pub raft_write_id: Option<u64>,
-    /// If the commit contains snapshot data, the id of the snapshot transfer step that waits for
-    /// the commit.
+    /// The id of the snapshot transfer step that waits for this disk write. Meaningful only if the
+    /// write contains snapshot data.
     pub snapshot_step_id: u64,
 }
 

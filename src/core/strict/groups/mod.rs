@@ -375,7 +375,7 @@ impl RaftGroups {
         self.clocks.observe(self.ctx.now, from, wall_us);
         self.on_bootstrap_messages(from, bootstrap);
         if bootstrap_id != self.ctx.bootstrap_id {
-            return self.bootstrap.on_mismatch(&mut self.ctx, from, bootstrap_id);
+            return self.bootstrap.on_bootstrap_id_mismatch(&mut self.ctx, from, bootstrap_id);
         }
         self.bootstrap.clear_mismatch(from);
         self.ctx.full_disks.on_peer_report(from, is_disk_full, self.ctx.now.monotonic_ms);

@@ -19,7 +19,7 @@ fn value_bytes(set: &SiblingSet) -> usize {
 }
 
 fn merkle_leaf(key: &ItemKey, stored_row: &StoredRow, corrupt_count: &mut u64) -> MerkleLeaf {
-    let intact_row = stored_row.if_readable();
+    let intact_row = stored_row.intact_row();
     *corrupt_count += u64::from(intact_row.is_none());
     MerkleLeaf {
         key: key.clone(),
@@ -117,7 +117,7 @@ impl StoreSnapshot {
                 done = false;
                 break;
             }
-            let Some(stored_row) = stored_row.if_readable() else {
+            let Some(stored_row) = stored_row.intact_row() else {
                 *corrupt_count += 1;
                 if scan.stop_at_corruption && rows.is_empty() {
                     return Err(corruption_error(key));
@@ -163,7 +163,7 @@ impl StoreSnapshot {
             let Some(stored_row) = self.rows.get(&row_key) else {
                 continue;
             };
-            match stored_row.if_readable() {
+            match stored_row.intact_row() {
                 Some(stored_row) => {
                     total_bytes += value_bytes(&stored_row.row.set);
                     rows.push((row_key.1, stored_row.row.set.clone()));

@@ -111,7 +111,7 @@ impl OutboxDelivery {
         core.submit_read(ctx, read_request, Job::ReadOutbox { group, leadership_epoch });
     }
 
-    /// Sends the records in a page from the store to their index partitions.
+    /// Sends each outbox record in `page` to the partition that stores its index entry.
     pub fn send_page(&mut self, core: &GroupCore, ctx: &mut GroupContext, page: RangeScanPage) {
         let page = core.merge_committed_writes(&self.next_scan(), page);
         let Some(delivery_pass) = &mut self.delivery_pass else {

@@ -495,7 +495,8 @@ impl RaftGroup {
         self.execute_actions(ctx);
     }
 
-    /// Completes a batched read, given the term change counter that its peer reported.
+    /// Completes a read after a follower's node has responded to the ReadIndex probe. `count` is the
+    /// number of Raft term changes on that node; an unchanged number confirms this leader.
     pub fn finish_batched_read(
         &mut self,
         ctx: &mut GroupContext,

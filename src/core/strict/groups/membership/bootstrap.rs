@@ -511,7 +511,7 @@ impl Bootstrap {
     /// Adopts a Paxos decision if it directly follows the last known decision, or if no decision is
     /// known.
     ///
-    /// A node whose disk was just copied from another cluster may skip decisions, because its new
+    /// As an exception, a node started with `--as-new-cluster` may skip decisions, because its new
     /// cluster may have been reconfigured several times already.
     fn learn_decision(&mut self, decision: BootstrapDecision) {
         let is_clone_catching_up = |last_decision: &BootstrapDecision| {

@@ -153,7 +153,12 @@ impl BootstrapDriver {
     }
 
     /// Handles a message from a peer with a different bootstrap id.
-    pub fn on_mismatch(&mut self, ctx: &mut GroupContext, from: NodeId, bootstrap_id: u64) {
+    pub fn on_bootstrap_id_mismatch(
+        &mut self,
+        ctx: &mut GroupContext,
+        from: NodeId,
+        bootstrap_id: u64,
+    ) {
         if bootstrap_id == 0 {
             return;
         }

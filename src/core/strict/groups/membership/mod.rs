@@ -166,7 +166,8 @@ impl RaftGroups {
     /// then starts a forced reconfiguration, and repeats it whenever nodes join.
     fn recover_if_cloned(&mut self, is_first_seed: bool) {
         if self.bootstrap.state_mut().fork_if_cloned() {
-            // Cloned groups must send no messages until they are reset.
+            // Stop the groups from the copied disk: they must send no messages until the forced
+            // reconfiguration has replaced their members.
             self.groups = LocalGroups::default();
             self.ctx.reset();
             self.bootstrap.update(&mut self.ctx, &self.recovery, |_, _, _| {});

@@ -182,10 +182,10 @@ mod tests {
     #[test]
     fn clock_far_ahead_does_not_move_horizon_past_newest_record() {
         let dedup_horizon_us = 1_000 * BUCKET_WIDTH_US;
-        let newest_us = dedup_horizon_us + MAX_RECORD_AGE_US;
+        let newest_record_us = dedup_horizon_us + MAX_RECORD_AGE_US;
         let usage = DedupUsage::from_horizon(dedup_horizon_us);
-        assert_eq!(usage.overdue_horizon(newest_us + DEDUP_RETENTION_US), None);
-        assert_eq!(usage.overdue_horizon(u64::MAX), Some(newest_us + BUCKET_WIDTH_US));
+        assert_eq!(usage.overdue_horizon(newest_record_us + DEDUP_RETENTION_US), None);
+        assert_eq!(usage.overdue_horizon(u64::MAX), Some(newest_record_us + BUCKET_WIDTH_US));
         // Nothing expires in a group that was never written to (cutoff 0) or that the member has
         // left (cutoff `u64::MAX`).
         for dedup_horizon_us in [0, u64::MAX] {

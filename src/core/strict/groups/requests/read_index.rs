@@ -97,7 +97,8 @@ pub(crate) struct LeadershipAck {
 }
 
 impl LeadershipAck {
-    /// Returns true if no other leader can be elected without the vote of this follower or of `me`.
+    /// Returns true if this follower and `me` together are a majority of the voters. Always false
+    /// during a membership change.
     pub fn forms_quorum(&self, me: Member, members: &Membership) -> bool {
         let voters = &members.voters;
         let both_are_voters = voters.contains(&self.follower) && voters.contains(&me);
