@@ -442,7 +442,7 @@ async fn leave_and_remove_succeed_or_report_reason() {
     let warnings = response["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 1, "quorums can be met: {response}");
     let warning = warnings[0].to_string();
-    assert!(warning.contains("2 nodes stay") && warning.contains("counters, few"), "{warning}");
+    assert!(warning.contains("2 nodes remain") && warning.contains("counters, few"), "{warning}");
 
     let single_node = serve().await;
     let reply = single_node.post("/v1/cluster/leave", "").await;
