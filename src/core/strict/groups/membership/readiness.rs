@@ -4,8 +4,8 @@
 //! assigns to it. Lag that develops later does not affect readiness.
 //!
 //! The node does not wait for a group that cannot make progress, because an ordered restart starts
-//! the missing members only once this node is ready. If the node has no voting replica of such a
-//! group, it waits again when the group recovers.
+//! the missing members only once this node is ready. When such a group has a leader again, the node
+//! waits until it has caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +29,9 @@ pub(crate) struct StartupReadiness {
     is_ready: bool,
     /// The groups that no longer affect readiness.
     finished_groups: BTreeSet<Partition>,
+    /// The groups in which this node is a voter, and for which it has stopped waiting once. They
+    /// get no second grace period, so that readiness does not flap while a cluster restarts.
+    exempt_groups: BTreeSet<Partition>,
     /// The assigned groups in which this node has not caught up yet. For a group that cannot make
     /// progress, the value holds the cause and the time at which it began.
     pending_groups: BTreeMap<Partition, Option<(Blocker, u64)>>,
@@ -121,10 +124,15 @@ impl StartupReadiness {
                 let previous = previous_blockers.get(&group.partition).copied().flatten();
                 previous.filter(|(cause, _)| *cause == blocker).unwrap_or((blocker, now_ms))
             });
-            let is_exempt =
-                blocked.is_some_and(|(blocker, since_ms)| now_ms >= since_ms + blocker.grace_ms());
+            let is_exempt = blocked.is_some_and(|(blocker, since_ms)| {
+                now_ms >= since_ms + blocker.grace_ms()
+                    || self.exempt_groups.contains(&group.partition)
+            });
+            if is_exempt && group.has_voting_replica(me) {
+                self.exempt_groups.insert(group.partition);
+            }
             let is_caught_up = group.is_available() && group.has_healthy_replica(me);
-            if is_caught_up || is_exempt && group.has_voting_replica(me) {
+            if is_caught_up {
                 self.finished_groups.insert(group.partition);
             } else {
                 self.pending_groups.insert(group.partition, blocked);

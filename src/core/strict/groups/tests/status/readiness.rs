@@ -150,3 +150,19 @@ fn empty_node_waits_again_when_quorum_returns() {
     wait_ready(&mut cluster, 2);
     assert_eq!(stored_value(&cluster, 2), b"first");
 }
+
+#[test]
+fn lagging_voter_that_started_alone_waits_again_when_its_peers_return() {
+    let mut cluster = three_node_cluster();
+    cluster.crash(2);
+    write(&mut cluster, 0, "second");
+    (0..2).for_each(|node| cluster.crash(node));
+    cluster.start(2);
+    wait_ready(&mut cluster, 2);
+    cluster.nodes[2].store.is_full = true;
+    (0..2).for_each(|node| cluster.start(node));
+    assert!(!(0..20_000).all(|_| poll_readiness(&mut cluster, 2)));
+    cluster.nodes[2].store.is_full = false;
+    wait_ready(&mut cluster, 2);
+    assert_eq!(stored_value(&cluster, 2), b"second");
+}
