@@ -34,6 +34,9 @@ use crate::writes::{
 const MAX_TRANSACTION_BYTES: usize = 4 << 20;
 /// How long a transaction's idempotency token is retained, in microseconds.
 const IDEMPOTENCY_TOKEN_TTL_US: u64 = 10 * 60 * 1_000_000;
+/// The first format version whose Raft leaders can safely handle SDK attempts that share a request
+/// id but have different timestamps. In an older cluster, only the idempotency token links them.
+const SHARED_REQUEST_ID_FORMAT_VERSION: u32 = 6;
 /// The action types of `TransactWriteItems`, by parameter name.
 const WRITE_ACTIONS: [(&str, WriteKind); 4] = [
     ("ConditionCheck", WriteKind::ConditionCheck),
@@ -150,32 +153,43 @@ fn collect_or_cancel<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<
     }
 }
 
+/// The result of executing a transaction.
+struct TransactionResult {
+    is_committed: bool,
+    /// The response to each part.
+    responses: Vec<Option<Response>>,
+    /// True if the transaction ran under a new request id, so its abort does not stop earlier
+    /// attempts from committing.
+    was_restarted: bool,
+}
+
 /// Executes a transaction. The first `action_count` entries of `parts` are the client's actions,
-/// optionally followed by the write of the idempotency token. Returns whether the transaction
-/// committed, and each part's response.
+/// optionally followed by the write of the idempotency token.
 async fn transact(
     context: &RequestContext<'_>,
     parts: Vec<TransactionPart>,
     action_count: usize,
     attempt: Option<RequestAttempt>,
-) -> Result<(bool, Vec<Option<Response>>)> {
+) -> Result<TransactionResult> {
     let (partition, key) = (parts[0].partition, parts[0].key.clone());
     let kind = RequestKind::Transact(Box::new(Transaction { parts }));
     let request = strict_request(partition, key, kind);
     let mut response =
         context.node.execute_strict(StrictItemRequest { attempt, ..request.clone() }).await;
-    if attempt.is_some() && response == Response::Rejected(Rejection::DedupRecordExpired) {
+    let was_restarted =
+        attempt.is_some() && response == Response::Rejected(Rejection::DedupRecordExpired);
+    if was_restarted {
         // Start over with a new request id. The idempotency token still prevents a second commit.
         response = context.node.execute_strict(request).await;
     }
-    match response {
-        Response::Transaction { is_committed, responses } => Ok((is_committed, responses)),
-        Response::Rejected(Rejection::TransactionConflict) => Ok((
-            false,
-            vec![Some(Response::Rejected(Rejection::TransactionConflict)); action_count],
-        )),
-        other => Err(response_error(other)),
-    }
+    let (is_committed, responses) = match response {
+        Response::Transaction { is_committed, responses } => (is_committed, responses),
+        Response::Rejected(Rejection::TransactionConflict) => {
+            (false, vec![Some(response); action_count])
+        }
+        other => return Err(response_error(other)),
+    };
+    Ok(TransactionResult { is_committed, responses, was_restarted })
 }
 
 fn transaction_part(location: &ItemLocation, kind: RequestKind) -> TransactionPart {
@@ -205,18 +219,23 @@ pub async fn write_atomically(
     let parts =
         writes.iter().map(|write| transaction_part(&write.location, write.request_kind(now_us)));
     let parts = parts.chain(token.as_ref().map(|token| token.put_if_absent(context)));
-    let attempt =
-        context.invocation().map(|invocation| invocation.attempt(&writes[0].location.key));
+    let attempt = context
+        .invocation()
+        .filter(|_| context.node.all_members_support(SHARED_REQUEST_ID_FORMAT_VERSION))
+        .map(|invocation| invocation.attempt(&writes[0].location.key));
     let may_be_resubmitted = token.as_ref().is_some_and(|token| token.is_client_token);
     let call_error =
         |error| if may_be_resubmitted { retries::with_unknown_outcome(error) } else { error };
-    let (is_committed, mut responses) =
+    let TransactionResult { is_committed, mut responses, was_restarted } =
         transact(context, parts.collect(), writes.len(), attempt).await.map_err(call_error)?;
     if let (false, Some(token)) = (is_committed, token)
         && token.is_committed(context).await.map_err(call_error)?
     {
         capacity.record_replayed_transaction(writes.iter().map(|write| &write.location.table));
         return Ok(writes);
+    }
+    if was_restarted && !is_committed {
+        return Err(error::outcome_unknown());
     }
     let token_responses = responses.split_off(writes.len());
     let mut outcomes = Vec::new();
@@ -258,7 +277,7 @@ pub async fn read_snapshot(
         return Err(error::duplicate_transaction_item());
     }
     let parts = locations.iter().map(|location| transaction_part(location, RequestKind::Get));
-    let (is_committed, responses) =
+    let TransactionResult { is_committed, responses, .. } =
         transact(context, parts.collect(), locations.len(), None).await?;
     if !is_committed {
         return Err(cancellation_error(

@@ -90,6 +90,11 @@ impl Node {
         (Input::Client { request: request_id, item: item_request }, pending_response)
     }
 
+    /// Returns true if every member's release supports this format version.
+    pub fn all_members_support(&self, format_version: u32) -> bool {
+        self.machine.lock().membership().members_below_format(format_version).next().is_none()
+    }
+
     /// Fails if any member's release predates scans and batches. `feature` names the operation in
     /// the error.
     pub fn require_scan_support(&self, feature: &str) -> Result<(), Rejection> {

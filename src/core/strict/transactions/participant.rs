@@ -188,7 +188,11 @@ fn query_status(
         None if requester != StatusRequester::BlockedWriter => status_response(None),
         // Report an old transaction without a record as aborted. The transaction can no longer
         // commit, and the record of a committed transaction always outlives its write intents.
-        None if txn.started_us < context.dedup_horizon_us => {
+        // The horizon alone is not enough: early eviction advances it, and the coordinator of
+        // another client attempt may have a later timestamp than this intent.
+        None if txn.started_us < context.dedup_horizon_us
+            && txn.started_us < context.now_us.saturating_sub(RECORD_RETENTION_US) =>
+        {
             status_response(Some(Box::new(TransactionRecord::aborted(txn))))
         }
         None if !context.coordinator_timed_out => status_response(None),
@@ -276,5 +280,49 @@ pub fn commit_status(txn: &TransactionAttempt, response: &Response) -> Option<bo
             Some(false)
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_causality::id::{ItemKey, Partition};
+
+    use super::*;
+    use crate::evaluate::DEDUP_RETENTION_US;
+    use crate::request::StrictRequestId;
+
+    /// A retry's intent is backdated, while the first attempt's coordinator can still commit. An
+    /// unrecorded abort would roll back only that intent.
+    #[test]
+    fn abort_of_backdated_retry_is_recorded_after_early_eviction() {
+        let now_us = 10 * RECORD_RETENTION_US;
+        let txn = TransactionAttempt {
+            request_id: StrictRequestId([1; 16]),
+            digest: 1,
+            record_partition: Partition(0),
+            started_us: now_us - DEDUP_RETENTION_US,
+        };
+        let step = TransactionStep::QueryStatus { txn, requester: StatusRequester::BlockedWriter };
+        let request = Request {
+            partition: txn.record_partition,
+            key: ItemKey::new(TRANSACTION_RECORD_TABLE, &txn.request_id.0, None),
+            kind: RequestKind::TransactionStep(Box::new(step.clone())),
+            attempt: RequestAttempt::WITHOUT_ID,
+        };
+        let query = |coordinator_timed_out| {
+            let context = EvaluationContext {
+                item: None,
+                is_expired: false,
+                dedup_record: None,
+                dedup_horizon_us: now_us - DEDUP_RETENTION_US / 10,
+                now_us,
+                next_version: Version(1),
+                module_run: None,
+                coordinator_timed_out,
+            };
+            evaluate_transaction_step(&request, &step, &context)
+        };
+        assert!(matches!(query(false), Evaluation::Respond(Response::TransactionStatus(None))));
+        assert!(matches!(query(true), Evaluation::Propose { .. }));
     }
 }
