@@ -406,6 +406,11 @@ fn start_with_transport(
             None => inputs.clear(),
         });
     let identity = admission.secrets().identity(&config.node.name, address);
+    // Set a stored cluster id before the first handshake. If the id changes during a handshake, the
+    // peer rejects this node as unauthenticated.
+    if let Some(cluster) = node.peer_report(&config.node.name).cluster {
+        identity.join_cluster(cluster);
+    }
     let transport = Arc::new(HttpTransport::new(identity.clone(), deliver_inputs));
     let (node_config, weak_node) = (config.clone(), Arc::downgrade(node));
     node.start(transport.clone(), initial_effects, move |cluster| {
