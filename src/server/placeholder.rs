@@ -118,7 +118,7 @@ impl<'a> StartupPlaceholder<'a> {
     }
 
     /// Rejects client requests with 503, and holds the requests of peers for the real node. Only
-    /// that node has the membership that tells a peer whether its data directory is stale.
+    /// that node has the membership needed to decide whether a peer's data directory is stale.
     pub fn report_starting(&self) {
         self.peer_gate.hold();
         if self.router.is_starting() {

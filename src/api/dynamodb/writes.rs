@@ -247,7 +247,7 @@ impl PreparedWrite {
     }
 
     /// Converts the leader's response into returned attributes or a DynamoDB error, and records the
-    /// consumed capacity. A caller without read permission is not told why the item rejected a write.
+    /// consumed capacity. A caller without read permission gets a redacted rejection.
     pub async fn handle_response(
         &self,
         context: &RequestContext<'_>,

@@ -36,7 +36,7 @@ impl Api {
         let detail = "this node is starting; retry shortly or on another node";
         let mut response =
             self.rejection_response(parts, Problem::new(ErrorCode::NotReady, detail));
-        // Tells clients that no endpoint of this node works yet, so any request may fail over.
+        // Signals that no endpoint of this node works yet, so any request may fail over.
         response.headers_mut().insert("kinfold-starting", HeaderValue::from_static("true"));
         Some(Box::new(response))
     }

@@ -21,7 +21,7 @@ pub(crate) struct FullDisks {
     failing_groups: BTreeMap<Partition, u64>,
     /// Every peer that has sent a message, and the time until which it counts as full.
     peers: BTreeMap<NodeId, u64>,
-    /// When to repeat the notification, or `None` if the peers were not told of a full disk.
+    /// When to repeat the notification, or `None` if the peers were not notified of a full disk.
     next_notification_ms: Option<u64>,
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use kinfold_strict::request::{Item, Rejection, Response};
 
-/// What a response tells the client about a write, including the write's earlier attempts.
+/// What a response reports about a write, including the write's earlier attempts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done,

@@ -1,4 +1,4 @@
-//! Tests that errors tell an access key without read permission nothing about the stored item.
+//! Tests that errors do not reveal the stored item to an access key without read permission.
 
 use super::*;
 

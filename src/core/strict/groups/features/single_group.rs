@@ -335,7 +335,7 @@ fn evaluate_transaction_writes(
 impl EvaluatedTransaction {
     /// Discards the parts of an aborted transaction that would have succeeded. If the request is a
     /// retry, the rejections are still logged as deduplication records. Otherwise the original
-    /// request could arrive late and commit after the client was told of the abort.
+    /// request could arrive late and commit after the abort was reported to the client.
     fn keep_only_rejections(mut self, attempt: &RequestAttempt) -> Self {
         let must_log = !attempt.is_first && !is_planted(PlantedBug::SingleGroupOutcomeNotRecorded);
         self.writes.retain(|write| must_log && write.dedup_record.outcome.is_rejection());

@@ -123,7 +123,7 @@ impl RaftGroup {
         if !self.core.is_log_stalled(ctx) {
             return;
         }
-        // A redirect tells the sender whether its write is in the log. The resent request is then
+        // A redirect reports whether the write is in the log. The resent request is then
         // rejected with the cause.
         let leader = Some(ctx.me.node);
         for write in self.core.responses.take_uncommitted_writes() {

@@ -76,7 +76,7 @@ struct RoutedRequest {
     should_relay: bool,
     /// The number of redirects followed since the last retry delay.
     redirect_count: u32,
-    /// True if an earlier attempt may have been executed, and no further reply will tell.
+    /// True if an earlier attempt may have been executed, and no further reply to it is expected.
     may_have_applied: bool,
     /// The target and RPC id of each earlier attempt of a write that has had no reply, for example
     /// because it waits for a contended item. Short, because the attempt timeout doubles.
