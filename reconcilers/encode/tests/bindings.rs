@@ -66,6 +66,8 @@ fn committed_bindings_match_wit() {
         ("strict-exporter", "strict.rs", "export_strict"),
         ("editing-exporter", "editing.rs", "export_editing"),
         ("meaning-exporter", "meaning.rs", "export_meaning"),
+        ("migration-exporter", "migration.rs", "export_migration"),
+        ("validator", "validator.rs", "export_validator"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);
         let expected = generate(world, export_macro);

@@ -34,6 +34,7 @@ const JSON: &str = "application/json";
 pub(super) fn kind_label(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Reconciler => "reconciler",
+        ModuleKind::Validator => "validator",
         // Report all three data type kinds as `data-type`, because existing clients know only that
         // label and `reconciler`. The `strict_only` and `editable` JSON fields tell the three
         // apart.
@@ -120,6 +121,8 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
         "kind": kind_label(module.kind),
         "strict_only": module.kind == ModuleKind::StrictType,
         "editable": module.kind == ModuleKind::EditableType,
+        "validates": module.interfaces.validate,
+        "migrates": module.interfaces.migration,
         "eager": module.merges_eagerly(),
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),

@@ -21,7 +21,8 @@ law check, and `kinfold reconciler build` compiles the module.
 Examples:
   kinfold reconciler new wish-list
   kinfold reconciler new tally --data-type --path merges/tally
-  kinfold reconciler new purse --strict";
+  kinfold reconciler new purse --strict
+  kinfold reconciler new balance-rules --validator";
 
 /// Maximum length of a module crate's name.
 const MAX_NAME_CHARS: usize = 64;
@@ -63,6 +64,9 @@ pub struct NewArgs {
     /// Use the template for strict tables, which can reject operations to enforce an invariant
     #[arg(long, conflicts_with = "data_type")]
     strict: bool,
+    /// Use the validator template, which accepts or rejects each write to a table
+    #[arg(long, conflicts_with_all = ["data_type", "strict"])]
+    validator: bool,
     /// Directory to create [default: ./NAME]
     #[arg(long, value_name = "DIR")]
     path: Option<PathBuf>,
@@ -85,6 +89,7 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     let kind = match (args.strict, args.data_type) {
         (true, _) => ModuleKind::StrictType,
         (_, true) => ModuleKind::DataType,
+        _ if args.validator => ModuleKind::Validator,
         _ => ModuleKind::Reconciler,
     };
     let files = render_files(&args.name, kind);
@@ -104,7 +109,7 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
         ModuleKind::Reconciler => "a merge function".to_owned(),
         kind => format!("a {}", kind.display_name()),
     };
-    let strict = consistency_flag(kind);
+    let flags = table_flags(kind);
     output.line(&format!(
         "created {dir_name}: {template_kind}, its tests, and the SDK of kinfold {version}\n\n  \
          {dir_name}/src/lib.rs    your code\n  \
@@ -116,7 +121,7 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
          kinfold reconciler build             # compiles {name}.wasm\n  \
          kinfold reconciler check {name}.wasm\n  \
          kinfold reconciler push {name}.wasm\n  \
-         kinfold table set things{strict} --reconciler {name}",
+         kinfold table set things {flags} {name}",
         version = env!("CARGO_PKG_VERSION"),
     ))
 }
@@ -176,12 +181,12 @@ fn suggest_name(name: &str) -> String {
     format!("my-{candidate}")
 }
 
-/// Returns the `kinfold table set` flag that a table needs for this kind of module, or an empty
-/// string.
-fn consistency_flag(kind: ModuleKind) -> &'static str {
+/// Returns the `kinfold table set` flags that precede the name of this kind of module.
+fn table_flags(kind: ModuleKind) -> &'static str {
     match kind {
-        ModuleKind::StrictType => " --consistency strict",
-        ModuleKind::DataType | ModuleKind::EditableType | ModuleKind::Reconciler => "",
+        ModuleKind::StrictType => "--consistency strict --reconciler",
+        ModuleKind::Validator => "--consistency strict --validator",
+        ModuleKind::DataType | ModuleKind::EditableType | ModuleKind::Reconciler => "--reconciler",
     }
 }
 
@@ -199,6 +204,12 @@ fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
             "a data type, whose clients send operations",
             "kinfold op things one '{\"vote\":\"fig\"}'",
         ),
+        ModuleKind::Validator => (
+            include_str!("template/validator.rs"),
+            "a validator, which accepts or rejects each write",
+            "kinfold put things one '{\"balance\":10}'\n\
+             kinfold put things one '{\"balance\":-1}'",
+        ),
         ModuleKind::Reconciler => (
             include_str!("template/merge.rs"),
             "a merge function for JSON values",
@@ -209,7 +220,7 @@ fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
     };
     let readme = include_str!("template/readme.md")
         .replace("KIND", description)
-        .replace("STRICT", consistency_flag(kind))
+        .replace("FLAGS", table_flags(kind))
         .replace("TRY", example_commands)
         .replace("VERSION", env!("CARGO_PKG_VERSION"));
     let generated_files = [
@@ -321,10 +332,15 @@ mod tests {
 
     #[test]
     fn all_template_placeholders_are_replaced() {
-        let kinds = [ModuleKind::Reconciler, ModuleKind::DataType, ModuleKind::StrictType];
+        let kinds = [
+            ModuleKind::Reconciler,
+            ModuleKind::DataType,
+            ModuleKind::StrictType,
+            ModuleKind::Validator,
+        ];
         for (path, text) in kinds.into_iter().flat_map(|kind| render_files("wish-list", kind)) {
             if !path.starts_with("kinfold/") {
-                for placeholder in ["NAME", "KIND", "TRY", "STRICT", "VERSION"] {
+                for placeholder in ["NAME", "KIND", "TRY", "FLAGS", "VERSION"] {
                     assert!(!text.contains(placeholder), "{path} has {placeholder}");
                 }
             }

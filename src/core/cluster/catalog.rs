@@ -64,7 +64,8 @@ pub use indexes::{
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
 pub use modules::{
-    LawCheckResult, ModuleInfo, ModuleKind, ReconcilerDefinition, STRICT_TYPES_FORMAT_VERSION,
+    LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
+    STRICT_TYPES_FORMAT_VERSION,
 };
 pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
 pub use settings_log::SettingsLog;
@@ -128,9 +129,9 @@ impl<T: Serialize> Register<T> {
     /// the generation (creation count of the name), deletion (which wins), the change counter, and
     /// the value's digest as a tie-breaker.
     fn precedence(&self) -> (u64, bool, u64, [u8; 32]) {
-        // Hash the value in the first format version's encoding, so that all releases break ties
+        // Hash the value in the oldest format that can encode it, so that all releases break ties
         // the same way.
-        let bytes = format::encode(&self.value, format::FIRST_VERSION).unwrap_or_default();
+        let (_, bytes) = format::encode_oldest(&self.value, format::FIRST_VERSION);
         (self.generation, self.value.is_none(), self.version, Digest::of(&bytes).0)
     }
 }
@@ -440,7 +441,7 @@ impl Catalog {
         keep_current: Option<Digest>,
     ) -> bool {
         let mut modules = self.reconciler(name).map_or_else(Vec::new, |r| r.modules.clone());
-        let (added_digest, kind) = (module.digest, module.kind);
+        let (added_digest, required_format) = (module.digest, module.required_format());
         let current = keep_current.unwrap_or(added_digest);
         let existing = modules.iter().position(|existing| existing.digest == added_digest);
         match existing.map(|index| modules.remove(index)) {
@@ -462,8 +463,8 @@ impl Catalog {
             };
         }
         set_register(&mut self.reconcilers, name, ReconcilerDefinition { current, modules });
-        if kind.gated_feature().is_some() {
-            self.require_format_version(STRICT_TYPES_FORMAT_VERSION);
+        if let Some((_, version)) = required_format {
+            self.require_format_version(version);
         }
         true
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::module_calls::{
-    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
 };
 pub(crate) use self::typed_replies::{LeafBatch, LeavesOrRows, RowBatch, RowOrHash};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};

@@ -266,7 +266,7 @@ fn storage_format<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Sto
         Some(ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
             StorageFormat::DataTypeStates(name)
         }
-        None => StorageFormat::Unknown,
+        Some(ModuleKind::Validator) | None => StorageFormat::Unknown,
     }
 }
 
@@ -296,6 +296,7 @@ mod tests {
             version: "".into(),
             law_check: LawCheckResult::Unchecked,
             built_in: false,
+            interfaces: Default::default(),
         }
     }
 

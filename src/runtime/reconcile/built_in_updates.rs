@@ -38,7 +38,9 @@ mod tests {
     use kinfold_causality::dot::{Actor, Dot, Epoch};
     use kinfold_causality::id::{ItemKey, NodeId, TableId};
     use kinfold_causality::siblings::Version;
-    use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+    use kinfold_protocol::effect::{
+        ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
+    };
 
     use super::*;
     use crate::wasm::{Sandbox, SandboxLimits, run_blocking};
@@ -108,7 +110,7 @@ mod tests {
                     written_at_us: 1,
                     operation_id,
                 }),
-                validate_only: false,
+                task: ModuleTask::Merge,
                 render: true,
                 max_output_bytes: 1 << 20,
                 fallback_digests: std::sync::Arc::default(),

@@ -169,7 +169,7 @@ fn call_context(item: &Item) -> CallContext<'_> {
 impl Subject for SandboxedModule<'_> {
     fn kind(&self) -> Kind {
         match self.loaded_module.kind() {
-            ModuleKind::Reconciler => Kind::Reconciler,
+            ModuleKind::Reconciler | ModuleKind::Validator => Kind::Reconciler,
             ModuleKind::DataType | ModuleKind::EditableType => Kind::DataType,
             ModuleKind::StrictType => Kind::Strict,
         }

@@ -212,7 +212,7 @@ mod tests {
     use kinfold_laws::{
         Answer, Failure, Item, Kind, Outcome, Samples, Settings, Sibling, Subject, Verdict,
     };
-    use kinfold_protocol::effect::ModuleSibling;
+    use kinfold_protocol::effect::{ModuleSibling, ModuleTask};
 
     use super::*;
 
@@ -243,7 +243,7 @@ mod tests {
             key: ItemKey::new(TableId(1), b"k", None),
             siblings: siblings.to_vec(),
             operation: None,
-            validate_only: false,
+            task: ModuleTask::Merge,
             render: false,
             max_output_bytes: 1 << 20,
             fallback_digests: Arc::default(),

@@ -28,7 +28,7 @@ use kinfold_base::clock::Clock;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::Digest;
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 
 use crate::{ModuleCallback, ModuleRunner, single_flight};
 
@@ -77,6 +77,7 @@ pub const REQUIRED_PROBE_SUCCESSES: u32 = 3;
 enum CallKind {
     Merge,
     ApplyOperation,
+    CheckValue,
     ValidateWrite,
 }
 
@@ -88,7 +89,7 @@ pub struct RequestSummary {
     table: Arc<str>,
     key: ItemKey,
     item_hash: u64,
-    /// A hash of the siblings and the operation.
+    /// A hash of the siblings, the operation and the write to validate.
     input_hash: u64,
     sibling_count: usize,
 }
@@ -105,12 +106,14 @@ impl RequestSummary {
         }
         let operation = request.operation.as_ref();
         operation.map(|op| (&op.body, &op.edit_base)).hash(&mut input_hash);
+        request.task.hash(&mut input_hash);
         RequestSummary {
             digest: request.digest,
-            call_kind: match operation {
-                _ if request.validate_only => CallKind::ValidateWrite,
-                None => CallKind::Merge,
-                Some(_) => CallKind::ApplyOperation,
+            call_kind: match request.task {
+                ModuleTask::CheckValue => CallKind::CheckValue,
+                ModuleTask::Validate { .. } => CallKind::ValidateWrite,
+                _ if operation.is_some() => CallKind::ApplyOperation,
+                ModuleTask::Merge | ModuleTask::Migrate => CallKind::Merge,
             },
             table: request.table.clone(),
             key: request.key.clone(),
@@ -286,7 +289,9 @@ impl QuarantineTracker {
         {
             let same_input_blocked = failing_item.failure_count >= SAME_INPUT_FAILURE_LIMIT
                 && failing_item.failed_input_hashes.contains(&summary.input_hash);
-            let item_blocked = failing_item.failure_count >= ITEM_FAILURE_LIMIT
+            // A write on which a validator fails is not stored, so the item's next write may pass.
+            let item_blocked = summary.call_kind != CallKind::ValidateWrite
+                && failing_item.failure_count >= ITEM_FAILURE_LIMIT
                 && summary.sibling_count >= failing_item.min_sibling_count;
             if same_input_blocked || item_blocked {
                 breaker.short_circuit_count += 1;
@@ -331,7 +336,9 @@ impl QuarantineTracker {
         let outcome = match outcome {
             // Count a rejected write as a success: its value is never stored, so it must not delay
             // the item's next write.
-            CallOutcome::Rejected(_) if summary.call_kind == CallKind::ValidateWrite => {
+            CallOutcome::Rejected(_)
+                if matches!(summary.call_kind, CallKind::CheckValue | CallKind::ValidateWrite) =>
+            {
                 CallOutcome::Succeeded
             }
             other => other,

@@ -249,6 +249,7 @@ pub(super) fn describe_module(
         version: description.version.as_str().into(),
         law_check: law_check_result,
         built_in: built_in_binary(module.digest()).is_some(),
+        interfaces: module.interfaces(),
     }
 }
 

@@ -183,7 +183,7 @@ impl ModuleRunner for SingleFlightRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
         // Skip coalescing for operations and write validations, which never repeat: each operation
         // has a unique id, and each write is validated once.
-        if request.operation.is_some() || request.validate_only {
+        if request.operation.is_some() || request.task.is_write_check() {
             return self.inner.submit(request, callback);
         }
         let request_hash = hash_request(&request);
@@ -245,7 +245,7 @@ mod tests {
     use kinfold_causality::dot::{Actor, Dot};
     use kinfold_causality::id::{ItemKey, TableId};
     use kinfold_causality::siblings::Version;
-    use kinfold_protocol::effect::ModuleSibling;
+    use kinfold_protocol::effect::{ModuleSibling, ModuleTask};
 
     use super::*;
 
@@ -282,7 +282,7 @@ mod tests {
             key: ItemKey::new(TableId::from_name("t", 1), b"k", None),
             siblings: vec![sibling],
             operation: None,
-            validate_only: false,
+            task: ModuleTask::Merge,
             render: false,
             max_output_bytes: 100,
             fallback_digests: Arc::default(),

@@ -231,7 +231,7 @@ impl ModuleRunner for VersionFallbackRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
         // Skip the fallback for write validation, which only the current module version performs,
         // and when no other versions exist.
-        if request.validate_only || request.fallback_digests.is_empty() {
+        if request.task.is_write_check() || request.fallback_digests.is_empty() {
             return self.inner.submit(request, callback);
         }
         let (runner, request_copy) = (self.clone(), request.clone());

@@ -12,7 +12,7 @@ use kinfold_api::siblings::{format_expiry, rfc3339};
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::catalog::{ModuleInfo, Table, TableDefinition};
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 use kinfold_protocol::format::backup_stream;
 use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
@@ -175,7 +175,7 @@ impl ValueResolver {
             key: key.clone(),
             siblings: Vec::new(),
             operation: None,
-            validate_only: false,
+            task: ModuleTask::Merge,
             render: true,
             max_output_bytes: self.table.definition.max_value_bytes,
             fallback_digests: Arc::default(),

@@ -168,6 +168,7 @@ pub(super) fn module_info(digest: Digest, kind: ModuleKind, summary: &str) -> Mo
         version: "1".into(),
         law_check: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: true,
+        interfaces: Default::default(),
     }
 }
 

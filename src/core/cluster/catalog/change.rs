@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::history::DeployAction;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
-use super::{LawCheckResult, MAX_MODULE_VERSIONS, STRICT_TYPES_FORMAT_VERSION};
+use super::{LawCheckResult, MAX_MODULE_VERSIONS};
 use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
 use crate::access::{AccessKey, KeyId};
 use crate::format::release_name;
@@ -182,7 +182,7 @@ impl CatalogChange {
             }
             CatalogChange::SetReconciler { module, .. }
             | CatalogChange::AddModule { module, .. } => {
-                Some((module.kind.gated_feature()?.into(), STRICT_TYPES_FORMAT_VERSION))
+                module.required_format().map(|(feature, version)| (feature.into(), version))
             }
             CatalogChange::DeleteTable { .. }
             | CatalogChange::RollBack { .. }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use kinfold_causality::format;
 use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Digest, Register, Table, TableDefinition};
@@ -10,9 +11,11 @@ use super::{Catalog, Digest, Register, Table, TableDefinition};
 /// The format version that introduced the module kinds [`ModuleKind::StrictType`] and
 /// [`ModuleKind::EditableType`].
 pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
+/// The format version that introduced [`ModuleInterfaces`] and [`ModuleKind::Validator`].
+const INTERFACES_FORMAT_VERSION: u32 = 6;
 
-/// The role that a WASM module declares: merging values, or applying operations to a data type. See
-/// `wit/reconciler.wit`.
+/// The role that a WASM module declares: merging values, applying operations to a data type, or
+/// validating writes. See `wit/reconciler.wit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ModuleKind {
     /// Merges the values that clients write.
@@ -26,12 +29,23 @@ pub enum ModuleKind {
     /// A data type that also lets clients write back an edited copy of the value they read, along
     /// with the item version of that read. Introduced in format version 5.
     EditableType,
+    /// Only validates writes, so it cannot be a table's reconciler. Introduced in format version 6.
+    Validator,
+}
+
+/// The optional WIT interfaces of a module that do not determine its [`ModuleKind`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ModuleInterfaces {
+    /// Whether the module can be a table's validator. Always true for [`ModuleKind::Validator`].
+    pub validate: bool,
+    /// Whether the module converts states that its other versions wrote.
+    pub migration: bool,
 }
 
 impl ModuleKind {
     /// Returns whether clients send operations instead of values.
     pub fn takes_operations(self) -> bool {
-        self != ModuleKind::Reconciler
+        !matches!(self, ModuleKind::Reconciler | ModuleKind::Validator)
     }
 
     /// Returns the feature name to show in the error when some nodes run a release without this
@@ -41,6 +55,7 @@ impl ModuleKind {
             ModuleKind::Reconciler | ModuleKind::DataType => None,
             ModuleKind::StrictType => Some("a module for strict tables"),
             ModuleKind::EditableType => Some("an editable data type"),
+            ModuleKind::Validator => Some("a validator"),
         }
     }
 
@@ -50,6 +65,7 @@ impl ModuleKind {
             ModuleKind::Reconciler => "reconciler",
             ModuleKind::DataType | ModuleKind::EditableType => "data type",
             ModuleKind::StrictType => "data type for strict tables",
+            ModuleKind::Validator => "validator",
         }
     }
 }
@@ -84,9 +100,26 @@ pub struct ModuleInfo {
     pub law_check: LawCheckResult,
     /// Whether the module is compiled into the server.
     pub built_in: bool,
+    #[serde(
+        skip_serializing_if = "format::needs::<INTERFACES_FORMAT_VERSION, _>",
+        deserialize_with = "format::since::<INTERFACES_FORMAT_VERSION, _, _>"
+    )]
+    pub interfaces: ModuleInterfaces,
 }
 
 impl ModuleInfo {
+    /// Returns the newest feature that the module uses and the format version that introduced it,
+    /// or `None` if all releases support the module.
+    pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {
+        if self.interfaces.validate {
+            Some(("a module that exports `validate`", INTERFACES_FORMAT_VERSION))
+        } else if self.interfaces.migration {
+            Some(("a module that exports `migration`", INTERFACES_FORMAT_VERSION))
+        } else {
+            Some((self.kind.gated_feature()?, STRICT_TYPES_FORMAT_VERSION))
+        }
+    }
+
     /// Returns whether the module declares eager merging and is not known to violate a merge law.
     pub fn merges_eagerly(&self) -> bool {
         self.eager && !matches!(self.law_check, LawCheckResult::Unlawful { .. })
@@ -99,7 +132,9 @@ impl ModuleInfo {
         name: &str,
         table: &TableDefinition,
     ) -> Option<(String, &'static str)> {
-        let advice = if table.is_strict() {
+        let advice = if self.kind == ModuleKind::Validator {
+            "name it in the setting `validator` instead"
+        } else if table.is_strict() {
             "leave it out, or name a data type, which takes operations"
         } else {
             "create the table with consistency = \"strict\", which is fixed at creation, or name \
@@ -113,6 +148,7 @@ impl ModuleInfo {
     /// name, or `None` if it is compatible.
     pub fn incompatibility(&self, table: &TableDefinition) -> Option<&'static str> {
         match self.kind {
+            ModuleKind::Validator => Some("only validates writes"),
             ModuleKind::StrictType if !table.is_strict() => {
                 Some("is for strict tables only, because its states do not merge")
             }
@@ -143,7 +179,7 @@ impl ReconcilerDefinition {
     /// modules locally.
     pub fn for_format_version(&self, version: u32) -> Option<Cow<'_, Self>> {
         let is_supported = |module: &ModuleInfo| {
-            module.kind.gated_feature().is_none() || version >= STRICT_TYPES_FORMAT_VERSION
+            module.required_format().is_none_or(|(_, since)| version >= since)
         };
         if self.modules.iter().all(is_supported) {
             return Some(Cow::Borrowed(self));

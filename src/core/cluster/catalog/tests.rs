@@ -71,6 +71,7 @@ fn module(module_content: &str) -> ModuleInfo {
         version: module_content.into(),
         law_check: LawCheckResult::Unchecked,
         built_in: false,
+        interfaces: Default::default(),
     }
 }
 

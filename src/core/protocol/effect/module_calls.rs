@@ -32,8 +32,7 @@ pub struct ModuleRequest {
     /// for a single sibling.
     pub siblings: Vec<ModuleSibling>,
     pub operation: Option<Operation>,
-    /// Whether to only check that the module accepts the single sibling as a valid value.
-    pub validate_only: bool,
+    pub task: ModuleTask,
     /// Whether to render the CRDT state into the value that clients see.
     pub render: bool,
     /// The largest output allowed, in bytes.
@@ -44,6 +43,52 @@ pub struct ModuleRequest {
     /// Whether this call uses a fallback version of the table's module instead of the current
     /// version. A fallback CRDT module accepts only states that it could have produced itself.
     pub is_fallback_module: bool,
+}
+
+impl ModuleRequest {
+    /// Creates a request to a table's validator; see [`ModuleTask::Validate`].
+    pub fn validate(
+        digest: Digest,
+        table: Arc<str>,
+        key: ItemKey,
+        old: Option<Bytes>,
+        new: Option<Bytes>,
+    ) -> Self {
+        ModuleRequest {
+            digest,
+            table,
+            key,
+            siblings: Vec::new(),
+            operation: None,
+            task: ModuleTask::Validate { old, new },
+            render: false,
+            max_output_bytes: 0,
+            fallback_digests: Arc::default(),
+            is_fallback_module: false,
+        }
+    }
+}
+
+/// The purpose of a [`ModuleRequest`].
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum ModuleTask {
+    /// Merges the siblings, then applies the operation and renders the result if requested.
+    Merge,
+    /// Like `Merge`, but returns the state in the module's current format even without an
+    /// operation.
+    Migrate,
+    /// Checks that the module's merge function accepts the single sibling as a valid value.
+    CheckValue,
+    /// Validates a write. The response is `Done` without a value, or `Rejected` with the module's
+    /// message. `old` is `None` if there is no item, and `new` is `None` for a delete.
+    Validate { old: Option<Bytes>, new: Option<Bytes> },
+}
+
+impl ModuleTask {
+    /// Returns whether the task only accepts or rejects a client's write.
+    pub fn is_write_check(&self) -> bool {
+        matches!(self, ModuleTask::CheckValue | ModuleTask::Validate { .. })
+    }
 }
 
 /// A CRDT operation and the dot (write id) assigned to it.
@@ -80,7 +125,7 @@ pub enum ModuleResponse {
     BadOperation { reason: String, is_always_invalid: bool },
     /// This node does not have the module yet.
     Missing,
-    /// The module rejected a sibling as an invalid value. This does not count as a module failure.
+    /// The module rejected a sibling or a write as invalid. This does not count as a module failure.
     Rejected(String),
     /// The module trapped, exceeded a fuel, memory or output limit, or violated its interface.
     Failed(String),

@@ -185,6 +185,7 @@ fn module_info(version_text: &str, kind: ModuleKind, law_check: LawCheckResult) 
         summary: Arc::from("Says what it does"),
         version: Arc::from(version_text),
         built_in: law_check == LawCheckResult::BuiltIn,
+        interfaces: Default::default(),
         law_check,
     }
 }

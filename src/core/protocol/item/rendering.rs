@@ -11,7 +11,7 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{ModuleInfo, Table};
 
-use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 use crate::message::{Response, ValueResponse};
 
 /// The media type of a CRDT's internal state, which clients never see.
@@ -141,7 +141,7 @@ pub(super) fn module_request(
         key: key.clone(),
         siblings: module_siblings(set),
         operation: None,
-        validate_only: false,
+        task: ModuleTask::Merge,
         render: false,
         max_output_bytes: table.definition.max_value_bytes,
         fallback_digests: table.fallback_modules.clone(),

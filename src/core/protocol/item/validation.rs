@@ -1,7 +1,7 @@
 //! Validates written values through the table's module, for tables with `check_values`.
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
-use crate::effect::ModuleRequest;
+use crate::effect::{ModuleRequest, ModuleTask};
 use crate::io::{Io, Job};
 use crate::message::ItemOperation;
 use crate::replica::{Row, plan_write};
@@ -25,7 +25,7 @@ impl ItemCoordinator {
         };
         let (planned_row, _) = plan_write(Row::default(), &client_write, &io.mint_params());
         let request = ModuleRequest {
-            validate_only: true,
+            task: ModuleTask::CheckValue,
             ..pending_request.module_request(module, &planned_row.set)
         };
         pending_request.is_validated = true;

@@ -272,6 +272,7 @@ fn module_info(module_content: &str) -> ModuleInfo {
         version: module_content.into(),
         law_check: LawCheckResult::Unchecked,
         built_in: false,
+        interfaces: Default::default(),
     }
 }
 

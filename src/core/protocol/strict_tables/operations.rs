@@ -9,7 +9,7 @@ use kinfold_strict::groups::OperationCall;
 use kinfold_strict::request::Rejection;
 
 use super::conversions::STRICT_ITEM_ACTOR;
-use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation};
 use crate::io::{Io, Job};
 use crate::item::rendering::STATE_CONTENT_TYPE;
 
@@ -47,7 +47,7 @@ pub fn submit_operation(
             // The Raft group deduplicates retries, so the module needs no operation id.
             operation_id: None,
         }),
-        validate_only: false,
+        task: ModuleTask::Merge,
         render: true,
         max_output_bytes: table.definition.max_value_bytes,
         fallback_digests: table.fallback_modules.clone(),

@@ -11,7 +11,9 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{Digest, Table};
-use kinfold_protocol::effect::{ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling};
+use kinfold_protocol::effect::{
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask,
+};
 use kinfold_protocol::machine::{merged_content_type, module_siblings};
 use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
@@ -309,7 +311,7 @@ impl ModuleComparator {
             key: key.clone(),
             siblings: siblings.to_vec(),
             operation: None,
-            validate_only: false,
+            task: ModuleTask::Merge,
             render: true,
             max_output_bytes: self.candidate_table.definition.max_value_bytes,
             fallback_digests: Arc::default(),

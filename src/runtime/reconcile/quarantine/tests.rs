@@ -40,7 +40,7 @@ fn merge_request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
         key: ItemKey::new(TableId(1), key.as_bytes(), None),
         siblings: dots.iter().map(make_sibling).collect(),
         operation: None,
-        validate_only: false,
+        task: ModuleTask::Merge,
         render: false,
         max_output_bytes: 1,
         fallback_digests: Arc::default(),
@@ -287,7 +287,7 @@ fn rejected_writes_do_not_block_later_validation() {
     let normal_admission = Admission::Run { is_probe: false };
     for dot in 1..=u64::from(4 * ITEM_FAILURE_LIMIT) {
         let validation_request =
-            ModuleRequest { validate_only: true, ..merge_request("m", "k", &[dot]) };
+            ModuleRequest { task: ModuleTask::CheckValue, ..merge_request("m", "k", &[dot]) };
         assert_eq!(fixture.submit(&validation_request, rejection), normal_admission);
     }
     // Rejected writes do not affect merges of the item's stored siblings.

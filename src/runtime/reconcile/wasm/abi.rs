@@ -7,7 +7,7 @@ use kinfold_protocol::editing::EditBase;
 use kinfold_protocol::effect::ModuleSibling;
 use wasmtime::component::{ComponentType, Lift, Lower};
 
-/// The WIT interface that every module must export.
+/// The WIT interface that every module except a validator must export.
 pub const RECONCILE_INTERFACE: &str = "kinfold:reconciler/reconcile@1.0.0";
 /// The optional WIT interface that generates sample values for property tests of the merge
 /// function.
@@ -27,6 +27,12 @@ pub const EDITING_INTERFACE: &str = "kinfold:reconciler/editing@1.0.0";
 
 /// The optional WIT interface that tests two values for semantic equality.
 pub const EQUIVALENCE_INTERFACE: &str = "kinfold:reconciler/meaning@1.0.0";
+
+/// The WIT interface that accepts or rejects client writes.
+pub const VALIDATE_INTERFACE: &str = "kinfold:reconciler/validate@1.0.0";
+
+/// The optional WIT interface with which a data type converts the states of its other versions.
+pub const MIGRATION_INTERFACE: &str = "kinfold:reconciler/migration@1.0.0";
 
 /// The unique id of a write: an actor and its sequence number.
 #[derive(ComponentType, Lower, Clone, Copy)]
@@ -171,5 +177,7 @@ pub type IsStrictOnlyParams = ();
 pub type IsStrictOnlyResult = (bool,);
 pub type CheckParams<'a> = (&'a [u8],);
 pub type CheckResult = (Result<(), String>,);
+pub type ValidateParams<'a> = (Item<'a>, Option<&'a [u8]>, Option<&'a [u8]>);
+pub type MigrateParams<'a> = (Item<'a>, &'a [u8]);
 pub type RenderParams<'a> = (&'a [u8],);
 pub type RenderResult = (Result<RenderedView, String>,);

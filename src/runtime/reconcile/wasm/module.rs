@@ -1,12 +1,12 @@
 //! Validates, compiles and links uploaded WebAssembly binaries.
 //!
-//! Guarantees: an accepted module exports the `reconcile` interface, exports each optional
+//! Guarantees: an accepted module exports `reconcile` or `validate`, exports each optional
 //! interface with the correct types or not at all, and imports only types. Errors name the
 //! offending import or export.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kinfold_cluster::catalog::{Digest, ModuleKind};
+use kinfold_cluster::catalog::{Digest, ModuleInterfaces, ModuleKind};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
 use wasmtime::component::{
     Component, ComponentExportIndex, ComponentNamedList, InstancePre, Lift, Linker, Lower,
@@ -42,8 +42,10 @@ pub struct LoadedModule {
 
 /// The indices of the module's functions.
 pub(super) struct ModuleExports {
-    pub describe: ComponentExportIndex,
-    pub fold: ComponentExportIndex,
+    /// `describe` and `fold` are `None` if the module only validates writes.
+    pub describe: Option<ComponentExportIndex>,
+    pub fold: Option<ComponentExportIndex>,
+    pub validate: Option<ComponentExportIndex>,
     pub generate: Option<ComponentExportIndex>,
     pub equal: Option<ComponentExportIndex>,
     pub data_type: Option<DataTypeExports>,
@@ -56,6 +58,7 @@ pub(super) struct DataTypeExports {
     /// The idempotent variant of `apply`, which deduplicates retried operations.
     pub apply_once: Option<ComponentExportIndex>,
     pub edit: Option<ComponentExportIndex>,
+    pub migrate: Option<ComponentExportIndex>,
     pub strict: Option<StrictExports>,
 }
 
@@ -98,7 +101,17 @@ impl LoadedModule {
             Some(_) if self.is_strict_only => ModuleKind::StrictType,
             Some(exports) if exports.edit.is_some() => ModuleKind::EditableType,
             Some(_) => ModuleKind::DataType,
+            None if self.exports.fold.is_none() => ModuleKind::Validator,
             None => ModuleKind::Reconciler,
+        }
+    }
+
+    /// Returns which of the `validate` and `migration` interfaces the module exports.
+    pub fn interfaces(&self) -> ModuleInterfaces {
+        let data_type = self.exports.data_type.as_ref();
+        ModuleInterfaces {
+            validate: self.exports.validate.is_some(),
+            migration: data_type.is_some_and(|exports| exports.migrate.is_some()),
         }
     }
 
@@ -168,12 +181,23 @@ pub(super) fn link(
 ) -> Result<(InstancePre<InstanceState>, ModuleExports), InvalidModule> {
     check_imports(engine, component)?;
     let interface = ExportedInterface { component, name: abi::RECONCILE_INTERFACE };
-    if !interface.is_exported() {
+    let exports_interface = |name| ExportedInterface { component, name }.is_exported();
+    let is_validator =
+        exports_interface(abi::VALIDATE_INTERFACE) && !exports_interface(abi::DATA_TYPE_INTERFACE);
+    if !interface.is_exported() && !is_validator {
         return Err(InvalidModule::MissingExport(abi::RECONCILE_INTERFACE));
     }
     let mut exports = ModuleExports {
-        describe: interface.typed_func::<abi::DescribeParams, abi::DescribeResult>("describe")?,
-        fold: interface.typed_func::<abi::FoldParams, abi::FoldResult>("fold")?,
+        describe: interface.optional_func::<abi::DescribeParams, abi::DescribeResult>(
+            abi::RECONCILE_INTERFACE,
+            "describe",
+        )?,
+        fold: interface
+            .optional_func::<abi::FoldParams, abi::FoldResult>(abi::RECONCILE_INTERFACE, "fold")?,
+        validate: interface.optional_func::<abi::ValidateParams, abi::CheckResult>(
+            abi::VALIDATE_INTERFACE,
+            "check",
+        )?,
         generate: interface.optional_func::<abi::GenerateParams, abi::GenerateResult>(
             abi::SAMPLES_INTERFACE,
             "generate",
@@ -194,6 +218,10 @@ pub(super) fn link(
             edit: interface.optional_func::<abi::EditParams, abi::ApplyResult>(
                 abi::EDITING_INTERFACE,
                 "edit",
+            )?,
+            migrate: interface.optional_func::<abi::MigrateParams, abi::ApplyResult>(
+                abi::MIGRATION_INTERFACE,
+                "migrate",
             )?,
             strict: find_strict_table_exports(interface)?,
             apply: interface.typed_func::<abi::ApplyParams, abi::ApplyResult>("apply")?,

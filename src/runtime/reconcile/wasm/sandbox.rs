@@ -229,10 +229,7 @@ impl Sandbox {
             exports,
             counters: ModuleCallCounters::default(),
         };
-        let export_index = module.exports.describe;
-        let (description,) = self
-            .call::<_, abi::DescribeResult>(&module, export_index, (), OUTPUT_OVERHEAD_BYTES)
-            .map_err(InvalidModule::DescribeFailed)?;
+        let description = self.describe(&module).map_err(InvalidModule::DescribeFailed)?;
         module.description = ModuleDescription {
             summary: to_single_line(&description.summary),
             version: to_single_line(&description.version),
@@ -366,7 +363,7 @@ impl Sandbox {
             .collect();
         let (outcome,) = self.call::<abi::FoldParams<'_>, abi::FoldResult>(
             module,
-            module.exports.fold,
+            module.exports.fold.ok_or_else(|| missing_interface_error("reconcile"))?,
             (call_context.item(), &wit_siblings),
             call_context.max_output_bytes,
         )?;
@@ -375,6 +372,43 @@ impl Sandbox {
             call_context.check_size(value.len())?;
         }
         Ok(outcome)
+    }
+
+    /// Validates a write. Fails with [`CallError::Rejected`] if the module rejects it.
+    pub fn validate(
+        &self,
+        module: &LoadedModule,
+        call_context: &CallContext<'_>,
+        old: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<(), CallError> {
+        let index = module.exports.validate.ok_or_else(|| missing_interface_error("validate"))?;
+        let params: abi::ValidateParams<'_> = (call_context.item(), old, new);
+        // Allow the rejection message to quote both values.
+        let input_bytes: usize = old.into_iter().chain(new).map(<[u8]>::len).sum();
+        let max_bytes = OUTPUT_OVERHEAD_BYTES + input_bytes as u64;
+        let (result,) = self.call::<_, abi::CheckResult>(module, index, params, max_bytes)?;
+        result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))
+    }
+
+    /// Converts a state to the module's current format, or returns it unchanged if the module does
+    /// not export `migration`. Fails with [`CallError::Rejected`] if the module cannot read it.
+    pub fn migrate(
+        &self,
+        module: &LoadedModule,
+        call_context: &CallContext<'_>,
+        state: Bytes,
+    ) -> Result<Bytes, CallError> {
+        let Some(index) = module.exports.data_type.as_ref().and_then(|exports| exports.migrate)
+        else {
+            return Ok(state);
+        };
+        let params: abi::MigrateParams<'_> = (call_context.item(), &state);
+        let (result,) =
+            self.call::<_, abi::ApplyResult>(module, index, params, call_context.max_output_bytes)?;
+        let migrated = result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
+        call_context.check_size(migrated.len())?;
+        Ok(migrated.into())
     }
 
     /// Returns the reason if `operation` is invalid regardless of the item's state. Returns `None`
@@ -521,13 +555,20 @@ impl Sandbox {
         Ok(samples)
     }
 
-    /// Instantiates the module and calls `describe`. Benchmarks use this to measure the fixed
-    /// overhead of a call.
+    /// Instantiates the module and calls `describe`. A validator has no such export and gets a
+    /// fixed description.
     pub fn describe(&self, module: &LoadedModule) -> Result<ModuleDescription, CallError> {
-        let index = module.exports.describe;
+        let Some(index) = module.exports.describe else {
+            let summary = "Validates writes".to_owned();
+            return Ok(ModuleDescription { summary, version: String::new(), eager: false });
+        };
         let result = self.call::<_, abi::DescribeResult>(module, index, (), OUTPUT_OVERHEAD_BYTES);
         result.map(|(description,)| description)
     }
+}
+
+fn missing_interface_error(name: &str) -> CallError {
+    CallError::Malformed(format!("the module does not export the `{name}` interface"))
 }
 
 fn not_a_data_type_error() -> CallError {

@@ -11,7 +11,7 @@ use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::{Digest, ModuleKind};
 use kinfold_protocol::effect::{
-    ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
 };
 
 use super::engine::{MemoryStrategy, engine_with_strategy};
@@ -70,7 +70,7 @@ fn request(module: &[u8], siblings: Vec<ModuleSibling>) -> ModuleRequest {
         key: ItemKey::new(TableId(1), b"alice", Some(b"2026")),
         siblings,
         operation: None,
-        validate_only: false,
+        task: ModuleTask::Merge,
         render: false,
         max_output_bytes: 1 << 20,
         fallback_digests: Arc::default(),

@@ -21,7 +21,7 @@ use super::abi;
 const RECONCILER_WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// Each interface's export name prefix and its name in the WIT source.
-const INTERFACES: [(&str, &str); 7] = [
+const INTERFACES: [(&str, &str); 9] = [
     (abi::RECONCILE_INTERFACE, "reconcile"),
     (abi::SAMPLES_INTERFACE, "samples"),
     (abi::DATA_TYPE_INTERFACE, "data-type"),
@@ -29,6 +29,8 @@ const INTERFACES: [(&str, &str); 7] = [
     (abi::STRICT_INTERFACE, "strict"),
     (abi::EDITING_INTERFACE, "editing"),
     (abi::EQUIVALENCE_INTERFACE, "meaning"),
+    (abi::VALIDATE_INTERFACE, "validate"),
+    (abi::MIGRATION_INTERFACE, "migration"),
 ];
 
 /// The name prefix of custom sections that hold component type metadata.

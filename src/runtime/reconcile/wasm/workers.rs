@@ -13,7 +13,7 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use kinfold_base::clock::{Clock, SystemClock};
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 
 use super::abi::MergeOutcome;
 use super::failure::CallError;
@@ -335,14 +335,18 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     let Some(module) = sandbox.get_module(request.digest) else {
         return ModuleResponse::Missing;
     };
+    let is_validation = matches!(request.task, ModuleTask::Validate { .. });
     let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &module, request)));
     let reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
+        Ok(Err(CallError::Rejected(reason))) if is_validation => ModuleResponse::Rejected(reason),
         Ok(Err(rejection @ CallError::Rejected(_))) => {
             ModuleResponse::Rejected(rejection.to_string())
         }
-        Ok(Err(CallError::OutputTooLarge { limit_bytes })) if has_large_input(request) => {
+        Ok(Err(CallError::OutputTooLarge { limit_bytes }))
+            if !is_validation && has_large_input(request) =>
+        {
             let message = format!(
                 "the item would have more than {limit_bytes} bytes, the table's limit \
                  (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
@@ -368,7 +372,8 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
             module.counters.failures.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
         }
-        ModuleResponse::Rejected(_) => {
+        // A validator that rejects a write works as intended.
+        ModuleResponse::Rejected(_) if !is_validation => {
             module.counters.failures.fetch_add(1, Ordering::Relaxed);
             module.counters.rejections.fetch_add(1, Ordering::Relaxed);
         }
@@ -415,21 +420,25 @@ fn check_state_round_trips(
     }
 }
 
-/// Merges the request's siblings, then applies its operation and renders the result if requested.
+/// Makes the module calls that the request's task needs.
 fn execute_request(
     sandbox: &Sandbox,
     module: &LoadedModule,
     request: &ModuleRequest,
 ) -> Result<ModuleResponse, CallError> {
     let call_context = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+    if let ModuleTask::Validate { old, new } = &request.task {
+        sandbox.validate(module, &call_context, old.as_deref(), new.as_deref())?;
+        return Ok(ModuleResponse::Done { value: None, view: None });
+    }
     if request.is_fallback_module && module.kind().takes_operations() {
         for sibling in &request.siblings {
             check_state_round_trips(sandbox, module, &call_context, sibling)?;
         }
     }
-    let mut state: Option<Bytes> = match &request.siblings[..] {
+    let merged_state: Option<Bytes> = match &request.siblings[..] {
         [] => None,
-        [only_sibling] if request.validate_only => {
+        [only_sibling] if request.task == ModuleTask::CheckValue => {
             sandbox.fold(module, &call_context, std::slice::from_ref(only_sibling))?;
             None
         }
@@ -440,6 +449,13 @@ fn execute_request(
             MergeOutcome::Deleted => None,
             MergeOutcome::Unresolved => return Ok(ModuleResponse::Unresolved),
         },
+    };
+    let updates_state = request.operation.is_some() || request.task == ModuleTask::Migrate;
+    let mut state = match merged_state.clone() {
+        Some(state) if updates_state || request.render => {
+            Some(sandbox.migrate(module, &call_context, state)?)
+        }
+        state => state,
     };
     if let Some(operation) = &request.operation {
         if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
@@ -474,5 +490,5 @@ fn execute_request(
         }
         _ => None,
     };
-    Ok(ModuleResponse::Done { value: state, view })
+    Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
 }

@@ -40,7 +40,7 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{
     Catalog, Digest, LawCheckResult, ModuleInfo, ModuleKind, TableDefinition,
 };
-use kinfold_protocol::effect::{ModuleRequest, RequestId};
+use kinfold_protocol::effect::{ModuleRequest, ModuleTask, RequestId};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use crate::check::wait_for_convergence;
@@ -175,6 +175,7 @@ fn catalog_initializer(module_under_test: &ModuleUnderTest) -> impl Fn(&mut Cata
         // eager merges, and fewer of the module's bugs would show.
         law_check: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: false,
+        interfaces: Default::default(),
     };
     move |catalog| {
         catalog.propose_reconciler("trial", info.clone());
@@ -218,7 +219,7 @@ fn request_template(module_under_test: &ModuleUnderTest) -> RequestTemplate {
             key: ItemKey::new(TableId(0), b"-", None),
             siblings: Vec::new(),
             operation: None,
-            validate_only: false,
+            task: ModuleTask::Merge,
             render: false,
             max_output_bytes: TableDefinition::default().max_value_bytes,
             fallback_digests: Arc::default(),
@@ -376,11 +377,11 @@ impl SimulationRound<'_> {
         };
         let operation = match (self.random_index(8), self.module_under_test.kind) {
             (0 | 1, _) => ItemOperation::Get { raw: false },
-            (_, ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
+            (_, kind) if kind.takes_operations() => {
                 ItemOperation::ApplyOperation { operation: sample }
             }
-            (2, ModuleKind::Reconciler) => ItemOperation::Delete { client_context: Some(context) },
-            (_, ModuleKind::Reconciler) => ItemOperation::Put {
+            (2, _) => ItemOperation::Delete { client_context: Some(context) },
+            _ => ItemOperation::Put {
                 client_context: context,
                 content_type: content_type(&sample).into(),
                 value: sample,

@@ -72,6 +72,11 @@ pub enum ModuleSetupError {
          simulate; `kinfold reconciler check` tests its operations"
     )]
     StrictModule,
+    #[error(
+        "the module only validates writes, so there is nothing to simulate; `kinfold reconciler \
+         check` tests it"
+    )]
+    Validator,
 }
 
 struct SandboxedModule {
@@ -105,6 +110,9 @@ pub fn load_module_under_test(
     let kind = loaded_module.kind();
     if kind == ModuleKind::StrictType {
         return Err(ModuleSetupError::StrictModule);
+    }
+    if kind == ModuleKind::Validator {
+        return Err(ModuleSetupError::Validator);
     }
     let module_samples = || match kind {
         ModuleKind::Reconciler => sandbox.samples(&loaded_module, seed, SAMPLE_COUNT),

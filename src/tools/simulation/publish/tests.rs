@@ -56,6 +56,7 @@ fn module_info(module_contents: &str) -> ModuleInfo {
         version: module_contents.into(),
         law_check: LawCheckResult::Unchecked,
         built_in: false,
+        interfaces: Default::default(),
     }
 }
 

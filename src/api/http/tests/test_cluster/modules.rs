@@ -35,6 +35,7 @@ fn module_info(digest: Digest, size: usize, kind: ModuleKind) -> ModuleInfo {
         version: "1.0.0".into(),
         law_check: LawCheckResult::NoCounterexample { cases: 100 },
         built_in: false,
+        interfaces: Default::default(),
     }
 }
 
