@@ -7,6 +7,7 @@ mod counters;
 mod indexes;
 mod leader_failover;
 mod membership;
+mod module_upgrades;
 mod outdated_directory;
 mod recovery;
 mod status;

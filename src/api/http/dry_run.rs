@@ -299,6 +299,7 @@ fn result_to_json(result: &ReadResultPreview) -> Value {
         ReadResultPreview::Deleted => outcome_only("deleted"),
         ReadResultPreview::Siblings => outcome_only("siblings"),
         ReadResultPreview::Unresolved => outcome_only("unresolved"),
+        ReadResultPreview::Rejected(reason) => json!({ "outcome": "rejected", "reason": reason }),
         ReadResultPreview::Failed(reason) => {
             json!({ "outcome": "failed", "reason": reason, "limit": exceeded_limit(reason) })
         }
@@ -340,6 +341,11 @@ fn example_to_json(table: &str, names: &explain::NodeNames, entry: &DryRunExampl
     let siblings: Vec<Value> =
         entry.sibling_previews.iter().map(|entry| sibling_to_json(names, entry)).collect();
     document.insert("siblings".into(), json!(siblings));
+    if let Some(trace) = &entry.trace {
+        let operations = trace.operations.iter().map(|body| String::from_utf8_lossy(&body.bytes));
+        document.insert("operations".into(), operations.collect());
+        document.insert("new_item".into(), json!(trace.is_new_item));
+    }
     document.insert("present".into(), result_to_json(&entry.current_result));
     document.insert("candidate".into(), result_to_json(&entry.candidate_result));
     Value::Object(document)

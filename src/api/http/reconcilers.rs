@@ -6,6 +6,7 @@
 mod endpoints;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
@@ -14,7 +15,7 @@ use kinfold_cluster::catalog::{
     Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
     ModuleKind, ReconcilerDefinition, table_spec,
 };
-use kinfold_node::{LastFailure, ModuleHealth, Node, UploadOptions};
+use kinfold_node::{LastFailure, MigrationStatus, ModuleHealth, Node, UploadOptions};
 use serde_json::{Value, json};
 
 use crate::problem::{ErrorCode, Problem};
@@ -193,15 +194,49 @@ fn describe_reconciler(
     document
 }
 
+/// Lists the latest migration of each strict table whose data type is the reconciler `name`.
+fn migrations_to_json(
+    node: &Node,
+    statuses: &BTreeMap<Arc<str>, MigrationStatus>,
+    name: &str,
+) -> Value {
+    let catalog = node.catalog();
+    let uses_module = |table: &str| {
+        catalog.table(table).is_some_and(|table| table.reconciler.as_deref() == Some(name))
+    };
+    let migrations =
+        statuses.iter().filter(|(table, _)| uses_module(table)).map(|(table, status)| {
+            let (state, progress) = match status {
+                MigrationStatus::Waiting => ("waiting", None),
+                MigrationStatus::Running(progress) => ("running", Some(progress)),
+                MigrationStatus::Done(progress) => ("done", Some(progress)),
+                MigrationStatus::Unknown => ("unknown", None),
+            };
+            json!({
+                "table": table.as_ref(),
+                "state": state,
+                "partitions": node.partition_count(),
+                "partitions_done": progress.map(|progress| progress.partitions_done),
+                "items": progress.map(|progress| progress.items),
+                "failed": progress.map(|progress| progress.failed_items),
+            })
+        });
+    migrations.collect()
+}
+
 /// Handles `GET /v1/reconcilers`.
-fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let catalog = node.catalog();
+    let migrations = node.migration_statuses().await;
     let health_by_module = node.module_failures();
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
         .map(|(name, definition)| {
-            describe_reconciler(node, &catalog, &health_by_module, name, definition)
+            let mut document =
+                describe_reconciler(node, &catalog, &health_by_module, name, definition);
+            document["migrations"] = migrations_to_json(node, &migrations, name);
+            document
         })
         .collect();
     Ok(crate::json_response(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
@@ -213,11 +248,11 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
     match request.parts.method {
         Method::PUT => put(node, name, request).await,
         Method::DELETE => delete(node, name, request).await,
-        _ => get(node, name, request),
+        _ => get(node, name, request).await,
     }
 }
 
-fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
+async fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["digest"])?;
     let catalog = node.catalog();
     let name = name.ok_or_else(Problem::no_such_reconciler)?;
@@ -233,10 +268,13 @@ fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult
         }
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
-        Some(JSON) => crate::json_response(
-            StatusCode::OK,
-            &describe_reconciler(node, &catalog, &node.module_failures(), &name, definition),
-        ),
+        Some(JSON) => {
+            let mut document =
+                describe_reconciler(node, &catalog, &node.module_failures(), &name, definition);
+            document["migrations"] =
+                migrations_to_json(node, &node.migration_statuses().await, &name);
+            crate::json_response(StatusCode::OK, &document)
+        }
         Some(_) => {
             let bytes = node.module_bytes(digest).ok_or_else(|| {
                 Problem::new(

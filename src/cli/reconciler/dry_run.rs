@@ -317,8 +317,13 @@ fn print_side_by_side(output: &Output, title: &str, examples: &[Value]) -> Resul
     let rows = examples
         .iter()
         .map(|entry| {
-            let siblings: Vec<String> =
-                array_field(entry, "siblings").iter().map(format_sibling).collect();
+            let mut siblings: Vec<String> = if entry["new_item"] == true {
+                vec!["as a new item".to_owned()]
+            } else {
+                array_field(entry, "siblings").iter().map(format_sibling).collect()
+            };
+            let operations = array_field(entry, "operations").iter().filter_map(Value::as_str);
+            siblings.extend(operations.map(|body| format!("apply {}", preview(body.as_bytes()))));
             let (current, candidate) = (&entry["present"], &entry["candidate"]);
             vec![
                 item_name(entry),
@@ -375,7 +380,9 @@ fn format_result(result: &Value, other: &Value) -> String {
             }
             lines.join("\n")
         }
-        Some("failed") => format!("failed: {}", cell(&result["reason"])),
+        Some(outcome @ ("failed" | "rejected")) => {
+            format!("{outcome}: {}", cell(&result["reason"]))
+        }
         Some("siblings") => "siblings".to_owned(),
         Some("unresolved") => "siblings: left unresolved".to_owned(),
         Some(outcome) => outcome.to_owned(),

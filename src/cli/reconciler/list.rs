@@ -30,7 +30,23 @@ pub async fn run(global_args: &GlobalArgs) -> Result<(), CliError> {
             ]
         })
         .collect();
-    output.table(&["reconciler", "kind", "current", "versions", "laws", "health", "tables"], rows)
+    output
+        .table(&["reconciler", "kind", "current", "versions", "laws", "health", "tables"], rows)?;
+    let modules = output::array_field(&response, "reconcilers").iter();
+    let migrations = modules.flat_map(|module| output::array_field(module, "migrations"));
+    let rows: Vec<Vec<String>> = migrations.map(migration_row).collect();
+    if rows.is_empty() {
+        return Ok(());
+    }
+    output.line("")?;
+    output.table(&["table", "migration", "partitions", "items", "failed"], rows)
+}
+
+/// Formats the progress of a strict table's migration to the current version of its module.
+fn migration_row(migration: &Value) -> Vec<String> {
+    let field = |name: &str| cell(&migration[name]);
+    let partitions = format!("{}/{}", field("partitions_done"), field("partitions"));
+    vec![field("table"), field("state"), partitions, field("items"), field("failed")]
 }
 
 /// Summarizes a module's health on the responding node.

@@ -50,6 +50,7 @@ mod table_entry;
 pub mod table_spec;
 #[cfg(test)]
 mod tests;
+mod upgrades;
 
 pub use api::{STREAM_RETENTION_MS, TableApi};
 pub use change::{CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome};
@@ -172,6 +173,9 @@ pub struct Table {
     /// Up to [`MAX_FALLBACK_MODULES`] other versions of the merge module, most recently deployed
     /// first. Tried when the current version rejects an item's siblings.
     pub fallback_modules: Arc<[Digest]>,
+    /// The fallback versions that may apply operations. A strict table without a pinned digest has
+    /// no rolled-back versions here, and none at all if its module exports `migrate`.
+    pub operation_fallbacks: Arc<[Digest]>,
     /// Whether the table refers to a reconciler that was deleted.
     pub reconciler_deleted: bool,
     /// The versions of the table definition at which each index was created and change history was
@@ -546,12 +550,16 @@ impl Catalog {
                 versions.module(definition.reconciler_digest.unwrap_or(versions.current)).cloned()
             });
             let fallbacks = definition.reconciler.as_deref().zip(module.as_ref());
-            let fallbacks =
-                fallbacks.map(|(reconciler, module)| self.fallback_digests(reconciler, module));
+            let operation_fallbacks = fallbacks.map(|(reconciler, module)| {
+                self.operation_fallbacks(definition, reconciler, module)
+            });
+            let fallbacks = fallbacks
+                .map(|(reconciler, module)| self.fallback_digests(reconciler, module, |_| true));
             let table = Table {
                 id: TableId::from_name(name, entry.entry().generation),
                 name: name.clone(),
                 fallback_modules: fallbacks.unwrap_or_default().into(),
+                operation_fallbacks: operation_fallbacks.unwrap_or_default().into(),
                 reconciler_deleted: definition.reconciler.as_ref().is_some_and(|reconciler| {
                     let register = self.reconcilers.get(reconciler);
                     register.is_some_and(|register| register.value.is_none())
@@ -565,16 +573,21 @@ impl Catalog {
         resolved_tables
     }
 
-    /// Returns the digests of the reconciler's other module versions that have the same
+    /// Returns the digests of the reconciler's other permitted versions that have the same
     /// [`ModuleKind`] as `module`, most recently deployed first.
-    fn fallback_digests(&self, reconciler: &str, module: &ModuleInfo) -> Vec<Digest> {
+    fn fallback_digests(
+        &self,
+        reconciler: &str,
+        module: &ModuleInfo,
+        is_permitted: impl Fn(&Digest) -> bool,
+    ) -> Vec<Digest> {
         let Some(definition) = self.reconciler(reconciler) else {
             return Vec::new();
         };
         let previously_current_digests = self.history(reconciler).rev().map(|entry| entry.digest);
         let digests_newest_first = definition.modules.iter().rev().map(|module| module.digest);
         let mut fallbacks = Vec::new();
-        for digest in previously_current_digests.chain(digests_newest_first) {
+        for digest in previously_current_digests.chain(digests_newest_first).filter(is_permitted) {
             let same_kind_module = definition
                 .module(digest)
                 .filter(|same_kind_module| same_kind_module.kind == module.kind);

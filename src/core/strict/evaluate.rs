@@ -12,6 +12,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use crate::derived::rows;
 use crate::edits;
 use crate::entry::{Change, DedupRecord, Write};
+use crate::migration::evaluate_migration;
 use crate::request::{
     Condition, ExpiryPolicy, Item, MAX_DEDUP_VALUE_BYTES, Rejection, Request, RequestAttempt,
     RequestKind, Response, Version, WriteOutcome,
@@ -111,7 +112,9 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     if let RequestKind::IndexTask(task) = kind {
         return rows::evaluate_index_task(request, task, context);
     }
+    let is_migration = matches!(kind, RequestKind::Migrate { .. });
     if !kind.is_read()
+        && !is_migration
         && let Some(response) = deduplicate(attempt, context)
     {
         return Evaluation::Respond(response);
@@ -126,6 +129,9 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     }
     if let RequestKind::TransactionStep(step) = kind {
         return participant::evaluate_transaction_step(request, step, context);
+    }
+    if is_migration {
+        return evaluate_migration(request, context);
     }
     if kind.is_read() {
         return Evaluation::Respond(Response::Item(context.item.cloned()));
@@ -499,6 +505,30 @@ mod tests {
         assert!(matches!(evaluate(&request, &context), Evaluation::Propose { .. }));
         context.dedup_horizon_us += 1;
         assert_eq!(evaluate(&request, &context), rejection);
+    }
+
+    #[test]
+    fn migration_writes_only_an_outdated_item_that_has_not_changed() {
+        let item = Item { expires_at_us: Some(77), ..item_with_version(4) };
+        let migrate = |item, base_version: Option<u64>, value: &'static str| {
+            let result = OperationResult::Item {
+                value: value.into(),
+                content_type: "text/plain".into(),
+                state: None,
+            };
+            let module_run =
+                VersionedOperationResult { base_version: base_version.map(Version), result };
+            let context = EvaluationContext { module_run: Some(&module_run), ..context_for(item) };
+            evaluate(&request(RequestKind::Migrate { module_digest: [1; 32] }, false), &context)
+        };
+        assert_eq!(migrate(Some(&item), Some(3), "new"), Evaluation::RunOperation);
+        assert_eq!(migrate(None, Some(4), "new"), Evaluation::RunOperation);
+        assert!(matches!(migrate(None, None, "new"), Evaluation::Respond(_)));
+        assert!(matches!(migrate(Some(&item), Some(4), "old"), Evaluation::Respond(_)));
+        let Evaluation::Propose { write, .. } = migrate(Some(&item), Some(4), "new") else {
+            panic!("expected a write")
+        };
+        assert_eq!((write.change.expires_at_us(), write.record_to_store()), (Some(77), None));
     }
 
     #[test]

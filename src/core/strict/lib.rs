@@ -21,6 +21,7 @@
 //! | [`raft`] | Raft consensus for one group, independent of items |
 //! | [`evaluate`] | evaluation of a request against an item's current state |
 //! | `edits` | evaluation of DynamoDB API writes |
+//! | `migration` | evaluation of the migration of an item to a new module version |
 //! | [`transactions`] | atomic transactions across groups |
 //! | [`derived`] | table histories and secondary indexes |
 //! | [`groups`] | multi-Raft: all groups of a node, driven by client requests and peer messages |
@@ -45,6 +46,7 @@ pub mod evaluate;
 pub mod groups;
 pub mod in_memory;
 pub mod linearizability;
+mod migration;
 pub mod raft;
 pub mod request;
 pub mod storage;

@@ -112,6 +112,12 @@ pub enum RequestKind {
     /// A DynamoDB API write, encoded by
     /// [`ItemWrite::encode`](kinfold_attributes::item_write::ItemWrite::encode).
     DynamoDbWrite(Bytes),
+    /// Sent by the background migration: converts the item's state and renders its view again. The
+    /// leader rejects the request unless it uses this module version for the table, even if the
+    /// item does not exist. Requires format version 6 on all nodes.
+    Migrate {
+        module_digest: [u8; 32],
+    },
 }
 
 impl RequestKind {

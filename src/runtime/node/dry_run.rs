@@ -12,6 +12,7 @@
 //! replicas that were read.
 
 pub mod comparison;
+pub mod operations;
 mod preflight;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::comparison::{DryRunResults, ModuleComparator};
+use self::operations::OperationComparator;
 use crate::{AdminError, ModuleRegistry, Node};
 
 /// Default number of items tested by a dry run.
@@ -269,10 +271,12 @@ fn prepare_dry_run(
         let bytes = load_module_bytes(modules, digest)?;
         sandbox.prepare(&bytes).map_err(invalid_module_error)?;
     }
+    let candidate_table = table_with_module(&table, candidate.clone());
     Ok(PreparedDryRun {
         comparator: ModuleComparator {
+            operations: OperationComparator::new(&sandbox, &table, &candidate_table),
             sandbox,
-            candidate_table: table_with_module(&table, candidate.clone()),
+            candidate_table,
             current_table: table,
             test_single_values: false,
             max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
@@ -328,13 +332,14 @@ fn merge_batches(
         progress.send_modify(|progress| progress.is_checking_merge_laws = false);
         throttle.record_work(elapsed_since(clock, start_us).min(MAX_PAGE_DELAY));
     }
+    let must_stop = || progress.is_closed() || clock.now().monotonic_ms >= deadline_ms;
     'batches: while let Some(RowBatch { replica, rows }) = batches.blocking_recv() {
         for (key, set) in &rows {
-            if progress.is_closed() || clock.now().monotonic_ms >= deadline_ms {
+            if must_stop() {
                 break 'batches;
             }
             let start_us = clock.now().wall_us;
-            comparator.compare_item(key, set, replica, &mut results);
+            comparator.compare_item(key, set, replica, &must_stop, &mut results);
             progress.send_modify(|progress| progress.items_tested = results.items_tested());
             throttle.record_work(elapsed_since(clock, start_us));
         }

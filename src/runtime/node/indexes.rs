@@ -43,7 +43,7 @@ const BACKGROUND_TIMEOUT_MS: u64 = 10_000;
 pub(crate) struct CompleteIndexes(Mutex<BTreeSet<KeyPrefix>>);
 
 /// Returns the number of items to read per batch, based on the table's maximum value size.
-fn read_batch_size(table: &Table) -> usize {
+pub(crate) fn read_batch_size(table: &Table) -> usize {
     (MAX_READ_BYTES / table.definition.max_value_bytes.max(1)).clamp(1, 512) as usize
 }
 

@@ -14,7 +14,7 @@ use kinfold_protocol::effect::Input;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use crate::{Node, cluster_events, indexes, lock};
+use crate::{Node, cluster_events, indexes, lock, migration};
 
 /// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
 /// and an idle tick costs about a microsecond.
@@ -71,7 +71,7 @@ impl Inbox {
     }
 }
 
-/// Spawns the inbox, tick and index maintenance tasks. `on_join` is called once the node belongs to
+/// Spawns the inbox, tick and maintenance tasks. `on_join` is called once the node belongs to
 /// a cluster.
 pub(super) fn start(
     inbox: Arc<Inbox>,
@@ -80,6 +80,7 @@ pub(super) fn start(
 ) {
     tokio::spawn(indexes::run_index_backfill(node.clone()));
     tokio::spawn(indexes::run_index_verification(node.clone()));
+    tokio::spawn(migration::run_migrations(node.clone()));
     let inbox_node = node.clone();
     tokio::spawn(restart_on_panic(move || process_inbox(inbox.clone(), inbox_node.clone())));
     // Wrap the callback in a mutex so that a restarted tick task can reuse the callback. The mutex

@@ -24,7 +24,7 @@ use crate::laws::{self, Samples, Settings};
 use crate::registry::describe_module;
 use crate::wasm::{
     CallContext, CallError, InvalidModule, LoadedModule, MergeOutcome, Sandbox, SandboxError,
-    SandboxLimits, take_debug_output, thread_fuel_consumed,
+    SandboxLimits, run_blocking, take_debug_output, thread_fuel_consumed,
 };
 
 /// An error preparing a module for a dry run.
@@ -56,7 +56,7 @@ impl DryRunSandbox {
     /// Compiles a module and returns its metadata, without property-testing its merge function.
     /// Blocks during compilation.
     pub fn prepare(&mut self, bytes: &[u8]) -> Result<ModuleInfo, DryRunError> {
-        let module = self.sandbox.prepare(bytes)?;
+        let module = self.sandbox.load(bytes)?;
         let info = describe_module(&module, LawCheckResult::Unchecked);
         self.modules.insert(info.digest, module);
         Ok(info)
@@ -85,6 +85,19 @@ impl DryRunSandbox {
             [only_sibling] => self.render(request, module, only_sibling.version.value.clone()),
             siblings => self.fold(request, module, call, siblings),
         })
+    }
+
+    /// Executes a request as the worker pool does, including its operation.
+    pub fn execute(&self, request: &ModuleRequest) -> (ModuleResponse, ModuleCost) {
+        self.run_measured(request, |_, _| Ok(run_blocking(&self.sandbox, request)))
+    }
+
+    /// Returns up to `count` of a module's sample operations, or none if it cannot generate any.
+    pub fn sample_operations(&self, digest: Digest, seed: u64, count: u32) -> Vec<Bytes> {
+        let module = self.modules.get(&digest);
+        let samples =
+            module.and_then(|module| self.sandbox.sample_operations(module, seed, count).ok()?);
+        samples.into_iter().flatten().take(count as usize).map(Bytes::from).collect()
     }
 
     /// Drains the output and panic messages that modules have produced. Must be called on the
@@ -171,7 +184,9 @@ impl DryRunSandbox {
     ) -> Result<ModuleResponse, CallError> {
         let view: Option<RenderedView> = match &value {
             Some(state) if module.kind().takes_operations() => {
-                Some(self.sandbox.render(module, state, request.max_output_bytes)?)
+                let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+                let state = self.sandbox.migrate(module, &call, state.clone())?;
+                Some(self.sandbox.render(module, &state, request.max_output_bytes)?)
             }
             _ => None,
         };

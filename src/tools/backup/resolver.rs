@@ -85,6 +85,7 @@ impl ValueResolver {
                 definition,
                 module,
                 fallback_modules: Arc::default(),
+                operation_fallbacks: Arc::default(),
                 reconciler_deleted: false,
                 creation_versions: None,
             },

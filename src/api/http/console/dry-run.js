@@ -123,6 +123,7 @@ function renderReadResult(result, other) {
     siblings: 'All siblings (not merged)',
     unresolved: 'All siblings (the module left the conflict unresolved)',
     failed: 'All siblings (the module failed)',
+    rejected: 'The operation is rejected',
   });
   return h(
     'div',
@@ -170,6 +171,13 @@ function renderExample(example) {
         renderText(sort === undefined ? key : `${key} / ${sort}`),
       ),
     ),
+    example.operations &&
+      h(
+        'p',
+        {},
+        example.new_item ? 'Applied to a new item: ' : 'Applied to the stored state: ',
+        renderText(example.operations.join(', ')),
+      ),
     h(
       'div',
       { class: 'compare' },

@@ -167,6 +167,14 @@ export function showModule({ main, path, signal }) {
           {},
           ...(links.length > 0 ? ['Used by ', ...links, '.'] : ['Not used by any table.']),
         ),
+        ...(module.migrations ?? []).map(({ table: tableName, state, items, failed }) =>
+          h(
+            'p',
+            {},
+            `Migration of ${tableName}: ${state}`,
+            items !== null && ` (items: ${items}, failed: ${failed})`,
+          ),
+        ),
         h(
           'p',
           {},

@@ -109,6 +109,7 @@
  * @typedef {ModuleVersion & {
  *   name: string, tables: string[], versions: ModuleVersion[], previous: string | null,
  *   history: { at: string, deed: string, digest: string, node: string }[],
+ *   migrations?: { table: string, state: string, items: number | null, failed: number | null }[],
  * }} Module
  *
  * @typedef {{
@@ -119,7 +120,7 @@
  * @typedef {{
  *   verdict: string, key: string, sort_key?: string, path: string, sibling_count: number,
  *   siblings: (ReadResult & { node?: string, written_at?: string, deleted?: boolean })[],
- *   present: ReadResult, candidate: ReadResult,
+ *   present: ReadResult, candidate: ReadResult, operations?: string[], new_item?: boolean,
  * }} Example
  *
  * @typedef {{ p50: number, p99: number, max: number }} Percentiles

@@ -208,10 +208,18 @@ impl Endpoint {
         "path": {"type": "string", "description": "The item's unique path."},
         "replica": {"type": "string"}, "sibling_count": {"type": "integer"},
         "siblings": {"type": "array", "items": {"type": "object"}},
+        "operations": {
+          "type": "array", "items": {"type": "string"},
+          "description": "Strict tables: the sample operations, of which the last gave the results."
+        },
+        "new_item": {
+          "type": "boolean",
+          "description": "Whether the operations started from a new item, not the stored state."
+        },
         "present": {
           "type": "object",
           "properties": {
-            "outcome": {"enum": ["value", "deleted", "siblings", "unresolved", "failed"]},
+            "outcome": {"enum": ["value", "deleted", "siblings", "unresolved", "failed", "rejected"]},
             "value": {}, "value_base64": {"type": "boolean"},
             "content_type": {"type": "string"}, "size_bytes": {"type": "integer"},
             "cut": {"type": "boolean"}, "reason": {"type": "string"},

@@ -1,7 +1,5 @@
 //! Routes and OpenAPI definitions for reconcilers.
 
-use std::future::ready;
-
 use kinfold_cluster::access::Action;
 
 use super::{handle, list, roll_back};
@@ -15,7 +13,7 @@ impl Endpoint {
         category: EndpointCategory::Cluster,
         permission: RequiredPermission::Global(Action::Observe),
         metric_label: "reconciler",
-        handler: Handler::Function(|api, _, request| buffered(ready(list(&api.node, request)))),
+        handler: Handler::Function(|api, _, request| buffered(list(&api.node, request))),
         paths: &[(
             "/v1/reconcilers",
             r#"{
@@ -155,6 +153,19 @@ impl Endpoint {
         "laws": {"$ref": "Laws"}, "folds": {"type": "integer"}, "failures": {"type": "integer"},
         "versions": {"type": "array", "items": {"$ref": "Module"}},
         "tables": {"type": "array", "items": {"type": "string"}}, "health": {"$ref": "Health"},
+        "migrations": {
+          "type": "array",
+          "description": "The latest background migration of each strict table. Only in a GET.",
+          "items": {
+            "type": "object",
+            "properties": {
+              "table": {"type": "string"},
+              "state": {"enum": ["waiting", "running", "done", "unknown"]},
+              "partitions": {"type": "integer"}, "partitions_done": {"type": ["integer", "null"]},
+              "items": {"type": ["integer", "null"]}, "failed": {"type": ["integer", "null"]}
+            }
+          }
+        },
         "previous": {
           "anyOf": [{"$ref": "Digest"}, {"type": "null"}],
           "description": "The version that a rollback without a digest restores."

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::siblings::Version;
 use kinfold_strict::evaluate::OperationResult;
-use kinfold_strict::groups::OperationCall;
+use kinfold_strict::groups::{OperationCall, StateUpdate};
 use kinfold_strict::request::Rejection;
 
 use super::conversions::STRICT_ITEM_ACTOR;
@@ -34,23 +34,36 @@ pub fn submit_operation(
         dot: dot_for_counter(counter - 1),
         version: Version::new(Some(state), Arc::from(STATE_CONTENT_TYPE), written_at_us),
     });
+    let (task, body, fallback_digests) = match call.update {
+        StateUpdate::Apply(body) => {
+            (ModuleTask::Merge, Some(body), table.operation_fallbacks.clone())
+        }
+        StateUpdate::Migrate { module_digest } if module_digest != module.digest.0 => {
+            return make_failure("the leader uses another version of the table's reconciler");
+        }
+        StateUpdate::Migrate { .. } if state.is_none() => {
+            let reason = "the item does not exist".into();
+            return Some(OperationResult::Rejected { reason, is_invalid: false });
+        }
+        StateUpdate::Migrate { .. } => (ModuleTask::Migrate, None, Arc::default()),
+    };
     let request = ModuleRequest {
         digest: module.digest,
         table: table.name.clone(),
         key: call.key,
         siblings: state.into_iter().collect(),
-        operation: Some(Operation {
+        operation: body.map(|body| Operation {
             edit_base: None,
-            body: call.operation,
+            body,
             dot: dot_for_counter(counter),
             written_at_us,
             // The Raft group deduplicates retries, so the module needs no operation id.
             operation_id: None,
         }),
-        task: ModuleTask::Merge,
+        task,
         render: true,
         max_output_bytes: table.definition.max_value_bytes,
-        fallback_digests: table.fallback_modules.clone(),
+        fallback_digests,
         is_fallback_module: false,
     };
     io.run_module(Job::StrictModuleCall(job_id), request);
@@ -70,7 +83,12 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
         ModuleResponse::BadOperation { reason, is_always_invalid: is_invalid } => {
             OperationResult::Rejected { reason: reason.into(), is_invalid }
         }
-        ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => make_failure(&reason),
+        ModuleResponse::Failed(reason) => make_failure(&reason),
+        ModuleResponse::Rejected(reason) => make_failure(&format!(
+            "no permitted version can read the item's state ({reason}). A version that was rolled \
+             back, or replaced by one with `migrate`, applies no operations; push a version whose \
+             `migrate` converts this state. `kinfold reconciler failures` lists such items"
+        )),
         ModuleResponse::Missing => OperationResult::Failed(Rejection::NotReady(
             "the table's reconciler has not arrived there yet".to_owned(),
         )),

@@ -65,6 +65,7 @@ pub(super) fn size_bytes(request: &Request) -> usize {
         | request::RequestKind::GetStale
         | request::RequestKind::Check { .. }
         | request::RequestKind::Delete { .. }
+        | request::RequestKind::Migrate { .. }
         | request::RequestKind::DropTable => 0,
     };
     REQUEST_OVERHEAD_BYTES + payload_bytes + request.key.as_bytes().len()

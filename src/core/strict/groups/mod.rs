@@ -89,7 +89,7 @@ use messages::{ControlMessage, ForwardedRequest};
 pub use metrics::GroupMetrics;
 use metrics::LagSampler;
 use requests::dedup::DedupLimiter;
-pub use requests::operations::OperationCall;
+pub use requests::operations::{OperationCall, StateUpdate};
 use requests::read_index;
 use requests::router::{RequestOrigin, RequestRouter, RouterEnv};
 

@@ -19,6 +19,8 @@ use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 
+use super::operations::{OperationComparator, OperationTrace};
+
 /// Default number of example items that a dry run reports per comparison outcome, small enough for
 /// a person to read.
 pub const DEFAULT_EXAMPLE_COUNT: usize = 10;
@@ -43,7 +45,7 @@ pub struct ValuePreview {
 }
 
 impl ValuePreview {
-    fn new(bytes: &Bytes) -> Self {
+    pub(super) fn new(bytes: &Bytes) -> Self {
         let prefix = &bytes[..bytes.len().min(MAX_PREVIEW_BYTES)];
         ValuePreview {
             // Copy the prefix, because a slice would keep the entire scan page in memory.
@@ -63,7 +65,7 @@ pub struct SiblingPreview {
     pub value: Option<ValuePreview>,
 }
 
-/// The result that a client would get from reading an item.
+/// The result that a client would get from reading an item or applying an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReadResult {
     Value {
@@ -77,6 +79,11 @@ pub enum ReadResult {
     Unresolved,
     /// The siblings are returned unmerged, because the module failed for this reason.
     Failed(String),
+    /// The module rejected the operation; see [`ModuleResponse::BadOperation`].
+    Rejected {
+        reason: String,
+        is_always_invalid: bool,
+    },
 }
 
 impl ReadResult {
@@ -93,6 +100,7 @@ pub enum ReadResultPreview {
     Siblings,
     Unresolved,
     Failed(String),
+    Rejected(String),
 }
 
 impl From<&ReadResult> for ReadResultPreview {
@@ -106,6 +114,10 @@ impl From<&ReadResult> for ReadResultPreview {
             ReadResult::Siblings => ReadResultPreview::Siblings,
             ReadResult::Unresolved => ReadResultPreview::Unresolved,
             ReadResult::Failed(reason) => ReadResultPreview::Failed(reason.clone()),
+            ReadResult::Rejected { reason, is_always_invalid } => {
+                let suffix = if *is_always_invalid { " (invalid in any state)" } else { "" };
+                ReadResultPreview::Rejected(format!("{reason}{suffix}"))
+            }
         }
     }
 }
@@ -149,6 +161,8 @@ pub struct DryRunExample {
     pub sibling_count: u64,
     /// Previews of up to [`MAX_PREVIEW_SIBLINGS`] of the item's siblings.
     pub sibling_previews: Vec<SiblingPreview>,
+    /// The operations that gave the two results, or `None` if they are the results of a read.
+    pub trace: Option<OperationTrace>,
     pub current_result: ReadResultPreview,
     pub candidate_result: ReadResultPreview,
 }
@@ -222,6 +236,11 @@ pub struct DryRunResults {
     /// Number of items that clients currently read as unmerged siblings but that the candidate
     /// module merges. These items also count as having a different result.
     pub newly_merged_items: u64,
+    /// Number of items on which a sample operation gives another result.
+    /// These items also count as having a different result.
+    pub different_operation_items: u64,
+    /// Number of those items that read the same with both modules.
+    pub operation_only_items: u64,
     pub failed_items: u64,
     pub unresolved_items: u64,
     pub unreadable_items: u64,
@@ -243,6 +262,8 @@ pub(super) struct ModuleComparator {
     pub sandbox: DryRunSandbox,
     pub current_table: Arc<Table>,
     pub candidate_table: Arc<Table>,
+    /// Compares operations, or `None` to compare only reads.
+    pub operations: Option<OperationComparator>,
     /// Whether to run the merge function on conflict-free values too. This finds values that the
     /// candidate module would fail on once a conflict occurs.
     pub test_single_values: bool,
@@ -252,7 +273,7 @@ pub(super) struct ModuleComparator {
 }
 
 /// Converts a module's response to the result that a client would see.
-fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) -> ReadResult {
+pub(super) fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) -> ReadResult {
     match reply {
         ModuleResponse::Done { value: None, .. } => ReadResult::Deleted,
         ModuleResponse::Done { view: Some(view), .. } => {
@@ -264,8 +285,10 @@ fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) -> ReadResu
         ModuleResponse::Unresolved => ReadResult::Unresolved,
         ModuleResponse::Failed(reason)
         | ModuleResponse::Rejected(reason)
-        | ModuleResponse::BadOperation { reason, .. }
         | ModuleResponse::Quarantined(reason) => ReadResult::Failed(reason),
+        ModuleResponse::BadOperation { reason, is_always_invalid } => {
+            ReadResult::Rejected { reason, is_always_invalid }
+        }
         ModuleResponse::Missing => ReadResult::Failed("the module is not on this node".to_owned()),
         ModuleResponse::Overloaded => {
             ReadResult::Failed("too many concurrent module instances".to_owned())
@@ -353,15 +376,29 @@ impl ModuleComparator {
         (!merge_result.is_merged()).then_some((merge_result, cost.fuel))
     }
 
+    /// Returns true if the change stops a fallback version from applying a strict table's
+    /// operations. An item that neither module reads may depend on that version.
+    fn drops_fallback(&self) -> bool {
+        let candidate = &self.candidate_table;
+        let is_retained = |digest: &Digest| {
+            candidate.operation_fallbacks.contains(digest)
+                || candidate.module.as_ref().is_some_and(|module| module.digest == *digest)
+        };
+        candidate.definition.is_strict()
+            && !self.current_table.operation_fallbacks.iter().all(is_retained)
+    }
+
     /// Runs the current and the candidate module on one item, and records how their results
-    /// compare. Blocks the calling thread.
+    /// compare. Sample operations stop once `is_timed_out`. Blocks the calling thread.
     pub fn compare_item(
         &self,
         key: &ItemKey,
         set: &SiblingSet,
         replica: NodeId,
+        is_timed_out: &dyn Fn() -> bool,
         results: &mut DryRunResults,
     ) {
+        let item_index = results.items_tested();
         let has_single_sibling = set.len() == 1;
         if has_single_sibling {
             results.single_sibling_items += 1
@@ -373,7 +410,7 @@ impl ModuleComparator {
             results.same_result_items += 1;
             return;
         }
-        let (current_result, cost) = self.simulate_read(&self.current_table, key, set);
+        let (mut current_result, cost) = self.simulate_read(&self.current_table, key, set);
         cost.into_iter().for_each(|cost| results.current_costs.add(cost));
         if matches!(current_result, ReadResult::Failed(_) | ReadResult::Unresolved) {
             results.current_module_failures += 1;
@@ -382,7 +419,9 @@ impl ModuleComparator {
         let (mut candidate_result, cost) = self.simulate_read(&self.candidate_table, key, set);
         cost.into_iter().for_each(|cost| results.candidate_costs.add(cost));
         let mut fuel = cost.unwrap_or_default().fuel;
-        if has_single_sibling && candidate_result.is_merged() {
+        let calls_merge =
+            !(self.candidate_table.definition.is_strict() && self.candidate_table.is_data_type());
+        if calls_merge && has_single_sibling && candidate_result.is_merged() {
             // Also check that the candidate can merge this single sibling. Otherwise the item would
             // become unreadable at its first conflict.
             let failure = self.single_sibling_failure(key, &module_siblings(set), results);
@@ -394,12 +433,31 @@ impl ModuleComparator {
         if !module_output.is_empty() && results.module_output.len() < MAX_LOGGED_ITEMS {
             results.module_output.push((key.clone(), module_output));
         }
-        let outcome = results.classify_and_count(
-            has_single_sibling,
-            &current_result,
-            &candidate_result,
-            fuel,
-        );
+        if !current_result.is_merged() && !candidate_result.is_merged() && self.drops_fallback() {
+            results.regressions += 1;
+        }
+        let is_readable = current_result.is_merged() && candidate_result.is_merged();
+        let reads_same = current_result == candidate_result;
+        let difference = self.operations.as_ref().filter(|_| is_readable).and_then(|operations| {
+            let stored = module_siblings(set).pop()?;
+            operations.find_difference(
+                &self.sandbox,
+                (key, &stored),
+                item_index,
+                reads_same,
+                is_timed_out,
+            )
+        });
+        let (trace, operation_results) = difference.unzip();
+        let outcome = if let Some(operation_results) = operation_results {
+            [current_result, candidate_result] = operation_results;
+            results.different_result_items += 1;
+            results.different_operation_items += 1;
+            results.operation_only_items += u64::from(reads_same);
+            ComparisonOutcome::Different
+        } else {
+            results.classify_and_count(has_single_sibling, &current_result, &candidate_result, fuel)
+        };
         let examples = results.examples.iter();
         let example_count = examples.filter(|example| example.outcome == outcome).count();
         if outcome != ComparisonOutcome::Same && example_count < self.max_examples {
@@ -415,6 +473,7 @@ impl ModuleComparator {
                 replica,
                 sibling_count: set.len() as u64,
                 sibling_previews,
+                trace,
                 current_result: ReadResultPreview::from(&current_result),
                 candidate_result: ReadResultPreview::from(&candidate_result),
             });

@@ -1,9 +1,10 @@
 //! Preflight check for table and module changes: a short dry run on sampled items that detects
-//! reads that would fail or change.
+//! reads and strict table operations that would fail or change.
 //!
 //! Guarantees: nothing is written. Items are sampled from across the ring, and conflicts are tested
 //! first. The check takes at most [`SAMPLING_TIMEOUT`] plus [`MERGE_TIMEOUT`] plus one merge. It
-//! may cover only part of a large table, and skips unavailable partitions.
+//! may cover only part of a large table, and skips unavailable partitions. The rollback of a strict
+//! table passes only if every item was tested, because the rolled-back version is no fallback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,9 +19,10 @@ use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::dry_run::DryRunSandbox;
 
 use super::comparison::{DEFAULT_EXAMPLE_COUNT, DryRunResults, ModuleComparator};
+use super::operations::OperationComparator;
 use super::{
-    DryRunReport, DutyCycleThrottle, StopReason, elapsed_since, invalid_module_error,
-    load_module_bytes,
+    DryRunReport, DutyCycleThrottle, MAX_ITEM_LIMIT, StopReason, elapsed_since,
+    invalid_module_error, load_module_bytes,
 };
 use crate::{AdminError, ModuleRegistry, Node};
 
@@ -48,6 +50,9 @@ const MAX_SAMPLE_BYTES: u64 = 32 << 20;
 struct TableChange {
     old_table: Arc<Table>,
     new_table: Arc<Table>,
+    /// Whether a strict table's module is rolled back. Operations are then expected to differ, but
+    /// every stored state must stay readable.
+    is_strict_rollback: bool,
 }
 
 type SampledRow = (NodeId, ItemKey, SiblingSet);
@@ -60,13 +65,19 @@ struct ItemSample {
     bytes: u64,
     /// Number of items scanned, including those left out of the sample.
     items_scanned: u64,
-    /// Whether the scan reached the end of every ring segment.
+    /// Whether the scan skipped an unavailable partition.
+    has_gaps: bool,
+    /// Whether the scan read every ring segment to its end.
     is_complete: bool,
+    /// Whether to keep all scanned items instead of a few per page.
+    is_exhaustive: bool,
 }
 
 impl ItemSample {
     fn is_full(&self) -> bool {
-        self.conflicts.len() >= MAX_SAMPLED_CONFLICTS || self.bytes >= MAX_SAMPLE_BYTES
+        self.conflicts.len() >= MAX_SAMPLED_CONFLICTS
+            || self.bytes >= MAX_SAMPLE_BYTES
+            || self.non_conflicts.len() as u64 >= MAX_ITEM_LIMIT
     }
 
     fn add(&mut self, replica: NodeId, rows: impl Iterator<Item = (ItemKey, SiblingSet)>) {
@@ -80,8 +91,9 @@ impl ItemSample {
             let bytes: u64 = values.map(|value| value.len() as u64).sum();
             if set.len() > 1 {
                 self.conflicts.push((replica, key, set));
-            } else if non_conflict_count < MAX_NON_CONFLICTS_PER_PAGE
-                && self.non_conflicts.len() < MAX_SAMPLED_NON_CONFLICTS
+            } else if self.is_exhaustive
+                || (non_conflict_count < MAX_NON_CONFLICTS_PER_PAGE
+                    && self.non_conflicts.len() < MAX_SAMPLED_NON_CONFLICTS)
             {
                 non_conflict_count += 1;
                 self.non_conflicts.push((replica, key, set));
@@ -153,9 +165,12 @@ impl Node {
         let mut sandbox_state: Option<SandboxState> = None;
         let mut reports = Vec::new();
         for change in changes {
-            let sample =
-                self.sample_items(change.old_table.id, SAMPLING_TIMEOUT / table_count).await;
-            if sample.conflicts.is_empty() && sample.non_conflicts.is_empty() {
+            let is_exhaustive = change.is_strict_rollback;
+            let sample = self
+                .sample_items(change.old_table.id, SAMPLING_TIMEOUT / table_count, is_exhaustive)
+                .await;
+            let is_empty = sample.conflicts.is_empty() && sample.non_conflicts.is_empty();
+            if is_empty && (sample.is_complete || !is_exhaustive) {
                 continue;
             }
             let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
@@ -169,13 +184,19 @@ impl Node {
             });
             let (reusable_state, report) = crate::admin::map_join_error(merge_task.await)??;
             sandbox_state = Some(reusable_state);
-            reports.extend(report.results.is_breaking().then_some(report));
+            let is_inconclusive = is_exhaustive && !report.is_complete();
+            reports.extend((report.results.is_breaking() || is_inconclusive).then_some(report));
         }
         Ok(reports)
     }
 
     /// Samples a table's items round-robin from all ring segments.
-    async fn sample_items(&self, table: TableId, time_budget: Duration) -> ItemSample {
+    async fn sample_items(
+        &self,
+        table: TableId,
+        time_budget: Duration,
+        is_exhaustive: bool,
+    ) -> ItemSample {
         let clock = self.services.clock.clone();
         let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
         let partition_count = self.partition_count();
@@ -189,7 +210,7 @@ impl Node {
                 ),
             })
             .collect();
-        let mut sample = ItemSample::default();
+        let mut sample = ItemSample { is_exhaustive, ..ItemSample::default() };
         while !segments.is_empty() {
             let mut unfinished_segments = Vec::new();
             for segment in segments {
@@ -203,7 +224,7 @@ impl Node {
             }
             segments = unfinished_segments;
         }
-        sample.is_complete = true;
+        sample.is_complete = !sample.has_gaps && !sample.is_full();
         sample
     }
 
@@ -233,6 +254,7 @@ impl Node {
             Err(Rejection::NoSuchTable) => None,
             Err(error) => {
                 tracing::debug!(partition = partition.0, %error, "preflight check failed to read a page");
+                sample.has_gaps = true;
                 Some(ScanPosition { partition: Partition(partition.0 + 1), after: None })
             }
         };
@@ -262,7 +284,9 @@ impl TableChange {
         let tables = catalog.resolve().into_iter();
         let changes = tables.filter_map(|(name, old_table)| {
             let new_table = after.remove(&name)?;
-            Some(TableChange { old_table, new_table })
+            let is_strict_rollback = old_table.definition.is_strict()
+                && matches!(change, CatalogChange::RollBack { .. });
+            Some(TableChange { old_table, new_table, is_strict_rollback })
         });
         changes.filter(TableChange::affects_reads).collect()
     }
@@ -294,7 +318,7 @@ type SandboxState = (DryRunSandbox, BTreeSet<Digest>);
 fn test_sample(
     modules: &dyn ModuleRegistry,
     (mut sandbox, mut compiled_digests): SandboxState,
-    TableChange { old_table, new_table }: &TableChange,
+    TableChange { old_table, new_table, is_strict_rollback }: &TableChange,
     sample: &ItemSample,
     (clock, time_budget): (&dyn Clock, Duration),
 ) -> Result<(SandboxState, DryRunReport), AdminError> {
@@ -305,7 +329,13 @@ fn test_sample(
             sandbox.prepare(&bytes).map_err(invalid_module_error)?;
         }
     }
+    let operations = if *is_strict_rollback {
+        None
+    } else {
+        OperationComparator::new(&sandbox, old_table, new_table)
+    };
     let comparator = ModuleComparator {
+        operations,
         sandbox,
         current_table: old_table.clone(),
         candidate_table: new_table.clone(),
@@ -315,6 +345,9 @@ fn test_sample(
     let mut results = DryRunResults::default();
     let mut throttle = DutyCycleThrottle::default();
     let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
+    // Reserve half of the time for reads, which are cheaper and cover more items.
+    let operations_deadline_ms = deadline_ms - time_budget.as_millis() as u64 / 2;
+    let is_timed_out = || clock.now().monotonic_ms >= operations_deadline_ms;
     let mut stop_reason = (!sample.is_complete).then_some(StopReason::ItemLimit);
     for (replica, key, set) in sample.conflicts.iter().chain(&sample.non_conflicts) {
         if clock.now().monotonic_ms >= deadline_ms {
@@ -322,7 +355,7 @@ fn test_sample(
             break;
         }
         let start_us = clock.now().wall_us;
-        comparator.compare_item(key, set, *replica, &mut results);
+        comparator.compare_item(key, set, *replica, &is_timed_out, &mut results);
         throttle.record_work(elapsed_since(clock, start_us));
     }
     let report = DryRunReport {
@@ -346,11 +379,23 @@ fn test_sample(
 /// Summarizes for the operator how many items would become unreadable or change.
 fn describe_impact(report: &DryRunReport) -> String {
     let DryRunResults { regressions, failures, .. } = &report.results;
-    let changed_count = report.results.changed_item_count();
+    if !report.results.is_breaking() {
+        return format!(
+            "only {} items of the table {} could be tested, and others may become unwritable \
+             (`kinfold reconciler dry-run` tests more)",
+            report.results.items_tested(),
+            report.table.name
+        );
+    }
+    let operation_count = report.results.different_operation_items;
+    let changed_count = report.results.changed_item_count() - report.results.operation_only_items;
+    let consequence =
+        if report.table.definition.is_strict() { " and may become unwritable" } else { "" };
     let reason = failures.iter().max_by_key(|(_, failures)| failures.count);
     let reason = reason.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
     let parts = [
-        (*regressions, format!("{regressions} could not be read any more{reason}")),
+        (*regressions, format!("{regressions} could not be read any more{reason}{consequence}")),
+        (operation_count, format!("{operation_count} would respond differently to an operation")),
         (changed_count, format!("{changed_count} would return a different value")),
     ];
     let parts = parts.into_iter().filter(|(count, _)| *count > 0);

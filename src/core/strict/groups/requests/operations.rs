@@ -13,13 +13,22 @@ use kinfold_causality::id::ItemKey;
 use crate::entry::DedupRecord;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group_core::GroupCore;
-use crate::request::Item;
+use crate::request::{Item, RequestKind};
+
+/// How a data type module changes an item's state.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StateUpdate {
+    /// Applies a client's operation.
+    Apply(Bytes),
+    /// Converts the state for this module version; see [`RequestKind::Migrate`].
+    Migrate { module_digest: [u8; 32] },
+}
 
 /// An operation for the runtime to run in a data type module.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OperationCall {
     pub key: ItemKey,
-    pub operation: Bytes,
+    pub update: StateUpdate,
     /// The item's current state, or `None` if the item does not exist.
     pub state: Option<Bytes>,
     /// An id that is unique among the item's operations, and the cluster time in microseconds since
@@ -64,15 +73,17 @@ impl OperationQueues {
         item: Option<&Item>,
     ) {
         let request = &loaded_request.pending_request.request;
-        let Some(operation) = request.kind.operation() else {
-            return;
+        let update = match (&request.kind, request.kind.operation()) {
+            (&RequestKind::Migrate { module_digest }, _) => StateUpdate::Migrate { module_digest },
+            (_, Some(operation)) => StateUpdate::Apply(operation.clone()),
+            (_, None) => return,
         };
         let key = request.key.clone();
         if let Some(queued_operations) = self.queues.get_mut(&key) {
             return queued_operations.push_back(loaded_request);
         }
         let call = OperationCall {
-            operation: operation.clone(),
+            update,
             state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
             id_and_timestamp: (core.next_version().0, ctx.cluster_time_us),
             key: key.clone(),

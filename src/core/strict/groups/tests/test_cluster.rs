@@ -12,7 +12,7 @@ use super::malformed::Mutator;
 use super::rng::Rng;
 use super::store::SimulatedStore;
 use crate::evaluate::OperationResult;
-use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups};
+use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups, StateUpdate};
 use crate::request::Response;
 use crate::storage::{StorageResult, StrictStoreRequest};
 
@@ -95,7 +95,11 @@ fn apply_counter_operation(call: &OperationCall) -> OperationResult {
         let text = std::str::from_utf8(bytes).expect("value is UTF-8");
         text.parse().expect("value is an integer")
     };
-    let sum = call.state.as_ref().map_or(0, parse_number) + parse_number(&call.operation);
+    let operand = match &call.update {
+        StateUpdate::Apply(operation) => parse_number(operation),
+        StateUpdate::Migrate { .. } => 0,
+    };
+    let sum = call.state.as_ref().map_or(0, parse_number) + operand;
     if sum < 0 {
         OperationResult::Rejected { reason: "that would be below zero".into(), is_invalid: false }
     } else {

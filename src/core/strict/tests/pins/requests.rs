@@ -103,6 +103,7 @@ fn request_kinds() -> Vec<RequestKind> {
         RequestKind::ReadHistory(KEY_PREFIX, query()),
         RequestKind::IndexTask(Box::new(index_tasks().remove(0))),
         RequestKind::DynamoDbWrite(Bytes::from_static(b"edit")),
+        RequestKind::Migrate { module_digest: [7; 32] },
     ]
 }
 
