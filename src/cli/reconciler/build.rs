@@ -1,4 +1,4 @@
-//! `kinfold reconciler build`: compiles a crate into a module that nodes accept.
+//! `kinfold reconciler build`: compiles a project into a module that nodes accept.
 //!
 //! Guarantees: the output is a WebAssembly component that loads in this binary's sandbox: it has no
 //! imports, exports the required interface, and describes itself. It contains no local paths and is
@@ -17,13 +17,16 @@ use clap::Args;
 use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
 use serde_json::{Value, json};
 
-use super::SHORT_DIGEST_CHARS;
 use super::toolchain::{self, Toolchain, ToolchainError, WASM_TARGET};
+use super::{SHORT_DIGEST_CHARS, javascript};
 use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
-Requires Rust's WebAssembly target: rustup target add wasm32-unknown-unknown.
+A TypeScript or JavaScript project requires Node.js 20 or later. The first build runs
+`npm install`.
+
+A Rust crate requires the WebAssembly target: rustup target add wasm32-unknown-unknown.
 Cargo's own variables work, such as RUSTFLAGS, CARGO_BUILD_JOBS, CARGO_TARGET_DIR and
 CARGO_NET_OFFLINE, and so does the crate's .cargo/config.toml.
 
@@ -32,14 +35,14 @@ Examples:
   kinfold reconciler build merges/tally --output tally.wasm
   kinfold reconciler build -- --no-default-features --features guest";
 
-/// Compile a crate into a module
+/// Compile a project into a module
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct BuildArgs {
-    /// Crate directory
+    /// Project directory
     #[arg(default_value = ".")]
     dir: PathBuf,
-    /// Output file [default: NAME.wasm in the crate directory]
+    /// Output file [default: NAME.wasm in the project directory]
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Additional arguments for cargo, such as --features
@@ -52,8 +55,8 @@ pub struct BuildArgs {
 pub enum BuildError {
     #[error(transparent)]
     Toolchain(#[from] ToolchainError),
-    #[error("{} has no Cargo.toml; specify the crate's directory, or create a crate with \
-             `kinfold reconciler new`", dir.display())]
+    #[error("{} has no Cargo.toml and no kinfold/build.mjs; specify the project's directory, or \
+             create a project with `kinfold reconciler new`", dir.display())]
     NoCrate { dir: PathBuf },
     #[error("cargo cannot read {}: {reason}", dir.display())]
     Metadata { dir: PathBuf, reason: String },
@@ -64,6 +67,12 @@ pub enum BuildError {
     NoCdylib { name: String },
     #[error("{name} failed to build; see cargo's output above")]
     Cargo { name: String },
+    #[error("{program} was not found: install Node.js 20 or later, with npm")]
+    NoNode { program: String },
+    #[error("{name} failed to build; see the output above")]
+    JavaScript { name: String },
+    #[error("the arguments after -- are for cargo, but this is not a Rust crate; remove them")]
+    UnusedCargoArguments,
     #[error("{name} was built, but is not a valid module: {source}")]
     Invalid { name: String, source: InvalidModule },
     #[error(
@@ -119,34 +128,45 @@ struct BuiltModule {
     summary: String,
 }
 
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BuildError {
+/// Returns a function that adds `path` to an I/O error.
+pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BuildError {
     let path = path.to_owned();
     move |source| BuildError::Io { path, source }
 }
 
 fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
     let dir = args.dir.canonicalize().map_err(io_error(&args.dir))?;
-    if !dir.join("Cargo.toml").is_file() {
+    let (name, wasm, local_paths) = if dir.join("Cargo.toml").is_file() {
+        // Find the toolchain first, because a missing compiler is the most useful error to report.
+        let toolchain = toolchain::find(&dir)?;
+        let package = read_package_metadata(&toolchain, &dir)?;
+        let core_module = compile(&toolchain, &package, &dir, &args.cargo)?;
+        let core_module = fs::read(&core_module).map_err(io_error(&core_module))?;
+        let local_paths = private_paths(&toolchain, &package, &dir);
+        (package.name, core_module, local_paths)
+    } else if javascript::is_project(&dir) {
+        if !args.cargo.is_empty() {
+            return Err(BuildError::UnusedCargoArguments);
+        }
+        // The bundler emits only relative paths.
+        let (name, component) = javascript::compile(&dir)?;
+        (name, component, Vec::new())
+    } else {
         return Err(BuildError::NoCrate { dir: args.dir.clone() });
-    }
-    // Find the toolchain first, because a missing compiler is the most useful error to report.
-    let toolchain = toolchain::find(&dir)?;
-    let package = read_package_metadata(&toolchain, &dir)?;
-    let core_module = compile(&toolchain, &package, &dir, &args.cargo)?;
-    let core_module = fs::read(&core_module).map_err(io_error(&core_module))?;
+    };
 
     let sandbox = Sandbox::new(SandboxLimits::default(), None)?;
-    let invalid_module_error = |source| BuildError::Invalid { name: package.name.clone(), source };
-    let component = sandbox.encode(&core_module).map_err(invalid_module_error)?;
+    let invalid_module_error = |source| BuildError::Invalid { name: name.clone(), source };
+    let component = sandbox.encode(&wasm).map_err(invalid_module_error)?;
     // Validate the module as a node does on upload, so that errors show up at build time.
     let loaded_module = sandbox.prepare(&component).map_err(invalid_module_error)?;
-    for path in private_paths(&toolchain, &package, &dir) {
+    for path in local_paths {
         if contains_bytes(&component, path.as_bytes()) {
             return Err(BuildError::Path { path });
         }
     }
 
-    let file = format!("{}.wasm", package.name);
+    let file = format!("{name}.wasm");
     let path = match &args.output {
         Some(path) => path.clone(),
         None if args.dir == Path::new(".") => PathBuf::from(file),
@@ -155,7 +175,7 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
     // Temporary files default to mode 0600, but a module should be world-readable.
     write_atomically(&path, &component, 0o644)?;
     Ok(BuiltModule {
-        name: package.name,
+        name,
         size_bytes: loaded_module.size_bytes(),
         digest: loaded_module.digest().to_string(),
         kind: loaded_module.kind().display_name(),

@@ -16,6 +16,7 @@ mod build;
 mod delete;
 mod dry_run;
 mod failures;
+mod javascript;
 mod list;
 mod new;
 mod push;
@@ -36,10 +37,10 @@ const SHORT_DIGEST_CHARS: usize = 12;
 
 #[derive(Subcommand, Debug)]
 pub enum ReconcilerCommand {
-    /// Create a new module crate from a template
+    /// Create a module project in Rust, TypeScript or JavaScript
     #[command(after_help = new::EXAMPLES)]
     New(new::NewArgs),
-    /// Compile a crate into a module
+    /// Compile a project into a module
     Build(build::BuildArgs),
     /// Upload a module
     #[command(after_help = push::EXAMPLES)]

@@ -1,25 +1,26 @@
-//! `kinfold reconciler new`: creates a module crate from a template.
+//! `kinfold reconciler new`: creates a module project from a template.
 //!
-//! Guarantees: the crate compiles with just cargo and its registry, satisfies the merge laws, and
-//! has a test for them. It is created atomically, and no existing file is overwritten.
+//! Guarantees: the project compiles with just cargo or Node.js and its package registry, and
+//! satisfies the merge laws. It is created atomically, and no existing file is overwritten.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use kinfold_cluster::catalog::ModuleKind;
 use serde_json::json;
 
-use super::vendored;
+use super::{javascript, vendored};
 use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
-The crate includes a copy of this release's SDK and needs only cargo. `cargo test` runs the
-law check, and `kinfold reconciler build` compiles the module.
+The project includes a copy of this release's SDK. `kinfold reconciler build` compiles it,
+with cargo for Rust, and with Node.js for TypeScript and JavaScript.
 
 Examples:
   kinfold reconciler new wish-list
+  kinfold reconciler new wish-list --lang ts
   kinfold reconciler new tally --data-type --path merges/tally
   kinfold reconciler new purse --strict
   kinfold reconciler new balance-rules --validator";
@@ -53,11 +54,14 @@ const RUST_KEYWORDS: &[&str] = &[
     "unsafe", "unsized", "use", "virtual", "where", "while", "yield",
 ];
 
-/// Create a new module crate from a template
+/// Create a module project in Rust, TypeScript or JavaScript
 #[derive(Args, Debug)]
 pub struct NewArgs {
-    /// Name of the crate and module, such as shopping-list
+    /// Name of the project and module, such as shopping-list
     name: String,
+    /// Source language; ts and js support merge functions and validators
+    #[arg(long, value_enum, default_value = "rust")]
+    lang: Language,
     /// Use the CRDT template, whose clients send operations, instead of the merge template
     #[arg(long)]
     data_type: bool,
@@ -70,6 +74,27 @@ pub struct NewArgs {
     /// Directory to create [default: ./NAME]
     #[arg(long, value_name = "DIR")]
     path: Option<PathBuf>,
+}
+
+/// The source language of a module.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum Language {
+    Rust,
+    #[value(name = "ts", alias = "typescript")]
+    TypeScript,
+    #[value(name = "js", alias = "javascript")]
+    JavaScript,
+}
+
+impl Language {
+    /// Returns the path of the file that the author edits.
+    fn source_path(self) -> &'static str {
+        match self {
+            Language::Rust => "src/lib.rs",
+            Language::TypeScript => "src/index.ts",
+            Language::JavaScript => "src/index.js",
+        }
+    }
 }
 
 /// An error from creating a module crate.
@@ -85,6 +110,13 @@ pub enum NewCrateError {
 
 pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     check_name(&args.name)?;
+    if args.lang != Language::Rust && (args.data_type || args.strict) {
+        return Err(CliError::Usage(
+            "--data-type and --strict require --lang rust; TypeScript and JavaScript support \
+             merge functions and --validator"
+                .to_owned(),
+        ));
+    }
     let dir = args.path.unwrap_or_else(|| PathBuf::from(&args.name));
     let kind = match (args.strict, args.data_type) {
         (true, _) => ModuleKind::StrictType,
@@ -92,7 +124,7 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
         _ if args.validator => ModuleKind::Validator,
         _ => ModuleKind::Reconciler,
     };
-    let files = render_files(&args.name, kind);
+    let files = render_files(&args.name, kind, args.lang);
     write_crate(&dir, &files)?;
     let output = global_args.output();
     if output.json {
@@ -110,14 +142,20 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
         kind => format!("a {}", kind.display_name()),
     };
     let flags = table_flags(kind);
+    let source_path = args.lang.source_path();
+    let (tests, test_command) = if args.lang == Language::Rust {
+        (", its tests,", "cargo test                           # your tests, and the law check\n  ")
+    } else {
+        ("", "")
+    };
     output.line(&format!(
-        "created {dir_name}: {template_kind}, its tests, and the SDK of kinfold {version}\n\n  \
-         {dir_name}/src/lib.rs    your code\n  \
+        "created {dir_name}: {template_kind}{tests} and the SDK of kinfold {version}\n\n  \
+         {dir_name}/{source_path:<14}your code\n  \
          {dir_name}/README.md     instructions\n  \
          {dir_name}/kinfold       the SDK: do not edit\n\n\
          next:\n  \
          cd {dir_name}\n  \
-         cargo test                           # your tests, and the law check\n  \
+         {test_command}\
          kinfold reconciler build             # compiles {name}.wasm\n  \
          kinfold reconciler check {name}.wasm\n  \
          kinfold reconciler push {name}.wasm\n  \
@@ -191,8 +229,8 @@ fn table_flags(kind: ModuleKind) -> &'static str {
 }
 
 /// Returns the relative path and contents of every file in the new crate.
-fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
-    let (source, description, example_commands) = match kind {
+fn render_files(name: &str, kind: ModuleKind, language: Language) -> Vec<(String, String)> {
+    let (rust_source, description, example_commands) = match kind {
         ModuleKind::StrictType => (
             include_str!("template/strict_type.rs"),
             "a data type for strict tables, which can reject an operation",
@@ -218,22 +256,31 @@ fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
              kinfold get things one",
         ),
     };
-    let readme = include_str!("template/readme.md")
-        .replace("KIND", description)
-        .replace("FLAGS", table_flags(kind))
-        .replace("TRY", example_commands)
-        .replace("VERSION", env!("CARGO_PKG_VERSION"));
-    let generated_files = [
-        ("Cargo.toml", include_str!("template/manifest.toml")),
-        ("README.md", &readme),
-        (".gitignore", "/target\n/*.wasm\n"),
-        ("src/lib.rs", source),
-    ];
-    let generated_files =
-        generated_files.map(|(path, text)| (path.to_owned(), text.replace("NAME", name)));
-    let vendored = vendored::CRATES.iter().chain([&vendored::WIT_INTERFACE]);
+    let source_path = language.source_path();
+    let (templates, sdk) = if language == Language::Rust {
+        let templates = vec![
+            ("Cargo.toml", include_str!("template/manifest.toml")),
+            ("README.md", include_str!("template/readme.md")),
+            (".gitignore", "/target\n/*.wasm\n"),
+            (source_path, rust_source),
+        ];
+        (templates, vendored::CRATES)
+    } else {
+        (javascript::templates(kind, source_path), javascript::SDK)
+    };
+    let generated_files = templates.into_iter().map(|(path, template)| {
+        let text = template
+            .replace("KIND", description)
+            .replace("FLAGS", table_flags(kind))
+            .replace("TRY", example_commands)
+            .replace("VERSION", env!("CARGO_PKG_VERSION"))
+            .replace("SOURCE", source_path)
+            .replace("NAME", name);
+        (path.to_owned(), text)
+    });
+    let vendored = sdk.iter().chain([&vendored::WIT_INTERFACE]);
     let vendored = vendored.map(|(path, text)| (format!("kinfold/{path}"), (*text).to_owned()));
-    generated_files.into_iter().chain(vendored).collect()
+    generated_files.chain(vendored).collect()
 }
 
 /// Writes the files to a temporary directory next to `dir`, then renames it into place.
@@ -313,7 +360,7 @@ mod tests {
     fn crate_creation_is_atomic_and_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("deep/wish-list");
-        let files = render_files("wish-list", ModuleKind::Reconciler);
+        let files = render_files("wish-list", ModuleKind::Reconciler, Language::Rust);
         write_crate(&path, &files).unwrap();
         fs::write(path.join("src/lib.rs"), "mine").unwrap();
         let second_attempt = write_crate(&path, &files);
@@ -338,9 +385,12 @@ mod tests {
             ModuleKind::StrictType,
             ModuleKind::Validator,
         ];
-        for (path, text) in kinds.into_iter().flat_map(|kind| render_files("wish-list", kind)) {
+        let projects = Language::value_variants()
+            .iter()
+            .flat_map(|language| kinds.map(|kind| render_files("wish-list", kind, *language)));
+        for (path, text) in projects.flatten() {
             if !path.starts_with("kinfold/") {
-                for placeholder in ["NAME", "KIND", "TRY", "FLAGS", "VERSION"] {
+                for placeholder in ["NAME", "KIND", "TRY", "FLAGS", "VERSION", "SOURCE"] {
                     assert!(!text.contains(placeholder), "{path} has {placeholder}");
                 }
             }

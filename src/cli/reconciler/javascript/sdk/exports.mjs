@@ -1,0 +1,112 @@
+// Implements kinfold's WIT interfaces with a project's `merge` and `validate` functions.
+
+import { runCall } from './environment.mjs';
+import { InvalidValue, convert, decode, decodeUtf8, encodeUtf8, stringify } from './json.mjs';
+import { sampleGenerator } from './samples.mjs';
+
+/** Runs a call that returns a string to reject its input. The bindings expect it to be thrown. */
+function runFallible(call) {
+  const result = runCall(call);
+  if (typeof result === 'string') throw result.toWellFormed();
+  return result;
+}
+
+/** Returns `decode`'s value, or its `InvalidValue` error. */
+function tryDecode(bytes, schema) {
+  try {
+    return decode(bytes, schema);
+  } catch (error) {
+    if (error instanceof InvalidValue) return error;
+    throw error;
+  }
+}
+
+/** Normalizes a value from the project's code, where a wrong type is a bug. */
+function normalize(value, schema, origin) {
+  try {
+    return convert(value, schema, true);
+  } catch (error) {
+    throw error instanceof InvalidValue ? new TypeError(`${origin} is invalid: ${error}`) : error;
+  }
+}
+
+function expectRejection(result, name) {
+  if (result === undefined || typeof result === 'string') return result;
+  throw new TypeError(`${name} must return a string or undefined, but returned ${typeof result}`);
+}
+
+/** Decodes keys on demand, because few functions use them. */
+function toItem({ table, partitionKey, sortKey }) {
+  const decodeKey = (bytes) => decodeUtf8(bytes) ?? String.fromCharCode(...bytes);
+  return {
+    table,
+    get partitionKey() {
+      return decodeKey(partitionKey);
+    },
+    get sortKey() {
+      return sortKey ? decodeKey(sortKey) : undefined;
+    },
+  };
+}
+
+function fold(project, schema, item, siblings) {
+  const values = [];
+  const errors = [];
+  for (const { value: bytes } of siblings) {
+    if (!bytes) continue;
+    const value = tryDecode(bytes, schema);
+    const error =
+      value instanceof InvalidValue
+        ? `invalid value: ${value}`
+        : expectRejection(project.checkValue?.(value), 'checkValue');
+    if (error === undefined) values.push(value);
+    else errors.push(error);
+  }
+  // The reported error must not depend on the order of the siblings.
+  if (errors.length > 0) return errors.sort()[0];
+  if (values.length === 0) return { tag: 'deleted' };
+  // A merge may normalize its result, for example by sorting an array. Merging a single value with
+  // a copy gives it the same form, as idempotence requires.
+  if (values.length === 1) values.push(convert(values[0], schema, true));
+  const merged = values.reduce((a, b) =>
+    normalize(project.merge(a, b, item), schema, 'the result of merge'),
+  );
+  return { tag: 'merged', val: encodeUtf8(stringify(merged)) };
+}
+
+function generateSamples(project, schema, seed, count) {
+  const generate = sampleGenerator(schema, seed);
+  const given = project.samples ?? [];
+  const first = Number(seed % BigInt(given.length || 1));
+  return Array.from({ length: count }, (_, index) => {
+    const sample = given.length > 0 ? given[(first + index) % given.length] : generate();
+    return encodeUtf8(stringify(normalize(sample, schema, 'a sample')));
+  });
+}
+
+/** Returns the `reconcile` and `samples` interfaces. */
+export function mergeExports(project, [schema], description) {
+  return {
+    reconcile: {
+      describe: () => ({ ...description, eager: project.eager === true }),
+      fold: (item, siblings) => runFallible(() => fold(project, schema, toItem(item), siblings)),
+    },
+    samples: {
+      generate: (seed, count) => runCall(() => generateSamples(project, schema, seed, count)),
+    },
+  };
+}
+
+/** Returns the `validate` interface. A value is parsed only if the function has its parameter. */
+export function validateExports(project, [newSchema, oldSchema]) {
+  const read = (bytes, schema) => (bytes && schema ? tryDecode(bytes, schema) : undefined);
+  const check = (item, oldBytes, newBytes) =>
+    runFallible(() => {
+      const newValue = read(newBytes, newSchema);
+      if (newValue instanceof InvalidValue) return `invalid value: ${newValue}`;
+      const oldValue = read(oldBytes, oldSchema);
+      if (oldValue instanceof InvalidValue) return `invalid stored value: ${oldValue}`;
+      return expectRejection(project.validate(newValue, oldValue, toItem(item)), 'validate');
+    });
+  return { validate: { check } };
+}

@@ -1,0 +1,150 @@
+// Type-checks a project, and derives runtime schemas from the parameter types of its functions.
+
+import ts from 'typescript';
+
+/** Maximum number of distinct types. A recursive generic type can expand without end. */
+const MAX_TYPES = 10_000;
+const { TypeFlags, SymbolFlags } = ts;
+const UNTYPED = TypeFlags.Any | TypeFlags.Unknown;
+const ABSENT = TypeFlags.Undefined | TypeFlags.Void;
+
+const alternatives = (type) => (type.isUnion() ? type.types : [type]);
+
+function typeCheck(entry) {
+  const { config, error } = ts.readConfigFile('tsconfig.json', ts.sys.readFile);
+  const { options, fileNames, errors } = ts.parseJsonConfigFileContent(config, ts.sys, '.');
+  const program = ts.createProgram([entry, ...fileNames], { ...options, strictNullChecks: true });
+  const diagnostics = error ? [error] : [...errors, ...ts.getPreEmitDiagnostics(program)];
+  if (diagnostics.length > 0) {
+    throw new Error(ts.formatDiagnostics(diagnostics, ts.createCompilerHost(options)).trim());
+  }
+  return program;
+}
+
+/** Generates the source code of schemas. Each is a variable, so that types can be recursive. */
+class SchemaWriter {
+  #names = new Map();
+  #definitions = [];
+
+  constructor(checker, allowsUnknownFields) {
+    this.checker = checker;
+    this.allowsUnknownFields = allowsUnknownFields;
+  }
+
+  /** Returns an expression that evaluates to the schema of `type`. */
+  expression(type, path) {
+    const root = this.#schema(type, path);
+    const variables = [...this.#names.values()].map((name) => `${name} = []`);
+    return `(() => { const ${variables}; ${this.#definitions.join('')} return ${root}; })()`;
+  }
+
+  #schema(type, path) {
+    if (!this.#names.has(type)) {
+      if (this.#names.size === MAX_TYPES) throw new Error(`${path}: the type is too complex`);
+      const name = `schema${this.#names.size}`;
+      this.#names.set(type, name);
+      const present = alternatives(type).filter(({ flags }) => !(flags & (ABSENT | TypeFlags.Never)));
+      const code = present.map((alternative) => this.#alternative(alternative, path));
+      this.#definitions.push(`${name}.push(${code});`);
+    }
+    return this.#names.get(type);
+  }
+
+  #alternative(type, path) {
+    const { checker } = this;
+    const name = checker.typeToString(type);
+    const anyJson = () => this.#schema(checker.getAnyType(), path);
+    if (type.flags & UNTYPED) {
+      return `...['null', 'boolean', 'number', 'bigint', 'string'].map((kind) => ({ kind })),
+        { kind: 'array', element: ${anyJson()} },
+        { kind: 'object', fields: { __proto__: null }, required: [], rest: ${anyJson()} }`;
+    }
+    if (type.flags & TypeFlags.BooleanLiteral) return `{ kind: 'boolean', literal: ${name} }`;
+    if (type.isStringLiteral() || type.isNumberLiteral()) {
+      return JSON.stringify({ kind: typeof type.value, literal: type.value });
+    }
+    if (['null', 'number', 'bigint', 'string'].includes(name)) return `{ kind: '${name}' }`;
+
+    const elements = () =>
+      checker.getTypeArguments(type).map((element) => this.#schema(element, `${path}[]`));
+    const isSet = ['Set', 'ReadonlySet'].includes(type.symbol?.name);
+    if (isSet || checker.isArrayType(type)) {
+      return `{ kind: 'array', element: ${elements()[0]}, isSet: ${isSet} }`;
+    }
+    if (checker.isTupleType(type) && !(type.target.combinedFlags & ts.ElementFlags.NonRequired)) {
+      return `{ kind: 'array', tuple: [${elements()}] }`;
+    }
+
+    const properties = type.getProperties();
+    const hasMethods = properties.some(({ flags }) => flags & SymbolFlags.Method);
+    const isObject = type.flags & (TypeFlags.Object | TypeFlags.Intersection);
+    if (!isObject || hasMethods || type.getCallSignatures().length > 0) {
+      throw new Error(
+        `${path} has the unsupported type ${name}; use string, number, bigint, boolean, null, ` +
+          'literals, unions, arrays, fixed-length tuples, Set, Record, plain objects or unknown',
+      );
+    }
+    const fields = properties.map((property) => {
+      const schema = this.#schema(checker.getTypeOfSymbol(property), `${path}.${property.name}`);
+      return `[${JSON.stringify(property.name)}]: ${schema}`;
+    });
+    const required = properties
+      .filter((property) => !(property.flags & SymbolFlags.Optional))
+      .filter((property) => !hasFlag(checker.getTypeOfSymbol(property), ABSENT))
+      .map((property) => property.name);
+    const [index] = checker.getIndexInfosOfType(type);
+    const unknownFields = this.allowsUnknownFields ? anyJson() : undefined;
+    const rest = index ? this.#schema(index.type, `${path}[]`) : unknownFields;
+    return `{ kind: 'object', fields: { __proto__: null, ${fields} },
+      required: ${JSON.stringify(required)}, rest: ${rest} }`;
+  }
+}
+
+const hasFlag = (type, flag) => alternatives(type).some(({ flags }) => flags & flag);
+
+/**
+ * Returns the schemas of the values that `merge` and `validate` receive, as lists of expressions.
+ * A function that `entry` does not export is undefined. Throws if the project has type errors.
+ */
+export function deriveSchemas(entry) {
+  const program = typeCheck(entry);
+  const checker = program.getTypeChecker();
+  const module = checker.getSymbolAtLocation(program.getSourceFile(entry));
+  const [merge, validate] = ['merge', 'validate'].map((name) => {
+    const symbol = module && checker.tryGetMemberInModuleExports(name, module);
+    return symbol && checker.getTypeOfSymbol(symbol).getCallSignatures()[0];
+  });
+  const require = (condition, message) => {
+    if (!condition) throw new Error(`${entry}: ${message}`);
+  };
+  const schemaOf = (parameter, allowsUnknownFields) =>
+    new SchemaWriter(checker, allowsUnknownFields).expression(
+      checker.getTypeOfSymbol(parameter),
+      `${entry}: ${parameter.name}`,
+    );
+
+  require(merge || validate, 'export a function named merge or validate');
+  const schemas = {};
+  if (merge) {
+    require(merge.parameters.length >= 2, 'merge must take two values');
+    require(merge.getReturnType().symbol?.name !== 'Promise', 'merge cannot be async');
+    // A merge would silently drop a field that its type does not declare.
+    schemas.merge = [schemaOf(merge.parameters[0], false)];
+  }
+  if (validate) {
+    const resultFlags = TypeFlags.StringLike | TypeFlags.Never | ABSENT | UNTYPED;
+    require(
+      alternatives(validate.getReturnType()).every(({ flags }) => flags & resultFlags),
+      'validate must return a string to reject the write, or undefined to accept it',
+    );
+    schemas.validate = validate.parameters.slice(0, 2).map((parameter, position) => {
+      const cause = position === 0 ? 'a delete has no new value' : 'a new item has no old value';
+      require(
+        hasFlag(checker.getTypeOfSymbol(parameter), ABSENT | UNTYPED),
+        `the type of ${parameter.name} must include undefined, because ${cause}`,
+      );
+      return schemaOf(parameter, true);
+    });
+  }
+  return schemas;
+}

@@ -1,0 +1,24 @@
+// NAME: rules for accounts. Replace them with the rules for your own data.
+//
+// kinfold rejects a value that does not match its parameter's type. Undeclared fields are allowed.
+
+/** @typedef {{ balance: number }} Account */
+
+/**
+ * Returns a message to reject the write, or undefined to accept it. Do not throw to reject a write:
+ * an exception counts as a failure of the module.
+ *
+ * `newValue` is undefined for a delete. `oldValue` is undefined for a new item, and always in
+ * eventual tables.
+ *
+ * @param {Account} [newValue]
+ * @param {Account} [oldValue]
+ */
+export function validate(newValue, oldValue) {
+  if (newValue && newValue.balance < 0) {
+    return 'the balance cannot go below zero';
+  }
+  if (!newValue && oldValue && oldValue.balance !== 0) {
+    return `the account still holds ${oldValue.balance}`;
+  }
+}
