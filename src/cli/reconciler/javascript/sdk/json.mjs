@@ -5,7 +5,7 @@
 
 /** Maximum nesting of a value. QuickJS parses recursively, and traps if its stack overflows. */
 const MAX_DEPTH = 64;
-/** Bytes per `String.fromCharCode` call, well below the engine's limit on arguments. */
+/** Bytes passed to one function call, well below the engine's limit on arguments. */
 const CHUNK_BYTES = 8192;
 /** Maximum length of an integer, because converting it to a bigint takes quadratic time. */
 const MAX_INTEGER_DIGITS = 1000;
@@ -27,12 +27,17 @@ const MAYBE_ROUNDED = Symbol();
 
 // QuickJS has no TextDecoder or TextEncoder. These built-ins use far less fuel than a loop.
 
+function isAscii(bytes) {
+  for (let start = 0; start < bytes.length; start += CHUNK_BYTES) {
+    if (Math.max.apply(null, bytes.subarray(start, start + CHUNK_BYTES)) > 0x7f) return false;
+  }
+  return true;
+}
+
 /** Decodes UTF-8. Returns undefined if the bytes are invalid. */
 export function decodeUtf8(bytes) {
-  let binary = '';
-  for (let start = 0; start < bytes.length; start += CHUNK_BYTES) {
-    binary += String.fromCharCode.apply(null, bytes.slice(start, start + CHUNK_BYTES));
-  }
+  const binary = atob(bytes.toBase64());
+  if (isAscii(bytes)) return binary;
   try {
     return decodeURIComponent(escape(binary));
   } catch (error) {
@@ -79,6 +84,16 @@ function reviveInteger(_key, value, { source }) {
 
 /** Checks `value` against the schema and returns a normalized copy, or throws `InvalidValue`. */
 export function convert(value, schema, isExact) {
+  const kind = typeof value;
+  // Most values are strings or small integers, and every interpreted step is expensive.
+  if (schema[0]?.kind === kind && schema[0].literal === undefined) {
+    if (kind === 'string') return value;
+    if (Number.isSafeInteger(value)) return value + 0;
+  }
+  return convertAlternatives(value, schema, isExact);
+}
+
+function convertAlternatives(value, schema, isExact) {
   let kind = typeof value;
   if (kind === 'object') {
     kind = value === null ? 'null' : Array.isArray(value) || value instanceof Set ? 'array' : kind;
@@ -99,17 +114,26 @@ export function convert(value, schema, isExact) {
       return (kind === 'array' ? convertArray : convertObject)(value, type, isExact);
     } catch (error) {
       if (!(error instanceof InvalidValue)) throw error;
-      if (!closestError || error.pointer.length > closestError.pointer.length) closestError = error;
+      if (!closestError || matchesTag(value, type)) closestError = error;
     }
   }
-  const allows = (expected) => schema.some((type) => type.kind === expected);
-  if (Number.isSafeInteger(value) && allows('bigint')) return BigInt(value);
-  if (kind === 'bigint' && allows('number')) {
+  if (closestError) throw closestError;
+  if (Number.isSafeInteger(value) && allows(schema, 'bigint')) return BigInt(value);
+  if (kind === 'bigint' && allows(schema, 'number')) {
     throw new InvalidValue('the integer is too large for the type number, which would round it');
   }
   const expected = new Set(schema.map((type) => JSON.stringify(type.literal) ?? type.kind));
-  throw closestError ?? new InvalidValue(`expected ${[...expected].join(' or ')}, found ${kind}`);
+  throw new InvalidValue(`expected ${[...expected].join(' or ')}, found ${kind}`);
 }
+
+/** Returns whether `value` has the tag of `type` in a discriminated union. */
+function matchesTag(value, { fields = {} }) {
+  const isTag = (key) => fields[key].length === 1 && fields[key][0].literal !== undefined;
+  const tags = Object.keys(fields).filter(isTag);
+  return tags.length > 0 && tags.every((key) => value[key] === fields[key][0].literal);
+}
+
+const allows = (schema, kind) => schema.some((type) => type.kind === kind);
 
 function withKey(error, key) {
   if (error instanceof InvalidValue) {
@@ -168,7 +192,7 @@ function convertObject(value, { fields, required, rest }, isExact) {
 
 /** Serializes the result of `convert` as JSON with sorted keys and no whitespace. */
 export function stringify(value) {
-  if (typeof value === 'string') return JSON.stringify(value);
+  if (typeof value === 'string' || Number.isSafeInteger(value)) return JSON.stringify(value);
   // The exponent prevents a large float from being parsed as a bigint later.
   if (typeof value === 'number' && isLarge(value)) return value.toExponential();
   if (typeof value !== 'object' || value === null) return String(value);

@@ -114,7 +114,7 @@ export function deriveSchemas(entry) {
     const symbol = module && checker.tryGetMemberInModuleExports(name, module);
     return symbol && checker.getTypeOfSymbol(symbol).getCallSignatures()[0];
   });
-  const require = (condition, message) => {
+  const ensure = (condition, message) => {
     if (!condition) throw new Error(`${entry}: ${message}`);
   };
   const schemaOf = (parameter, allowsUnknownFields) =>
@@ -123,23 +123,23 @@ export function deriveSchemas(entry) {
       `${entry}: ${parameter.name}`,
     );
 
-  require(merge || validate, 'export a function named merge or validate');
+  ensure(merge || validate, 'export a function named merge or validate');
   const schemas = {};
   if (merge) {
-    require(merge.parameters.length >= 2, 'merge must take two values');
-    require(merge.getReturnType().symbol?.name !== 'Promise', 'merge cannot be async');
+    ensure(merge.parameters.length >= 2, 'merge must take two values');
+    ensure(merge.getReturnType().symbol?.name !== 'Promise', 'merge cannot be async');
     // A merge would silently drop a field that its type does not declare.
     schemas.merge = [schemaOf(merge.parameters[0], false)];
   }
   if (validate) {
     const resultFlags = TypeFlags.StringLike | TypeFlags.Never | ABSENT | UNTYPED;
-    require(
+    ensure(
       alternatives(validate.getReturnType()).every(({ flags }) => flags & resultFlags),
       'validate must return a string to reject the write, or undefined to accept it',
     );
     schemas.validate = validate.parameters.slice(0, 2).map((parameter, position) => {
       const cause = position === 0 ? 'a delete has no new value' : 'a new item has no old value';
-      require(
+      ensure(
         hasFlag(checker.getTypeOfSymbol(parameter), ABSENT | UNTYPED),
         `the type of ${parameter.name} must include undefined, because ${cause}`,
       );

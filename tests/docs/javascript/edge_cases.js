@@ -1,0 +1,111 @@
+// Tests the JavaScript SDK. Top-level code runs in QuickJS during the build, so a failed assertion
+// fails the build. prepare.mjs writes the schemas of this file to `./schemas.js`.
+
+import { mergeExports, validateExports } from '../kinfold/exports.mjs';
+import { decodeUtf8, encodeUtf8 } from '../kinfold/json.mjs';
+import schemas from './schemas.js';
+
+/**
+ * @typedef {{
+ *   count?: number, id?: bigint, tags?: Set<string>, sizes?: Set<number>, extra?: unknown,
+ *   stock?: Record<string, number>, point?: [number, boolean], child?: Value | null,
+ *   state?: { is: 'open' } | { is: 'closed', by: string },
+ * }} Value
+ */
+
+/**
+ * Always throws, so that the law check must report an exception.
+ * @param {Value} a
+ * @param {Value} b
+ */
+export function merge(a, b) {
+  console.log('merging', a, b);
+  return { count: Date.now() };
+}
+
+/**
+ * @param {{ balance: number }} [newValue]
+ * @param {{ balance: number }} [oldValue]
+ * @param {kinfold.Item} [item]
+ */
+export function validate(newValue, oldValue, item) {
+  if (!newValue && oldValue) return `${item.partitionKey} holds ${oldValue.balance}`;
+}
+
+const item = { table: 't', partitionKey: encodeUtf8('zoë'), sortKey: null };
+const toBytes = (value) => (typeof value === 'string' ? encodeUtf8(value) : value);
+const project = {
+  merge: (a, b) => Object.assign({}, a, b, a.stock && { stock: Object.assign({}, a.stock) }),
+  checkValue: ({ count }) => (count === 13 ? 'unlucky' : undefined),
+};
+const { reconcile, samples } = mergeExports(project, schemas.merge, {});
+const { check } = validateExports({ validate }, schemas.validate).validate;
+
+function attempt(call) {
+  try {
+    return call();
+  } catch (error) {
+    return String(error);
+  }
+}
+
+const fold = (...values) =>
+  attempt(() => {
+    const outcome = reconcile.fold(item, values.map((value) => ({ value: toBytes(value) })));
+    return outcome.val ? decodeUtf8(outcome.val) : outcome.tag;
+  });
+const write = (before, after) => attempt(() => check(item, toBytes(before), toBytes(after)) ?? 'ok');
+
+function expect(actual, start) {
+  if (!actual.startsWith(start)) throw new Error(`expected ${start}, but got ${actual}`);
+}
+
+const nested = (depth) => `{"extra":${'['.repeat(depth - 1)}${']'.repeat(depth - 1)}}`;
+for (const unchanged of [
+  '{"count":9007199254740991,"id":9007199254740993}',
+  '{"count":1e+18,"extra":[-99999999999999999999999999999999999999,0.1],"id":1}',
+  '{"stock":{"10":1,"9":2,"__proto__":3,"constructor":4,"toJSON":5}}',
+  '{"extra":"é😀%41\\u0000\\ud800"}',
+  `{"extra":"\\"${'['.repeat(70_000)}é"}`,
+  '{"child":{"child":null},"point":[1,true],"state":{"by":"ann","is":"closed"}}',
+  nested(64),
+  ...samples.generate(1n, 20).map(decodeUtf8),
+]) {
+  expect(fold(unchanged), unchanged);
+}
+expect(fold('{ "id": 1.0, "count": 2, "count": -0 }'), '{"count":0,"id":1}');
+expect(fold('{"tags":["b","a","b"]}', '{"sizes":[10,9]}'), '{"sizes":[9,10],"tags":["a","b"]}');
+expect(fold(null, '{"count":1}'), '{"count":1}');
+expect(fold(null, null), 'deleted');
+expect(fold('{"count":13}'), 'unlucky');
+
+for (const [invalid, reason] of [
+  ['', 'not JSON'],
+  ['hello', 'not JSON'],
+  [Uint8Array.of(0x22, 0xff, 0x22), 'not JSON: invalid UTF-8'],
+  ['null', 'expected object, found null'],
+  ['{"count":9007199254740993}', '/count: the integer is too large'],
+  ['{"count":1e999}', '/count: expected a finite number'],
+  ['{"id":0.5}', '/id: expected bigint, found number'],
+  ['{"stock":{"a/b":"1"}}', '/stock/a~1b: expected number, found string'],
+  ['{"constructor":1}', '/constructor: unknown field'],
+  ['{"point":[1]}', '/point: expected 2 elements'],
+  ['{"state":{"is":"closed"}}', '/state/by: missing field'],
+  ['{"state":{"by":1,"is":"closed"}}', '/state/by: expected string'],
+  [nested(65), 'nested more than 64'],
+  [nested(10_000), 'nested more than 64'],
+]) {
+  expect(fold('{}', invalid), `invalid value: ${reason}`);
+  expect(fold('[]', invalid), fold(invalid, '[]'));
+}
+
+expect(write(null, '{"balance":1,"id":99999999999999999999}'), 'ok');
+expect(write(null, null), 'ok');
+expect(write('{"balance":5}', null), 'zoë holds 5');
+expect(write(null, ''), 'invalid value: not JSON');
+expect(write(null, '{}'), 'invalid value: /balance: missing field');
+expect(write('[]', null), 'invalid stored value');
+
+expect(attempt(Math.random), 'Error: Math.random() is not available');
+expect(attempt(() => new Date()), 'Error: new Date() is not available');
+expect(new Date(2020, 0, 1).toISOString(), '2020-01-01T00:00:00.000Z');
