@@ -133,7 +133,7 @@ fn setting_flag(setting: &SettingInfo) -> Arg {
         SettingType::Indexes => flag
             .value_name("NAME=/FIELD[+/FIELD],…")
             .value_parser(text.try_map(|text| parse_indexes(&text))),
-        SettingType::Schema => {
+        SettingType::Schema | SettingType::JsonSchema => {
             flag.hide(true).value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text)))
         }
         SettingType::Digest => flag.value_name("DIGEST").value_parser(text.map(Value::from)),

@@ -246,7 +246,8 @@ fn setting_schema(setting: &SettingInfo) -> Value {
             "type": ["object", "null"],
             "examples": [{"by_email": "/email", "by_day": ["/customer", "/day"]}],
         }),
-        SettingType::Schema => json!({"type": ["object", "null"]}),
+        SettingType::JsonSchema => json!({"type": ["object", "boolean", "string", "null"]}),
+SettingType::Schema => json!({"type": ["object", "null"]}),
         SettingType::Limits => component_ref("schemas", "Limits"),
     };
     schema["description"] = json!(setting.help);

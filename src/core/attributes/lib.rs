@@ -9,6 +9,7 @@
 //! | [`Number`] | 38-digit decimal numbers |
 //! | [`Value`] | the ten attribute types and their sizes |
 //! | [`json`] | DynamoDB JSON, which is both the wire and the storage format |
+//! | [`plain_json`] | items as ordinary JSON |
 //! | [`path`] | document paths and projections |
 //! | [`condition`] | condition and filter expressions |
 //! | [`update`] | update expressions |
@@ -25,6 +26,7 @@ pub mod json;
 pub mod nesting;
 mod number;
 pub mod path;
+pub mod plain_json;
 pub mod schema;
 mod sorted;
 #[cfg(test)]

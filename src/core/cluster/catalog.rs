@@ -40,6 +40,7 @@ mod entry;
 mod entry_digests;
 mod history;
 mod indexes;
+mod json_schema;
 mod keys;
 mod modules;
 mod setting_serde;
@@ -51,6 +52,7 @@ pub mod table_spec;
 #[cfg(test)]
 mod tests;
 mod upgrades;
+mod validation;
 
 pub use api::{STREAM_RETENTION_MS, TableApi};
 pub use change::{CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome};
@@ -62,6 +64,7 @@ pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHis
 pub use indexes::{
     CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
 };
+pub use json_schema::{JsonSchema, MAX_JSON_SCHEMA_BYTES};
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
 pub use modules::{
@@ -170,6 +173,9 @@ pub struct Table {
     pub definition: TableDefinition,
     /// The module that merges the table's siblings, if any.
     pub module: Option<ModuleInfo>,
+    /// The current version of the table's validator. `None` if the table has no validator, or if a
+    /// concurrent change deleted the module or removed its `validate` interface.
+    pub validator: Option<ModuleInfo>,
     /// Up to [`MAX_FALLBACK_MODULES`] other versions of the merge module, most recently deployed
     /// first. Tried when the current version rejects an item's siblings.
     pub fallback_modules: Arc<[Digest]>,
@@ -485,10 +491,10 @@ impl Catalog {
         })
     }
 
-    /// Returns the names of the tables that use `reconciler`.
+    /// Returns the names of the tables that use a module as their reconciler or validator.
     pub fn tables_using(&self, reconciler: &str) -> impl Iterator<Item = &Arc<str>> {
         self.tables()
-            .filter(move |(_, table)| table.reconciler.as_deref() == Some(reconciler))
+            .filter(move |(_, table)| table.module_names().any(|name| &**name == reconciler))
             .map(|(name, _)| name)
     }
 
@@ -566,7 +572,7 @@ impl Catalog {
                 }),
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
-                module,
+                module, validator: self.validator_of(definition).ok().flatten().cloned(),
             };
             resolved_tables.insert(name.clone(), Arc::new(table));
         }

@@ -86,7 +86,7 @@ impl ValueResolver {
                 module,
                 fallback_modules: Arc::default(),
                 operation_fallbacks: Arc::default(),
-                reconciler_deleted: false,
+                reconciler_deleted: false, validator: None,
                 creation_versions: None,
             },
             sandbox,

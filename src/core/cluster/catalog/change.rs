@@ -226,7 +226,10 @@ impl Catalog {
                         "there are {MAX_TABLES} tables already; delete one first"
                     )));
                 }
-                self.check_table_reconciler(definition).map(|digest| digest.into_iter().collect())
+                self.check_json_schema_capacity(name, definition)?;
+let validator = self.validator_of(definition)?.map(|module| module.digest);
+let reconciler = self.check_table_reconciler(definition)?;
+Ok(reconciler.into_iter().chain(validator).collect())
             }
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(table) if table.is_deletion_protected() => {
@@ -342,7 +345,8 @@ impl Catalog {
         name: &str,
         module: &ModuleInfo,
     ) -> Result<(), CatalogChangeError> {
-        let mut unpinned_tables = self.tables().filter(|(_, table)| {
+        self.check_module_can_validate(name, module)?;
+let mut unpinned_tables = self.tables().filter(|(_, table)| {
             table.reconciler.as_deref() == Some(name) && table.reconciler_digest.is_none()
         });
         let incompatibility = unpinned_tables.find_map(|(table, definition)| {
@@ -447,28 +451,28 @@ impl Catalog {
     /// change to other nodes.
     pub fn delta_for(&self, change: &CatalogChange) -> Catalog {
         let mut delta = Catalog::default();
-        let reconciler = match change {
+        let module_names: Vec<&Arc<str>> = match change {
             CatalogChange::SetTable { name, .. } | CatalogChange::DeleteTable { name } => {
                 let table = self.tables.get(name);
                 delta.tables.extend(table.map(|table| (name.clone(), table.clone())));
                 table
                     .and_then(|table| table.definition())
-                    .and_then(|definition| definition.reconciler.clone())
+                    .into_iter().flat_map(TableDefinition::module_names).collect()
             }
             CatalogChange::SetReconciler { name, .. }
             | CatalogChange::AddModule { name, .. }
             | CatalogChange::RollBack { name, .. }
-            | CatalogChange::DeleteReconciler { name } => Some(name.clone()),
+            | CatalogChange::DeleteReconciler { name } => vec![name],
             CatalogChange::SetKey { id, .. } => return self.delta_for_keys([*id]),
             CatalogChange::RevokeKeys { ids, .. } => {
                 return self.delta_for_keys(ids.iter().copied());
             }
         };
-        if let Some(name) = reconciler {
-            let register = self.reconcilers.get(&name).cloned();
-            let history = self.histories.get(&name).cloned();
+        for name in module_names {
+            let register = self.reconcilers.get(name).cloned();
+            let history = self.histories.get(name).cloned();
             delta.reconcilers.extend(register.map(|register| (name.clone(), register)));
-            delta.histories.extend(history.map(|history| (name, history)));
+            delta.histories.extend(history.map(|history| (name.clone(), history)));
         }
         delta
     }

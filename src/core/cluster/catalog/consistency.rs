@@ -56,9 +56,6 @@ const EVENTUAL_ONLY_MESSAGE: &str = "has no effect in a strict table, which uses
 const STRICT_ONLY_MESSAGE: &str = "requires linearizable writes; create the table with consistency = \"strict\", or leave it \
      out";
 
-/// Settings that strict tables do not support yet, each with the value that disables it.
-const UNSUPPORTED_STRICT_SETTINGS: [(&str, Value); 1] = [("check_values", Value::Bool(false))];
-
 impl TableDefinition {
     /// Returns whether this is a strict (linearizable) table.
     pub fn is_strict(&self) -> bool {
@@ -87,13 +84,6 @@ impl TableDefinition {
         {
             return reject(key, EVENTUAL_ONLY_MESSAGE);
         }
-        for (key, disabled_value) in UNSUPPORTED_STRICT_SETTINGS {
-            if *actual.get(key).unwrap_or(&Value::Null) != disabled_value {
-                let message = "strict tables do not support this yet; leave it out, or create the table \
-                     with consistency = \"eventual\"";
-                return reject(key, message);
-            }
-        }
         Ok(())
     }
 
@@ -117,7 +107,7 @@ impl TableDefinition {
                 indexes: self.indexes,
                 api: self.api,
                 schema: self.schema,
-                deletion_protection: self.deletion_protection,
+                deletion_protection: self.deletion_protection, check_values: self.check_values, json_schema: self.json_schema, validator: self.validator,
                 ..TableDefinition::default()
             },
         }
@@ -179,7 +169,6 @@ mod tests {
             ("fold_above", json!(4)),
             ("max_siblings", json!(7)),
             ("max_actors", json!(7)),
-            ("check_values", json!(true)),
         ] {
             let error = parse(json!({"consistency": "strict", key: value})).expect_err(key);
             assert!(error.starts_with(&format!("{key}: ")), "{error}");

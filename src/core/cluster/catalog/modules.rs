@@ -135,7 +135,7 @@ impl ModuleInfo {
         let advice = if self.kind == ModuleKind::Validator {
             "name it in the setting `validator` instead"
         } else if table.is_strict() {
-            "leave it out, or name a data type, which takes operations"
+            "leave it out, or name a data type, which takes operations, or set check_values"
         } else {
             "create the table with consistency = \"strict\", which is fixed at creation, or name \
              another reconciler"
@@ -152,7 +152,7 @@ impl ModuleInfo {
             ModuleKind::StrictType if !table.is_strict() => {
                 Some("is for strict tables only, because its states do not merge")
             }
-            ModuleKind::Reconciler if table.is_strict() => {
+            ModuleKind::Reconciler if table.is_strict() && !table.check_values => {
                 Some("merges siblings, and items of strict tables have none")
             }
             _ => None,

@@ -126,6 +126,11 @@ pub(super) mod reconciler {
     }
 }
 
+/// Deserializes a validator's name. `"none"` and the empty string mean that there is none.
+pub(super) fn validator<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Arc<str>>, D::Error> {
+    Ok(table::deserialize(deserializer)?.filter(|name| &**name != NO_RECONCILER))
+}
+
 /// Serde adapter for a duration from 1 second to 100 years: a string with a unit, held as
 /// milliseconds.
 pub(super) mod duration {

@@ -17,7 +17,8 @@ use kinfold_attributes::schema::Schema;
 use serde::{Deserialize, Serialize};
 
 use super::consistency::{self, Consistency};
-use super::{Digest, Indexes, QuorumSize, TableApi, setting_serde, table_spec};
+use super::validation::VALIDATION_FORMAT_VERSION;
+use super::{Digest, Indexes, JsonSchema, QuorumSize, TableApi, setting_serde, table_spec};
 use crate::access::RateLimits;
 use crate::format::{self, FIRST_VERSION};
 
@@ -99,6 +100,12 @@ pub struct TableDefinition {
     /// schema, as in release 0.3. [`Self::is_deletion_protected`] covers both.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub deletion_protection: bool,
+    /// The JSON Schema that every written value must match.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub json_schema: Option<JsonSchema>,
+    /// Name of the module that must accept every write.
+    #[serde(deserialize_with = "setting_serde::validator", skip_serializing_if = "Option::is_none")]
+    pub validator: Option<Arc<str>>,
     /// A placeholder setting that simulates the next release in tests.
     #[cfg(feature = "next-release")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -130,7 +137,7 @@ impl Default for TableDefinition {
             indexes: Indexes::default(),
             api: TableApi::Kinfold,
             schema: None,
-            deletion_protection: false,
+            deletion_protection: false, json_schema: None, validator: None,
             #[cfg(feature = "next-release")]
             next_release: None,
         }
@@ -173,6 +180,8 @@ pub enum SettingType {
     Indexes,
     /// A [`Schema`], which the DynamoDB API sets.
     Schema,
+    /// A [`JsonSchema`] document.
+    JsonSchema,
     /// A duration between the given minimum and maximum.
     Duration(&'static str, &'static str),
 }
@@ -332,6 +341,18 @@ pub const SETTINGS: &[SettingInfo] = &[
         help: "Whether requests to delete the table are rejected; `DeletionProtectionEnabled` in \
              the DynamoDB API",
     },
+    SettingInfo {
+        name: "json_schema",
+        min_version: VALIDATION_FORMAT_VERSION,
+        kind: SettingType::JsonSchema,
+        help: "A JSON Schema (draft 2020-12) that every written value must match",
+    },
+    SettingInfo {
+        name: "validator",
+        min_version: VALIDATION_FORMAT_VERSION,
+        kind: SettingType::Text,
+        help: "The module that must accept every write and delete; none removes it",
+    },
     #[cfg(feature = "next-release")]
     SettingInfo {
         name: "next_release",
@@ -364,6 +385,15 @@ impl TableDefinition {
         self.n > 1 && self.r.resolve(self.n) == Some(self.n)
     }
 
+    /// Returns the first format version that supports `setting` in a table of this type, or `None`
+    /// if the setting is unknown.
+    pub(super) fn format_version_of(&self, setting: &str) -> Option<u32> {
+        if setting == "check_values" && self.is_strict() {
+            return Some(VALIDATION_FORMAT_VERSION);
+        }
+        table_spec::setting_format_version(setting)
+    }
+
     /// Returns the oldest format version that supports every setting in use.
     pub fn min_format_version(&self) -> u32 {
         self.gated_schema_feature()
@@ -380,7 +410,7 @@ impl TableDefinition {
         let values = table_spec::to_setting_values(self).into_iter();
         values
             .filter(|value| !defaults.contains(value))
-            .filter_map(|(name, _)| Some((table_spec::setting_format_version(&name)?, name)))
+            .filter_map(|(name, _)| Some((self.format_version_of(&name)?, name)))
             .filter(|(min_version, _)| *min_version > format::FIRST_VERSION)
             .max()
             .map(|(min_version, name)| (name, min_version))

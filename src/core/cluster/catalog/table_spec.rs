@@ -12,7 +12,7 @@ use super::consistency::EVENTUAL_ONLY_SETTINGS;
 use super::entry::{CatalogEntry, Settings};
 use super::settings::{DELETION_PROTECTION_SETTING, SETTINGS, SettingInfo, SettingType};
 use super::table_entry::NamedValue;
-use super::{MAX_NAME_BYTES, QuorumSize, TableDefinition};
+use super::{JsonSchema, MAX_NAME_BYTES, QuorumSize, TableDefinition};
 use crate::format;
 
 /// The value of the `reconciler` setting for a table without a reconciler.
@@ -71,7 +71,7 @@ pub fn without_newer_settings(
     format_version: u32,
 ) -> TableDefinition {
     let mut values = to_setting_values(definition);
-    values.retain(|(name, _)| setting_format_version(name) <= Some(format_version));
+    values.retain(|(name, _)| definition.format_version_of(name) <= Some(format_version));
     from_settings(&CatalogEntry::new(1, 1, values).settings.unwrap_or_default())
 }
 
@@ -155,7 +155,7 @@ fn numeric_value_and_max(setting: &SettingInfo, object: &Map<String, Value>) -> 
         SettingType::Flag
         | SettingType::Choice(_)
         | SettingType::Text
-        | SettingType::Digest
+        | SettingType::Digest | SettingType::JsonSchema
         | SettingType::Duration(..) => return None,
         SettingType::Limits | SettingType::Indexes | SettingType::Schema => return None,
     };
@@ -179,7 +179,8 @@ fn clamp_to_valid(definition: TableDefinition) -> TableDefinition {
     if clamped_definition.reconciler.is_none() {
         clamped_definition.reconciler_digest = None;
     }
-    match clamped_definition.validate() {
+    // An invalid JSON Schema is kept, and rejects all values.
+    match clamped_definition.validate_except_json_schema() {
         Ok(()) => clamped_definition,
         Err(_) => TableDefinition::default(),
     }
@@ -225,6 +226,12 @@ impl TableDefinition {
     ///
     /// Returns an error that names the first invalid key.
     pub fn validate(&self) -> Result<(), TableSpecError> {
+        self.validate_except_json_schema()?;
+        let error = self.json_schema.as_ref().and_then(JsonSchema::compile_error);
+        error.map_or(Ok(()), |message| Err(TableSpecError::InvalidSetting { key: "json_schema".into(), message: message.into() }))
+    }
+
+    fn validate_except_json_schema(&self) -> Result<(), TableSpecError> {
         let object = self.to_json();
         for setting in SETTINGS {
             if let Some((given, max)) = numeric_value_and_max(setting, &object)
@@ -413,6 +420,16 @@ mod tests {
         let definition = parse(json!({"expire_after": "1h"})).unwrap();
         let protected = definition.clone().with_deletion_protection(true);
         assert_eq!(without_newer_settings(&protected, 5), definition);
+    }
+
+    #[test]
+    fn validation_settings_need_release_0_4() {
+        for (key, value) in [("json_schema", json!({"const": null})), ("validator", json!("rules")), ("check_values", json!(true))] {
+            let definition = parse(json!({"consistency": "strict", key: value})).unwrap();
+            assert_eq!(definition.required_format(), Some((key.into(), 6)));
+            assert_eq!(without_newer_settings(&definition, 6), definition);
+            assert_eq!(without_newer_settings(&definition, 5).min_format_version(), 5);
+        }
     }
 
     #[test]
