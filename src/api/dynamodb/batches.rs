@@ -6,7 +6,7 @@
 
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::{json, size_of_item};
-use kinfold_strict::request::{RequestKind, Response};
+use kinfold_strict::request::{RequestKind, Response, WriteOutcome};
 use serde_json::value::RawValue;
 
 use crate::context::RequestContext;
@@ -254,6 +254,12 @@ pub async fn batch_write_item(
     if has_duplicates(writes.iter().map(|write| &write.location)) {
         return Err(error::duplicate_keys());
     }
+    // As on AWS, a malformed item fails the batch before anything is written.
+    if !retries::is_retry(context.call) {
+        for write in &writes {
+            write.check_json_schema()?;
+        }
+    }
     let invocation = context.invocation();
     let admitted = context.admit_batch_writes(&writes, invocation.as_ref())?;
     let writes = only_admitted(writes, &admitted);
@@ -279,7 +285,14 @@ pub async fn batch_write_item(
                 continue;
             }
             let (write, response) = results.next().expect("one response per request");
+            let is_invalid = matches!(
+                response,
+                Response::Written { outcome: WriteOutcome::ValueRejected { .. }, .. }
+            );
             if let Err(error) = write.handle_response(context, response, &mut capacity).await {
+                if is_invalid {
+                    return Err(error::batch_write_rejected(error.message));
+                }
                 unprocessed_requests.push(request.get().to_owned());
                 failures.push(error);
             }

@@ -284,6 +284,8 @@ errors! {
     missing_operand() ItemValidation "The provided expression refers to an attribute that does not exist in the item";
     wrong_operand() ItemValidation "An operand in the update expression has an incorrect data type";
     invalid_update_path() ItemValidation "The document path provided in the update expression is invalid for update";
+    value_rejected(reason) ItemValidation "The write failed validation: {reason}";
+    batch_write_rejected(why) Validation "One write of the batch was rejected, and the others may have been applied. {why}";
     redacted_write_error() ItemValidation "The write is not valid for the stored item, and nothing was changed; the reason is shown only to an access key with read permission";
     conflict() TransactionConflict "Transaction is ongoing for the item";
     no_quorum() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";

@@ -95,6 +95,7 @@ mod tests {
             now_us,
             next_version: Version(1),
             module_run: None,
+            validation: None,
             coordinator_timed_out: false,
         };
         let key = ItemKey::new(TableId(1), b"key", None);

@@ -247,7 +247,12 @@ pub async fn write_atomically(
             None => None,
         };
         outcomes.push(match outcome.filter(|_| !is_committed) {
-            Some(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::NotFound) => {
+            Some(error)
+                if matches!(
+                    error.kind,
+                    ErrorKind::Internal | ErrorKind::Unavailable | ErrorKind::NotFound
+                ) =>
+            {
                 return Err(call_error(error));
             }
             outcome => outcome.map(|error| map_error(index, error)),

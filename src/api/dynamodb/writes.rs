@@ -9,7 +9,9 @@ use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::condition::Condition;
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction, WriteReport};
 use kinfold_attributes::update::Update;
-use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_of_item};
+use kinfold_attributes::{
+    AttributeError, Attributes, MAX_ITEM_BYTES, json, plain_json, size_of_item,
+};
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action as Permission, Scope};
 use kinfold_cluster::catalog::Table;
@@ -26,6 +28,7 @@ use crate::keys::{ItemLocation, key_attributes};
 use crate::params::{ParamValidator, Params};
 use crate::reads::decode_attributes;
 use crate::reply::JsonObject;
+use crate::retries;
 
 /// The allowed values of the `ReturnValues` parameter.
 const RETURN_VALUES: [(&str, ReturnValues); 5] = [
@@ -231,6 +234,16 @@ impl PreparedWrite {
         (&*self.location.table, self.usage)
     }
 
+    /// Fails if the write is a put that the table's JSON Schema rejects. The leader checks again.
+    pub fn check_json_schema(&self) -> Result<()> {
+        match (&self.location.table.definition.json_schema, &self.item_write.action) {
+            (Some(schema), WriteAction::Put(item)) => schema
+                .check(plain_json::format_item(item).as_bytes())
+                .map_err(error::value_rejected),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the request to send to the Raft leader. An unconditional put or delete that returns
     /// no attributes or capacity is sent as a plain `Put` or `Delete`, so the leader need not parse
     /// the stored item.
@@ -268,17 +281,37 @@ impl PreparedWrite {
     pub async fn handle_response(
         &self,
         context: &RequestContext<'_>,
-        response: Response,
+        mut response: Response,
         capacity: &mut ConsumedCapacity,
     ) -> Result<Option<String>> {
         let depends_on_item = matches!(
             response,
-            Response::Written { outcome: WriteOutcome::OperationRejected { .. }, .. }
-                | Response::Rejected(Rejection::ValueRejected(_))
+            Response::Written {
+                outcome: WriteOutcome::OperationRejected { .. }
+                    | WriteOutcome::ValueRejected { .. },
+                ..
+            } | Response::Rejected(Rejection::ValueRejected(_))
         );
         let scope = Scope::Items(&self.location.table.name, &self.location.partition_key);
-        if depends_on_item && !context.call.caller.is_allowed(Permission::Read, scope) {
+        let may_read = || context.call.caller.is_allowed(Permission::Read, scope);
+        // A validator's panic message can quote the stored item.
+        if let Response::Rejected(Rejection::ModuleFailed(reason) | Rejection::Quarantined(reason)) =
+            &mut response
+            && !may_read()
+        {
+            *reason = "details are shown only to an access key with read permission".to_owned();
+        }
+        if depends_on_item && !may_read() {
             return Err(error::redacted_write_error());
+        }
+        // A missing or quarantined validator gives 503, unless an earlier attempt may have been applied.
+        if matches!(
+            response,
+            Response::Rejected(Rejection::Quarantined(_) | Rejection::NotReady(_))
+        ) && self.location.table.definition.validator.is_some()
+            && !retries::is_retry(context.call)
+        {
+            return Err(response_error(response).before_execution());
         }
         let Response::Written { outcome, returned_item: current_item } = response else {
             return Err(response_error(response));
@@ -298,6 +331,9 @@ impl PreparedWrite {
             (WriteOutcome::OperationRejected { reason, .. }, _) => {
                 let kind = error::ErrorKind::ItemValidation;
                 return Err(error::Error { kind, ..AttributeError::decode(&reason).into() });
+            }
+            (WriteOutcome::ValueRejected { reason }, _) => {
+                return Err(error::value_rejected(reason));
             }
             (WriteOutcome::OperationApplied { value, .. }, _) | (_, Some(Item { value, .. })) => {
                 WriteReport::decode(&value)

@@ -235,11 +235,9 @@ impl ErrorCode {
                 "idempotency_key_reused",
                 "The idempotency key was used for a different request",
             ),
-            ErrorCode::ValueRejected => (
-                S::UNPROCESSABLE_ENTITY,
-                "value_refused",
-                "The table's reconciler or one of its indexes rejected the value",
-            ),
+            ErrorCode::ValueRejected => {
+                (S::UNPROCESSABLE_ENTITY, "value_refused", "The write failed validation")
+            }
             ErrorCode::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "Rate limit exceeded"),
             ErrorCode::ReconcileFailed => {
                 (S::INTERNAL_SERVER_ERROR, "reconcile_failed", "The reconciler failed")

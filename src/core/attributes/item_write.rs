@@ -119,6 +119,12 @@ impl ItemWrite {
         postcard::to_stdvec(self).expect("serializing to a Vec cannot fail")
     }
 
+    /// Returns whether an encoded write is a [`WriteAction::RecomputeExpiry`], which no client sends.
+    pub fn recomputes_expiry(encoded: &[u8]) -> bool {
+        postcard::from_bytes::<ItemWrite>(encoded)
+            .is_ok_and(|write| write.action == WriteAction::RecomputeExpiry)
+    }
+
     /// Returns whether the client requested return values or consumed capacity.
     pub fn needs_report(&self) -> bool {
         self.returns_capacity || self.return_values != ReturnValues::Nothing

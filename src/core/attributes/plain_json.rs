@@ -45,4 +45,3 @@ pub fn to_text(value: &Value) -> String {
         other => format_value(other),
     }
 }
-

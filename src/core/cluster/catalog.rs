@@ -572,7 +572,8 @@ impl Catalog {
                 }),
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
-                module, validator: self.validator_of(definition).ok().flatten().cloned(),
+                module,
+                validator: self.validator_of(definition).ok().flatten().cloned(),
             };
             resolved_tables.insert(name.clone(), Arc::new(table));
         }

@@ -108,3 +108,4 @@ pub mod replica;
 pub mod rpc;
 pub mod scan;
 pub mod trees;
+mod write_validation;

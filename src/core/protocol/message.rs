@@ -251,14 +251,14 @@ pub enum Rejection {
     TooManySiblings { siblings: u32 },
     #[error("the reconciler rejected the operation: {0}")]
     BadOperation(String),
-    #[error("the reconciler could not merge the item, and nothing was written: {0}")]
+    #[error("the table's module failed, and nothing was written: {0}")]
     ReconcileFailed(String),
     #[error("{0}")]
     Storage(StoreError),
     #[error("the reconciler is quarantined on this node, and nothing was written: {0}")]
     Quarantined(String),
-    /// The module rejected the value. Never sent to release 0.1, which has no value validation.
-    #[error("the table's reconciler rejected the value, and nothing was written: {0}")]
+    /// The write failed validation. Never sent to release 0.1, which has no value validation.
+    #[error("the write failed validation, and nothing was written: {0}")]
     ValueRejected(String),
     /// The idempotency key was used for a different request. Never sent to release 0.1, which has
     /// no such keys.

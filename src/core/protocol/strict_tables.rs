@@ -12,7 +12,7 @@ pub mod conversions;
 pub mod derivations;
 mod operations;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
@@ -28,12 +28,14 @@ use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
 use kinfold_strict::storage::{StorageError, StorageResult, StoredNode, StrictStoreReply};
+use kinfold_strict::validation::{ValidationResult, WriteRules};
 
 use crate::effect::{
     Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
 };
 use crate::io::{Io, Job};
 use crate::message::{Message, MessageId};
+use crate::write_validation::{CheckStep, ModuleChecks, TableRules};
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
@@ -88,6 +90,8 @@ pub(super) struct StrictTables {
     /// The client requests that await a response, and whether each is a write. Bounded by the
     /// API's concurrency limit.
     pending_requests: PendingMap<u64, bool>,
+    /// The validations that await a module, by the Raft groups' job id. Bounded by the sandbox's queue.
+    validations: BTreeMap<u64, Box<ModuleChecks>>,
     /// Buffer for the Raft groups' effects, reused to avoid allocation. Empty between calls.
     effects: Vec<GroupEffect>,
 }
@@ -111,12 +115,17 @@ impl StrictTables {
         self.update_table_settings(io);
     }
 
-    /// Passes the tables' index, history and TTL settings to the Raft groups.
+    /// Passes the tables' index, history, TTL and validation settings to the Raft groups.
     fn update_table_settings(&mut self, io: &mut Io<'_>) {
         let tables = io.cluster.tables().values();
         let schemas =
             tables.clone().filter_map(|table| Some((table.id, table.definition.schema.clone()?)));
         let schemas = Event::SetSchemas(schemas.collect());
+        let rules =
+            tables.clone().filter(|table| table.definition.is_strict()).filter_map(|table| {
+                Some((table.id, Arc::new(TableRules::of(table)?) as Arc<dyn WriteRules>))
+            });
+        self.deliver_event(io, Event::SetWriteRules(rules.collect()));
         let table_derivations =
             tables.filter_map(|table| derivations::for_table(table).map(Arc::new));
         let table_derivations: Vec<_> = table_derivations.collect();
@@ -222,12 +231,19 @@ impl StrictTables {
 
     /// Delivers an event to the Raft groups and executes their effects.
     fn deliver_event(&mut self, io: &mut Io<'_>, event: Event) {
+        // Iterate instead of recursing: each result can start the next of many queued module calls.
+        let mut results = self.step_groups(io, event);
+        while !results.is_empty() {
+            results = results.into_iter().flat_map(|event| self.step_groups(io, event)).collect();
+        }
+    }
+
+    /// Executes the effects of one event. Returns the results of module calls that ended immediately.
+    fn step_groups(&mut self, io: &mut Io<'_>, event: Event) -> Vec<Event> {
         let Some(groups) = &mut self.groups else {
-            return;
+            return Vec::new();
         };
         groups.step(io.now, event, &mut self.effects);
-        // Collect the results of WASM module calls that fail immediately, to deliver them to the
-        // Raft groups after the loop.
         let mut output = Vec::new();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
@@ -247,6 +263,15 @@ impl StrictTables {
                             .map(|output| Event::OperationFinished { job, result: output }),
                     );
                 }
+                GroupEffect::RunValidator { job, key, change } => {
+                    let step = match io.cluster.table(key.table()) {
+                        Some(table) => ModuleChecks::start(table, key, *change, io.now.wall_us),
+                        None => {
+                            CheckStep::Finished(ValidationResult::Failed(Rejection::TableDropped))
+                        }
+                    };
+                    output.extend(self.continue_validation(io, job, step));
+                }
                 GroupEffect::Respond { client_request_id, response } => {
                     self.pending_requests.remove(&client_request_id);
                     respond(io, RequestId(client_request_id), response);
@@ -255,13 +280,29 @@ impl StrictTables {
             }
         }
         self.effects = effects;
-        for event in output {
-            self.deliver_event(io, event);
+        output
+    }
+
+    /// Calls the next module that validates a write, or returns the event that reports the result.
+    fn continue_validation(&mut self, io: &mut Io<'_>, job: u64, step: CheckStep) -> Option<Event> {
+        match step {
+            CheckStep::Call(checks, request) => {
+                self.validations.insert(job, checks);
+                io.run_module(Job::StrictModuleCall(job), *request);
+                None
+            }
+            CheckStep::Finished(result) => Some(Event::ValidationFinished { job, result }),
         }
     }
 
     /// Passes the result of a WASM module call to the Raft groups.
     pub fn on_module_response(&mut self, io: &mut Io<'_>, job_id: u64, reply: ModuleResponse) {
+        if let Some(checks) = self.validations.remove(&job_id) {
+            if let Some(event) = self.continue_validation(io, job_id, checks.on_response(reply)) {
+                self.deliver_event(io, event);
+            }
+            return;
+        }
         let operation_result = operations::to_operation_result(reply);
         self.deliver_event(io, Event::OperationFinished { job: job_id, result: operation_result });
     }

@@ -19,6 +19,7 @@ use crate::request::{
 };
 use crate::transactions::intent::WriteIntent;
 use crate::transactions::{TransactionRecord, TransactionStep, participant};
+use crate::validation::{self, ValueChange, WriteValidation};
 
 /// The minimum retention of a deduplication record, measured from the request's first attempt.
 /// Longer than clients keep retrying.
@@ -45,6 +46,8 @@ pub struct EvaluationContext<'a> {
     pub next_version: Version,
     /// The result of the request's operation, if the table's module has already run it.
     pub module_run: Option<&'a VersionedOperationResult>,
+    /// The table's validation rules, or `None` if it has none.
+    pub validation: Option<WriteValidation<'a>>,
     /// True if the transaction's coordinator has sent no heartbeat for so long that the transaction
     /// may be aborted.
     pub coordinator_timed_out: bool,
@@ -86,6 +89,8 @@ pub enum Evaluation {
     Respond(Response),
     /// The table's data type module must first run the operation on the current item.
     RunOperation,
+    /// The table's modules must first validate this change.
+    RunValidator(ValueChange),
     /// The Raft group must first raise its next item version above the given version, which belongs
     /// to an item being restored.
     NeedsVersionBump(Version),
@@ -138,6 +143,14 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     }
     let (outcome, change, returned_item) = match evaluate_write(kind, context) {
         Ok(write_result) => write_result,
+        Err(evaluation) => return *evaluation,
+    };
+    let (outcome, change, returned_item) = match validation::find_violation(kind, &change, context)
+    {
+        Ok(None) => (outcome, change, returned_item),
+        Ok(Some(reason)) => {
+            (WriteOutcome::ValueRejected { reason: reason.into() }, Change::Keep, None)
+        }
         Err(evaluation) => return *evaluation,
     };
     // Log a deduplication record for a successful DynamoDB write even if the write changes nothing:
@@ -421,6 +434,7 @@ mod tests {
             now_us: NOW_US,
             next_version: Version(9),
             module_run: None,
+            validation: None,
             coordinator_timed_out: false,
         }
     }

@@ -23,6 +23,7 @@
 //! | `edits` | evaluation of DynamoDB API writes |
 //! | `migration` | evaluation of the migration of an item to a new module version |
 //! | [`transactions`] | atomic transactions across groups |
+//! | [`validation`] | validation of writes by a schema or a module |
 //! | [`derived`] | table histories and secondary indexes |
 //! | [`groups`] | multi-Raft: all groups of a node, driven by client requests and peer messages |
 //! | [`well_formed`] | validation of peer messages, and matching of responses to requests |
@@ -53,4 +54,5 @@ pub mod storage;
 #[cfg(test)]
 mod tests;
 pub mod transactions;
+pub mod validation;
 pub mod well_formed;

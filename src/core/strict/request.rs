@@ -376,6 +376,9 @@ pub enum WriteOutcome {
     /// The table's data type module rejected the operation. `is_invalid` is true if the operation
     /// would be rejected whatever the item's state.
     OperationRejected { reason: Arc<str>, is_invalid: bool },
+    /// The table's schema or one of its modules rejected the write. Never sent to release 0.3,
+    /// because the settings that cause it need format version 6.
+    ValueRejected { reason: Arc<str> },
 }
 
 impl WriteOutcome {
@@ -383,7 +386,9 @@ impl WriteOutcome {
     pub fn is_rejection(&self) -> bool {
         matches!(
             self,
-            WriteOutcome::ConditionFailed { .. } | WriteOutcome::OperationRejected { .. }
+            WriteOutcome::ConditionFailed { .. }
+                | WriteOutcome::OperationRejected { .. }
+                | WriteOutcome::ValueRejected { .. }
         )
     }
 }

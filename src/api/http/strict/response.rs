@@ -162,6 +162,7 @@ pub fn for_write(
         WriteOutcome::OperationRejected { reason, is_invalid: is_malformed } => {
             Err(operation_error(&reason, is_malformed))
         }
+        WriteOutcome::ValueRejected { reason } => Err(validation_error(&reason)),
         WriteOutcome::NotFound => {
             let token = context_token::header_for_read(&target.key, &version_to_context(None));
             Err(not_found().with_header(headers::CONTEXT, token))
@@ -205,6 +206,14 @@ fn operation_error(reason: &str, is_malformed: bool) -> Problem {
     } else {
         Problem::new(ErrorCode::OperationRejected, reason)
     }
+}
+
+/// Builds the error for a write that the table's schema or one of its modules rejected.
+fn validation_error(reason: &str) -> Problem {
+    Problem::new(
+        ErrorCode::ValueRejected,
+        format_args!("the write failed validation, and nothing was written: {reason}"),
+    )
 }
 
 /// Strips the value from a write's result, for a client without read permission.
@@ -261,6 +270,7 @@ pub fn to_batch_item<'a>(
         WriteOutcome::OperationRejected { reason, is_invalid: is_malformed } => {
             Err(operation_error(reason, *is_malformed))
         }
+        WriteOutcome::ValueRejected { reason } => Err(validation_error(reason)),
         WriteOutcome::NotFound => Err(missing_item()),
         WriteOutcome::ConditionFailed { version } => {
             let token = context_token::encode_for_read(key, &version_to_context(*version));

@@ -227,9 +227,9 @@ impl Catalog {
                     )));
                 }
                 self.check_json_schema_capacity(name, definition)?;
-let validator = self.validator_of(definition)?.map(|module| module.digest);
-let reconciler = self.check_table_reconciler(definition)?;
-Ok(reconciler.into_iter().chain(validator).collect())
+                let validator = self.validator_of(definition)?.map(|module| module.digest);
+                let reconciler = self.check_table_reconciler(definition)?;
+                Ok(reconciler.into_iter().chain(validator).collect())
             }
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(table) if table.is_deletion_protected() => {
@@ -346,7 +346,7 @@ Ok(reconciler.into_iter().chain(validator).collect())
         module: &ModuleInfo,
     ) -> Result<(), CatalogChangeError> {
         self.check_module_can_validate(name, module)?;
-let mut unpinned_tables = self.tables().filter(|(_, table)| {
+        let mut unpinned_tables = self.tables().filter(|(_, table)| {
             table.reconciler.as_deref() == Some(name) && table.reconciler_digest.is_none()
         });
         let incompatibility = unpinned_tables.find_map(|(table, definition)| {
@@ -457,7 +457,9 @@ let mut unpinned_tables = self.tables().filter(|(_, table)| {
                 delta.tables.extend(table.map(|table| (name.clone(), table.clone())));
                 table
                     .and_then(|table| table.definition())
-                    .into_iter().flat_map(TableDefinition::module_names).collect()
+                    .into_iter()
+                    .flat_map(TableDefinition::module_names)
+                    .collect()
             }
             CatalogChange::SetReconciler { name, .. }
             | CatalogChange::AddModule { name, .. }

@@ -107,7 +107,10 @@ impl TableDefinition {
                 indexes: self.indexes,
                 api: self.api,
                 schema: self.schema,
-                deletion_protection: self.deletion_protection, check_values: self.check_values, json_schema: self.json_schema, validator: self.validator,
+                deletion_protection: self.deletion_protection,
+                check_values: self.check_values,
+                json_schema: self.json_schema,
+                validator: self.validator,
                 ..TableDefinition::default()
             },
         }

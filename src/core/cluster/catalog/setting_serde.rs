@@ -127,7 +127,9 @@ pub(super) mod reconciler {
 }
 
 /// Deserializes a validator's name. `"none"` and the empty string mean that there is none.
-pub(super) fn validator<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Arc<str>>, D::Error> {
+pub(super) fn validator<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Arc<str>>, D::Error> {
     Ok(table::deserialize(deserializer)?.filter(|name| &**name != NO_RECONCILER))
 }
 

@@ -104,7 +104,10 @@ pub struct TableDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub json_schema: Option<JsonSchema>,
     /// Name of the module that must accept every write.
-    #[serde(deserialize_with = "setting_serde::validator", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        deserialize_with = "setting_serde::validator",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub validator: Option<Arc<str>>,
     /// A placeholder setting that simulates the next release in tests.
     #[cfg(feature = "next-release")]
@@ -137,7 +140,9 @@ impl Default for TableDefinition {
             indexes: Indexes::default(),
             api: TableApi::Kinfold,
             schema: None,
-            deletion_protection: false, json_schema: None, validator: None,
+            deletion_protection: false,
+            json_schema: None,
+            validator: None,
             #[cfg(feature = "next-release")]
             next_release: None,
         }

@@ -155,7 +155,8 @@ fn numeric_value_and_max(setting: &SettingInfo, object: &Map<String, Value>) -> 
         SettingType::Flag
         | SettingType::Choice(_)
         | SettingType::Text
-        | SettingType::Digest | SettingType::JsonSchema
+        | SettingType::Digest
+        | SettingType::JsonSchema
         | SettingType::Duration(..) => return None,
         SettingType::Limits | SettingType::Indexes | SettingType::Schema => return None,
     };
@@ -228,7 +229,12 @@ impl TableDefinition {
     pub fn validate(&self) -> Result<(), TableSpecError> {
         self.validate_except_json_schema()?;
         let error = self.json_schema.as_ref().and_then(JsonSchema::compile_error);
-        error.map_or(Ok(()), |message| Err(TableSpecError::InvalidSetting { key: "json_schema".into(), message: message.into() }))
+        error.map_or(Ok(()), |message| {
+            Err(TableSpecError::InvalidSetting {
+                key: "json_schema".into(),
+                message: message.into(),
+            })
+        })
     }
 
     fn validate_except_json_schema(&self) -> Result<(), TableSpecError> {
@@ -424,7 +430,11 @@ mod tests {
 
     #[test]
     fn validation_settings_need_release_0_4() {
-        for (key, value) in [("json_schema", json!({"const": null})), ("validator", json!("rules")), ("check_values", json!(true))] {
+        for (key, value) in [
+            ("json_schema", json!({"const": null})),
+            ("validator", json!("rules")),
+            ("check_values", json!(true)),
+        ] {
             let definition = parse(json!({"consistency": "strict", key: value})).unwrap();
             assert_eq!(definition.required_format(), Some((key.into(), 6)));
             assert_eq!(without_newer_settings(&definition, 6), definition);

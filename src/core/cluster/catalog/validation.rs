@@ -21,7 +21,9 @@ impl TableDefinition {
     /// Returns a stored value as a schema or validator sees it: a DynamoDB item as plain JSON, and
     /// any other value unchanged.
     pub fn plain_value<'v>(&self, stored: &'v [u8]) -> Cow<'v, [u8]> {
-        if self.api == TableApi::DynamoDb && let Ok(item) = json::parse_item(stored) {
+        if self.api == TableApi::DynamoDb
+            && let Ok(item) = json::parse_item(stored)
+        {
             return Cow::Owned(plain_json::format_item(&item).into_bytes());
         }
         Cow::Borrowed(stored)
@@ -40,7 +42,10 @@ impl TableDefinition {
 impl Catalog {
     /// Returns the current version of a table's validator, or `None` if the table names none. Fails
     /// if the module does not exist or cannot validate.
-    pub(super) fn validator_of(&self, table: &TableDefinition) -> Result<Option<&ModuleInfo>, CatalogChangeError> {
+    pub(super) fn validator_of(
+        &self,
+        table: &TableDefinition,
+    ) -> Result<Option<&ModuleInfo>, CatalogChangeError> {
         let Some(name) = &table.validator else { return Ok(None) };
         let reason = match self.reconciler(name).and_then(|entry| entry.module(entry.current)) {
             Some(module) if module.interfaces.validate => return Ok(Some(module)),
@@ -54,7 +59,11 @@ impl Catalog {
     }
 
     /// Rejects a new version of the module `name` that would leave a table without its validator.
-    pub(super) fn check_module_can_validate(&self, name: &str, module: &ModuleInfo) -> Result<(), CatalogChangeError> {
+    pub(super) fn check_module_can_validate(
+        &self,
+        name: &str,
+        module: &ModuleInfo,
+    ) -> Result<(), CatalogChangeError> {
         match self.tables().find(|(_, table)| table.validator.as_deref() == Some(name)) {
             Some((table, _)) if !module.interfaces.validate => {
                 Err(CatalogChangeError::InvalidModule(format!(
@@ -67,8 +76,13 @@ impl Catalog {
     }
 
     /// Rejects a definition that grows the total size of all JSON Schemas beyond the limit.
-    pub(super) fn check_json_schema_capacity(&self, name: &str, definition: &TableDefinition) -> Result<(), CatalogChangeError> {
-        let size = |table: &TableDefinition| table.json_schema.as_ref().map_or(0, JsonSchema::size_bytes);
+    pub(super) fn check_json_schema_capacity(
+        &self,
+        name: &str,
+        definition: &TableDefinition,
+    ) -> Result<(), CatalogChangeError> {
+        let size =
+            |table: &TableDefinition| table.json_schema.as_ref().map_or(0, JsonSchema::size_bytes);
         let growth = size(definition).saturating_sub(self.table(name).map_or(0, size));
         let total: usize = self.tables().map(|(_, table)| size(table)).sum();
         if growth > 0 && total + growth > MAX_TOTAL_SCHEMA_BYTES {

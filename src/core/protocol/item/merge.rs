@@ -124,12 +124,9 @@ impl ItemCoordinator {
         };
         pending_request.has_pending_job = false;
         match std::mem::replace(&mut pending_request.stage, RequestStage::AwaitingReplicas) {
-            RequestStage::ValidatingValue => match reply {
-                ModuleResponse::Rejected(reason) => {
-                    self.reject(io, id, Rejection::ValueRejected(reason));
-                }
-                _ => self.start_write(io, id),
-            },
+            RequestStage::Validating { checks, operation } => {
+                self.continue_validation(io, id, checks.on_response(reply), operation)
+            }
             RequestStage::MergingForRead { set } => {
                 pending_request.trace_merge(&reply, cost);
                 let response =

@@ -37,12 +37,14 @@ use self::deferred::DeferredRequest;
 use self::forward::ForwardingState;
 use self::idempotency_lookup::OutageTracker;
 use self::timers::{HedgeQueue, RequestTimers};
+use self::validation::PlannedOperation;
 use crate::effect::{RequestId, StoreError};
 use crate::get::QuorumRead;
 use crate::io::{InternalEvent, Io, PendingRpc};
 use crate::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
 use crate::put::QuorumWrite;
 use crate::replica::{AppliedWrite, MintParams, Row};
+use crate::write_validation::ModuleChecks;
 
 /// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
 /// plus its value, so this bounds memory, not throughput.
@@ -98,8 +100,8 @@ enum RequestStage {
     MergingForRead { set: SiblingSet },
     /// Other primaries are being queried for the write's idempotency key, before a merge.
     CheckingIdempotencyKey,
-    /// The module is validating the value.
-    ValidatingValue,
+    /// A module is validating a put, a delete, or the result of `operation`.
+    Validating { checks: Box<ModuleChecks>, operation: Option<Box<PlannedOperation>> },
     /// The local store is assigning the write a dot (write id) and storing it.
     WritingLocally,
     /// The module is merging the write with the existing siblings.
@@ -167,8 +169,6 @@ struct PendingRequest {
     skips_merge: bool,
     /// The store error that prevents this node from coordinating the request.
     local_store_error: Option<StoreError>,
-    /// Whether the value was already submitted to the module for validation.
-    is_validated: bool,
     /// Whether other primaries were already queried for the idempotency key.
     checked_idempotency_key: bool,
     /// Whether the request is a retry of an operation that was already applied.
@@ -307,7 +307,6 @@ impl ItemCoordinator {
             holds_item_lock: false,
             skips_merge: false,
             local_store_error: None,
-            is_validated: false,
             checked_idempotency_key: false,
             is_duplicate: false,
             peer_disk_full: false,
@@ -343,8 +342,8 @@ impl ItemCoordinator {
             | ItemOperation::Delete { client_context: None }
             | ItemOperation::Explain => self.start_quorum_read(io, id),
             ItemOperation::Put { .. } | ItemOperation::Delete { client_context: Some(_) } => {
-                if self.coordinate_or_forward(io, id) && !self.start_validation(io, id) {
-                    self.start_write(io, id);
+                if self.coordinate_or_forward(io, id) {
+                    self.validate_write(io, id);
                 }
             }
             ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {

@@ -13,6 +13,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry};
+use super::validation::PlannedOperation;
 use super::write::sync_local_row;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::editing::DocumentEdit;
@@ -20,6 +21,7 @@ use crate::effect::{ModuleRequest, ModuleResponse, Operation, StoreError, StoreR
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection, Response};
 use crate::replica::{Row, mint_operation_dot, plan_deduplicated_operation, plan_operation};
+use crate::write_validation::TableRules;
 
 impl ItemCoordinator {
     /// Locks the item and starts a CRDT operation's quorum read. With R = 1, reads only the local
@@ -224,10 +226,29 @@ impl ItemCoordinator {
                 max_actors,
             ),
         };
+        let validation = TableRules::of(&pending_request.table).map(|rules| (rules, view.clone()));
         let response = match pending_request.document_edit().filter(|edit| edit.minimal_response) {
             Some(edit) => Response::Written { context: edit.context_after(dot_and_timestamp) },
             None => pending_request.view_response(&row.set, view),
         };
+        let operation = PlannedOperation { base_row, row, response };
+        match validation {
+            Some((rules, view)) => {
+                let new = Some((view.body, view.content_type));
+                self.start_validation(io, id, &rules, new, Some(Box::new(operation)));
+            }
+            None => self.store_operation(io, id, operation),
+        }
+    }
+
+    /// Stores the result of an operation by compare-and-swap.
+    pub(super) fn store_operation(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        operation: PlannedOperation,
+    ) {
+        let PlannedOperation { base_row, row, response } = operation;
         if self.plan_operation_replication(io, id) {
             let stage = RequestStage::StoringOperation { row: row.clone(), response };
             self.compare_and_swap(io, id, base_row, row, stage);

@@ -129,7 +129,7 @@ fn value_sizes(set: &SiblingSet) -> impl Iterator<Item = u64> {
 }
 
 /// Builds the module request to merge these siblings.
-pub(super) fn module_request(
+pub(crate) fn module_request(
     table: &Table,
     key: &ItemKey,
     module: &ModuleInfo,

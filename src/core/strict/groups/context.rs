@@ -20,7 +20,7 @@ use super::full_disks::FullDisks;
 use super::membership::bootstrap::{self, BootstrapDecision};
 use super::membership::snapshot::SnapshotSlots;
 use super::messages::{MemberReply, SnapshotMessage};
-use super::requests::operations::{LoadedRequest, OperationCall};
+use super::requests::operations::{LoadedRequest, OperationCall, PendingValidation};
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
 use super::requests::response_queue::ReadRound;
 use super::requests::wait_queue::Turn;
@@ -30,6 +30,7 @@ use crate::entry::{DedupRecord, Index, Member};
 use crate::raft;
 use crate::request::{self, Item, Request, RequestKind, Response, StrictRequestId, Version};
 use crate::storage::{Commit, StorageError, StrictStoreReply, StrictStoreRequest};
+use crate::validation::WriteRules;
 
 /// How many forwarded requests a node remembers to detect network duplicates. Duplicates arrive
 /// within milliseconds, and this covers at least a second.
@@ -184,6 +185,8 @@ pub(crate) enum Job {
         base_version: Option<Version>,
         loaded_request: Box<LoadedRequest>,
     },
+    /// Calls the table's modules to validate a write.
+    RunValidator(Box<PendingValidation>),
     /// Lists the local items to delete before a snapshot is installed. The `u64` is a request id,
     /// used to ignore stale replies.
     ListKeysToDelete(Partition, u64),
@@ -253,6 +256,8 @@ pub(crate) struct GroupContext {
     /// The background search for expired items.
     pub expiry_sweep: ExpirySweep,
     pub ttl_settings: TtlSettings,
+    /// The rules of the tables that validate writes.
+    pub write_rules: BTreeMap<TableId, Arc<dyn WriteRules>>,
     /// The groups that still hold data of dropped tables.
     pub purge_scheduler: PurgeScheduler,
     /// The recent rate of global index updates in the groups that this node leads.
@@ -302,6 +307,7 @@ impl GroupContext {
             deadlines: BTreeSet::new(),
             expiry_sweep: ExpirySweep::default(),
             ttl_settings: TtlSettings::default(),
+            write_rules: BTreeMap::new(),
             purge_scheduler: PurgeScheduler::default(),
             outbox_load: OutboxLoad::default(),
             down_nodes: BTreeSet::new(),
@@ -550,6 +556,14 @@ impl GroupContext {
         }
         let derivations = tables.iter().filter_map(|table| self.known_derivations.get(table));
         derivations.cloned().collect()
+    }
+
+    /// Emits the effect that validates a write in the table's modules.
+    pub fn call_validator(&mut self, pending: PendingValidation) {
+        let key = pending.loaded_request.pending_request.request.key.clone();
+        let change = Box::new(pending.change.clone());
+        let job = self.register_job(Job::RunValidator(Box::new(pending)));
+        self.effects.push(Effect::RunValidator { job, key, change });
     }
 
     /// Emits the effect that runs an operation in the table's module.

@@ -61,7 +61,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_attributes::schema::Schema;
-use kinfold_causality::id::{NodeId, Partition, TableId};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::time::Now;
 
 use crate::derived::Derivation;
@@ -70,6 +70,7 @@ use crate::evaluate::{OperationResult, VersionedOperationResult};
 use crate::raft::Raft;
 use crate::request::{Rejection, Request, RequestKind, Response};
 use crate::storage::{StorageResult, StoredNode, StrictStoreRequest};
+use crate::validation::{ValidationResult, ValueChange, WriteRules};
 use clocks::ClusterClock;
 use context::{GroupContext, Job, PendingRequest, RequestSender};
 use features::audit::ReplicaAudit;
@@ -89,6 +90,7 @@ use messages::{ControlMessage, ForwardedRequest};
 pub use metrics::GroupMetrics;
 use metrics::LagSampler;
 use requests::dedup::DedupLimiter;
+use requests::operations::PendingValidation;
 pub use requests::operations::{OperationCall, StateUpdate};
 use requests::read_index;
 use requests::router::{RequestOrigin, RequestRouter, RouterEnv};
@@ -106,6 +108,8 @@ pub enum Event {
     StoreReply { job: u64, reply: StorageResult },
     /// A data type module has run an operation, or failed to.
     OperationFinished { job: u64, result: OperationResult },
+    /// A table's modules have validated a write, or failed to.
+    ValidationFinished { job: u64, result: ValidationResult },
     /// A peer stopped responding, or its connection broke.
     NodeDown { node: NodeId },
     /// A suspected peer is responding again.
@@ -127,6 +131,8 @@ pub enum Event {
     SetDerivations(Vec<Arc<Derivation>>),
     /// The schemas of all DynamoDB tables, sent whenever the catalog changes.
     SetSchemas(BTreeMap<TableId, Arc<Schema>>),
+    /// The rules of all tables that validate writes, sent whenever the catalog changes.
+    SetWriteRules(BTreeMap<TableId, Arc<dyn WriteRules>>),
     /// Starts a replication status check, see [`RaftGroups::under_replicated`].
     CheckStatus,
     /// Starts a status check that updates [`RaftGroups::has_caught_up`]. Sent whenever
@@ -156,6 +162,8 @@ pub enum Effect {
     Store { job: u64, request: StrictStoreRequest },
     /// Run an operation in the table's data type module, and return its result with this job id.
     RunOperation { job: u64, call: Box<OperationCall> },
+    /// Validate a write in the table's modules, and return the result with this job id.
+    RunValidator { job: u64, key: ItemKey, change: Box<ValueChange> },
     /// Send a response to a client.
     Respond { client_request_id: u64, response: Response },
     /// Log a problem for the operator.
@@ -248,6 +256,7 @@ impl RaftGroups {
             }
             Event::StoreReply { job, reply } => self.on_store_reply(job, reply),
             Event::OperationFinished { job, result } => self.on_operation_finished(job, result),
+            Event::ValidationFinished { job, result } => self.on_validation_finished(job, result),
             Event::NodeDown { node } => self.on_node_down(node),
             Event::NodeUp { node } => self.on_node_up(node),
             Event::LayoutChanged { primaries, nodes, cluster, is_first_seed } => {
@@ -257,6 +266,7 @@ impl RaftGroups {
             Event::SetDerivations(derivations) => {
                 derivations.into_iter().for_each(|derivation| self.ctx.learn_derivation(derivation))
             }
+            Event::SetWriteRules(rules) => self.ctx.write_rules = rules,
             Event::SetSchemas(schemas) => self.ctx.ttl_settings.0 = schemas,
             Event::CheckStatus => self.with_status(StatusChecks::start),
             Event::CheckReadiness => self.with_status(StatusChecks::start_for_readiness),
@@ -322,7 +332,19 @@ impl RaftGroups {
             let partition = loaded_request.pending_request.request.partition;
             let module_run = VersionedOperationResult { base_version, result };
             self.with_group(partition, |group, ctx| {
-                group.on_operation_result(ctx, leadership_epoch, *loaded_request, &module_run);
+                group.on_module_result(ctx, leadership_epoch, *loaded_request, Some(&module_run));
+            });
+        }
+    }
+
+    /// Passes the result of a validation to the group that requested it.
+    fn on_validation_finished(&mut self, job: u64, result: ValidationResult) {
+        if let Some(Job::RunValidator(pending)) = self.ctx.jobs.remove(&job) {
+            let PendingValidation { leadership_epoch, mut loaded_request, module_run, change } =
+                *pending;
+            loaded_request.validation_result = Some(Box::new((change, result)));
+            self.with_group(loaded_request.pending_request.request.partition, |group, ctx| {
+                group.on_module_result(ctx, leadership_epoch, loaded_request, module_run.as_ref());
             });
         }
     }

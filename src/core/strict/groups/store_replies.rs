@@ -166,7 +166,7 @@ impl RaftGroups {
                 }
             }
             // These jobs are not store requests and complete through other events.
-            Job::RunOperation { .. } | Job::InternalRequest(..) => {}
+            Job::RunOperation { .. } | Job::RunValidator(_) | Job::InternalRequest(..) => {}
             Job::FetchEntries { group, from } => self.on_log_entries_read(group, from, reply),
             Job::ReadOutbox { group, leadership_epoch } => {
                 self.with_group(group, |group, ctx| {

@@ -318,6 +318,7 @@ mod tests {
                 now_us,
                 next_version: Version(1),
                 module_run: None,
+                validation: None,
                 coordinator_timed_out,
             };
             evaluate_transaction_step(&request, &step, &context)

@@ -58,7 +58,9 @@ impl CostModel {
         let (model, mut budget) = (CostModel(builder.subschemas), MAX_COST);
         (0..model.0.len())
             .try_for_each(|index| model.charge(index, &Value::Null, 0, &mut budget))
-            .ok_or("the references form a cycle on the same value, or expand to too many subschemas")?;
+            .ok_or(
+                "the references form a cycle on the same value, or expand to too many subschemas",
+            )?;
         Ok(model)
     }
 
@@ -147,7 +149,9 @@ impl<'a> GraphBuilder<'a> {
                 ("$id", _) if index > 0 => {
                     return Err("$id in a subschema embeds another document; use $anchor".into());
                 }
-                ("$anchor" | "$dynamicAnchor", Value::String(name)) => self.add_anchor(name, index)?,
+                ("$anchor" | "$dynamicAnchor", Value::String(name)) => {
+                    self.add_anchor(name, index)?
+                }
                 // Within one document, a dynamic reference resolves like a static one.
                 ("$ref" | "$dynamicRef" | "$recursiveRef", Value::String(reference)) => {
                     self.unresolved.push((index, reference));

@@ -32,7 +32,9 @@ impl PatternBudget {
         let translation_cost = pattern.matches('\\').count() * pattern.len() / 8;
         self.0 = self.0.saturating_add(compiled_states).saturating_add(translation_cost);
         if self.0 > MAX_COMPILE_COST {
-            return Err("the patterns are too large; replace counted repetitions with maxLength".into());
+            return Err(
+                "the patterns are too large; replace counted repetitions with maxLength".into()
+            );
         }
         Ok(expanded_size(&ast, &|_| 1))
     }

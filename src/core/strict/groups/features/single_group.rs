@@ -28,6 +28,7 @@ use crate::transactions::intent::is_intent;
 use crate::transactions::participant::put_transaction_record;
 use crate::transactions::responses::{only_rejections, trim_for_record};
 use crate::transactions::{Transaction, TransactionAttempt, TransactionPart, TransactionRecord};
+use crate::validation::WriteValidation;
 
 /// The size limit of the values in one log entry, which must fit into a network frame. Checked
 /// after evaluation, since a small update can produce a large item.
@@ -285,8 +286,10 @@ fn evaluate_transaction_writes(
         {
             return Err(Rejection::TransactionConflict);
         }
+        let rules = ctx.write_rules.get(&part.key.table());
         let current = EvaluationContext {
             next_version,
+            validation: rules.map(|rules| WriteValidation { rules: &**rules, module_result: None }),
             ..evaluation_context(proposer.core, proposer.leases, ctx, &part.key, item.as_ref())
         };
         let part_request = request_for_part(request, part, request_id);

@@ -17,7 +17,7 @@ use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::features::{change_feed, drop_table, history_reads};
 use crate::groups::group::RaftGroup;
 use crate::groups::messages::MemberReply;
-use crate::groups::requests::operations::LoadedRequest;
+use crate::groups::requests::operations::{LoadedRequest, PendingValidation};
 use crate::groups::requests::read_index::{BatchedRead, TermChangeCount};
 use crate::groups::requests::response_queue::ReadRound;
 use crate::groups::requests::{evaluation_context, is_expired, reject, scan};
@@ -25,6 +25,7 @@ use crate::request::{Item, Rejection, RequestKind, StallCause, StrictRequestId, 
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;
 use crate::transactions::intent::WriteIntent;
+use crate::validation::WriteValidation;
 
 /// How many parked requests a leader resumes at a time as backpressure eases.
 const RESUME_BATCH_SIZE: usize = 32;
@@ -278,8 +279,13 @@ impl RaftGroup {
             Err(error) => reject(ctx, &pending_request, error.into()),
             Ok(reply) => {
                 let (stored_item, dedup_record) = reply.into_item();
-                let loaded_request =
-                    LoadedRequest { pending_request, stored_item, dedup_record, read_job_id: job };
+                let loaded_request = LoadedRequest {
+                    pending_request,
+                    stored_item,
+                    dedup_record,
+                    read_job_id: job,
+                    validation_result: None,
+                };
                 self.evaluate_request(ctx, loaded_request, None);
                 return self.execute_actions(ctx);
             }
@@ -343,8 +349,18 @@ impl RaftGroup {
             };
             let (dedup_index, dedup_record) = self.find_dedup_record(ctx, &loaded_request);
             let base = evaluation_context(&self.core, &self.leases, ctx, &request.key, latest_item);
-            let mut current =
-                EvaluationContext { dedup_record, module_run, coordinator_timed_out, ..base };
+            let validation =
+                ctx.write_rules.get(&request.key.table()).map(|rules| WriteValidation {
+                    rules: &**rules,
+                    module_result: loaded_request.validation_result.as_deref(),
+                });
+            let mut current = EvaluationContext {
+                dedup_record,
+                module_run,
+                validation,
+                coordinator_timed_out,
+                ..base
+            };
             if is_planted(PlantedBug::DedupExpiredLocally) {
                 current.dedup_horizon_us = 0;
             }
@@ -366,6 +382,16 @@ impl RaftGroup {
                         self.intents.waiters.reserve(&mut loaded_request.pending_request);
                     }
                     self.operations.run_operation(&self.core, ctx, loaded_request, item.as_ref());
+                    return true;
+                }
+                Evaluation::RunValidator(change) => {
+                    let pending = PendingValidation {
+                        leadership_epoch: self.core.leadership_epoch,
+                        loaded_request,
+                        module_run: module_run.cloned(),
+                        change,
+                    };
+                    self.operations.run_validator(ctx, pending);
                     return true;
                 }
                 Evaluation::Propose { write, returned_item: current } => {
@@ -461,12 +487,12 @@ impl RaftGroup {
     }
 
     /// Evaluates a request with its module result, and starts the item's next queued operation.
-    pub fn on_operation_result(
+    pub fn on_module_result(
         &mut self,
         ctx: &mut GroupContext,
         epoch: u64,
         loaded_request: LoadedRequest,
-        module_run: &VersionedOperationResult,
+        module_run: Option<&VersionedOperationResult>,
     ) {
         let key = loaded_request.pending_request.request.key.clone();
         let mut queued_operations = self.operations.finish(&key);
@@ -478,7 +504,7 @@ impl RaftGroup {
             return self.execute_actions(ctx);
         }
         if loaded_request.pending_request.deadline_ms > ctx.now_ms() {
-            self.evaluate_request(ctx, loaded_request, Some(module_run));
+            self.evaluate_request(ctx, loaded_request, module_run);
         } else {
             queued_operations.push_front(loaded_request);
         }

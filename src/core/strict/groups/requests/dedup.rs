@@ -79,7 +79,8 @@ impl DedupUsage {
     pub fn add(&mut self, record: &DedupRecord) {
         let value_bytes = match &record.outcome {
             WriteOutcome::OperationApplied { value: value_bytes, .. } => value_bytes.len(),
-            WriteOutcome::OperationRejected { reason, .. } => reason.len(),
+            WriteOutcome::OperationRejected { reason, .. }
+            | WriteOutcome::ValueRejected { reason } => reason.len(),
             _ => 0,
         };
         let bytes = RECORD_OVERHEAD_BYTES + value_bytes;

@@ -69,6 +69,7 @@ pub(super) fn evaluation_context<'a>(
         now_us: ctx.cluster_time_us,
         next_version: core.next_version(),
         module_run: None,
+        validation: None,
         coordinator_timed_out: false,
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The runtime calls the module asynchronously, so the operations on one item are queued and run
 //! one at a time. If another write changes the item meanwhile, the operation is run again on the
-//! new state. Only its result is logged.
+//! new state. Only its result is logged. Writes that a module must validate use the same queues.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,9 +11,11 @@ use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 
 use crate::entry::DedupRecord;
+use crate::evaluate::VersionedOperationResult;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group_core::GroupCore;
 use crate::request::{Item, RequestKind};
+use crate::validation::{ValidationResult, ValueChange};
 
 /// How a data type module changes an item's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,12 +48,30 @@ pub(crate) struct LoadedRequest {
     /// The job id of the store read, or 0 if there was none. Until this read has ended, newer
     /// writes stay in memory so that they can be merged with its result.
     pub read_job_id: u64,
+    /// The change that the table's modules last validated for this request, and their decision.
+    pub validation_result: Option<Box<(ValueChange, ValidationResult)>>,
+}
+
+/// A write that the table's modules are validating.
+#[derive(Debug)]
+pub(crate) struct PendingValidation {
+    pub leadership_epoch: u64,
+    pub loaded_request: LoadedRequest,
+    /// The result of the request's operation, if it has one.
+    pub module_run: Option<VersionedOperationResult>,
+    pub change: ValueChange,
 }
 
 impl LoadedRequest {
     /// Wraps a request that holds no store read open and has no stored deduplication record.
     pub fn without_read(pending_request: PendingRequest, stored_item: Option<Item>) -> Self {
-        LoadedRequest { pending_request, stored_item, dedup_record: None, read_job_id: 0 }
+        LoadedRequest {
+            pending_request,
+            stored_item,
+            dedup_record: None,
+            read_job_id: 0,
+            validation_result: None,
+        }
     }
 }
 
@@ -99,6 +119,16 @@ impl OperationQueues {
                 loaded_request: Box::new(loaded_request),
             },
         );
+    }
+
+    /// Validates a write in the table's modules, or queues it behind the item's running module call.
+    pub fn run_validator(&mut self, ctx: &mut GroupContext, pending: PendingValidation) {
+        let key = &pending.loaded_request.pending_request.request.key;
+        if let Some(queue) = self.queues.get_mut(key) {
+            return queue.push_back(pending.loaded_request);
+        }
+        self.queues.insert(key.clone(), VecDeque::new());
+        ctx.call_validator(pending);
     }
 
     /// Marks the item's running operation as finished, and returns the operations queued behind it.

@@ -29,6 +29,7 @@ mod status;
 mod store;
 mod test_cluster;
 mod transactions;
+mod validation;
 mod witness;
 
 use kinfold_causality::planted_bugs::PlantedBug;

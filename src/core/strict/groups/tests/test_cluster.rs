@@ -15,6 +15,7 @@ use crate::evaluate::OperationResult;
 use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups, StateUpdate};
 use crate::request::Response;
 use crate::storage::{StorageResult, StrictStoreRequest};
+use crate::validation::ValidationResult;
 
 /// Wall clock time at which simulations start, in microseconds since the Unix epoch.
 pub const START_TIME_US: u64 = 1_700_000_000_000_000;
@@ -152,6 +153,10 @@ pub enum NodeEvent {
     ModuleDone {
         job: u64,
         output: OperationResult,
+    },
+    ValidatorDone {
+        job: u64,
+        result: ValidationResult,
     },
     FsyncDone,
     Tick,
@@ -353,6 +358,11 @@ impl TestCluster {
                     };
                     self.schedule_event(delay_ms, node, NodeEvent::ModuleDone { job, output });
                 }
+                Effect::RunValidator { job, change, .. } => {
+                    let (delay_ms, result) =
+                        (self.rng.below(5), super::validation::validate(&change));
+                    self.schedule_event(delay_ms, node, NodeEvent::ValidatorDone { job, result });
+                }
                 Effect::Respond { client_request_id, response } => {
                     self.on_response(client_request_id, response)
                 }
@@ -490,6 +500,9 @@ impl TestCluster {
             NodeEvent::StoreReadDone { job, request, result } => {
                 let reply = result.unwrap_or_else(|| self.nodes[node].store.read(&request));
                 self.step(node, Event::StoreReply { job, reply });
+            }
+            NodeEvent::ValidatorDone { job, result } => {
+                self.step(node, Event::ValidationFinished { job, result })
             }
             NodeEvent::ModuleDone { job, output } => {
                 self.step(node, Event::OperationFinished { job, result: output })

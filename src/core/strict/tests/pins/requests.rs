@@ -119,6 +119,7 @@ pub(super) fn outcomes() -> Vec<WriteOutcome> {
             content_type: "text/plain".into(),
         },
         WriteOutcome::OperationRejected { reason: "below zero".into(), is_invalid: true },
+        WriteOutcome::ValueRejected { reason: "why".into() },
     ]
 }
 

@@ -281,6 +281,7 @@ impl State {
             now_us: if self.dedup_horizon_us == 0 { START_US } else { AFTER_EXPIRY_US },
             next_version: Version(self.last_item_version + 1),
             module_run: None,
+            validation: None,
             coordinator_timed_out: true,
         };
         let (write, response) = match evaluate::evaluate(request, &current) {
