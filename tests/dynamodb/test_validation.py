@@ -95,7 +95,9 @@ def test_native_writes_are_validated(cluster, consistency, rule, message):
     ]
 
     def statuses(path, requests):
-        return [entry["status"] for entry in call("POST", path, {"requests": requests})[1]["answers"]]
+        return [
+            entry["status"] for entry in call("POST", path, {"requests": requests})[1]["answers"]
+        ]
 
     if consistency == "strict":
         assert statuses("transaction", puts) == [422, 424]
@@ -170,7 +172,10 @@ def test_validator_message_needs_read_permission(server):
     admin = {"Authorization": f"Bearer {token}"}
     upload_validator(server.endpoint, **admin)
     table = create_table(client(server.endpoint, credentials=credentials))
-    call, settings = partial(send, server.endpoint), {"validator": "accounts", "consistency": "strict"}
+    call, settings = (
+        partial(send, server.endpoint),
+        {"validator": "accounts", "consistency": "strict"},
+    )
     assert call("PATCH", f"tables/{table}", settings, **admin)[0] == 200
     assert call("PUT", "tables/redacted", settings, **admin)[0] == 201
 
@@ -198,7 +203,9 @@ def test_rule_holds_for_fifty_clients_while_a_node_is_killed(cluster, clients):
         value = rng.choice([None, {"balance": rng.randint(-1, 1)}])
         path = f"tables/{native}/items/{rng.choice('abcd')}"
         with suppress(OSError, HTTPException):
-            status, _ = send(rng.choice(cluster.endpoints), "PUT" if value else "DELETE", path, value)
+            status, _ = send(
+                rng.choice(cluster.endpoints), "PUT" if value else "DELETE", path, value
+            )
             outcomes.append(status)
 
     def write_dynamodb(rng):
