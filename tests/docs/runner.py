@@ -5,7 +5,7 @@
 | `sh` | Commands that must succeed. Their output is ignored. |
 | `console` | Commands after `$ `, each followed by its output. |
 | `python` | Code whose output is the following `text` block, or nothing if there is none. |
-| `rust`, `toml` | A file to write. The first line is a comment with its path. |
+| `rust`, `ts`, `toml` | A file to write. The first line is a comment with its path. |
 
 In expected output, `…` matches any text, including line breaks. A `console` command must fail if
 its output shows an error message (`kinfold: …`), and must succeed otherwise.
@@ -79,7 +79,7 @@ def run_page(markdown: str, shell: Shell) -> None:
                 with redirect_stdout(io.StringIO()) as output:
                     exec(block.text, namespace)  # noqa: S102
                 _compare(block, expected, output.getvalue())
-            case "rust" | "toml":
+            case "rust" | "ts" | "toml":
                 _write_file(block, shell)
             case other:
                 raise AssertionError(f"line {block.line}: cannot run a block of type {other!r}")

@@ -6,6 +6,7 @@ import re
 import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -70,6 +71,19 @@ def replace_ports(markdown: str, cluster: list[str]) -> str:
 @pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/strict-tables.md"])
 def test_examples_run_as_printed(page: str, cluster: list[str], shell: Shell) -> None:
     run_page(replace_ports((REPOSITORY / page).read_text(encoding="utf-8"), cluster), shell)
+
+
+def test_typescript_tutorial_and_sdk(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs both pages concurrently, because the tutorial's long law check uses only one core."""
+    tutorial = (REPOSITORY / "docs/typescript-modules.md").read_text(encoding="utf-8")
+    sdk_test = (REPOSITORY / "tests/docs/javascript/transcript.md").read_text(encoding="utf-8")
+    monkeypatch.setenv("REPOSITORY", str(REPOSITORY))
+    directory = shell.directory / "sdk"
+    directory.mkdir()
+    with ThreadPoolExecutor() as pool, closing(Shell(directory)) as sdk_shell:
+        sdk_result = pool.submit(run_page, sdk_test, sdk_shell)
+        run_page(tutorial, shell)
+        sdk_result.result()
 
 
 def test_readme_starts_with_run_and_test_commands() -> None:

@@ -32,7 +32,7 @@ export const reconcile = {
   },
 
   fold(item, siblings) {
-    const present = siblings.filter((sibling) => sibling.value !== undefined);
+    const present = siblings.filter((sibling) => sibling.value);
     if (present.length === 0) {
       return { tag: 'deleted' };
     }

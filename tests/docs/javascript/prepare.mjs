@@ -1,8 +1,25 @@
-// Writes the schemas that the build derives from edge_cases.js, so that its assertions can use them.
+// Tests the type analysis, and writes the schemas that the assertions in edge_cases.js use. The
+// arguments are the paths of the source templates.
 
+import assert from 'node:assert/strict';
 import { writeFileSync } from 'node:fs';
 
 import { deriveSchemas } from '../kinfold/types.mjs';
 
 const { merge, validate } = deriveSchemas('src/index.js');
 writeFileSync('src/schemas.js', `export default { merge: [${merge}], validate: [${validate}] };`);
+
+for (const template of process.argv.slice(2)) {
+  assert.doesNotMatch(Object.values(deriveSchemas(template)).join(), /schema0\.push\(\.\.\./, 'untyped');
+}
+
+for (const [source, error] of [
+  ['export const merge = (a: number, b: number): string => a;', /bad\.ts\(1,\d+\): error TS/],
+  ['export const merge = (a: { at: Date }, b: never) => a;', /a\.at has the unsupported type Date/],
+  ['export const validate = (value?: number) => value === 1;', /must return a string/],
+  ['export function validate(value: number) {}', /must include undefined/],
+  ['function merge() {}', /export a function named merge or validate/],
+]) {
+  writeFileSync('src/bad.ts', source);
+  assert.throws(() => deriveSchemas('src/bad.ts'), error);
+}

@@ -13,10 +13,14 @@ const alternatives = (type) => (type.isUnion() ? type.types : [type]);
 function typeCheck(entry) {
   const { config, error } = ts.readConfigFile('tsconfig.json', ts.sys.readFile);
   const { options, fileNames, errors } = ts.parseJsonConfigFileContent(config, ts.sys, '.');
-  const program = ts.createProgram([entry, ...fileNames], { ...options, strictNullChecks: true });
+  // Without this option, null and undefined would be missing from the types.
+  options.strictNullChecks = true;
+  const host = ts.createCompilerHost(options);
+  host.jsDocParsingMode = ts.JSDocParsingMode.ParseForTypeErrors;
+  const program = ts.createProgram([entry, ...fileNames], options, host);
   const diagnostics = error ? [error] : [...errors, ...ts.getPreEmitDiagnostics(program)];
   if (diagnostics.length > 0) {
-    throw new Error(ts.formatDiagnostics(diagnostics, ts.createCompilerHost(options)).trim());
+    throw new Error(ts.formatDiagnostics(diagnostics, host).trim());
   }
   return program;
 }
