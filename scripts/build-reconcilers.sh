@@ -14,7 +14,7 @@ output=${1:-$root/reconcilers/prebuilt}
 prefix=${KINFOLD_WASM_TOOLCHAIN:-${XDG_CACHE_HOME:-$HOME/.cache}/kinfold/wasm-toolchain}
 jobs=(${KINFOLD_BUILD_JOBS:+"-j$KINFOLD_BUILD_JOBS"})
 target=wasm32-unknown-unknown
-mkdir -p "$output/test/mistakes"
+mkdir -p "$output"/test/{accounts,mistakes}
 output=$(cd "$output" && pwd)
 cd "$root/reconcilers"
 built=${CARGO_TARGET_DIR:-$root/reconcilers/target}
@@ -93,15 +93,18 @@ else
     exit 1
 fi
 
-# Each mistake is a separate module, built as an example of one package.
-"${build[@]}" build --quiet "${jobs[@]}" --locked --release --target "$target" "${std[@]}" \
-    --package kinfold-mistakes --examples
-for source in "$root"/reconcilers/bad/mistakes/examples/*.rs; do
-    name=$(basename "$source" .rs)
-    encode "$built/$target/release/examples/$name.wasm" "$output/test/mistakes/$name.wasm"
+# Each example of these packages is a separate test module.
+for dir in accounts bad/mistakes; do
+    package=$(basename "$dir")
+    "${build[@]}" build --quiet "${jobs[@]}" --locked --release --target "$target" "${std[@]}" \
+        --package "kinfold-$package" --examples
+    for source in "$dir"/examples/*.rs; do
+        name=$(basename "$source" .rs)
+        encode "$built/$target/release/examples/$name.wasm" "$output/test/$package/$name.wasm"
+    done
 done
 
-for module in "$output"/*.wasm "$output"/test/*.wasm "$output"/test/mistakes/*.wasm; do
+for module in "$output"/*.wasm "$output"/test/*.wasm "$output"/test/*/*.wasm; do
     for path in "$root" "$cargo_home" "$sysroot" "$HOME"; do
         # Skip a path of "/", which would match everywhere and reveals nothing.
         if [[ ${#path} -gt 1 ]] && grep --quiet --fixed-strings "$path/" "$module"; then
@@ -113,4 +116,4 @@ done
 
 "${RUSTC:-rustc}" --version >"$output/COMPILER"
 "$root/scripts/check-reconcilers.sh" --print >"$output/SOURCES.sha256"
-(cd "$output" && wc -c ./*.wasm test/*.wasm test/mistakes/*.wasm)
+(cd "$output" && wc -c ./*.wasm test/*.wasm test/*/*.wasm)

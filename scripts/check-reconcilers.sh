@@ -52,8 +52,8 @@ for module in "${built_ins[@]##*/}" test/misbehave.core test/misbehave test/unso
         missing=1
     fi
 done
-for source in "$root"/reconcilers/bad/mistakes/examples/*.rs; do
-    module=test/mistakes/$(basename "$source" .rs)
+for source in "$root"/reconcilers/{accounts,bad/mistakes}/examples/*.rs; do
+    module=test/$(basename "${source%/examples/*}")/$(basename "$source" .rs)
     if [[ ! -s $prebuilt/$module.wasm ]]; then
         echo "reconcilers/prebuilt/$module.wasm is missing: run scripts/build-reconcilers.sh" >&2
         missing=1
@@ -68,7 +68,7 @@ if [[ ${1:-} = --rebuild ]]; then
     # Use an empty target directory so that cargo cannot reuse earlier output.
     CARGO_TARGET_DIR=$fresh/target "$root/scripts/build-reconcilers.sh" "$fresh/prebuilt" >/dev/null
     cd "$fresh/prebuilt"
-    for module in *.wasm test/*.wasm test/mistakes/*.wasm; do
+    for module in *.wasm test/*.wasm test/*/*.wasm; do
         if cmp --silent "$module" "$prebuilt/$module"; then
             echo "identical  $module"
         else

@@ -370,6 +370,25 @@ fn strict_type_template_rejects_invalid_operations() {
 }
 
 #[test]
+fn validator_template_builds_and_uploads() {
+    let Some(workspace) = ModuleWorkspace::new(&["rules", "--validator"]) else {
+        return;
+    };
+    if !workspace.build() {
+        return;
+    }
+    workspace
+        .run_cli(&["reconciler", "check", "rules.wasm"])
+        .assert_exit_code(0)
+        .assert_output_contains("validator, no counterexample");
+    workspace.push("rules.wasm").assert_exit_code(0);
+    workspace
+        .run_cli(&["table", "set", "ruled", "--reconciler", "rules"])
+        .assert_exit_code(1)
+        .assert_error_contains("only validates writes");
+}
+
+#[test]
 fn authoring_errors_suggest_a_remedy() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };

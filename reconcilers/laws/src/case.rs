@@ -4,8 +4,10 @@
 //! cluster. The cases always include tombstones, equal timestamps, equal values, and equal keys
 //! with different values.
 
+use std::ops::Range;
+
 use crate::dice::Dice;
-use crate::mutate::{grow, mutate};
+use crate::mutate::{grow, grow_collection, mutate, vary};
 use crate::subject::{Dot, Item, Kind, Sibling};
 
 /// The number of samples to generate, small enough that many pairs get tested.
@@ -22,6 +24,18 @@ const LARGE_CASE_ONE_IN: usize = 48;
 const LONG_HISTORY_ONE_IN: usize = 8;
 /// The value sizes used in cases with large values.
 const LARGE_VALUE_SIZES: &[usize] = &[128, 256, 512, 1024, 2048, 4096, 8192, 24 << 10];
+/// Large collections are tested after each of these cases: late enough for simple bugs to get small
+/// counterexamples, and before an expensive module exhausts the fuel budget.
+const EARLY_COLLECTION_CASES: Range<u64> = 30..50;
+/// They are also tested after one in this many cases, which bounds their share of the time.
+const COLLECTION_INTERVAL: u64 = 50;
+/// The entries added to a collection that is merged with itself. Such a case takes few calls, so it
+/// can exceed common caps such as 10 and 100.
+const SINGLE_COLLECTION_SIZES: [usize; 2] = [12, 120];
+/// The entries added to each of several collections that are merged.
+const MERGED_COLLECTION_SIZES: &[usize] = &[2, 4, 8, 16];
+/// The number of varied operations that fill a data type's collections.
+const FILL_OPERATIONS: usize = 24;
 
 /// A test case for the law check.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -154,6 +168,48 @@ impl CaseGenerator {
             return Case::SiblingSet(self.large_case(rng));
         }
         Case::SiblingSet(self.siblings(rng))
+    }
+
+    /// Generates the cases with large collections that follow case `number`, if any. They expose
+    /// merges that truncate a collection, which small samples never fill.
+    pub fn collection_cases(&self, rng: &mut Dice, number: u64) -> Vec<Case> {
+        if !EARLY_COLLECTION_CASES.contains(&number)
+            && !(number + 1).is_multiple_of(COLLECTION_INTERVAL)
+        {
+            return Vec::new();
+        }
+        if self.kind.takes_operations() {
+            return vec![Case::History(self.filling_history(rng))];
+        }
+        let merged =
+            ((2 + rng.below(2)).min(self.max_siblings), *rng.pick(MERGED_COLLECTION_SIZES));
+        let shapes =
+            SINGLE_COLLECTION_SIZES.into_iter().map(|entries| (1, entries)).chain([merged]);
+        let case = |(count, entries)| {
+            let sample = rng.pick(&self.pool);
+            // Grow the same collection in every sibling.
+            let selector = rng.below(usize::MAX);
+            let values =
+                (0..count).map(|_| (Some(grow_collection(rng, sample, selector, entries)), 1));
+            let siblings = Self::to_siblings(values.collect());
+            Case::SiblingSet(SiblingSet { item: default_item(), siblings, is_large: true })
+        };
+        shapes.map(case).collect()
+    }
+
+    /// Generates a history that starts with many variants of one operation on one replica.
+    fn filling_history(&self, rng: &mut Dice) -> History {
+        let operation = rng.pick(&self.pool);
+        let mut history = self.history(rng);
+        let fill = (0..FILL_OPERATIONS).map(|_| Step {
+            replica: 0,
+            action: Action::Apply(vary(rng, operation)),
+            delay_us: 1,
+        });
+        history.steps.splice(..0, fill);
+        // Checking more siblings of this size would dominate the run time.
+        history.max_final_siblings = history.max_final_siblings.min(3);
+        history
     }
 
     /// Creates one sibling per value and timestamp, each from a different actor.

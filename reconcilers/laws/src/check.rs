@@ -141,6 +141,10 @@ impl Subject for CountingSubject<'_> {
         view
     }
 
+    fn migrate(&self, item: &Item, state: &[u8]) -> Result<Vec<u8>, Failure> {
+        self.subject.migrate(item, state)
+    }
+
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
         self.subject.calls_equal(one, other)
     }
@@ -244,6 +248,8 @@ impl LawCheck<'_> {
             }
         };
         let (mut resolved, mut reason) = (0, None);
+        // A separate generator, so that the regular cases of a seed do not depend on these.
+        let mut collection_rng = Dice::new(!settings.seed);
         for number in 0..settings.cases {
             if self.subject.is_spent() {
                 self.notes.push(format!(
@@ -284,6 +290,11 @@ impl LawCheck<'_> {
                     reason.get_or_insert(text);
                 }
                 Ok(CaseOutcome::SingleSibling | CaseOutcome::Aborted) => {}
+            }
+            for case in generator.collection_cases(&mut collection_rng, number) {
+                if let Err(finding) = try_case(self.subject, &case) {
+                    return self.shrink_to_verdict(case, *finding, settings.seed);
+                }
             }
             self.tried += 1;
             if self.tried.is_multiple_of(PROGRESS_INTERVAL) && progress(self.tried).is_break() {

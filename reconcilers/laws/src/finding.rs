@@ -14,6 +14,8 @@ pub enum Law {
     Closed,
     DataType,
     Operable,
+    Stable,
+    Total,
 }
 
 impl Law {
@@ -27,6 +29,8 @@ impl Law {
             Law::Closed => "closed",
             Law::DataType => "data-type",
             Law::Operable => "operable",
+            Law::Stable => "stable",
+            Law::Total => "total",
         }
     }
 
@@ -50,6 +54,11 @@ impl Law {
             Law::Operable => {
                 "every reachable state must render, and must apply or reject each operation \
                  without panicking or exceeding a limit"
+            }
+            Law::Stable => "`migrate` must return a current state unchanged",
+            Law::Total => {
+                "a validator must accept or reject each write without panicking or exceeding a \
+                 limit"
             }
         }
     }

@@ -53,6 +53,8 @@ const TOMBSTONE_HINT: &str = "ignored deletions, whose timestamps the result sti
     tombstone win or lose like any other sibling";
 const NON_INFLATIONARY_HINT: &str = "an operation that discards part of the state; merging the old \
     and new states must yield the new state";
+const MIGRATION_HINT: &str = "a migration that does not recognize the current format; store a \
+    format number in the state";
 
 /// Runs additional merges to confirm a diagnosis.
 struct MergeRunner<'a> {
@@ -105,6 +107,9 @@ pub(crate) fn hint(
     item: &Item,
     violation: &Violation,
 ) -> Option<&'static str> {
+    if violation.law == Law::Stable {
+        return Some(MIGRATION_HINT);
+    }
     let runner = MergeRunner { subject, item };
     let results = [&violation.right.answer, &violation.left.answer];
     let failure = results.into_iter().find_map(|result| result.as_ref().err());

@@ -16,6 +16,9 @@
 //! *operable*: every reachable state renders, and applies or rejects each operation without
 //! panicking or exceeding a limit.
 //!
+//! A migration must be *stable*: it returns a current state unchanged. A validator must be *total*;
+//! see [`check_validator`].
+//!
 //! Results are compared bytewise unless the module defines [semantic
 //! equality](Subject::calls_equal). Determinism is always bytewise. In later merges, a merge result
 //! replaces its inputs; see [`stand_in`].
@@ -46,6 +49,7 @@ mod shrink;
 mod subject;
 mod tell;
 mod text;
+mod validator;
 
 pub use check::{Progress, Report, Settings, Verdict, check, check_siblings};
 pub use dice::Dice;
@@ -56,3 +60,4 @@ pub use subject::{
     stand_in,
 };
 pub use tell::Counterexample;
+pub use validator::{ValidateFn, check_validator};

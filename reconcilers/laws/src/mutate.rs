@@ -7,6 +7,12 @@ use serde_json::{Map, Value as Json};
 
 use crate::dice::Dice;
 
+/// The number of variants of a string or number. Generated entries are mostly distinct, and
+/// numbers still fit into a byte.
+const VARIANT_COUNT: usize = 256;
+/// The maximum number of bytes added to a collection, which bounds the cost of large entries.
+const MAX_ADDED_BYTES: usize = 8 << 10;
+
 /// Returns a small mutation of `value`. JSON usually remains valid.
 pub(crate) fn mutate(rng: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> {
     if let Ok(mut json) = serde_json::from_slice::<Json>(value)
@@ -212,6 +218,95 @@ pub(crate) fn grow(rng: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
                 grown.extend_from_slice(value);
             }
             grown
+        }
+    }
+}
+
+/// Adds up to `entries` distinct entries to one array or object of `value`, at any depth. `selector`
+/// chooses the collection. Values without one are enlarged with [`grow`].
+pub(crate) fn grow_collection(
+    rng: &mut Dice,
+    value: &[u8],
+    selector: usize,
+    entries: usize,
+) -> Vec<u8> {
+    let mut json = serde_json::from_slice(value).unwrap_or(Json::Null);
+    let Some(collection) = select_collection(&mut json, selector) else {
+        return grow(rng, value, (entries * (value.len() + 4)).min(MAX_ADDED_BYTES));
+    };
+    let (first, mut added_bytes) = (rng.below(VARIANT_COUNT), 0);
+    let originals: Vec<(String, Json)> = match &*collection {
+        Json::Object(fields) => fields.clone().into_iter().collect(),
+        other => other
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|item| (String::new(), item.clone()))
+            .collect(),
+    };
+    // Enums and other constrained fields reject variants, so some attempts vary only a few fields.
+    let fields_to_vary = if rng.once_in(2) { u64::MAX } else { rng.roll() };
+    for variant in (first..first + entries).map(|variant| variant % VARIANT_COUNT) {
+        let (name, mut entry) = rng.pick(&originals).clone();
+        added_bytes += name.len() + entry.to_string().len();
+        if added_bytes > MAX_ADDED_BYTES {
+            break;
+        }
+        vary_json(&mut entry, variant, fields_to_vary);
+        if let Json::Array(items) = collection {
+            items.push(entry);
+        } else {
+            collection[format!("{name}{variant}")] = entry;
+        }
+    }
+    json.to_string().into_bytes()
+}
+
+/// Returns the non-empty array or object of `json` that `selector` chooses, or `None` if there is
+/// none.
+fn select_collection(json: &mut Json, selector: usize) -> Option<&mut Json> {
+    let is_collection = |json: &Json| match json {
+        Json::Array(items) => !items.is_empty(),
+        Json::Object(fields) => !fields.is_empty(),
+        _ => false,
+    };
+    let nested_count = children(json).into_iter().filter(|child| is_collection(child)).count();
+    if nested_count == 0 || selector.is_multiple_of(3) {
+        return is_collection(json).then_some(json);
+    }
+    let selector = selector / 3;
+    let mut nested = children(json).into_iter().filter(|child| is_collection(child));
+    select_collection(nested.nth(selector % nested_count)?, selector / nested_count)
+}
+
+fn children(json: &mut Json) -> Vec<&mut Json> {
+    match json {
+        Json::Array(items) => items.iter_mut().collect(),
+        Json::Object(fields) => fields.values_mut().collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns a value with the structure of `value`, but with other strings and numbers.
+pub(crate) fn vary(rng: &mut Dice, value: &[u8]) -> Vec<u8> {
+    let variant = rng.below(VARIANT_COUNT);
+    let Ok(mut json) = serde_json::from_slice(value) else {
+        return [value, variant.to_string().as_bytes()].concat();
+    };
+    // Vary three in four fields.
+    vary_json(&mut json, variant, rng.roll() | rng.roll());
+    json.to_string().into_bytes()
+}
+
+/// Replaces strings and numbers with their `variant`. Each bit of `mask` selects one field.
+fn vary_json(json: &mut Json, variant: usize, mask: u64) {
+    match json {
+        Json::String(text) if mask & 1 == 1 => text.push_str(&variant.to_string()),
+        Json::Number(_) if mask & 1 == 1 => *json = Json::from(variant),
+        _ => {
+            for (child, index) in children(json).into_iter().zip(0..) {
+                vary_json(child, variant, mask.rotate_right(index));
+            }
         }
     }
 }

@@ -67,6 +67,7 @@ pub(crate) fn run_history(
         if let Some(next) = &next
             && !runner.past_states.contains(next)
         {
+            runner.check_migration(next)?;
             runner.past_states.push(next.clone());
         }
         runner.replicas[step.replica] = next;
@@ -145,6 +146,23 @@ impl HistoryRunner<'_> {
 
     fn fold(&self, siblings: &[&Sibling]) -> Answer {
         self.subject.fold(self.item, siblings)
+    }
+
+    /// Checks that migrating a state that this module version wrote does not change it.
+    fn check_migration(&self, sibling: &Sibling) -> Result<(), BoxedViolation> {
+        let Some(state) = &sibling.value else {
+            return Ok(());
+        };
+        match self.subject.migrate(self.item, state) {
+            Ok(migrated) if values_equivalent(self.subject, Some(&migrated), Some(state)) => Ok(()),
+            Err(Failure::Unavailable(_)) => Ok(()),
+            result => Err(violation(
+                Law::Stable,
+                side("a", "a current state", merged(state)),
+                side("migrate(a)", "after migration", result.map(Outcome::Merged)),
+                vec![sibling.clone()],
+            )),
+        }
     }
 
     /// Checks that a state renders. The first state is rendered twice to check determinism, which

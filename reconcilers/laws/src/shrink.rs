@@ -5,6 +5,7 @@
 //! necessarily minimal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use serde_json::Value as Json;
 
@@ -27,6 +28,9 @@ const SIMPLEST_VALUES: [&[&str]; 3] = [
 ];
 /// Only this many leading bytes are removed individually. Longer values shrink by halving.
 const MAX_BYTEWISE_REMOVALS: usize = 48;
+/// A JSON collection with more entries shrinks only by removing runs of entries. Each candidate
+/// copies the collection, so simplifying every entry would take quadratic time.
+const MAX_SIMPLIFIED_ENTRIES: usize = 32;
 
 /// Shrinks a case that broke a law.
 pub(crate) fn shrink(
@@ -276,8 +280,22 @@ fn weight(value: &[u8]) -> (usize, &[u8]) {
     (value.len(), value)
 }
 
+/// Returns ranges that omit a half, a quarter and so on of `len` entries, from either end.
+fn shorter_ranges(len: usize) -> impl Iterator<Item = Range<usize>> {
+    (1..=len.ilog2()).flat_map(move |shift| [0..len - (len >> shift), (len >> shift)..len])
+}
+
 fn simpler_json(json: &Json) -> Vec<Json> {
     match json {
+        Json::Object(fields) if fields.len() > MAX_SIMPLIFIED_ENTRIES => {
+            let entries: Vec<(String, Json)> = fields.clone().into_iter().collect();
+            shorter_ranges(entries.len())
+                .map(|range| Json::Object(entries[range].iter().cloned().collect()))
+                .collect()
+        }
+        Json::Array(items) if items.len() > MAX_SIMPLIFIED_ENTRIES => {
+            shorter_ranges(items.len()).map(|range| Json::from(&items[range])).collect()
+        }
         Json::Object(fields) => {
             let mut simpler = vec![Json::Object(serde_json::Map::new())];
             if fields.len() > 3 {

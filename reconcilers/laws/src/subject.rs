@@ -153,6 +153,11 @@ pub trait Subject {
         Err(Failure::Refused("this module does not support operations".to_owned()))
     }
 
+    /// Converts a state to the current format. The default returns it unchanged.
+    fn migrate(&self, _item: &Item, state: &[u8]) -> Result<Vec<u8>, Failure> {
+        Ok(state.to_vec())
+    }
+
     /// Returns whether the module considers two values with different bytes equivalent.
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
         let _unused = (one, other);

@@ -21,7 +21,7 @@ pub struct Counterexample {
     pub seed: u64,
     /// The zero-based number of the failing case, before shrinking.
     pub case: u64,
-    /// The steps of the replica history. Empty unless the module is a data type.
+    /// The steps of a data type's replica history, or the write that a validator failed on.
     pub history: Vec<String>,
     /// The siblings `a`, `b`, …
     pub siblings: Vec<Sibling>,

@@ -62,3 +62,17 @@ fn detects_nondeterministic_operation() {
     });
     assert_violates(&nondeterministic, &[Law::Deterministic], 300);
 }
+
+#[test]
+fn migration_that_changes_current_state_is_violation() {
+    let mut register = NativeSubject::fold("converts to cents twice", &["1", "2"], |siblings| {
+        Ok(siblings[0].value.clone().map_or(Outcome::Deleted, Outcome::Merged))
+    })
+    .data_type(
+        |_, operation, _| Ok(operation.to_vec()),
+        |state| Ok(View { body: state.to_vec(), content_type: String::new() }),
+    )
+    .for_strict_tables();
+    register.migrate = |state| [state, b"00"].concat();
+    assert_violates(&register, &[Law::Stable], 20);
+}

@@ -7,8 +7,12 @@ pub mod editing;
 #[rustfmt::skip]
 pub mod meaning;
 #[rustfmt::skip]
+pub mod migration;
+#[rustfmt::skip]
 pub mod once;
 #[rustfmt::skip]
 pub mod reconciler;
 #[rustfmt::skip]
 pub mod strict;
+#[rustfmt::skip]
+pub mod validator;

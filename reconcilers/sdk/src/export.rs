@@ -153,6 +153,55 @@ macro_rules! export_meaning {
     };
 }
 
+/// Adds a [state migration](crate::Migration) to the exports of a data type.
+#[macro_export]
+macro_rules! export_migration {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn assert_migration<M: $crate::Migration>() {}
+            assert_migration::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::migration::export_migration!(
+                Exported with_types_in $crate::bindings::migration
+            );
+        };
+    };
+}
+
+/// Exports a [`Validator`](crate::Validator) or [`JsonValidator`](crate::JsonValidator), alone or
+/// in addition to a merge or data type.
+#[macro_export]
+macro_rules! export_validator {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn assert_validator<M: $crate::Validator>() {}
+            assert_validator::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::validator::export_validator!(
+                Exported with_types_in $crate::bindings::validator
+            );
+        };
+    };
+}
+
 /// Exports a [`JsonStrictType`](crate::JsonStrictType) as a module for strict tables only.
 #[macro_export]
 macro_rules! export_strict_type {
@@ -325,6 +374,36 @@ mod meaning {
     impl<P: Package<Merge: Meaning>> meaning::Guest for P {
         fn equal(one: Vec<u8>, other: Vec<u8>) -> bool {
             P::Merge::equal(&one, &other)
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod migration {
+    use super::Package;
+    use crate::bindings::migration::exports::kinfold::reconciler::migration;
+    use crate::{Item, Migration};
+
+    impl<P: Package<Merge: Migration>> migration::Guest for P {
+        fn migrate(item: Item, state: Vec<u8>) -> Result<Vec<u8>, String> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            P::Merge::migrate(&item, &state)
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod validator {
+    use super::Package;
+    use crate::bindings::validator::exports::kinfold::reconciler::validate;
+    use crate::{Item, Validator};
+
+    impl<P: Package<Merge: Validator>> validate::Guest for P {
+        fn check(item: Item, old: Option<Vec<u8>>, new: Option<Vec<u8>>) -> Result<(), String> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            P::Merge::validate(&item, old.as_deref(), new.as_deref())
         }
     }
 }

@@ -13,8 +13,9 @@
 //! | [`Reconciler`] | values are bytes, or the merge needs timestamps and dots |
 //! | [`DataType`] | clients send operations to a CRDT with a binary state (see [`varint`]) |
 //!
-//! A module can also implement [`Editable`] for collaborative editing and [`Meaning`] for semantic
-//! equality.
+//! A module can also implement [`Editable`] for collaborative editing, [`Meaning`] for semantic
+//! equality and [`Migration`] to change its state format. A [`JsonValidator`] or [`Validator`]
+//! accepts or rejects writes, and needs no merge.
 //!
 //! For an observed-remove [`DataType`], [`causal`] provides the state, [`operation`] parses
 //! operations, and [`json::text`] canonicalizes JSON.
@@ -63,6 +64,7 @@ pub mod operation;
 pub mod strict;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
+mod validator;
 pub mod varint;
 
 use std::fmt;
@@ -72,6 +74,7 @@ pub use dice::Dice;
 pub use export::Package;
 pub use json::{JsonDataType, JsonMerge};
 pub use strict::JsonStrictType;
+pub use validator::{JsonValidator, Validator};
 
 /// The largest integer that every JSON parser represents exactly (2^53 − 1, RFC 7493).
 pub const MAX_EXACT_JSON_INTEGER: u64 = (1 << 53) - 1;
@@ -286,6 +289,14 @@ pub trait Editable: DataType {
 pub trait Meaning {
     /// Returns whether two values or states are equivalent, and false if either cannot be parsed.
     fn equal(one: &[u8], other: &[u8]) -> bool;
+}
+
+/// Converts the states that other versions of a data type wrote. Also export the type with
+/// [`export_migration!`].
+pub trait Migration {
+    /// Converts an older state, and returns a current one unchanged. A node calls this before it
+    /// applies an operation or renders a view. Return an error for an unknown format.
+    fn migrate(item: &Item, state: &[u8]) -> Result<Vec<u8>, String>;
 }
 
 /// Parses each sibling's value with `read` and merges the values with `join`.

@@ -25,11 +25,13 @@ pub use kinfold_laws::Report;
 use kinfold_laws::{self as laws, Kind, Samples, Settings, Subject, Verdict};
 
 use crate::strict::Only;
-use crate::{DataType, Dot, Event, Item, JsonStrictType, Meaning, Outcome, Reconciler, Sibling};
+use crate::{
+    DataType, Dot, Event, Item, JsonStrictType, Meaning, Outcome, Reconciler, Sibling, Validator,
+};
 
 pub use replica::{Replica, join, meet, view};
 pub use subject::Fold;
-use subject::{DataTypeSubject, FoldSubject, ReconcilerSubject, from_laws, to_laws};
+use subject::{DataTypeSubject, FoldSubject, ReconcilerSubject, catch_panic, from_laws, to_laws};
 
 /// The default number of cases per test, twice as many as for an upload. Each takes about forty
 /// merges.
@@ -70,6 +72,23 @@ pub fn check_by_meaning<M: Reconciler + Meaning>() {
 pub fn check_data_type_by_meaning<D: DataType + Meaning>() {
     let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), PhantomData);
     conclude(&run_law_check(&subject, seed(), cases()));
+}
+
+/// Like [`check`], for a validator. Checks that no write of the `samples` makes it panic.
+#[track_caller]
+pub fn check_validator<V: Validator>(samples: &[&str]) {
+    let samples = Samples::Given(samples.iter().map(|text| text.as_bytes().to_vec()).collect());
+    conclude(&laws::check_validator(
+        &|old, new| catch_panic(|| V::validate(&item(), old, new)),
+        &samples,
+        Settings::new(seed(), cases()),
+        &mut |_| ControlFlow::Continue(()),
+    ));
+}
+
+/// Validates a write that replaces `old` with `new`, and returns the message of a rejection.
+pub fn validate<V: Validator>(old: Option<&str>, new: Option<&str>) -> Result<(), String> {
+    V::validate(&item(), old.map(str::as_bytes), new.map(str::as_bytes))
 }
 
 /// Runs the law check and returns its report instead of panicking.

@@ -151,8 +151,7 @@ impl ReplayResult {
         let result =
             merged_value.and_then(|merged_value| match (merged_value, loaded_module.kind()) {
                 (Some(state), kind) if kind.takes_operations() => {
-                    let view = sandbox.render(loaded_module, &state, laws::MAX_OUTPUT_BYTES);
-                    view.map(|view| Some(view.body.to_vec()))
+                    laws::render(sandbox, loaded_module, state).map(Some)
                 }
                 (merged_value, _) => Ok(merged_value),
             });

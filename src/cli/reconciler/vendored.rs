@@ -38,9 +38,11 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/bindings/data_type.rs"
         "src/bindings/editing.rs"
         "src/bindings/meaning.rs"
+        "src/bindings/migration.rs"
         "src/bindings/once.rs"
         "src/bindings/reconciler.rs"
         "src/bindings/strict.rs"
+        "src/bindings/validator.rs"
         "src/causal.rs"
         "src/dice.rs"
         "src/export.rs"
@@ -55,6 +57,7 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/testing.rs"
         "src/testing/replica.rs"
         "src/testing/subject.rs"
+        "src/validator.rs"
         "src/varint.rs"
         "src/words.rs";
     "laws":
@@ -71,7 +74,8 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/shrink.rs"
         "src/subject.rs"
         "src/tell.rs"
-        "src/text.rs";
+        "src/text.rs"
+        "src/validator.rs";
 };
 
 #[cfg(test)]

@@ -65,7 +65,22 @@ pub fn check(
         fuel_before: loaded_module.stats().fuel,
         max_fuel: MAX_CHECK_FUEL.saturating_mul(fuel_multiplier),
     };
-    kinfold_laws::check(&module, samples, settings, on_progress)
+    if loaded_module.kind() == ModuleKind::Validator {
+        return module.check_validator(samples, settings, on_progress);
+    }
+    let mut report = kinfold_laws::check(&module, samples, settings, on_progress);
+    if loaded_module.interfaces().validate && !matches!(report.verdict, Verdict::Violated(_)) {
+        // A data type's samples are operations, which a validator never receives.
+        let values =
+            if loaded_module.kind().takes_operations() { &Samples::Module } else { samples };
+        let validation =
+            module.check_validator(values, settings, &mut |_| on_progress(report.tried));
+        if matches!(validation.verdict, Verdict::Violated(_)) {
+            return validation;
+        }
+        report.notes.extend(validation.notes);
+    }
+    report
 }
 
 /// Checks the merge laws on the given siblings only.
@@ -96,7 +111,7 @@ pub fn fold(
     if let [only_sibling] = siblings {
         return Ok(only_sibling.value.clone());
     }
-    let item = Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None };
+    let item = sample_item();
     let siblings: Vec<ModuleSibling> = siblings.iter().map(to_module_sibling).collect();
     match sandbox.fold(loaded_module, &call_context(&item), &siblings)? {
         MergeOutcome::Merged(value) => Ok(Some(value)),
@@ -107,12 +122,50 @@ pub fn fold(
     }
 }
 
+/// Migrates a data type's state and returns the body of its view.
+pub fn render(
+    sandbox: &Sandbox,
+    loaded_module: &LoadedModule,
+    state: Vec<u8>,
+) -> Result<Vec<u8>, CallError> {
+    let state = sandbox.migrate(loaded_module, &call_context(&sample_item()), state.into())?;
+    Ok(sandbox.render(loaded_module, &state, MAX_OUTPUT_BYTES)?.body.into())
+}
+
+fn sample_item() -> Item {
+    Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None }
+}
+
 /// Adapts a sandboxed module to the law checker's `Subject` trait.
 struct SandboxedModule<'a> {
     sandbox: &'a Sandbox,
     loaded_module: &'a LoadedModule,
     fuel_before: u64,
     max_fuel: u64,
+}
+
+impl SandboxedModule<'_> {
+    /// Checks the module's `validate` export, within the fuel budget.
+    fn check_validator(
+        &self,
+        samples: &Samples,
+        settings: Settings,
+        on_progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
+    ) -> Report {
+        let item = sample_item();
+        let context = call_context(&item);
+        let report = kinfold_laws::check_validator(
+            &|old, new| {
+                self.sandbox
+                    .validate(self.loaded_module, &context, old, new)
+                    .map_err(to_law_failure)
+            },
+            samples,
+            settings,
+            &mut |tried| if self.is_spent() { ControlFlow::Break(()) } else { on_progress(tried) },
+        );
+        Report { usage: self.usage(), ..report }
+    }
 }
 
 fn to_law_failure(failure: CallError) -> kinfold_laws::Failure {
@@ -233,6 +286,13 @@ impl Subject for SandboxedModule<'_> {
         let view = self.sandbox.render(self.loaded_module, state, MAX_OUTPUT_BYTES);
         let view = view.map_err(to_law_failure)?;
         Ok(View { body: view.body.into(), content_type: view.content_type.to_string() })
+    }
+
+    fn migrate(&self, item: &Item, state: &[u8]) -> Result<Vec<u8>, kinfold_laws::Failure> {
+        check_cancelled()?;
+        let state = Bytes::copy_from_slice(state);
+        let migrated = self.sandbox.migrate(self.loaded_module, &call_context(item), state);
+        migrated.map(Vec::from).map_err(to_law_failure)
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, kinfold_laws::Failure> {

@@ -23,6 +23,7 @@ pub struct NativeSubject {
     fold: Fold,
     data_type: Option<(Apply, Render)>,
     is_strict: bool,
+    pub migrate: fn(&[u8]) -> Vec<u8>,
 }
 
 fn bytes(samples: &[&str]) -> Vec<Vec<u8>> {
@@ -42,6 +43,7 @@ impl NativeSubject {
             fold: Box::new(fold),
             data_type: None,
             is_strict: false,
+            migrate: <[u8]>::to_vec,
         }
     }
 
@@ -92,6 +94,10 @@ impl Subject for NativeSubject {
     ) -> Result<Vec<u8>, Failure> {
         let (apply, _) = self.data_type.as_ref().expect("a data type");
         apply(state, operation, event)
+    }
+
+    fn migrate(&self, _: &Item, state: &[u8]) -> Result<Vec<u8>, Failure> {
+        Ok((self.migrate)(state))
     }
 
     fn render(&self, state: &[u8]) -> Result<View, Failure> {

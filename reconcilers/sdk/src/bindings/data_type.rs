@@ -51,7 +51,7 @@ pub mod kinfold {
 pub mod exports {
     pub mod kinfold {
         pub mod reconciler {
-            /// The required interface of every module.
+            /// The required interface of every module except a validator.
             #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
             pub mod reconcile {
                 #[used]

@@ -15,7 +15,7 @@ thread_local! {
 }
 
 /// Runs the code under test and converts a panic to `Failure::Trapped`.
-fn catch_panic<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
+pub fn catch_panic<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
     static HOOK: Once = Once::new();
     // Suppress panic output from the code under test: shrinking panics many times, and only the
     // final case matters. Other panics are printed as usual.

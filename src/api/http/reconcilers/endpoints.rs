@@ -141,13 +141,15 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "name": {"type": "string"}, "digest": {"$ref": "Digest"},
-        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type"]},
+        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
         "strict_only": {
           "type": "boolean", "description": "Whether it is for strict tables only."
         },
         "editable": {
           "type": "boolean", "description": "Whether the module accepts a PUT of an edited view."
         },
+        "validates": {"type": "boolean", "description": "Whether it can be a table's validator."},
+        "migrates": {"type": "boolean", "description": "Whether it converts older states."},
         "eager": {"type": "boolean"}, "summary": {"type": "string"},
         "version": {"type": "string"}, "built_in": {"type": "boolean"},
         "laws": {"$ref": "Laws"}, "folds": {"type": "integer"}, "failures": {"type": "integer"},
@@ -186,7 +188,8 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "digest": {"$ref": "Digest"}, "size_bytes": {"type": "integer"},
-        "kind": {"enum": ["reconciler", "data-type"]}, "strict_only": {"type": "boolean"},
+        "kind": {"enum": ["reconciler", "data-type", "validator"]}, "strict_only": {"type": "boolean"},
+        "validates": {"type": "boolean"}, "migrates": {"type": "boolean"},
         "editable": {"type": "boolean"}, "eager": {"type": "boolean"},
         "summary": {"type": "string"}, "version": {"type": "string"},
         "built_in": {"type": "boolean"}, "laws": {"$ref": "Laws"}, "folds": {"type": "integer"},
@@ -238,7 +241,7 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "name": {"type": "string"}, "digest": {"$ref": "Digest"},
-        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type"]},
+        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
         "laws": {"$ref": "Laws"}
       },
       "required": ["name", "digest", "size_bytes", "kind", "laws"]

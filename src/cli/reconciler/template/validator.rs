@@ -56,7 +56,7 @@ mod tests {
         assert!(testing::validate::<Account>(Some(FUNDED), None).is_err());
     }
 
-    /// Mutates the samples, and fails if `check` panics on any write.
+    /// Fails if `check` panics on any combination of these values.
     #[test]
     fn validator_passes_law_check() {
         testing::check_validator::<Account>(&[EMPTY, FUNDED, OVERDRAWN]);

@@ -379,6 +379,46 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
     assert_eq!(with_strict_type.min_format_version(), STRICT_TYPES_FORMAT_VERSION);
 }
 
+fn validator_only_module(text: &str) -> ModuleInfo {
+    let interfaces = ModuleInterfaces { validate: true, migration: false };
+    ModuleInfo { kind: ModuleKind::Validator, interfaces, ..module(text) }
+}
+
+#[test]
+fn validator_cannot_be_reconciler() {
+    let mut catalog = Catalog::default();
+    catalog.set_reconciler("rules", validator_only_module("rules"));
+    for table in [strict_table("rules"), table_with_reconciler("rules", None)] {
+        let error = catalog.apply(&set_table_change("t", table), &origin(1)).unwrap_err();
+        assert!(error.to_string().contains("only validates writes"), "{error}");
+    }
+}
+
+#[test]
+fn validate_and_migration_interfaces_require_format_6() {
+    let interfaces = ModuleInterfaces { validate: false, migration: true };
+    for module in [validator_only_module("a"), ModuleInfo { interfaces, ..strict_type_module("b") }]
+    {
+        let change = CatalogChange::SetReconciler { name: "m".into(), module };
+        assert_eq!(change.required_format().map(|(_, since)| since), Some(6));
+        let mut catalog = Catalog::default();
+        catalog.apply(&change, &origin(1)).unwrap();
+        let (version, bytes) = format::encode_oldest(&catalog, format::FIRST_VERSION);
+        assert_eq!(version, 6);
+        assert_eq!(format::decode::<Catalog>(&bytes, version).unwrap(), catalog);
+    }
+}
+
+#[test]
+fn concurrent_validator_uploads_have_distinct_precedence() {
+    let [one, other] = ["a", "b"].map(|text| {
+        let mut catalog = Catalog::default();
+        catalog.set_reconciler("rules", validator_only_module(text));
+        catalog.reconcilers["rules"].precedence()
+    });
+    assert_ne!(one, other);
+}
+
 #[test]
 fn uploaded_module_shadows_built_in_until_deleted() {
     let mut catalog = Catalog::default();

@@ -299,6 +299,25 @@ fn rejected_writes_do_not_block_later_validation() {
 }
 
 #[test]
+fn validator_is_quarantined_only_by_failures_on_many_items() {
+    let write = |key: usize, value: u32| ModuleRequest {
+        task: ModuleTask::Validate { old: None, new: Some(value.to_string().into()) },
+        ..merge_request("m", &key.to_string(), &[])
+    };
+    let mut fixture = Fixture::default();
+    for value in 0..2 * ITEM_FAILURE_LIMIT {
+        assert!(!is_short_circuited(&fixture.submit(&write(0, value), OUT_OF_FUEL)));
+    }
+    for outcome in [CallOutcome::Rejected("no"), OUT_OF_FUEL] {
+        assert!(!fixture.is_quarantined("m"));
+        for key in 1..=QUARANTINE_THRESHOLD_ITEMS {
+            fixture.submit(&write(key, 0), outcome);
+        }
+    }
+    assert!(fixture.is_quarantined("m"));
+}
+
+#[test]
 fn quarantine_is_per_table() {
     let mut fixture = Fixture::default();
     fixture.trigger_quarantine("m");

@@ -18,6 +18,7 @@ use super::engine::{MemoryStrategy, engine_with_strategy};
 use super::*;
 use crate::{ModuleRunner, cancellation};
 
+mod accounts;
 mod slow_lane;
 mod strict;
 
