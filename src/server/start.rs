@@ -21,6 +21,7 @@ use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices,
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 use kinfold_reconcile::quarantine::QuarantineRunner;
@@ -94,6 +95,11 @@ impl ModuleRegistry for RegistryModules {
     fn stats(&self, digest: Digest) -> ModuleStats {
         let loaded_module = self.registry.sandbox().get_module(digest);
         loaded_module.map(|loaded_module| loaded_module.stats()).unwrap_or_default()
+    }
+
+    fn log_entries(&self, digest: Digest) -> Vec<LogEntry> {
+        let loaded_module = self.registry.sandbox().get_module(digest);
+        loaded_module.map(|loaded_module| loaded_module.log.entries()).unwrap_or_default()
     }
 
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {

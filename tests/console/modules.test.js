@@ -162,3 +162,26 @@ test('#/playground links open the Modules tab', async () => {
   assert.equal(await page.locator('header [aria-current]').textContent(), 'Modules');
   await check();
 });
+
+test('module logs show text literally and name the missing nodes', async () => {
+  const path = 'v1/tables/logged/items/k';
+  await send(a, 'PUT', 'v1/tables/logged', { reconciler: 'cart-union' });
+  for (const value of ['<b>one</b>', '<b>two</b>']) await send(a, 'PUT', path, { fig: value });
+  await send(a, 'GET', path);
+  const { page, check } = await open(browser, a, '#/modules/cart-union');
+  const logs = page.getByRole('region', { name: 'Logs from all nodes' });
+  await logs.getByRole('row').filter({ hasText: 'logged/k' }).getByText('rejection').waitFor();
+
+  const { entries } = await (await send(a, 'GET', 'v1/reconcilers/cart-union/logs')).json();
+  const json = {
+    entries: [{ ...entries[0], text: '<b>bold</b>\u202e' }],
+    unreachable_nodes: ['b'],
+    outdated_nodes: ['c'],
+  };
+  await page.route('**/logs', (route) => route.fulfill({ json }));
+  await logs.getByRole('button', { name: 'Refresh logs' }).click();
+  await logs.getByText('<b>bold</b>\\u{202e}').waitFor();
+  await logs.getByText('Node b is unreachable').waitFor();
+  await logs.getByText('Node c runs a release before 0.4').waitFor();
+  await check();
+});

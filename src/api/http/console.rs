@@ -65,6 +65,7 @@ files![
     "json.js",
     "main.js",
     "metrics.js",
+    "module-logs.js",
     "modules.js",
     "playground.js",
     "ring.js",

@@ -131,6 +131,7 @@ impl Endpoint {
         Self::RECONCILERS,
         Self::RECONCILER,
         Self::ROLLBACK,
+        Self::MODULE_LOGS,
         Self::CLUSTER,
         Self::LEAVE,
         Self::DRAIN,

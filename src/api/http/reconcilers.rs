@@ -4,6 +4,7 @@
 //! nodes. Module statistics and quarantine status are local to the responding node.
 
 mod endpoints;
+mod logs;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
+use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
     ModuleKind, ReconcilerDefinition, table_spec,
@@ -101,12 +103,16 @@ fn health_to_json(
     document
 }
 
+/// Returns the HTTP path of the item `key`.
+fn item_path(catalog: &Catalog, table: &str, key: &ItemKey) -> String {
+    let (_, partition_key, sort_key) = key.parts();
+    let sort_key = sort_key.filter(|_| catalog.table(table).is_some_and(|table| table.sort_keys));
+    path::item_path(table, &partition_key, sort_key.as_deref())
+}
+
 /// Converts a module failure to JSON, including the affected item's path.
 fn describe_failure(catalog: &Catalog, failure: &LastFailure) -> Value {
-    let (_, partition_key, sort_key) = failure.key.parts();
-    let table = catalog.table(&failure.table);
-    let sort_key = sort_key.filter(|_| table.is_some_and(|table| table.sort_keys));
-    let item = path::item_path(&failure.table, &partition_key, sort_key.as_deref());
+    let item = item_path(catalog, &failure.table, &failure.key);
     json!({
         "error": failure.error,
         "at": rfc3339(failure.at_us),
@@ -229,7 +235,7 @@ async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let catalog = node.catalog();
     let migrations = node.migration_statuses().await;
-    let health_by_module = node.module_failures();
+    let health_by_module = logs::redacted_health(node, request.caller);
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
         .map(|(name, definition)| {
@@ -269,8 +275,13 @@ async fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> Api
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
         Some(JSON) => {
-            let mut document =
-                describe_reconciler(node, &catalog, &node.module_failures(), &name, definition);
+            let mut document = describe_reconciler(
+                node,
+                &catalog,
+                &logs::redacted_health(node, request.caller),
+                &name,
+                definition,
+            );
             document["migrations"] =
                 migrations_to_json(node, &node.migration_statuses().await, &name);
             crate::json_response(StatusCode::OK, &document)
@@ -402,8 +413,13 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
     let catalog = node.catalog();
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
-    let mut document =
-        describe_reconciler(node, &catalog, &node.module_failures(), &name, definition);
+    let mut document = describe_reconciler(
+        node,
+        &catalog,
+        &logs::redacted_health(node, request.caller),
+        &name,
+        definition,
+    );
     document["rolled_back"] = json!({
         "from": digest_to_json(change_outcome.previous_digest),
         "to": digest_to_json(change_outcome.current_digest),

@@ -18,6 +18,7 @@ mod dry_run;
 mod failures;
 mod javascript;
 mod list;
+mod logs;
 mod new;
 mod push;
 mod replay;
@@ -55,6 +56,9 @@ pub enum ReconcilerCommand {
     /// List the stored items that a module cannot merge or read
     #[command(after_help = failures::EXAMPLES)]
     Failures(failures::FailuresArgs),
+    /// Show a module's recent panics and messages from all nodes
+    #[command(after_help = logs::EXAMPLES)]
+    Logs(logs::LogsArgs),
     /// Roll a module back to an earlier version
     #[command(after_help = rollback::EXAMPLES)]
     Rollback(rollback::RollbackArgs),
@@ -78,6 +82,7 @@ pub async fn run(global_args: &GlobalArgs, command: ReconcilerCommand) -> Result
         ReconcilerCommand::List => list::run(global_args).await,
         ReconcilerCommand::Show(args) => show::run(global_args, args).await,
         ReconcilerCommand::Failures(args) => failures::run(global_args, args).await,
+        ReconcilerCommand::Logs(args) => logs::run(global_args, args).await,
         ReconcilerCommand::Rollback(args) => rollback::run(global_args, args).await,
         ReconcilerCommand::Delete(args) => delete::run(global_args, args).await,
         ReconcilerCommand::Check(args) => check::run(global_args, &args),

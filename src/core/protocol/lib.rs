@@ -101,6 +101,7 @@ pub use cluster::ReadinessError;
 pub use item::rendering::render_with_module;
 pub mod machine;
 pub mod message;
+pub mod module_logs;
 mod pages;
 pub mod put;
 mod repair;

@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
-use crate::{anti_entropy, changes, scan};
+use crate::{anti_entropy, changes, format, module_logs, scan};
 
-/// A type of request between nodes (anti-entropy, scan or change feed), with its validation,
+/// A type of request between nodes (such as anti-entropy or a scan), with its validation,
 /// handler and response callbacks.
 pub(super) trait PeerRpc: Sized {
     /// The response type of this request.
@@ -159,4 +159,7 @@ peer_rpcs! {
     /// Sent by the node that serves a change feed reader, to fetch a table's changed items from a
     /// replica.
     Changes(changes::ChangeLogRequest) -> changes::ChangeBatch,
+    /// Sent to all members by the node that serves a request for a module's logs.
+    #[serde(serialize_with = "format::only_since::<6, _, _>")]
+    ModuleLogs(module_logs::ModuleLogRequest) -> Vec<module_logs::LogEntry>,
 }

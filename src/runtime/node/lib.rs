@@ -32,6 +32,7 @@ mod local_modules;
 mod machine_lock;
 pub mod metrics;
 mod migration;
+mod module_logs;
 mod no_modules;
 mod recovery;
 mod requests;
@@ -57,6 +58,7 @@ pub use history::HistoryEvent;
 pub use lifecycle::NotReadyError;
 use machine_lock::MachineLock;
 pub use migration::{MigrationProgress, MigrationStatus};
+pub use module_logs::ClusterModuleLog;
 pub use no_modules::NoModules;
 pub use recovery::RecoveryResult;
 pub use strict::{DegradedPartitions, StrictTablesStatus};
@@ -81,6 +83,7 @@ use kinfold_causality::pending::PendingMap;
 pub use kinfold_protocol::machine::Tables;
 use kinfold_protocol::machine::{Machine, PublishError};
 use kinfold_protocol::message::{Message, Rejection, Response};
+use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 pub use kinfold_reconcile::ModuleStats;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -137,6 +140,8 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     fn stats(&self, digest: Digest) -> ModuleStats;
     /// Returns the execution statistics of all modules.
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats>;
+    /// Returns a module's recent log entries on this node. Does no I/O.
+    fn log_entries(&self, digest: Digest) -> Vec<LogEntry>;
 }
 
 /// The I/O services injected into a node.
@@ -175,6 +180,7 @@ pub struct Node {
     /// Response channels of in-flight scan requests.
     pending_scans: ResponseChannels<Result<ScanPage, Rejection>>,
     pending_feed_reads: ResponseChannels<Result<ChangeFeedPage, Rejection>>,
+    pending_module_logs: ResponseChannels<Option<Vec<LogEntry>>>,
     pending_checksums: ResponseChannels<Result<BucketHashes, Rejection>>,
     /// Response channels of in-flight requests on strict tables.
     pending_strict_requests: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
@@ -258,6 +264,7 @@ impl Node {
             pending_catalog_changes: Mutex::default(),
             pending_scans: Mutex::default(),
             pending_feed_reads: Mutex::default(),
+            pending_module_logs: Mutex::default(),
             pending_checksums: Mutex::default(),
             pending_strict_requests: Mutex::default(),
             item_watchers: item_watch::ItemWatchers::default(),
@@ -472,6 +479,12 @@ impl Node {
                             }
                         }
                     });
+                }
+                Effect::ServeModuleLogs { to, address, id, digests } => {
+                    self.serve_module_logs(to, &address, id, &digests)
+                }
+                Effect::ModuleLogs { request, entries } => {
+                    send_response(&self.pending_module_logs, request, entries)
                 }
                 Effect::RemoteUsage { usage } => {
                     let now_ms = self.services.clock.now().monotonic_ms;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kinfold_cluster::catalog::{Digest, ModuleInfo};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 
@@ -47,6 +48,10 @@ impl ModuleRegistry for NoModules {
 
     fn stats(&self, _: Digest) -> ModuleStats {
         ModuleStats::default()
+    }
+
+    fn log_entries(&self, _: Digest) -> Vec<LogEntry> {
+        Vec::new()
     }
 
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {

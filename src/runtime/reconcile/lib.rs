@@ -11,6 +11,7 @@
 //! - [`built_in_updates`]: newer builds of the built-in modules;
 //! - [`laws`]: property-tests merges for commutativity, associativity and idempotence;
 //! - [`cancellation`]: stops a check on timeout or client disconnect;
+//! - [`module_log`]: the recent failures and messages of a module;
 //! - [`quarantine`]: circuit breakers for failing items and modules;
 //! - [`version_fallback`]: tries other versions of a module on items that the current one rejects;
 //! - [`single_flight`]: coalesces identical merges;
@@ -32,6 +33,7 @@ pub mod cancellation;
 pub mod dry_run;
 pub mod extra_validation;
 pub mod laws;
+pub mod module_log;
 pub mod native;
 pub mod quarantine;
 pub mod registry;

@@ -94,6 +94,23 @@ impl AuthorizationRequest<'_> {
         self.caller.authorize(action, Scope::Cluster)
     }
 
+    /// Authorizes a request for a module's logs. Requires `read` on some items of a table that uses
+    /// the module or, if the module is unused, of any table. The handler filters the entries.
+    pub fn authorize_module_logs(&self) -> Result<(), Problem> {
+        let (caller, name) = (self.caller, self.resource_name());
+        let tables: Vec<_> =
+            caller.catalog.iter().flat_map(|catalog| catalog.tables_using(&name)).collect();
+        let has_read_grant = caller.key().into_iter().flat_map(|key| &key.grants).any(|grant| {
+            grant.has_action(Action::Read)
+                && (tables.is_empty() || tables.iter().any(|table| grant.matches_table(table)))
+        });
+        if has_read_grant && !caller.is_stale {
+            Ok(())
+        } else {
+            caller.deny_or_warn(Action::Read, "read for a table that uses the module")
+        }
+    }
+
     /// Authorizes a change to a WASM module. Requires the `define` permission on every table that
     /// uses the module or, if the module is unused, on any one table.
     pub fn authorize_module_change(&self) -> Result<(), Problem> {

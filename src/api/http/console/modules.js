@@ -12,6 +12,7 @@ import {
   table,
 } from './dom.js';
 import { renderImpact, renderLawStatus } from './dry-run.js';
+import { logSection } from './module-logs.js';
 import { formatBytes, pluralize, digest, formatNumber, renderText, renderTime } from './text.js';
 import {
   routeUrl,
@@ -141,6 +142,7 @@ export function showModule({ main, path, signal }) {
   const overview = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const health = h('div');
   const versions = h('div');
+  const logs = h('div');
   const problem = h('div');
   const breadcrumbs = h(
     'p',
@@ -148,13 +150,14 @@ export function showModule({ main, path, signal }) {
     h('a', { href: routeUrl(['modules']) }, 'Modules'),
     ' /',
   );
-  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions);
+  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions, logs);
   let renderedFingerprint = '';
   void poll(signal, POLL_MS, async () => {
     try {
       /** @type {Module} */
       const module = await fetchJson(`v1/reconcilers/${encodeURIComponent(name)}`, { signal });
       replace(problem);
+      if (logs.childElementCount === 0) replace(logs, logSection(name, signal));
       const links = module.tables.flatMap((tableName, index) => [
         index > 0 && ', ',
         h('a', { href: tableUrl(tableName) }, renderText(tableName)),

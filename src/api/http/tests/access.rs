@@ -1,5 +1,6 @@
 //! HTTP tests of authentication, authorization, CORS and rate limits.
 
+mod module_logs;
 mod redaction;
 mod revocation;
 
@@ -90,6 +91,7 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
         // `define` and `write` on one access key.
         "/v1/tables/{table}/copies" if method == "put" => &["define and write"],
         _ if path.starts_with("/v1/tables/{table}/") => &["read"],
+        "/v1/reconcilers/{name}/logs" => &["read"],
         "/v1/cluster/leave"
         | "/v1/cluster/drain"
         | "/v1/cluster/recover"

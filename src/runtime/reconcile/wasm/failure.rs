@@ -58,7 +58,7 @@ pub enum CallError {
 }
 
 /// The start of a Rust panic message.
-const PANIC_PREFIX: &str = "panicked at";
+pub(crate) const PANIC_PREFIX: &str = "panicked at";
 
 impl CallError {
     /// Replaces a trap's description with the module's panic message, if `output` contains one.

@@ -19,6 +19,7 @@ use super::failure::{InvalidModule, to_single_line};
 use super::sandbox::InstanceState;
 use super::wit_metadata;
 use crate::ModuleStats;
+use crate::module_log::ModuleLog;
 
 /// Maximum module size. Each module is sent to every node and held in memory during the transfer.
 /// The built-ins are on the order of 100 kB.
@@ -38,6 +39,8 @@ pub struct LoadedModule {
     pub(super) instance_pre: InstancePre<InstanceState>,
     pub(super) exports: ModuleExports,
     pub(super) counters: ModuleCallCounters,
+    /// The recent failures and messages of calls that the worker pool ran.
+    pub log: ModuleLog,
 }
 
 /// The indices of the module's functions.

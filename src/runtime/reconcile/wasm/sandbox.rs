@@ -26,6 +26,7 @@ use super::failure::{CallError, CallLimits, InvalidModule, classify_call_error, 
 use super::limits::SandboxLimits;
 use super::module::{LoadedModule, ModuleCallCounters, compile, encode_component, link};
 use super::workers::on_time_slice_expired;
+use crate::module_log::ModuleLog;
 use crate::{ModuleStats, built_in_updates};
 
 /// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
@@ -228,6 +229,7 @@ impl Sandbox {
             instance_pre,
             exports,
             counters: ModuleCallCounters::default(),
+            log: ModuleLog::default(),
         };
         let description = self.describe(&module).map_err(InvalidModule::DescribeFailed)?;
         module.description = ModuleDescription {

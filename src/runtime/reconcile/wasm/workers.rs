@@ -16,6 +16,7 @@ use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 
 use super::abi::MergeOutcome;
+use super::debug_output::take_debug_output;
 use super::failure::CallError;
 use super::module::LoadedModule;
 use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
@@ -213,6 +214,12 @@ fn run_job(pool_state: &Arc<PoolState>, job: Job, is_low_priority: bool) -> Work
     }));
     let fuel_before = thread_fuel_consumed();
     let reply = run_blocking(&pool_state.sandbox, &job.request);
+    let output = take_debug_output();
+    if (!output.is_empty() || !matches!(reply, ModuleResponse::Done { .. }))
+        && let Some(module) = pool_state.sandbox.get_module(job.request.digest)
+    {
+        module.log.record(pool_state.clock.now().wall_us, &job.request, &reply, &output);
+    }
     let fuel_consumed = thread_fuel_consumed().wrapping_sub(fuel_before);
     let worker = WORKER_STATE.take().expect("worker state was set above");
     let mut job = Some(job);

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
 use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::dry_run::DryRunSandbox;
+use kinfold_reconcile::module_log::ModuleLog;
 use kinfold_reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
 use kinfold_reconcile::{ModuleCallback, ModuleRunner};
 
@@ -16,12 +18,12 @@ use kinfold_reconcile::{ModuleCallback, ModuleRunner};
 const LINES_MODULE_BYTES: &[u8] = b"\0asm lines";
 
 /// An in-memory module store and runner for one test node.
-pub struct FakeModules(Mutex<BTreeMap<Digest, Bytes>>);
+pub struct FakeModules(Mutex<BTreeMap<Digest, Bytes>>, ModuleLog);
 
 impl Default for FakeModules {
     fn default() -> Self {
         let lines = (Digest::of(LINES_MODULE_BYTES), Bytes::from_static(LINES_MODULE_BYTES));
-        FakeModules(Mutex::new(BTreeMap::from([lines])))
+        FakeModules(Mutex::new(BTreeMap::from([lines])), ModuleLog::default())
     }
 }
 
@@ -105,6 +107,10 @@ impl ModuleRegistry for FakeModules {
         ModuleStats { calls: 9, failures: 3, rejections: 2, fuel: 0 }
     }
 
+    fn log_entries(&self, digest: Digest) -> Vec<LogEntry> {
+        self.1.entries().into_iter().filter(|entry| entry.digest == digest).collect()
+    }
+
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
         BTreeMap::new()
     }
@@ -125,6 +131,7 @@ impl ModuleRunner for FakeModules {
         } else {
             NativeModuleRunner::execute(&request)
         };
+        self.1.record(0, &request, &reply, "");
         on_complete(reply, 0);
     }
 }

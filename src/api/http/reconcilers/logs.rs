@@ -1,0 +1,155 @@
+//! `GET /v1/reconcilers/{name}/logs`: a module's recent failures and messages from all nodes.
+//!
+//! Guarantees: a message can quote stored values, so a caller sees only the messages about items
+//! that it may read. Messages about dropped tables are not shown, because the name may be reused.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use kinfold_causality::id::ItemKey;
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::{Catalog, Digest};
+use kinfold_node::{ModuleHealth, Node};
+use kinfold_protocol::module_logs::LogEntry;
+use serde_json::{Value, json};
+
+use crate::access::{Caller, RequiredPermission};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::lookup_errors::or_not_ready;
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::siblings::rfc3339;
+use crate::{ApiRequest, ApiResult, path};
+
+/// How long a peer has to respond by default, the same as for item requests.
+const DEFAULT_PEER_TIMEOUT_MS: u64 = 5_000;
+
+impl Endpoint {
+    /// Returns a module's recent log entries.
+    pub const MODULE_LOGS: Self = Endpoint {
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Custom(|auth| auth.authorize_module_logs()),
+        metric_label: "reconciler",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(get_logs(&api.node, path_params[0], request))
+        }),
+        paths: &[(
+            "/v1/reconcilers/{name}/logs",
+            r#"{
+  "get": {
+    "tags": ["reconcilers"], "operationId": "getReconcilerLogs",
+    "summary": "Show a module's recent failures and messages from all nodes",
+    "parameters": ["timeout_ms"],
+    "responses": {
+      "200": {
+        "description": "The entries about items that the caller may read.",
+        "content": {"application/json": "ModuleLogs"}
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_reconciler`", "503": "`not_ready`"
+    }
+  },
+  "schemas": {
+    "ModuleLogs": {
+      "type": "object",
+      "properties": {
+        "entries": {
+          "type": "array", "items": {"$ref": "ModuleLogEntry"},
+          "description": "The newest 100 entries of each kind, oldest first."
+        },
+        "unreachable_nodes": {
+          "type": "array", "items": {"type": "string"},
+          "description": "Nodes that did not respond, so their entries are missing."
+        },
+        "outdated_nodes": {
+          "type": "array", "items": {"type": "string"},
+          "description": "Nodes that run a release before 0.4, which keeps no module logs."
+        }
+      },
+      "required": ["entries", "unreachable_nodes", "outdated_nodes"]
+    },
+    "ModuleLogEntry": {
+      "type": "object",
+      "properties": {
+        "at": {"type": "string", "format": "date-time"}, "node": {"type": "string"},
+        "digest": {"$ref": "Digest"}, "kind": {"enum": ["failure", "rejection", "output"]},
+        "table": {"type": "string"},
+        "item": {"type": "string", "description": "The path of the item."},
+        "text": {"type": "string", "description": "May contain stored values and control characters."}
+      },
+      "required": ["at", "node", "digest", "kind", "table", "item", "text"]
+    }
+  }
+}"#,
+        )],
+    };
+}
+
+async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
+    let timeout = Duration::from_millis(query.timeout_ms(DEFAULT_PEER_TIMEOUT_MS)?);
+    let name = path::decode_string(name)?.ok_or_else(Problem::no_such_reconciler)?;
+    let (catalog, tables, caller) = (node.catalog(), node.tables(), request.caller);
+    let definition = catalog
+        .reconciler(&name)
+        .ok_or_else(|| or_not_ready(node, Problem::no_such_reconciler()))?;
+    let digests: Vec<Digest> = definition.modules.iter().map(|module| module.digest).collect();
+    let is_visible = |entry: &LogEntry| {
+        tables.get(&entry.table).is_some_and(|table| table.id == entry.key.table())
+            && may_read(caller, &entry.table, &entry.key)
+            && !belongs_to_other_name(&catalog, &name, entry)
+    };
+    let log = node.module_logs(&digests, timeout, is_visible).await;
+    let entries: Vec<Value> =
+        log.entries.iter().map(|(node, entry)| entry_to_json(&catalog, node, entry)).collect();
+    let document = json!({
+        "entries": entries,
+        "unreachable_nodes": log.unreachable_nodes,
+        "outdated_nodes": log.outdated_nodes,
+    });
+    Ok(crate::json_response(StatusCode::OK, &document))
+}
+
+fn may_read(caller: &Caller<'_>, table: &str, key: &ItemKey) -> bool {
+    let (_, partition_key, _) = key.parts();
+    caller.is_allowed(Action::Read, Scope::Items(table, &partition_key))
+}
+
+/// Returns whether the entry's table uses the same binary under another name instead of `name`.
+/// Logs are kept by digest, so both names share one buffer.
+fn belongs_to_other_name(catalog: &Catalog, name: &str, entry: &LogEntry) -> bool {
+    let is_used = |name: &str| catalog.tables_using(name).any(|table| *table == entry.table);
+    !is_used(name)
+        && catalog
+            .reconcilers()
+            .any(|(other, definition)| definition.module(entry.digest).is_some() && is_used(other))
+}
+
+fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry) -> Value {
+    json!({
+        "at": rfc3339(entry.at_us),
+        "node": node,
+        "digest": entry.digest.to_string(),
+        "kind": entry.kind.as_str(),
+        "table": entry.table,
+        "item": super::item_path(catalog, &entry.table, &entry.key),
+        "text": entry.text,
+    })
+}
+
+/// Returns the health of this node's modules, without the messages about items that the caller may
+/// not read.
+pub(super) fn redacted_health(node: &Node, caller: &Caller<'_>) -> BTreeMap<Digest, ModuleHealth> {
+    let mut health_by_module = node.module_failures();
+    for health in health_by_module.values_mut() {
+        for failure in health.last_failure.iter_mut().chain(&mut health.regressed_items) {
+            if !may_read(caller, &failure.table, &failure.key) {
+                failure.error =
+                    "the message is shown only to an access key with read permission".to_owned();
+            }
+        }
+    }
+    health_by_module
+}

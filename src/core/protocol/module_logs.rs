@@ -1,0 +1,158 @@
+//! The peer request that fetches a module's recent log entries from another node.
+//!
+//! The runtime owns the log buffers and the timeout. The state machine only routes the request and
+//! its response.
+
+use std::sync::Arc;
+
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::{Digest, MAX_MODULE_VERSIONS};
+use serde::{Deserialize, Serialize};
+
+use crate::effect::{Effect, RequestId};
+use crate::machine::{Machine, io};
+use crate::message::{MessageId, Rejection};
+use crate::rpc::PeerRpc;
+
+/// The format version that introduced [`ModuleLogRequest`].
+pub const MODULE_LOGS_FORMAT_VERSION: u32 = 6;
+
+/// What a log entry reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum LogKind {
+    /// The module printed the text.
+    Output,
+    /// The module returned an error for a value, a state or an operation.
+    Rejection,
+    /// The module panicked, trapped or exceeded a sandbox limit.
+    Failure,
+}
+
+impl LogKind {
+    /// The number of kinds.
+    pub const COUNT: usize = 3;
+
+    /// Returns the kind's name in the HTTP API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LogKind::Output => "output",
+            LogKind::Rejection => "rejection",
+            LogKind::Failure => "failure",
+        }
+    }
+}
+
+/// A message from one module call. Calls share no state, so it can reveal only the item `key`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogEntry {
+    /// Wall-clock time on the node that ran the call, in microseconds since the Unix epoch.
+    pub at_us: u64,
+    /// The module version that ran.
+    pub digest: Digest,
+    pub table: Arc<str>,
+    pub key: ItemKey,
+    pub kind: LogKind,
+    /// Untrusted text, which may contain stored values and control characters.
+    pub text: Arc<str>,
+}
+
+/// Requests the log entries of these versions of a module.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ModuleLogRequest {
+    pub digests: Vec<Digest>,
+}
+
+impl PeerRpc for ModuleLogRequest {
+    type Response = Vec<LogEntry>;
+    type Caller = RequestId;
+
+    fn is_well_formed(&self) -> bool {
+        self.digests.len() <= MAX_MODULE_VERSIONS
+    }
+
+    fn is_response_well_formed(_: &Vec<LogEntry>) -> bool {
+        true
+    }
+
+    fn handle(self, machine: &mut Machine, (to, id): (NodeId, MessageId)) {
+        if let Some(address) = machine.membership().address(to).cloned() {
+            let effect = Effect::ServeModuleLogs { to, address, id, digests: self.digests };
+            machine.node_state.effects.push(effect);
+        }
+    }
+
+    fn on_response(
+        machine: &mut Machine,
+        request: RequestId,
+        _: (NodeId, MessageId),
+        response: Result<Vec<LogEntry>, Rejection>,
+    ) {
+        machine.node_state.effects.push(Effect::ModuleLogs { request, entries: response.ok() });
+    }
+
+    fn on_lost(machine: &mut Machine, request: RequestId, _: (NodeId, MessageId)) {
+        machine.node_state.effects.push(Effect::ModuleLogs { request, entries: None });
+    }
+}
+
+impl Machine {
+    /// Requests log entries from `peer`, which must support [`MODULE_LOGS_FORMAT_VERSION`]. The
+    /// result is an [`Effect::ModuleLogs`].
+    pub fn request_module_logs(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        peer: NodeId,
+        digests: Vec<Digest>,
+    ) -> (MessageId, Vec<Effect>) {
+        self.node_state.now = now;
+        let id = io!(self).send_request(peer, request, ModuleLogRequest { digests });
+        (id, std::mem::take(&mut self.node_state.effects))
+    }
+
+    /// Discards a log request that has timed out.
+    pub fn cancel_module_log_request(&mut self, id: MessageId) {
+        self.node_state.take_pending_rpc(id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_causality::id::TableId;
+
+    use super::*;
+    use crate::format::frame::{FrameError, decode_one, encode};
+    use crate::message::Message;
+    use crate::rpc::{PeerRequest, PeerResponse};
+
+    #[test]
+    fn encoding_is_pinned_and_requires_release_0_4() {
+        let (id, digest, key) =
+            (MessageId(1), Digest([7; 32]), ItemKey::new(TableId(0), b"k", None));
+        let request = PeerRequest::ModuleLogs(ModuleLogRequest { digests: vec![digest] });
+        let request = Message::PeerRequest { id, request: request.into() };
+        let result = encode(&request, MODULE_LOGS_FORMAT_VERSION - 1, &mut bytes::BytesMut::new());
+        assert!(matches!(result, Err(FrameError::TooNew(_))), "{result:?}");
+        let request_bytes = [&[12, 1, 3, 1][..], &digest.0].concat();
+        let response_bytes =
+            [&[13, 1, 3, 0, 1, 9][..], &digest.0, b"\x01t\x0b", key.as_bytes(), b"\x02\x01x"]
+                .concat();
+        let entry = LogEntry {
+            at_us: 9,
+            digest,
+            table: "t".into(),
+            key,
+            kind: LogKind::Failure,
+            text: "x".into(),
+        };
+        let response =
+            Message::PeerResponse { id, response: PeerResponse::ModuleLogs(Ok(vec![entry])) };
+        for (message, expected) in [(request, request_bytes), (response, response_bytes)] {
+            let mut frame = bytes::BytesMut::new();
+            encode(&message, MODULE_LOGS_FORMAT_VERSION, &mut frame).expect("0.4 supports it");
+            assert_eq!(frame[8..], expected[..]);
+            assert_eq!(decode_one(&frame, MODULE_LOGS_FORMAT_VERSION), Ok(Some(message)));
+        }
+    }
+}
