@@ -4,7 +4,7 @@
 import debug from 'wasi:kinfold/debug';
 import { encodeUtf8 } from './json.mjs';
 
-/** A node keeps 4 KiB of output per call. Logs must leave room for an exception's message. */
+/** A node keeps 4 KiB of output per call. Logs must leave space for an exception's message. */
 const MAX_LOG_BYTES = 3000;
 const MAX_EXCEPTION_BYTES = 1000;
 /** The top byte that marks a `memory.grow` argument as text: the letter K. */
