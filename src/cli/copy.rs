@@ -16,7 +16,8 @@ NEW is closed to clients during the copy. It inherits OLD's settings, unless it 
 and is empty. Rerun the command to resume an interrupted copy. Without --switch, OLD is
 unchanged. --switch performs the cutover, during which neither table accepts writes: OLD
 rejects them with NEW's name (503 `moved`), the remaining changes are copied, the tables are
-compared, and NEW is opened. The cutover requires all nodes to be up.
+compared, and NEW is opened. The cutover requires all nodes to be up. A warning lists the
+settings that NEW does not inherit.
 
 Examples:
   kinfold table copy stock stock2 --consistency strict            copy while stock is in use
@@ -82,6 +83,7 @@ fn print_result(output: &Output, plan: &CopyPlan, result: &CopyReport) -> Result
             "items": result.items,
             "sent": result.sent_items,
             "resumed": result.resumed,
+            "dropped_settings": result.dropped_settings,
             "switched": result.is_switched_over,
             "closed_ms": result.write_downtime.as_millis() as u64,
         }));

@@ -8,6 +8,7 @@ mod restore_model;
 mod round_trip;
 mod sizes;
 mod strict;
+mod validation;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

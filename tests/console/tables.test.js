@@ -23,7 +23,7 @@ before(async () => {
     many: {},
     stock: { consistency: 'strict', reconciler: 'counter', deletion_protection: true },
     users: { consistency: 'strict', indexes: { by_city: '/city', by_email: '/email' } },
-    locks: { consistency: 'strict' },
+    locks: { consistency: 'strict', json_schema: { required: ['by'] } },
   };
   for (const [name, table] of Object.entries(tables)) {
     await send(a, 'PUT', `v1/tables/${name}`, table);
@@ -51,6 +51,7 @@ test('the table list shows the type, reconciler and indexes of each table', asyn
     baskets: ['eventual', 'cart-union', 'N=3 R=quorum W=quorum', '–', 'change feed 1h'],
     stock: ['strict', 'counter', 'Raft', '–', 'deletion protection'],
     users: ['strict', 'none', 'Raft', 'by_city, by_email', '–'],
+    locks: ['strict', 'none', 'Raft', '–', 'JSON Schema'],
   };
   for (const [name, cells] of Object.entries(expected)) {
     const row = page.getByRole('row').filter({ has: page.getByRole('rowheader', { name }) });
@@ -61,6 +62,13 @@ test('the table list shows the type, reconciler and indexes of each table', asyn
   await page.goBack();
   await page.getByRole('link', { name: 'counter', exact: true }).click();
   await page.getByText('Used by stock.').waitFor();
+  await check();
+});
+
+test('the settings show the JSON Schema', async () => {
+  const { page, check } = await open(browser, a, '#/tables/locks/settings');
+  const schema = await page.getByRole('table', { name: 'Settings' }).locator('pre').textContent();
+  assert.deepEqual(JSON.parse(schema), { required: ['by'] });
   await check();
 });
 

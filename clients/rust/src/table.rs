@@ -55,7 +55,8 @@ impl Client {
 /// Table management.
 impl Client {
     /// Creates a table with JSON settings such as `{"reconciler":"lww"}` (see `docs/config.md`). If
-    /// the table exists, updates its settings and keeps its items.
+    /// the table exists, updates its settings and keeps its items. Omitted settings are reset. With
+    /// `json_schema` or `validator`, an invalid write fails with the code `value_refused`.
     pub async fn make_table(
         &self,
         name: &str,

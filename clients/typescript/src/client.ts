@@ -76,7 +76,9 @@ export class Client {
   }
 
   /** Creates a table, or updates an existing table's settings and keeps its items. Example
-   * settings: `{ reconciler: "lww", sort_keys: true }`. See docs/config.md for the full list. */
+   * settings: `{ reconciler: "lww", sort_keys: true }`. See docs/config.md for the full list.
+   * Omitted settings are reset. With `json_schema: { required: ["id"] }` or `validator: "name"`, an
+   * invalid write throws `Refused` with the code `value_refused`. */
   makeTable(name: string, settings: Readonly<Record<string, unknown>> = {}): Promise<void> {
     return makeTable(this.#delivery, name, settings);
   }

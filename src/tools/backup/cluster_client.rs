@@ -25,6 +25,7 @@ use tokio::runtime::Handle;
 
 use crate::BackupError;
 use crate::clocks::{ClusterClock, offset_from_date_header};
+use crate::commit::NON_SETTING_KEYS;
 use crate::resolver::ReconcilerModule;
 
 /// Maximum number of attempts per request, chosen so that the retries outlast a node restart.
@@ -256,7 +257,18 @@ impl ClusterClient {
         &self,
         table: &TableInfo,
     ) -> Result<Option<ReconcilerModule>, BackupError> {
-        let Some(name) = &table.definition.reconciler else {
+        let definition = &table.definition;
+        self.download_module(definition.reconciler.as_deref(), definition.reconciler_digest)
+    }
+
+    /// Downloads the pinned or else the current version of a module. Returns `None` if `name` is
+    /// `None` or the module was deleted.
+    pub fn download_module(
+        &self,
+        name: Option<&str>,
+        pinned_digest: Option<Digest>,
+    ) -> Result<Option<ReconcilerModule>, BackupError> {
+        let Some(name) = name else {
             return Ok(None);
         };
         let path = format!("/v1/reconcilers/{}", segment(name.as_bytes()));
@@ -267,7 +279,7 @@ impl ClusterClient {
             }
             other => other?,
         };
-        let pinned_digest = table.definition.reconciler_digest.as_ref().map(Digest::to_string);
+        let pinned_digest = pinned_digest.as_ref().map(Digest::to_string);
         let current_digest = response["digest"].as_str().unwrap_or_default().to_owned();
         let digest = pinned_digest.unwrap_or(current_digest);
         let versions = response["versions"].as_array().into_iter().flatten();
@@ -560,7 +572,7 @@ pub fn check_endpoints(
 /// Parses a table definition from the JSON that the cluster returns.
 pub fn parse_definition(json: &Map<String, Value>) -> Result<TableDefinition, BackupError> {
     let mut json = json.clone();
-    for derived_key in ["name", "folds_with"] {
+    for derived_key in NON_SETTING_KEYS {
         json.remove(derived_key);
     }
     TableDefinition::from_json(json).map_err(|error| {

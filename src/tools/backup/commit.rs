@@ -18,16 +18,24 @@ use crate::file::{
     BUSY_TIMEOUT, BackupFile, CACHE_KIB, CREATE_INDEX_SQL, ITEM_COLUMNS, set_metadata,
 };
 use crate::item::{BackupItem, Checksum, parse_time_us};
-use crate::resolver::ReconcilerModule;
+use crate::scanner::TableScanPlan;
 use crate::restore_point::RestorePoint;
 use crate::run::{BackupPlan, BackupReport};
 use crate::{BackupError, windows};
+
+/// Key under which a backup adds the digest of the validator's module to a table definition.
+const VALIDATOR_DIGEST_KEY: &str = "validator_digest";
+/// The keys of a table definition that are not settings.
+pub const NON_SETTING_KEYS: [&str; 3] = ["name", "folds_with", VALIDATOR_DIGEST_KEY];
 
 /// A table's metadata, as recorded by the latest backup run that read the table.
 pub struct TableBackup {
     /// The table definition, as the JSON that the cluster returned.
     pub definition: String,
+    /// Digest of the reconciler's module.
     pub module: Option<String>,
+    /// Digest of the validator's module.
+    pub validator_module: Option<String>,
     /// Whether the table had been dropped from the cluster.
     pub is_dropped: bool,
     /// Number of items in the table.
@@ -49,7 +57,7 @@ impl TableBackup {
     pub fn settings(&self) -> Map<String, Value> {
         let mut json: Map<String, Value> =
             serde_json::from_str(&self.definition).unwrap_or_default();
-        for derived_key in ["name", "folds_with"] {
+        for derived_key in NON_SETTING_KEYS {
             json.remove(derived_key);
         }
         json
@@ -78,8 +86,11 @@ pub fn table_backup_as_of(
          WHERE table_name = ?1 AND backup <= ?2 ORDER BY backup DESC LIMIT 1",
         (table, run_number),
         |row| {
+            let definition: String = row.get(0)?;
+            let json: Value = serde_json::from_str(&definition).unwrap_or_default();
             Ok(TableBackup {
-                definition: row.get(0)?,
+                definition,
+                validator_module: json[VALIDATOR_DIGEST_KEY].as_str().map(str::to_owned),
                 module: row.get(1)?,
                 is_dropped: row.get(2)?,
                 items: row.get::<_, i64>(3)?.cast_unsigned(),
@@ -117,28 +128,30 @@ pub fn decode_checksum(bytes: &[u8]) -> Checksum {
     bytes.try_into().map_or(0, Checksum::from_le_bytes)
 }
 
-/// Records a table's definition and reconciler module in the backup run's staging file.
+/// Records a table's definition and modules in the backup run's staging file.
 pub fn record_table(
     staging_file: &BackupFile<'_>,
-    table: &TableInfo,
-    module: Option<&ReconcilerModule>,
-    read_quorum: u32,
+    plan: &TableScanPlan,
 ) -> Result<(), BackupError> {
+    let (table, module) = (&plan.info, plan.module.as_ref());
     let insert_table_rows = || -> rusqlite::Result<()> {
-        if let Some(module) = module {
+        for module in plan.validator.iter().chain(module) {
             staging_file.connection.execute(
                 "INSERT OR REPLACE INTO modules (digest, name, module) VALUES (?1, ?2, ?3)",
                 (&module.digest, &module.name, &module.bytes),
             )?;
         }
-        let definition = serde_json::Value::Object(table.json.clone()).to_string();
+        let mut definition = Value::Object(table.json.clone());
+        if let Some(validator) = &plan.validator {
+            definition[VALIDATOR_DIGEST_KEY] = validator.digest.as_str().into();
+        }
         let run_number: i64 = staging_file.connection.query_row(
             "SELECT CAST(value AS INTEGER) FROM notes WHERE name = 'backup'",
             [],
             |row| row.get(0),
         )?;
         let digest = module.map(|module| &module.digest);
-        let values = (run_number, &table.name, definition, digest, read_quorum);
+        let values = (run_number, &table.name, definition.to_string(), digest, plan.read_quorum);
         staging_file
             .connection
             .execute(

@@ -16,6 +16,7 @@ mod target;
 use std::time::Duration;
 
 use kinfold_base::clock::{Clock, Stopwatch, SystemClock};
+use kinfold_base::logging;
 use kinfold_causality::id::ItemKey;
 use kinfold_client::{Changes, ClientError};
 use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
@@ -60,6 +61,8 @@ pub struct CopyReport {
     pub was_already_complete: bool,
     /// How long neither table accepted writes during the switchover.
     pub write_downtime: Duration,
+    /// The settings of the source table that the new table does not share.
+    pub dropped_settings: Vec<String>,
 }
 
 /// Copies `plan.from` into the strict table `plan.to`, and switches over if requested.
@@ -95,6 +98,14 @@ pub fn copy_table(
         &plan.to,
         &run_id,
     )?;
+    if !target.dropped_settings.is_empty() {
+        // Warn before copying, so that the operator can still interrupt the switchover.
+        logging::print_to_stderr(&format!(
+            "kinfold: warning: {0} does not inherit these settings of {1}: {2}; see `kinfold table \
+             show {0}`",
+            plan.to, plan.from, target.dropped_settings.join(", ")
+        ));
+    }
     if source_table.definition.changes.is_none() {
         cluster_client.patch_table(&plan.from, &json!({ "changes": CHANGE_FEED_RETENTION }))?;
     }
@@ -109,7 +120,7 @@ pub fn copy_table(
     }
     feed_reader.catch_up(&copier, on_progress)?;
     copier.check_conflicts()?;
-    let mut report = CopyReport { resumed: target.resumed, ..CopyReport::default() };
+    let mut report = CopyReport { resumed: target.resumed, dropped_settings: target.dropped_settings.clone(), ..CopyReport::default() };
     if plan.switch_over {
         let stopwatch = Stopwatch::start();
         cutover::cut_over(

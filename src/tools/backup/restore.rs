@@ -191,7 +191,14 @@ pub fn restore(
         is_resuming: existing.iter().any(|existing| is_being_restored_by(existing, &run_id_prefix)),
         run_id_prefix,
     };
-    let targets = restore.pending_targets(&existing, tables)?;
+    let mut targets = restore.pending_targets(&existing, tables)?;
+    for RestoreTarget { table_backup, .. } in &mut targets {
+        let warning = table_setup::validator_warning(cluster_client, table_backup)?;
+        table_backup.warnings.extend(warning);
+    }
+    // The first upload of a module becomes its current version. A validator always uses that one,
+    // while a reconciler of the same name can pin another.
+    targets.sort_by_key(|target| target.table_backup.validator_module.is_none());
     let loader = TableLoader { plan, file: &file, cluster: &cluster, clock, cluster_clients };
     if plan.dry_run {
         for target in &targets {
@@ -383,12 +390,13 @@ fn check_manifest(file: &BackupFile<'_>, plan: &RestorePlan) -> Result<(), Backu
     }
 }
 
-/// Fails if the backed-up reconciler module of any of `tables` is corrupt.
+/// Fails if a backed-up module of any of `tables` is corrupt.
 fn check_modules(
     file: &BackupFile<'_>,
     tables: &[(String, TableBackup)],
 ) -> Result<(), BackupError> {
-    for digest in tables.iter().filter_map(|(_, table_backup)| table_backup.module.as_ref()) {
+    let digests = tables.iter().flat_map(|(_, backup)| [&backup.module, &backup.validator_module]);
+    for digest in digests.flatten() {
         verify::load_module(file, digest)?;
     }
     Ok(())

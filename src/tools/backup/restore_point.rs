@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use kinfold_api::siblings::rfc3339;
-use kinfold_cluster::catalog::{TableDefinition, table_changes};
+use kinfold_cluster::catalog::{Digest, TableDefinition, table_changes};
 use rusqlite::OptionalExtension;
 use serde_json::Value;
 
@@ -135,8 +135,9 @@ fn rewind(
     }
     let has_same_module = definition.reconciler == next_definition.reconciler
         && definition.reconciler_digest == next_definition.reconciler_digest;
-    Ok(Some(TableBackup {
-        module: if has_same_module { next.module } else { find_module(file, &definition)? },
+    let module = if has_same_module { next.module } else { find_module(file, definition.reconciler.as_deref(), definition.reconciler_digest)? };
+    let validator_module = if definition.validator == next_definition.validator { next.validator_module } else { find_module(file, definition.validator.as_deref(), None)? };
+    Ok(Some(TableBackup { module, validator_module,
         definition: Value::Object(definition.to_json()).to_string(),
         is_dropped: false,
         finished_at: rfc3339(at_us),
@@ -178,16 +179,14 @@ fn estimate_settings(
     warnings
 }
 
-/// Returns the digest of the backed-up module that `definition` refers to, if the file has one.
+/// Returns the digest of the pinned or else the latest version of a module, if the file has one.
 fn find_module(
     file: &BackupFile<'_>,
-    definition: &TableDefinition,
-) -> Result<Option<String>, BackupError> {
-    let pinned_digest = definition.reconciler_digest.map(|digest| digest.to_string());
+    name: Option<&str>, pinned_digest: Option<Digest>) -> Result<Option<String>, BackupError> { let pinned_digest = pinned_digest.map(|digest| digest.to_string());
     let digest = file.connection.query_row(
         "SELECT digest FROM modules WHERE digest = ?1 OR (?1 IS NULL AND name = ?2)
          ORDER BY rowid DESC",
-        (pinned_digest, definition.reconciler.as_deref()),
+        (pinned_digest, name),
         |row| row.get(0),
     );
     file.with_path_context(digest.optional())

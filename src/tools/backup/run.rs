@@ -180,7 +180,7 @@ fn run_once(
     let items_read =
         run_scan_jobs(plan, &cluster, &jobs, cluster_clients, &staging_file, on_progress)?;
     for table in &tables {
-        commit::record_table(&staging_file, &table.info, table.module.as_ref(), table.read_quorum)?;
+        commit::record_table(&staging_file, table)?;
     }
     access_keys::save_access_keys(&staging_file, &cluster_client.access_keys()?)?;
     let latest_run = backup_file.as_ref().map(commit::latest_run).transpose()?.flatten();
@@ -301,6 +301,7 @@ fn plan_table_scans(
         Ok(TableScanPlan {
             full_scan: needs_full_scan || !has_checksums && feed_changes.is_none(),
             verify_stored_items: plan.is_full_backup,
+validator: cluster_client.download_module(info.definition.validator.as_deref(), None)?,
             info,
             module,
             resolver,

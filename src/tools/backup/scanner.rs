@@ -30,6 +30,8 @@ use crate::resolver::{ReconcilerModule, ValueResolver};
 pub struct TableScanPlan {
     pub info: TableInfo,
     pub module: Option<ReconcilerModule>,
+    /// The current module of the table's validator.
+    pub validator: Option<ReconcilerModule>,
     pub resolver: ValueResolver,
     pub read_quorum: u32,
     /// The table's id in the cluster, if known. Needed to map keys to hash buckets.

@@ -86,8 +86,8 @@ pub struct TableSpec<'a> {
     pub never_expires: bool,
 }
 
-/// Creates a table for a restore with client access blocked, and uploads the table's reconciler
-/// module if the cluster lacks it.
+/// Creates a table for a restore with client access blocked, and uploads the table's modules if
+/// the cluster lacks them.
 pub fn create_table(
     file: &BackupFile<'_>,
     cluster_client: &ClusterClient,
@@ -104,6 +104,12 @@ pub fn create_table(
                 table_settings.remove(quorum);
             }
         }
+    }
+    if let Some(name) = table_settings.get("validator").and_then(Value::as_str)
+        && let Some(digest) = &spec.backup.validator_module
+        && let Some(module) = verify::load_module(file, digest)?
+    {
+        upload_if_missing(cluster_client, &ReconcilerModule { name: name.to_owned(), ..module })?;
     }
     let module = spec.backup.module.as_ref();
     let module = module.map(|digest| verify::load_module(file, digest)).transpose()?;
@@ -125,16 +131,8 @@ pub fn create_table(
         Some((module, name)) => {
             // Use the reconciler name from the table definition, because the backup may store the
             // same module under another name.
-            let module = ReconcilerModule { name, ..module };
-            let digests = cluster_client.module_digests(&module.name)?;
-            let has_module = digests
-                .as_ref()
-                .is_some_and(|(_, all_digests)| all_digests.contains(&module.digest));
-            if !has_module {
-                cluster_client.add_module(&module)?;
-            }
-            let is_current_module =
-                digests.is_none_or(|(current_digest, _)| current_digest == module.digest);
+let module = ReconcilerModule { name, ..module };
+let is_current_module = upload_if_missing(cluster_client, &module)?;
             if !is_current_module {
                 table_settings.insert("reconciler_digest".to_owned(), json!(module.digest));
             }
@@ -153,6 +151,32 @@ pub fn create_table(
     }
     table_settings.insert("restoring".to_owned(), json!(spec.run_id));
     cluster_client.put_table(spec.name, &table_settings)
+}
+
+/// Uploads a module unless the cluster has it. Returns false if another version is current.
+fn upload_if_missing(cluster_client: &ClusterClient, module: &ReconcilerModule) -> Result<bool, BackupError> {
+    let digests = cluster_client.module_digests(&module.name)?;
+    if digests.as_ref().is_none_or(|(_, all_digests)| !all_digests.contains(&module.digest)) {
+        cluster_client.add_module(module)?;
+    }
+    Ok(digests.is_none_or(|(current_digest, _)| current_digest == module.digest))
+}
+
+/// Returns a warning if the cluster has another version of the table's validator than the backup.
+/// A restore does not replace that version, because other tables may use it.
+pub fn validator_warning(cluster_client: &ClusterClient, backup: &TableBackup) -> Result<Option<String>, BackupError> {
+    let settings = backup.settings();
+    let name = settings.get("validator").and_then(Value::as_str);
+    let Some((name, digest)) = name.zip(backup.validator_module.as_ref()) else {
+        return Ok(None);
+    };
+    let digests = cluster_client.module_digests(name)?;
+    Ok(digests.filter(|(current_digest, _)| current_digest != digest).map(|_| {
+        format!(
+            "the table uses the cluster's current version of the validator {name}; the version in \
+             the backup is {digest}"
+        )
+    }))
 }
 
 /// Returns the original and the reduced replication factor if the cluster is too small for the

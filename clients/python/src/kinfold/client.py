@@ -80,7 +80,10 @@ class Client:
         """Creates a table, or updates an existing table's settings and keeps its items.
 
         Example settings: `reconciler="lww"`, `sort_keys=True`, `expire_after="30m"`. See
-        docs/config.md for the full list.
+        docs/config.md for the full list. Omitted settings are reset.
+
+        With `json_schema={"required": ["id"]}` or `validator="name"`, an invalid write raises
+        `Refused` with the code `value_refused`.
         """
         self._run(make_table(self._delivery, name, settings))
 

@@ -28,6 +28,8 @@ function tableRow(definition) {
     ttl && `TTL ${ttl}`,
     changes && `change feed ${changes}`,
     (definition.deletion_protection || definition.schema?.is_protected) && 'deletion protection',
+    'json_schema' in definition && 'JSON Schema',
+    typeof definition['validator'] === 'string' && `validator ${definition['validator']}`,
   ].filter(Boolean);
   const indexNames = Object.keys(indexes).join(', ');
   return [
@@ -117,6 +119,13 @@ async function fetchSettingSchemas(signal) {
  */
 function renderSetting(setting, value) {
   if (value === null || value === undefined) return h('span', { class: 'muted' }, 'not set');
+  if (setting === 'json_schema') {
+    const schema = renderText(JSON.stringify(value, null, 2), { lines: true });
+    return h('pre', { class: 'value', tabindex: '0' }, schema);
+  }
+  if (setting === 'validator' && typeof value === 'string') {
+    return h('a', { href: routeUrl(['modules', encodeURIComponent(value)]) }, value);
+  }
   if (typeof value === 'boolean') return value ? 'yes' : 'no';
   if (setting === 'max_value_bytes' && typeof value === 'number') return formatBytes(value);
   if (setting === 'indexes' || setting === 'schema') return h('code', {}, JSON.stringify(value));

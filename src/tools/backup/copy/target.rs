@@ -3,9 +3,10 @@
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_cluster::catalog::consistency::{self, EVENTUAL_ONLY_SETTINGS};
 use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
+use kinfold_cluster::catalog::{TableDefinition, table_changes};
 use serde_json::{Map, Value, json};
 
-use super::fail_as_unsupported;
+use super::{CHANGE_FEED_RETENTION, fail_as_unsupported};
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
 use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
@@ -16,12 +17,11 @@ use crate::table_setup::is_table_empty;
 const EVENTUAL_COUNTER: &str = "pn-counter";
 const STRICT_COUNTER: &str = "counter";
 /// Table settings that the target table does not inherit from the source table.
-const NON_INHERITED_SETTINGS: [&str; 6] = [
+const NON_INHERITED_SETTINGS: [&str; 5] = [
     "name",
     "folds_with",
     "restoring",
     "moved_to",
-    "check_values",
     consistency::CONSISTENCY_SETTING,
 ];
 
@@ -32,6 +32,8 @@ pub struct CopyTarget {
     pub run_id: String,
     /// Whether an earlier, interrupted table copy has already written to the target table.
     pub resumed: bool,
+    /// The settings of the source table that the target table does not share.
+    pub dropped_settings: Vec<String>,
     pub conversion: ItemConversion,
     /// Resolves the source table's siblings to the values that clients see.
     pub resolver: ValueResolver,
@@ -101,10 +103,23 @@ pub fn prepare_target(
     Ok(CopyTarget {
         name: name.to_owned(),
         run_id: run_id.to_owned(),
-        resumed,
-        conversion,
+        resumed, dropped_settings: dropped_settings(&source_table.definition, &target_table.definition, resumed), conversion,
         resolver,
     })
+}
+
+/// Returns the names of the source table's non-default settings that differ in the target table.
+fn dropped_settings(source: &TableDefinition, target: &TableDefinition, resumed: bool) -> Vec<String> {
+    let target_settings = target.to_json();
+    let mut settings = table_changes::diff(&TableDefinition::default(), source);
+    settings.retain(|name, value| {
+        // The first run enables the source's change feed after it has created the target.
+        let is_set_by_copy = resumed && name == "changes" && *value == CHANGE_FEED_RETENTION;
+        !is_set_by_copy
+            && !NON_INHERITED_SETTINGS.contains(&name.as_str())
+            && target_settings.get(name).unwrap_or(&Value::Null) != value
+    });
+    settings.into_iter().map(|(name, _)| name).collect()
 }
 
 /// Derives the definition of the strict target table from the source table's definition.
@@ -123,8 +138,8 @@ fn target_definition(
             table_settings.insert("reconciler".to_owned(), json!(STRICT_COUNTER));
             table_settings.remove("reconciler_digest");
         }
-        Some(module) if module.is_data_type => {}
-        // Remove any merge module: a strict table has no siblings to merge.
+        Some(module) if module.is_data_type || source_table.definition.check_values => {}
+        // Remove a merge module that checks no values: a strict table has no siblings to merge.
         _ => {
             table_settings.remove("reconciler");
             table_settings.remove("reconciler_digest");
