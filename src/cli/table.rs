@@ -19,6 +19,9 @@ use super::output::{self, Output, cell};
 use super::reconciler::{MODULE_CHANGE_TIMEOUT_MS, expect_change_applied};
 use super::{GlobalArgs, item};
 
+/// The setting whose flag takes a file name.
+const JSON_SCHEMA_SETTING: &str = "json_schema";
+
 const SET_EXAMPLES: &str = "\
 An existing table keeps the settings that you do not specify. --file replaces its whole
 definition.
@@ -28,6 +31,8 @@ Examples:
   kinfold table set carts --n 3 --r 2 --w 2 --reconciler or-cart --quorum strict
   kinfold table set raw --reconciler none
   kinfold table set locks --consistency strict
+  kinfold table set accounts --json-schema account.json --validator rules
+  kinfold table set accounts --json-schema none --validator none
   kinfold table show carts --json > carts.json && kinfold table set carts --file carts.json";
 
 #[derive(Subcommand, Debug)]
@@ -56,7 +61,7 @@ pub struct SetArgs {
     name: String,
     #[command(flatten)]
     settings: SettingFlags,
-    /// Repeat the table's name to confirm a change that may alter or break reads of its items
+    /// Repeat the table's name to confirm a change that may alter, break or invalidate its items
     #[arg(long, value_name = "TABLE")]
     confirm: Option<String>,
     /// Read the complete definition from this JSON file; - reads standard input
@@ -133,7 +138,8 @@ fn setting_flag(setting: &SettingInfo) -> Arg {
         SettingType::Indexes => flag
             .value_name("NAME=/FIELD[+/FIELD],…")
             .value_parser(text.try_map(|text| parse_indexes(&text))),
-        SettingType::Schema | SettingType::JsonSchema => {
+        SettingType::JsonSchema => flag.value_name("FILE").value_parser(text.map(Value::from)),
+        SettingType::Schema => {
             flag.hide(true).value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text)))
         }
         SettingType::Digest => flag.value_name("DIGEST").value_parser(text.map(Value::from)),
@@ -234,6 +240,7 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
         ("restoring", "closed for"),
         ("moved_to", "moved to"),
         ("deletion_protection", "protected"),
+        ("validator", "validator"),
     ] {
         if tables.iter().any(|table| format_setting(table, key) != cell(&Value::Null)) {
             columns.push(key);
@@ -258,6 +265,7 @@ fn format_setting(table: &Value, key: &str) -> String {
             // Show only the copy's source table: drop the copy run's id, which follows the comma.
             run.split(',').next().unwrap_or_default().to_owned()
         }
+        Value::Bool(schema) if key == JSON_SCHEMA_SETTING => schema.to_string(),
         value => cell(value),
     }
 }
@@ -287,10 +295,14 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
     let reply = match &args.file {
         Some(file) => send(Method::PUT, read_definition(file)?).await?,
         None => {
-            let patch_response = send(Method::PATCH, args.settings.0.clone()).await?;
+            let mut settings = args.settings.0.clone();
+            if let Some(schema) = settings.get_mut(JSON_SCHEMA_SETTING) {
+                *schema = read_json_schema(schema.as_str().unwrap_or_default())?;
+            }
+            let patch_response = send(Method::PATCH, settings.clone()).await?;
             match patch_response.status {
                 StatusCode::NOT_FOUND if patch_response.problem().code == "no_such_table" => {
-                    send(Method::PUT, merge_definition(Map::new(), args.settings.0.clone())).await?
+                    send(Method::PUT, merge_definition(Map::new(), settings)).await?
                 }
                 // Release 0.1 does not support PATCH, so fall back to GET and PUT.
                 StatusCode::METHOD_NOT_ALLOWED => {
@@ -299,8 +311,7 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
                         StatusCode::NOT_FOUND => Map::new(),
                         _ => expect_success(current_definition)?.json()?,
                     };
-                    send(Method::PUT, merge_definition(current_definition, args.settings.0.clone()))
-                        .await?
+                    send(Method::PUT, merge_definition(current_definition, settings)).await?
                 }
                 _ => patch_response,
             }
@@ -319,21 +330,35 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
     Ok(())
 }
 
-/// Reads a complete table definition from a JSON file, or from stdin if the path is `-`.
+/// Reads a complete table definition from a JSON file.
 fn read_definition(file: &Path) -> Result<Map<String, Value>, CliError> {
+    match read_json(file)? {
+        Value::Object(definition) => Ok(definition),
+        _ => Err(CliError::Usage(format!("{} is not a JSON object", file.display()))),
+    }
+}
+
+/// Reads the file that `--json-schema` names. Returns null for `none`, which removes the schema.
+fn read_json_schema(file: &str) -> Result<Value, CliError> {
+    if matches!(file, "" | "none") {
+        return Ok(Value::Null);
+    }
+    match read_json(Path::new(file))? {
+        schema @ (Value::Object(_) | Value::Bool(_)) => Ok(schema),
+        _ => Err(CliError::Usage(format!(
+            "{file} is not a JSON Schema: expected an object or a boolean"
+        ))),
+    }
+}
+
+/// Reads a JSON file, or stdin if the path is `-`.
+fn read_json(file: &Path) -> Result<Value, CliError> {
     let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
     let invalid_json = |reason: &dyn std::fmt::Display| {
         CliError::Usage(format!("{} is not JSON: {reason}", file.display()))
     };
     let text = text::as_utf8(&bytes).map_err(|error| invalid_json(&error))?;
-    match serde_json::from_slice(&text) {
-        Ok(Value::Object(definition)) => Ok(definition),
-        Ok(_) => {
-            let text = format!("{} is not a JSON object", file.display());
-            Err(CliError::Usage(text))
-        }
-        Err(error) => Err(invalid_json(&error)),
-    }
+    serde_json::from_slice(&text).map_err(|error| invalid_json(&error))
 }
 
 #[cfg(test)]

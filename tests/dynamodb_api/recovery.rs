@@ -68,6 +68,22 @@ fn invalid_and_unsupported_backup_requests_are_rejected() {
 }
 
 #[test]
+fn json_schema_survives_table_updates() {
+    let table = TestTable::create("with-schema", json!({}));
+    table.put(key("a", 7));
+    let settings = json!({"json_schema": {"required": ["owner"]}});
+    let rejection = native(Method::PATCH, "with-schema", Some(settings.clone()));
+    assert_eq!(rejection["invalid_items"][0]["name"], "a/7", "{rejection}");
+    native(Method::PATCH, "with-schema?confirm=with-schema", Some(settings.clone()));
+    table.call("UpdateTable", json!({"DeletionProtectionEnabled": true}));
+    table.call("UpdateContinuousBackups", recovery_request(true, None));
+    let definition = native(Method::GET, "with-schema", None);
+    let definition = native(Method::PUT, "with-schema", Some(definition));
+    assert_eq!(definition["json_schema"], settings["json_schema"]);
+    table.assert_rejected("PutItem", json!({"Item": key("a", 8)}), "ValidationException");
+}
+
+#[test]
 fn deletion_protection_is_the_same_in_both_apis() {
     let table = TestTable::create("guarded", json!({"DeletionProtectionEnabled": true}));
     let delete = || native(Method::DELETE, "guarded?confirm=guarded", None);

@@ -126,13 +126,20 @@ fn assert_multi_attribute_keys_rejected(cluster: &Cluster, index: usize) {
 fn assert_validation_settings_rejected(cluster: &Cluster, index: usize) {
     // The stored items violate this schema, but a confirmation would not help.
     for settings in [json!({"json_schema": {"type": "null"}}), json!({"validator": "rules"})] {
-        for (method, table) in [(Method::PUT, "new"), (Method::PATCH, "accounts"), (Method::PATCH, "counters")] {
-            let request = Request::new(method, format!("/v1/tables/{table}")).body(settings.to_string());
+        for (method, table) in
+            [(Method::PUT, "new"), (Method::PATCH, "accounts"), (Method::PATCH, "counters")]
+        {
+            let request =
+                Request::new(method, format!("/v1/tables/{table}")).body(settings.to_string());
             cluster.client(index).send(request).assert_error(409, "nodes_too_old");
         }
     }
-    let settings = json!({"consistency": "strict", "reconciler": "cart-union", "check_values": true});
-    cluster.client(index).put("/v1/tables/new", settings.to_string()).assert_error(409, "nodes_too_old");
+    let settings =
+        json!({"consistency": "strict", "reconciler": "cart-union", "check_values": true});
+    cluster
+        .client(index)
+        .put("/v1/tables/new", settings.to_string())
+        .assert_error(409, "nodes_too_old");
 }
 
 /// Wipes and restarts a node, so that it needs a snapshot from every Raft group.
@@ -179,7 +186,7 @@ fn strict_tables_survive_rolling_upgrade_and_downgrade() {
                 cluster.nodes.iter().for_each(wait_fully_replicated);
                 if is_upgrade && index > 0 {
                     assert_multi_attribute_keys_rejected(&cluster, index);
-assert_validation_settings_rejected(&cluster, index);
+                    assert_validation_settings_rejected(&cluster, index);
                 }
                 if index == 2 {
                     // Wipe this node while both peers still run the other release, so that it must

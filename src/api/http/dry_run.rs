@@ -26,7 +26,7 @@ use kinfold_node::dry_run::comparison::{
 };
 use kinfold_node::dry_run::{
     CandidateModule, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress, DryRunReport,
-    MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
+    InvalidItem, MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
 };
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::message::Rejection;
@@ -358,6 +358,9 @@ pub(super) fn rejection_with_reports(
     caller: &Caller<'_>,
     error: AdminError,
 ) -> Problem {
+    if let AdminError::InvalidItems { summary, name, items } = &error {
+        return invalid_items_problem(caller, summary, name, items);
+    }
     let AdminError::BreakingChange { name, reports, .. } = &error else {
         return error.into();
     };
@@ -376,6 +379,35 @@ pub(super) fn rejection_with_reports(
     }
     let reports = reports.iter().map(|report| report_to_json(node, report)).collect();
     Problem::from(error).with_field("trials", reports)
+}
+
+/// Builds the error for stored items that fail validation. Names them only if the caller may read
+/// all of their tables.
+fn invalid_items_problem(
+    caller: &Caller<'_>,
+    summary: &str,
+    name: &str,
+    items: &[InvalidItem],
+) -> Problem {
+    let advice =
+        format!("nothing was changed. Add ?confirm={name} to proceed; the items stay readable");
+    if !items.iter().all(|item| caller.is_allowed(Action::Read, Scope::Table(&item.table))) {
+        let detail = format!(
+            "stored items would fail validation, and details are shown only to an access key with \
+             read permission; {advice}"
+        );
+        return Problem::new(ErrorCode::NeedsConfirm, detail);
+    }
+    let examples: Vec<String> = items
+        .iter()
+        .take(DEFAULT_EXAMPLE_COUNT)
+        .map(|item| format!("{} ({})", item.name, item.reason))
+        .collect();
+    let items = items
+        .iter()
+        .map(|item| json!({"table": item.table, "name": item.name, "reason": item.reason}));
+    Problem::new(ErrorCode::NeedsConfirm, format!("{summary}: {}; {advice}", examples.join(", ")))
+        .with_field("invalid_items", items.collect())
 }
 
 /// Returns caveats about the dry run's coverage, for the operator.

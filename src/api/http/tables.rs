@@ -5,7 +5,7 @@
 //! only the given settings, and `null` resets one.
 //!
 //! Guarantees: concurrent PATCH requests through one node do not overwrite each other. A change
-//! that would make stored items unreadable requires confirmation.
+//! that would make stored items unreadable or invalid requires confirmation.
 
 use std::future::ready;
 use std::time::Duration;
@@ -30,8 +30,8 @@ use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::{ApiRequest, ApiResult, dry_run, json_body, path};
 
-/// Maximum size of a table definition, about a hundred times a typical one.
-const MAX_DEFINITION_BYTES: u64 = 64 << 10;
+/// Maximum size of a table definition, enough for the largest `json_schema` with indentation.
+const MAX_DEFINITION_BYTES: u64 = 512 << 10;
 
 /// Converts a table's name and definition to JSON.
 fn table_to_json(name: &str, definition: &TableDefinition) -> Map<String, Value> {
@@ -141,6 +141,7 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "409": [
         "`needs_confirm`: the change would alter the read result of an item,",
+        "or stored items fail the new `json_schema` or `validator`;",
         "`nodes_too_old`"
       ],
       "413": "`too_large`", "415": "`unsupported_media_type`", "422": "`invalid_table`",

@@ -21,7 +21,7 @@ use kinfold_protocol::message::Rejection;
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use tokio::sync::oneshot;
 
-use crate::dry_run::DryRunReport;
+use crate::dry_run::{DryRunReport, InvalidItem};
 use crate::table_names::TableNameError;
 use crate::{ModuleError, Node, lock};
 
@@ -70,6 +70,9 @@ pub enum AdminError {
     /// operator can force the change by passing `name` as the `confirm` parameter.
     #[error("{summary}; nothing was changed. Add ?confirm={name} if this is what you want")]
     BreakingChange { summary: String, name: String, reports: Arc<[DryRunReport]> },
+    /// Sampled items fail a new JSON Schema or validator. `items` has a few of each table.
+    #[error("{summary}; nothing was changed. Add ?confirm={name} if this is what you want")]
+    InvalidItems { summary: String, name: String, items: Arc<[InvalidItem]> },
     /// The catalog rejected the change for a reason without a more specific variant.
     #[error(transparent)]
     Catalog(CatalogChangeError),

@@ -32,6 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::comparison::{DryRunResults, ModuleComparator};
 use self::operations::OperationComparator;
+pub use self::preflight::validation::InvalidItem;
 use crate::{AdminError, ModuleRegistry, Node};
 
 /// Default number of items tested by a dry run.

@@ -18,9 +18,9 @@ use crate::file::{
     BUSY_TIMEOUT, BackupFile, CACHE_KIB, CREATE_INDEX_SQL, ITEM_COLUMNS, set_metadata,
 };
 use crate::item::{BackupItem, Checksum, parse_time_us};
-use crate::scanner::TableScanPlan;
 use crate::restore_point::RestorePoint;
 use crate::run::{BackupPlan, BackupReport};
+use crate::scanner::TableScanPlan;
 use crate::{BackupError, windows};
 
 /// Key under which a backup adds the digest of the validator's module to a table definition.

@@ -103,7 +103,9 @@ pub fn copy_table(
         logging::print_to_stderr(&format!(
             "kinfold: warning: {0} does not inherit these settings of {1}: {2}; see `kinfold table \
              show {0}`",
-            plan.to, plan.from, target.dropped_settings.join(", ")
+            plan.to,
+            plan.from,
+            target.dropped_settings.join(", ")
         ));
     }
     if source_table.definition.changes.is_none() {
@@ -120,7 +122,11 @@ pub fn copy_table(
     }
     feed_reader.catch_up(&copier, on_progress)?;
     copier.check_conflicts()?;
-    let mut report = CopyReport { resumed: target.resumed, dropped_settings: target.dropped_settings.clone(), ..CopyReport::default() };
+    let mut report = CopyReport {
+        resumed: target.resumed,
+        dropped_settings: target.dropped_settings.clone(),
+        ..CopyReport::default()
+    };
     if plan.switch_over {
         let stopwatch = Stopwatch::start();
         cutover::cut_over(

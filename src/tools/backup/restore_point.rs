@@ -135,9 +135,19 @@ fn rewind(
     }
     let has_same_module = definition.reconciler == next_definition.reconciler
         && definition.reconciler_digest == next_definition.reconciler_digest;
-    let module = if has_same_module { next.module } else { find_module(file, definition.reconciler.as_deref(), definition.reconciler_digest)? };
-    let validator_module = if definition.validator == next_definition.validator { next.validator_module } else { find_module(file, definition.validator.as_deref(), None)? };
-    Ok(Some(TableBackup { module, validator_module,
+    let module = if has_same_module {
+        next.module
+    } else {
+        find_module(file, definition.reconciler.as_deref(), definition.reconciler_digest)?
+    };
+    let validator_module = if definition.validator == next_definition.validator {
+        next.validator_module
+    } else {
+        find_module(file, definition.validator.as_deref(), None)?
+    };
+    Ok(Some(TableBackup {
+        module,
+        validator_module,
         definition: Value::Object(definition.to_json()).to_string(),
         is_dropped: false,
         finished_at: rfc3339(at_us),
@@ -182,7 +192,10 @@ fn estimate_settings(
 /// Returns the digest of the pinned or else the latest version of a module, if the file has one.
 fn find_module(
     file: &BackupFile<'_>,
-    name: Option<&str>, pinned_digest: Option<Digest>) -> Result<Option<String>, BackupError> { let pinned_digest = pinned_digest.map(|digest| digest.to_string());
+    name: Option<&str>,
+    pinned_digest: Option<Digest>,
+) -> Result<Option<String>, BackupError> {
+    let pinned_digest = pinned_digest.map(|digest| digest.to_string());
     let digest = file.connection.query_row(
         "SELECT digest FROM modules WHERE digest = ?1 OR (?1 IS NULL AND name = ?2)
          ORDER BY rowid DESC",

@@ -301,7 +301,8 @@ fn plan_table_scans(
         Ok(TableScanPlan {
             full_scan: needs_full_scan || !has_checksums && feed_changes.is_none(),
             verify_stored_items: plan.is_full_backup,
-validator: cluster_client.download_module(info.definition.validator.as_deref(), None)?,
+            validator: cluster_client
+                .download_module(info.definition.validator.as_deref(), None)?,
             info,
             module,
             resolver,

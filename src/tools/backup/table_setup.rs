@@ -131,8 +131,8 @@ pub fn create_table(
         Some((module, name)) => {
             // Use the reconciler name from the table definition, because the backup may store the
             // same module under another name.
-let module = ReconcilerModule { name, ..module };
-let is_current_module = upload_if_missing(cluster_client, &module)?;
+            let module = ReconcilerModule { name, ..module };
+            let is_current_module = upload_if_missing(cluster_client, &module)?;
             if !is_current_module {
                 table_settings.insert("reconciler_digest".to_owned(), json!(module.digest));
             }
@@ -154,7 +154,10 @@ let is_current_module = upload_if_missing(cluster_client, &module)?;
 }
 
 /// Uploads a module unless the cluster has it. Returns false if another version is current.
-fn upload_if_missing(cluster_client: &ClusterClient, module: &ReconcilerModule) -> Result<bool, BackupError> {
+fn upload_if_missing(
+    cluster_client: &ClusterClient,
+    module: &ReconcilerModule,
+) -> Result<bool, BackupError> {
     let digests = cluster_client.module_digests(&module.name)?;
     if digests.as_ref().is_none_or(|(_, all_digests)| !all_digests.contains(&module.digest)) {
         cluster_client.add_module(module)?;
@@ -164,7 +167,10 @@ fn upload_if_missing(cluster_client: &ClusterClient, module: &ReconcilerModule) 
 
 /// Returns a warning if the cluster has another version of the table's validator than the backup.
 /// A restore does not replace that version, because other tables may use it.
-pub fn validator_warning(cluster_client: &ClusterClient, backup: &TableBackup) -> Result<Option<String>, BackupError> {
+pub fn validator_warning(
+    cluster_client: &ClusterClient,
+    backup: &TableBackup,
+) -> Result<Option<String>, BackupError> {
     let settings = backup.settings();
     let name = settings.get("validator").and_then(Value::as_str);
     let Some((name, digest)) = name.zip(backup.validator_module.as_ref()) else {

@@ -40,9 +40,9 @@ impl From<AdminError> for Problem {
             ) => ErrorCode::QuorumUnmet,
             AdminError::TableName(TableNameError::AlreadyTaken) => ErrorCode::Overloaded,
             AdminError::TableName(TableNameError::UnreadableRecord(_)) => ErrorCode::StorageFailed,
-            AdminError::ConfirmationRequired(_) | AdminError::BreakingChange { .. } => {
-                ErrorCode::NeedsConfirm
-            }
+            AdminError::ConfirmationRequired(_)
+            | AdminError::BreakingChange { .. }
+            | AdminError::InvalidItems { .. } => ErrorCode::NeedsConfirm,
             AdminError::Leave(LeaveError::LastMember) => ErrorCode::LastMember,
             AdminError::Remove(RemoveError::UnknownNode) => ErrorCode::NoSuchMember,
             AdminError::Remove(RemoveError::NodeIsUp { .. }) => ErrorCode::MemberIsUp,

@@ -26,6 +26,44 @@ async fn protected_table_is_deleted_only_after_protection_is_disabled() {
 }
 
 #[tokio::test]
+async fn json_schema_is_checked_against_stored_items() {
+    let server = serve().await;
+    for consistency in ["eventual", "strict"] {
+        let path = format!("/v1/tables/{consistency}");
+        let patch = async |query: &str, settings: Value| {
+            server.send(Method::PATCH, &format!("{path}{query}"), &[], settings.to_string()).await
+        };
+        let definition = json!({"consistency": consistency, "n": 1});
+        assert_eq!(server.put(&path, &[], definition.to_string()).await.status, 201);
+        for (key, value) in [("number", "1"), ("list", "[]")] {
+            assert_eq!(server.put(&format!("{path}/items/{key}"), &[], value).await.status, 204);
+        }
+        let schema_of_size =
+            |bytes: usize| json!({"json_schema": {"title": "x".repeat(bytes - 12)}});
+        for settings in [
+            json!({"json_schema": {"type": "int"}}),
+            json!({"json_schema": {"$ref": "other.json"}}),
+            schema_of_size((64 << 10) + 1),
+            json!({"validator": "missing"}),
+            json!({"validator": "lines"}),
+        ] {
+            patch("", settings).await.assert_problem(422, "invalid_table");
+        }
+        assert_eq!(patch("", schema_of_size(64 << 10)).await.status, 200);
+
+        let numbers = json!({"json_schema": {"type": "number"}});
+        let rejection = patch("", numbers.clone()).await;
+        assert!(rejection.assert_problem(409, "needs_confirm").starts_with("1 of 2 sampled"));
+        assert_eq!(rejection.json()["invalid_items"][0]["name"], "list");
+        assert_eq!(patch(&format!("?confirm={consistency}"), numbers).await.status, 200);
+        // An unchanged or removed schema needs no confirmation.
+        assert_eq!(server.put(&path, &[], server.get(&path).await.body).await.status, 200);
+        assert_eq!(patch("", json!({"json_schema": null})).await.status, 200);
+        assert_eq!(server.get(&path).await.json().get("json_schema"), None);
+    }
+}
+
+#[tokio::test]
 async fn tables_are_created_updated_listed_and_dropped() {
     let server =
         serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
@@ -115,7 +153,7 @@ async fn invalid_table_definitions_are_rejected() {
     reply.assert_problem(422, "invalid_table");
     let reply = server.put("/v1/tables/t", &[("content-type", "text/html")], "{}").await;
     reply.assert_problem(415, "unsupported_media_type");
-    let reply = server.put("/v1/tables/t", &[], vec![b' '; 70_000]).await;
+    let reply = server.put("/v1/tables/t", &[], vec![b' '; 530_000]).await;
     reply.assert_problem(413, "too_large");
     let reply = server.put("/v1/tables/t?force=true", &[], "{}").await;
     reply.assert_problem(400, "bad_request");

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::catalog::settings::DELETION_PROTECTION_SETTING;
 use crate::catalog::table_spec::TableSpecError;
-use crate::catalog::{Consistency, TableDefinition};
+use crate::catalog::{Consistency, Digest, TableDefinition};
 
 /// New values for table settings, by name.
 pub type SettingsPatch = Map<String, Value>;
@@ -79,6 +79,14 @@ pub fn format_diff(before: &TableDefinition, after: &TableDefinition) -> String 
     let old = before.to_json();
     let descriptions = diff(before, after).into_iter().map(|(name, new_value)| {
         let old = old.get(&name).unwrap_or(&Value::Null);
+        if name == "json_schema" {
+            // A schema is too large for a log line.
+            let summarize = |schema: &Value| match schema {
+                Value::Null => "null".to_owned(),
+                schema => Digest::of(schema.to_string().as_bytes()).to_string(),
+            };
+            return format!("{name}: {} → {}", summarize(old), summarize(&new_value));
+        }
         format!("{name}: {old} → {new_value}")
     });
     descriptions.collect::<Vec<_>>().join(", ")

@@ -6,6 +6,8 @@
 //! may cover only part of a large table, and skips unavailable partitions. The rollback of a strict
 //! table passes only if every item was tested, because the rolled-back version is no fallback.
 
+pub(super) mod validation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +49,7 @@ const MAX_NON_CONFLICTS_PER_PAGE: usize = 64;
 const MAX_SAMPLE_BYTES: u64 = 32 << 20;
 
 /// A table before and after a catalog change.
+#[derive(Clone)]
 struct TableChange {
     old_table: Arc<Table>,
     new_table: Arc<Table>,
@@ -113,15 +116,21 @@ struct RingSegment {
 
 impl Node {
     /// Rejects a catalog change that would make reads of stored items fail or return different
-    /// values. `name` is the value that the operator must pass to confirm it anyway.
+    /// values, or whose validation rules they violate. `name` is the value that the operator must
+    /// pass to confirm it anyway.
     pub async fn preflight_catalog_change(
         &self,
         change: &CatalogChange,
         name: &str,
     ) -> Result<(), AdminError> {
+        // Do not request a confirmation for a change that older nodes rule out.
+        self.machine.lock().membership().check_members_support(change)?;
         let origin =
             ChangeOrigin { at_us: self.services.clock.now().wall_us, node_name: self.name.clone() };
-        let changes = TableChange::affected_tables(&self.catalog(), change, &origin);
+        let mut changes = TableChange::affected_tables(&self.catalog(), change, &origin);
+        let validation_changes: Vec<_> =
+            changes.iter().filter(|change| change.adds_validation()).cloned().collect();
+        changes.retain(TableChange::affects_reads);
         for change in changes.iter().filter(|change| change.changes_storage_format()) {
             if self.may_hold_items(change.old_table.id).await {
                 return Err(AdminError::ConfirmationRequired(format!(
@@ -134,7 +143,7 @@ impl Node {
         }
         let reports = self.find_breaking_changes(changes).await?;
         if reports.is_empty() {
-            return Ok(());
+            return self.validate_stored_items(validation_changes, name).await;
         }
         let summaries: Vec<String> = reports.iter().map(describe_impact).collect();
         Err(AdminError::BreakingChange {
@@ -153,14 +162,7 @@ impl Node {
         if changes.is_empty() {
             return Ok(Vec::new());
         }
-        let lock_result =
-            tokio::time::timeout(PREFLIGHT_LOCK_TIMEOUT, self.preflight_lock.lock()).await;
-        let _guard = lock_result.map_err(|_| {
-            AdminError::Busy(
-                "other changes are being validated on this node, and nothing was changed; try \
-                 again, or use another node",
-            )
-        })?;
+        let _guard = self.lock_preflight().await?;
         let table_count = changes.len() as u32;
         let mut sandbox_state: Option<SandboxState> = None;
         let mut reports = Vec::new();
@@ -188,6 +190,18 @@ impl Node {
             reports.extend((report.results.is_breaking() || is_inconclusive).then_some(report));
         }
         Ok(reports)
+    }
+
+    /// Waits until no other preflight check runs on this node.
+    async fn lock_preflight(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, AdminError> {
+        let lock_result =
+            tokio::time::timeout(PREFLIGHT_LOCK_TIMEOUT, self.preflight_lock.lock()).await;
+        lock_result.map_err(|_| {
+            AdminError::Busy(
+                "other changes are being validated on this node, and nothing was changed; try \
+                 again, or use another node",
+            )
+        })
     }
 
     /// Samples a table's items round-robin from all ring segments.
@@ -264,7 +278,7 @@ impl Node {
 }
 
 impl TableChange {
-    /// Returns the tables whose reads a catalog change could affect.
+    /// Returns the tables whose reads or validation a catalog change could affect.
     fn affected_tables(
         catalog: &Catalog,
         change: &CatalogChange,
@@ -288,7 +302,7 @@ impl TableChange {
                 && matches!(change, CatalogChange::RollBack { .. });
             Some(TableChange { old_table, new_table, is_strict_rollback })
         });
-        changes.filter(TableChange::affects_reads).collect()
+        changes.filter(|change| change.affects_reads() || change.adds_validation()).collect()
     }
 
     /// Returns whether read results may change, because of a different module or a lower value size

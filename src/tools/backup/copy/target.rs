@@ -17,13 +17,8 @@ use crate::table_setup::is_table_empty;
 const EVENTUAL_COUNTER: &str = "pn-counter";
 const STRICT_COUNTER: &str = "counter";
 /// Table settings that the target table does not inherit from the source table.
-const NON_INHERITED_SETTINGS: [&str; 5] = [
-    "name",
-    "folds_with",
-    "restoring",
-    "moved_to",
-    consistency::CONSISTENCY_SETTING,
-];
+const NON_INHERITED_SETTINGS: [&str; 5] =
+    ["name", "folds_with", "restoring", "moved_to", consistency::CONSISTENCY_SETTING];
 
 /// The destination table of a table copy.
 pub struct CopyTarget {
@@ -103,13 +98,23 @@ pub fn prepare_target(
     Ok(CopyTarget {
         name: name.to_owned(),
         run_id: run_id.to_owned(),
-        resumed, dropped_settings: dropped_settings(&source_table.definition, &target_table.definition, resumed), conversion,
+        resumed,
+        dropped_settings: dropped_settings(
+            &source_table.definition,
+            &target_table.definition,
+            resumed,
+        ),
+        conversion,
         resolver,
     })
 }
 
 /// Returns the names of the source table's non-default settings that differ in the target table.
-fn dropped_settings(source: &TableDefinition, target: &TableDefinition, resumed: bool) -> Vec<String> {
+fn dropped_settings(
+    source: &TableDefinition,
+    target: &TableDefinition,
+    resumed: bool,
+) -> Vec<String> {
     let target_settings = target.to_json();
     let mut settings = table_changes::diff(&TableDefinition::default(), source);
     settings.retain(|name, value| {

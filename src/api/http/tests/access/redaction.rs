@@ -36,3 +36,17 @@ async fn module_messages_and_versions_require_read_permission() {
         }
     }
 }
+
+#[tokio::test]
+async fn items_that_fail_a_new_schema_are_named_only_with_read_permission() {
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let admin = server.create_key(1, &["read,write,define:*"]).await;
+    let definer = server.create_key(2, &["define:*"]).await;
+    server.send_with_key(Method::PUT, "/v1/tables/raw/items/secret", &admin, "1").await;
+    for (key, is_named) in [(admin, true), (definer, false)] {
+        let patch = r#"{"json_schema":false}"#;
+        let response = server.send_with_key(Method::PATCH, "/v1/tables/raw", &key, patch).await;
+        response.assert_problem(409, "needs_confirm");
+        assert_eq!(format!("{response:?}").contains("secret"), is_named);
+    }
+}
