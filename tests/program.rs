@@ -11,6 +11,7 @@ mod backup;
 mod bench;
 mod change_feed;
 mod cli;
+mod config_modules;
 mod data_types;
 mod dry_run;
 mod durability;

@@ -23,7 +23,7 @@ time; `kinfold table show` prints their current definitions.";
 
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
-    /// Validate a config file, including the secret and certificate that it refers to
+    /// Validate a config file, including the secret, certificate and modules that it refers to
     #[command(after_help = CHECK_HELP)]
     Check(CheckArgs),
     /// Show a node's effective settings and the source of each
@@ -50,29 +50,23 @@ pub fn run(global_args: &GlobalArgs, command: ConfigCommand) -> Result<(), CliEr
 
 fn check(output: &Output, config: &Config) -> Result<(), CliError> {
     crate::server::check_config_files(config)
+        .and_then(|()| crate::server::check_module_files(config))
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
+    let warnings = [config.warnings.clone(), missing_module_warnings(config)].concat();
     if output.json {
         return output.json(&json!({
             "file": config.file,
             "node": *config.node.name,
             "tables": config.tables.keys().collect::<Vec<_>>(),
-            "warnings": config.warnings,
+            "reconcilers": config.reconcilers.keys().collect::<Vec<_>>(),
+            "warnings": warnings,
         }));
     }
-    for warning in &config.warnings {
+    for warning in &warnings {
         logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
     }
     if let Some(problem) = crate::server::certificate_problem(config) {
         logging::print_to_stderr(&format!("kinfold: warning: {problem}"));
-    }
-    for (table, definition) in &config.tables {
-        let reconciler = definition.reconciler.as_deref();
-        if let Some(name) = reconciler.filter(|name| !is_built_in(name)) {
-            logging::print_to_stderr(&format!(
-                "kinfold: warning: tables.{table} uses the reconciler {name:?}, which is not \
-                 built in; the node starts only if that module has already been uploaded"
-            ));
-        }
     }
     let tables = match config.tables.len() {
         0 => "no tables".to_owned(),
@@ -81,6 +75,22 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
     };
     let (file, node) = (&config.file, &config.node.name);
     output.line(&format!("{file}: valid, for node {node} with {tables}"))
+}
+
+/// Returns a warning for each module that a table needs and that only an upload can provide.
+fn missing_module_warnings(config: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (table, definition) in &config.tables {
+        for name in definition.module_names() {
+            if !is_built_in(name) && !config.reconcilers.contains_key(name) {
+                warnings.push(format!(
+                    "tables.{table} uses the module {name:?}, which is not built in and has no \
+                     [reconcilers.{name}] section; the table waits until that module is uploaded"
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 fn print_settings(output: &Output, config: &Config) -> Result<(), CliError> {

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 mod access;
 mod locate;
 mod read;
+mod reconcilers;
 mod sandbox;
 mod serving;
 mod show;
@@ -66,6 +67,8 @@ pub struct Config {
     pub serving: ServingConfig,
     pub access: AccessConfig,
     pub tls: TlsConfig,
+    /// The files of the modules to upload, by module name, resolved against the config's directory.
+    pub reconcilers: BTreeMap<Arc<str>, PathBuf>,
     /// Table definitions to propose to the cluster, by table name.
     pub tables: BTreeMap<Arc<str>, TableDefinition>,
     /// For each table, the names of the settings that the config file sets explicitly. All other
@@ -258,6 +261,7 @@ struct RawConfig {
     serving: ServingConfig,
     access: AccessConfig,
     tls: TlsConfig,
+    reconcilers: BTreeMap<String, reconcilers::ReconcilerSection>,
     tables: BTreeMap<String, TableDefinition>,
 }
 
@@ -285,7 +289,7 @@ impl Config {
         }
     }
 
-    /// Parses and validates config text. `file` is the file name to use in error messages.
+    /// Parses and validates config text. `file` is its path, for error messages and module paths.
     pub fn parse(text: &str, file: &str, overrides: NodeSettings) -> Result<Config, ConfigError> {
         let raw_config: RawConfig = toml::from_str(text).map_err(|error| {
             let key_locations = KeyLocations::parse(text);
@@ -307,8 +311,8 @@ impl Config {
             }
         })?;
         let given_overrides = overrides.clone();
-        let config =
-            validate_config(raw_config, overrides).map_err(|InvalidSetting { key, reason }| {
+        let config = validate_config(raw_config, Path::new(file), overrides).map_err(
+            |InvalidSetting { key, reason }| {
                 let overridden_key = match key.as_slice() {
                     [section, key, ..] if section == "node" && given_overrides.is_set(key) => {
                         Some(key.clone())
@@ -324,7 +328,8 @@ impl Config {
                         .map_or_else(String::new, |line| location_prefix(file, Some(line))),
                 };
                 ConfigError::Invalid { location, key: key.join("."), reason }
-            })?;
+            },
+        )?;
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
         let mut warnings = units::month_unit_warnings(&document);
         if config.node.data_dir.starts_with("~") {
@@ -354,7 +359,11 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn validate_config(file: RawConfig, overrides: NodeSettings) -> Result<Config, InvalidSetting> {
+fn validate_config(
+    file: RawConfig,
+    path: &Path,
+    overrides: NodeSettings,
+) -> Result<Config, InvalidSetting> {
     let node = check_node(overrides.or(file.node))?;
     check_cluster(&file.cluster)?;
     file.sandbox.check()?;
@@ -390,6 +399,7 @@ fn validate_config(file: RawConfig, overrides: NodeSettings) -> Result<Config, I
         serving: file.serving,
         access: file.access,
         tls: file.tls,
+        reconcilers: reconcilers::module_paths(file.reconcilers, path)?,
         tables,
         explicit_table_settings: BTreeMap::new(),
         file: String::new(),

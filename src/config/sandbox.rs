@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kinfold_reconcile::wasm::SandboxLimits;
 use serde::{Deserialize, Serialize};
 
 use super::{InvalidSetting, invalid_setting, units};
@@ -42,6 +43,17 @@ impl Default for SandboxConfig {
 }
 
 impl SandboxConfig {
+    /// Returns the settings as limits for a sandbox.
+    pub fn limits(&self) -> SandboxLimits {
+        SandboxLimits {
+            fuel: self.fuel,
+            memory_bytes: self.memory_bytes as usize,
+            deadline_ms: self.deadline.as_millis() as u64,
+            workers: self.workers as usize,
+            queue: self.queue as usize,
+        }
+    }
+
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         let at_least = |key: &str, value: u64, minimum: u64| {
             (value >= minimum).then_some(()).ok_or_else(|| {

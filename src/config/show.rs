@@ -89,6 +89,12 @@ impl Config {
                 add(section, values);
             }
         }
+        for (name, path) in &self.reconcilers {
+            add(
+                &format!("reconcilers.{name}"),
+                Map::from_iter([("path".to_owned(), as_json(path))]),
+            );
+        }
         for (name, definition) in &self.tables {
             let mut values = definition.to_json();
             let explicit_keys = self.explicit_table_settings.get(name);
@@ -116,6 +122,7 @@ impl Config {
         self.cluster.reap_after = reloaded_config.cluster.reap_after;
         self.cluster.background_percent = reloaded_config.cluster.background_percent;
         self.serving.stop_delay = reloaded_config.serving.stop_delay;
+        self.reconcilers = reloaded_config.reconcilers;
         self.tables = reloaded_config.tables;
         self.explicit_table_settings = reloaded_config.explicit_table_settings;
         self.warnings = reloaded_config.warnings;

@@ -10,6 +10,7 @@ mod admission;
 pub mod connections;
 mod directory;
 mod health_warnings;
+mod module_files;
 mod peer_gate;
 mod placeholder;
 mod rejoin;
@@ -38,6 +39,7 @@ use tokio::sync::watch;
 use self::admission::{AdmissionController, StartupState};
 use self::connections::{ConnectionRouter, ServerRuntime};
 pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
+pub use self::module_files::check_module_files;
 use self::peer_gate::PeerGate;
 use self::secrets::NodeSecrets;
 use self::start::NodeComponents;
@@ -68,11 +70,11 @@ fn transport_metrics(stats: &TransportStats) -> Vec<MetricFamily> {
     ]
 }
 
-/// Checks that the data directory, secret and certificate named in the config are usable.
+/// Checks that the data directory, secret, certificate and module files in the config are usable.
 ///
 /// # Errors
 ///
-/// Fails if `data_dir` is a file, or if the secret or certificate cannot be loaded.
+/// Fails if `data_dir` is a file, or if the secret, certificate or a module cannot be loaded.
 pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
     let data_dir = &config.node.data_dir;
     anyhow::ensure!(
@@ -80,6 +82,7 @@ pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
         "data_dir is {}, which is a file; specify a directory",
         data_dir.display()
     );
+    module_files::read_modules(config)?;
     NodeSecrets::open(config, config.node.listen).map(drop)
 }
 
@@ -95,8 +98,8 @@ pub fn certificate_problem(config: &Config) -> Option<String> {
 ///
 /// # Errors
 ///
-/// Fails if the data directory is unusable, a table in the config file refers to something that
-/// does not exist, or the listener fails.
+/// Fails if the data directory is unusable, a table in the config file is invalid,
+/// or the listener fails.
 pub async fn run(
     config: Config,
     listener: Listener,

@@ -20,16 +20,17 @@ pub fn repair_settings(config: &Config) -> RepairSettings {
     }
 }
 
-/// Extracts the table definitions from the config.
-pub fn config_tables(config: &Config) -> ConfigTables {
+/// Extracts the table definitions from the config, and reads its module files.
+pub fn config_tables(config: &Config) -> anyhow::Result<ConfigTables> {
     let (tables, explicit_settings) = (config.tables.iter(), config.explicit_table_settings.iter());
-    ConfigTables {
+    Ok(ConfigTables {
+        modules: super::module_files::read_modules(config)?,
         file: config.file.clone(),
         tables: tables.map(|(name, table)| (name.to_string(), table.clone())).collect(),
         explicit_settings: explicit_settings
             .map(|(name, settings)| (name.to_string(), settings.clone()))
             .collect(),
-    }
+    })
 }
 
 /// Applies each reloaded config until the node or the sender is dropped.
@@ -39,7 +40,12 @@ pub async fn apply_reloads(mut reloads: watch::Receiver<Config>, node: Weak<Node
         let config = reloads.borrow_and_update().clone();
         let Some(node) = node.upgrade() else { return };
         node.set_repair_settings(repair_settings(&config));
-        if let Err(error) = node.apply_config_tables(config_tables(&config)).await {
+        let apply = async {
+            let tables = config_tables(&config)?;
+            anyhow::Ok(node.apply_config_tables(tables).await?)
+        };
+        if let Err(error) = apply.await {
+            let error = format!("{error:#}");
             tracing::error!(file = config.file, %error, "failed to apply the tables of the config file");
         }
         for warning in &config.warnings {

@@ -28,7 +28,7 @@ use kinfold_reconcile::quarantine::QuarantineRunner;
 use kinfold_reconcile::registry::{LoadError, Registry, UploadError};
 use kinfold_reconcile::single_flight::SingleFlightRunner;
 use kinfold_reconcile::version_fallback::VersionFallbackRunner;
-use kinfold_reconcile::wasm::{Sandbox, SandboxLimits, WorkerPool};
+use kinfold_reconcile::wasm::{Sandbox, WorkerPool};
 use kinfold_store::Store;
 use kinfold_store::sqlite::{self, SqliteStore, StoreOptions};
 use kinfold_transport::DeliverFn;
@@ -247,13 +247,7 @@ type SandboxComponents = (Arc<Registry>, Arc<WorkerPool>, Vec<(&'static str, Mod
 
 /// Opens the WASM sandbox and the module registry, and compiles the built-in modules.
 async fn open_sandbox(config: &Config) -> anyhow::Result<SandboxComponents> {
-    let limits = SandboxLimits {
-        fuel: config.sandbox.fuel,
-        memory_bytes: config.sandbox.memory_bytes as usize,
-        deadline_ms: config.sandbox.deadline.as_millis() as u64,
-        workers: config.sandbox.workers as usize,
-        queue: config.sandbox.queue as usize,
-    };
+    let limits = config.sandbox.limits();
     let modules_dir = config.node.data_dir.join("modules");
     let compiled_dir = config.node.data_dir.join("compiled");
     let has_built_ins = config.node.has_built_ins;
@@ -382,7 +376,7 @@ pub(super) async fn start(
     node.set_security_status(admission.secrets().security_status());
     let transport = start_with_transport(config, admission, &node, &address, initial_effects);
     node.propose_built_ins(built_in_modules).await?;
-    node.apply_config_tables(reload::config_tables(config))
+    node.apply_config_tables(reload::config_tables(config)?)
         .await
         .context("the config file's tables")?;
     if store.needs_rebuild() {

@@ -63,11 +63,11 @@ fn occupied_port_and_invalid_table_fail_startup() {
     assert_eq!(output.code, Some(1));
     assert!(output.stderr.contains("--listen"), "{}", output.stderr);
 
-    let text = format!("{}[tables.x]\nreconciler = \"missing-module\"\n", node(free_port()));
+    let text = format!("{}[tables.x]\nreconciler = \"counter\"\n", node(free_port()));
     let output = run_serve(dir.path(), &text);
     assert_eq!(output.code, Some(2), "{}", output.stderr);
     // Search all lines, because a store thread may log after the error.
-    let is_reason = |line: &str| line.contains("tables.x") && line.contains("missing-module");
+    let is_reason = |line: &str| line.contains("tables.x") && line.contains("strict");
     assert!(output.stderr.lines().any(is_reason), "{}", output.stderr);
 }
 

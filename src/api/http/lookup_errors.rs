@@ -18,6 +18,11 @@ pub(super) fn no_such_table(node: &Node) -> Problem {
     }
 }
 
+/// Returns `not_ready` if the config file defines the table `name`, but it is waiting for a module.
+pub(super) fn blocked_table(node: &Node, name: &str) -> Option<Problem> {
+    node.blocked_table_reason(name).map(|reason| Rejection::NotReady(reason).into())
+}
+
 /// Returns `problem` if the node is ready. Otherwise returns `not_ready`, because the error may be
 /// due to stale local state.
 pub(super) fn or_not_ready(node: &Node, problem: Problem) -> Problem {
@@ -35,6 +40,9 @@ pub(super) fn no_such_table_named(node: &Node, segment: &str) -> Problem {
     };
     let name = path::decode(segment).unwrap_or_default();
     let name = String::from_utf8_lossy(&name);
+    if let Some(problem) = blocked_table(node, &name) {
+        return problem;
+    }
     let name = path::truncate(&name);
     Problem::new(
         ErrorCode::NoSuchTable,

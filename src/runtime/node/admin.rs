@@ -291,7 +291,7 @@ impl Node {
     }
 
     /// Validates a module on a blocking thread and installs it on this node.
-    async fn validate_and_install(
+    pub(super) async fn validate_and_install(
         &self,
         digest: Digest,
         bytes: Bytes,

@@ -26,7 +26,8 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
             format!("table {name}: {}", describe_table_change(current, Some(definition)))
         }
         CatalogChange::DeleteTable { name } => format!("table {name}: deleted"),
-        CatalogChange::SetReconciler { name, module } => {
+        CatalogChange::SetReconciler { name, module }
+        | CatalogChange::InitReconciler { name, module } => {
             format!("reconciler {name}: uploaded {}", module.digest)
         }
         CatalogChange::AddModule { name, module } => {

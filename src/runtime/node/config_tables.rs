@@ -9,7 +9,8 @@
 //! startup until resolved.
 //!
 //! A setting is deferred until every node runs a release that supports it. All edits are deferred
-//! until this node is ready, because its catalog may be stale just after startup.
+//! until this node is ready, because its catalog may be stale just after startup. An edit that needs
+//! a module is blocked until that module is uploaded, by the config file or by an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -19,10 +20,14 @@ use std::time::Duration;
 use kinfold_causality::format::{FIRST_VERSION, NEWEST};
 use kinfold_causality::id::TableId;
 use kinfold_cluster::catalog::table_changes::{self, SettingsPatch};
-use kinfold_cluster::catalog::{CatalogChange, CatalogChangeError, TableDefinition, table_spec};
+use kinfold_cluster::catalog::{
+    Catalog, CatalogChange, CatalogChangeError, TableDefinition, table_spec,
+};
 use kinfold_protocol::effect::{StoreError, StoreRequest};
 use kinfold_protocol::format::record;
+use kinfold_reconcile::registry::is_built_in;
 
+use crate::config_modules::{ConfigModule, PendingUpload};
 use crate::table_names::ReservationOutcome;
 use crate::{AdminError, Node, NotReadyError, cluster_events, lock};
 
@@ -41,12 +46,13 @@ const NAME_RESERVATION_TIMEOUT_MS: u64 = 10_000;
 /// Table definitions by table name, in their persisted form.
 type TableDefinitions = record::ConfigTables;
 
-/// The table definitions in a config file.
+/// The table definitions in a config file, and the modules that it provides for them.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigTables {
     /// The config file's name, for log messages.
     pub file: String,
     pub tables: TableDefinitions,
+    pub modules: Vec<ConfigModule>,
     /// Per table, the settings that the file specifies explicitly. All others are defaults.
     pub explicit_settings: BTreeMap<String, BTreeSet<String>>,
 }
@@ -64,6 +70,31 @@ enum TableEdit {
     Set(Box<TableDefinition>),
     /// The table is new, and its name could not be reserved yet.
     Deferred(AdminError),
+    /// The edit needs another catalog change first, usually a module upload. Holds the reason.
+    Blocked(String),
+}
+
+fn set_table_change(name: &str, definition: &TableDefinition) -> CatalogChange {
+    CatalogChange::SetTable { name: name.into(), definition: definition.clone(), base: None }
+}
+
+/// Returns why `catalog` cannot accept the table yet, or `None` if it can.
+fn blocking_reason(catalog: &Catalog, name: &str, definition: &TableDefinition) -> Option<String> {
+    let error = catalog.validate_change(&set_table_change(name, definition)).err()?;
+    let mut modules = definition.module_names();
+    Some(match modules.find(|module| catalog.reconciler(module).is_none()) {
+        Some(module) => format!(
+            "[tables.{name}] of the config file is waiting for the module {module}, which is not \
+             uploaded yet; `kinfold reconciler push FILE --name {module}` uploads it"
+        ),
+        None => format!("[tables.{name}] of the config file cannot be applied yet: {error}"),
+    })
+}
+
+/// Returns whether the table has validation rules. It must not be created without them, because it
+/// would accept invalid writes in the meantime.
+fn has_validation(definition: &TableDefinition) -> bool {
+    definition.validator.is_some() || definition.json_schema.is_some()
 }
 
 impl ConfigTables {
@@ -106,59 +137,116 @@ enum TableEditError {
     InvalidSettings(#[from] table_spec::TableSpecError),
 }
 
-/// Applies the config file's table edits once the node is ready, and retries deferred edits.
-/// `applied_definitions` holds the table definitions that have already taken effect.
-async fn apply_edits_when_ready(
-    node: Weak<Node>,
+/// The work that remains from one load of the config file.
+struct PendingConfig {
     config: ConfigTables,
-    mut applied_definitions: TableDefinitions,
+    uploads: Vec<PendingUpload>,
+    /// The table definitions that have already taken effect.
+    applied_definitions: TableDefinitions,
     is_first_read: bool,
-) {
-    let mut has_warned = false;
-    let mut retry_at_ms = 0;
-    loop {
-        let Some(node) = node.upgrade() else { return };
-        let mut delay = READINESS_POLL_INTERVAL;
-        let is_ready = node.machine.lock().readiness().is_ok();
-        let has_unreachable_seeds = node.has_unreachable_seeds();
-        if is_ready && (!has_unreachable_seeds || node.now_ms() >= retry_at_ms) {
-            let (supported_config, deferral_reason) = node.supported_by_all_nodes(&config);
-            let mut deferral_reason = deferral_reason.map(|error| error.to_string());
-            let result = node.apply_edits(
-                &supported_config,
-                applied_definitions.clone(),
-                is_first_read,
-                &mut deferral_reason,
-            );
-            let result = result.await;
-            // Keep polling quickly while seed nodes are unreachable, so that the tables are created
-            // as soon as the seeds respond.
-            let waits_for_seeds =
-                has_unreachable_seeds && deferral_reason.is_some() && result.is_ok();
-            if !waits_for_seeds {
-                node.is_creating_config_tables.store(false, Ordering::Relaxed);
+    /// The value of `Node::config_generation` for this load.
+    generation: u64,
+    /// The reasons for blocked edits that were logged last.
+    logged_blocks: BTreeMap<String, String>,
+    has_logged_deferral: bool,
+}
+
+/// The condition on which the config file's edits are attempted again.
+enum Retry {
+    /// The node is ready.
+    WhenReady,
+    /// `DEFERRED_RETRY_INTERVAL` has passed, or the seeds respond if the edits wait for them.
+    Later { at_ms: u64, waits_for_seeds: bool },
+    /// The catalog is no longer this one.
+    OnCatalogChange(Arc<Catalog>),
+}
+
+impl Retry {
+    fn is_due(&self, node: &Node) -> bool {
+        match self {
+            Retry::WhenReady => true,
+            Retry::Later { at_ms, waits_for_seeds } => {
+                node.now_ms() >= *at_ms || (*waits_for_seeds && !node.has_unreachable_seeds())
             }
-            match result {
-                Ok(updated_definitions) => applied_definitions = updated_definitions,
-                Err(error) => {
-                    tracing::error!(%error, file = config.file, "the tables of the config file were not applied");
-                    return;
+            Retry::OnCatalogChange(catalog) => !Arc::ptr_eq(catalog, &node.catalog()),
+        }
+    }
+}
+
+impl PendingConfig {
+    /// Uploads the modules and applies the table edits once the node is ready. Retries until nothing
+    /// remains, or until the config file is loaded again.
+    async fn run(mut self, node: Weak<Node>) {
+        let mut retry = Retry::WhenReady;
+        while let Some(node) = node.upgrade() {
+            let generation = node.config_generation.lock().await;
+            if *generation != self.generation || node.is_shutting_down() {
+                return;
+            }
+            let is_ready = node.machine.lock().readiness().is_ok();
+            if is_ready && retry.is_due(&node) {
+                let next_retry = self.attempt(&node).await;
+                if !matches!(
+                    next_retry,
+                    Some(Retry::WhenReady | Retry::Later { waits_for_seeds: true, .. })
+                ) {
+                    node.is_creating_config_tables.store(false, Ordering::Relaxed);
                 }
+                let Some(next_retry) = next_retry else { return };
+                retry = next_retry;
             }
-            let Some(cause) = deferral_reason else { return };
-            if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(
-                    file = config.file,
-                    "a setting of the config file is deferred: {cause}"
-                );
-            }
-            retry_at_ms = node.now_ms() + DEFERRED_RETRY_INTERVAL.as_millis() as u64;
-            if !waits_for_seeds {
-                delay = DEFERRED_RETRY_INTERVAL;
+            drop(generation);
+            drop(node);
+            tokio::time::sleep(READINESS_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Attempts the remaining work. Returns when to retry, or `None` if there is nothing to retry.
+    async fn attempt(&mut self, node: &Node) -> Option<Retry> {
+        let upload_deferral = node.upload_config_modules(&mut self.uploads).await;
+        // A new cluster is briefly not ready when more nodes join during the upload checks.
+        if node.machine.lock().readiness().is_err() {
+            return Some(Retry::WhenReady);
+        }
+        let (catalog, has_unreachable_seeds) = (node.catalog(), node.has_unreachable_seeds());
+        let (config, unsupported) = node.supported_by_all_nodes(&self.config);
+        let mut table_deferral = unsupported.map(|error| error.to_string());
+        let mut blocks = BTreeMap::new();
+        let applied_definitions = self.applied_definitions.clone();
+        match node
+            .apply_edits(
+                &config,
+                applied_definitions,
+                self.is_first_read,
+                &mut table_deferral,
+                &mut blocks,
+            )
+            .await
+        {
+            Ok(definitions) => self.applied_definitions = definitions,
+            Err(error) => {
+                tracing::error!(%error, file = config.file, "the tables of the config file were not applied");
+                return None;
             }
         }
-        drop(node);
-        tokio::time::sleep(delay).await;
+        for (table, reason) in &blocks {
+            if self.logged_blocks.get(table) != Some(reason) {
+                tracing::warn!(file = config.file, "{reason}");
+            }
+        }
+        lock(&node.blocked_config_tables).clone_from(&blocks);
+        self.logged_blocks = blocks;
+        let waits_for_seeds = has_unreachable_seeds && lock(&node.pending_config_table).is_some();
+        let Some(cause) = upload_deferral.or(table_deferral) else {
+            return (!self.logged_blocks.is_empty()).then_some(Retry::OnCatalogChange(catalog));
+        };
+        if !std::mem::replace(&mut self.has_logged_deferral, true) {
+            tracing::warn!(file = config.file, "a setting of the config file is deferred: {cause}");
+        }
+        Some(Retry::Later {
+            at_ms: node.now_ms() + DEFERRED_RETRY_INTERVAL.as_millis() as u64,
+            waits_for_seeds,
+        })
     }
 }
 
@@ -194,19 +282,27 @@ impl Node {
         }
     }
 
-    /// Applies the table settings that were edited in the config file since this node last read it.
+    /// Returns why the config file's table `name` is not created yet, if it is waiting for a module.
+    pub fn blocked_table_reason(&self, name: &str) -> Option<String> {
+        lock(&self.blocked_config_tables).get(name).cloned()
+    }
+
+    /// Uploads the config file's missing modules, and applies the table settings that were edited
+    /// since this node last read the file. Most of the work continues in the background.
     pub async fn apply_config_tables(
         &self,
         config: impl Into<ConfigTables>,
     ) -> Result<(), AdminError> {
-        let config = config.into();
+        let mut config = config.into();
+        let mut generation = self.config_generation.lock().await;
         let applied_definitions = self.load_applied_config()?;
-        if applied_definitions.as_ref() == Some(&config.tables) {
-            return Ok(());
+        let is_edited = applied_definitions.as_ref() != Some(&config.tables);
+        if is_edited {
+            self.check_config(&config)?;
         }
-        self.check_config(&config)?;
+        *generation += 1;
         let tables_needing_all_replicas =
-            config.tables.iter().filter(|(_, table)| table.reads_need_all_replicas());
+            config.tables.iter().filter(|(_, table)| is_edited && table.reads_need_all_replicas());
         for (table, definition) in tables_needing_all_replicas {
             tracing::warn!(
                 %table, n = definition.n,
@@ -218,29 +314,42 @@ impl Node {
             Some(applied_definitions) => applied_definitions,
             None => self.propose_config_tables(&config).await?,
         };
-        if applied_definitions == config.tables {
-            return Ok(());
-        }
+        let uploads: Vec<PendingUpload> = config.modules.drain(..).map(Into::into).collect();
         let catalog = self.catalog();
-        let is_missing = |(name, definition): (&String, &TableDefinition)| {
-            definition.is_strict() && catalog.table(name).is_none()
+        let missing_tables = || {
+            config.tables.iter().filter(|(name, _)| {
+                !applied_definitions.contains_key(*name) && catalog.table(name).is_none()
+            })
         };
-        // Delay readiness until the strict tables exist, so that the first clients find them.
-        let is_creating_tables = is_first_read && config.tables.iter().any(is_missing);
+        *lock(&self.pending_config_table) = None;
+        *lock(&self.blocked_config_tables) = missing_tables()
+            .filter_map(|(name, definition)| {
+                Some((name.clone(), blocking_reason(&catalog, name, definition)?))
+            })
+            .collect();
+        // Delay readiness until the modules and tables exist, so that the first clients find them.
+        let is_creating_tables =
+            is_first_read && (!uploads.is_empty() || missing_tables().next().is_some());
         self.is_creating_config_tables.store(is_creating_tables, Ordering::Relaxed);
-        let node = Arc::downgrade(&self.to_arc());
-        self.runtime.spawn(apply_edits_when_ready(
-            node,
-            config,
-            applied_definitions,
-            is_first_read,
-        ));
+        if applied_definitions != config.tables || !uploads.is_empty() {
+            let pending = PendingConfig {
+                config,
+                uploads,
+                applied_definitions,
+                is_first_read,
+                generation: *generation,
+                logged_blocks: BTreeMap::new(),
+                has_logged_deferral: false,
+            };
+            self.runtime.spawn(pending.run(self.weak_self.clone()));
+        }
         Ok(())
     }
 
     /// Returns the table settings that every node's release supports, and the reason for deferring
     /// the other settings. An unsupported strict table is deferred entirely, because omitting
-    /// settings would permanently create it as an eventually consistent table.
+    /// settings would permanently create it as an eventually consistent table. So is a new table with
+    /// unsupported validation rules.
     fn supported_by_all_nodes(
         &self,
         config: &ConfigTables,
@@ -248,13 +357,11 @@ impl Node {
         let (mut supported_config, mut deferral_reason) = (config.clone(), None);
         supported_config.tables.retain(|name, definition| {
             let is_strict = definition.is_strict();
+            let needs_validation =
+                has_validation(definition) && self.catalog().table(name).is_none();
             // Remove the settings of one release at a time, so that supported settings stay.
             for format_version in (FIRST_VERSION..NEWEST).rev() {
-                let change = CatalogChange::SetTable {
-                    name: name.as_str().into(),
-                    definition: definition.clone(),
-                    base: None,
-                };
+                let change = set_table_change(name, definition);
                 let Err(error) = self.machine.lock().membership().check_members_support(&change)
                 else {
                     break;
@@ -262,7 +369,7 @@ impl Node {
                 deferral_reason.get_or_insert(error);
                 *definition = table_spec::without_newer_settings(definition, format_version);
             }
-            definition.is_strict() == is_strict
+            definition.is_strict() == is_strict && (!needs_validation || has_validation(definition))
         });
         (supported_config, deferral_reason)
     }
@@ -286,15 +393,19 @@ impl Node {
         Ok(())
     }
 
-    /// Rejects a config file that refers to a nonexistent module.
+    /// Rejects a config file with an invalid table, unless an upload could make the table valid.
     fn check_config(&self, config: &ConfigTables) -> Result<(), AdminError> {
         let catalog = self.catalog();
         for (name, definition) in &config.tables {
-            let change = CatalogChange::SetTable {
-                name: name.as_str().into(),
-                definition: definition.clone(),
-                base: None,
-            };
+            let has_custom_reconciler =
+                definition.reconciler.as_deref().is_some_and(|name| !is_built_in(name));
+            if has_custom_reconciler
+                || definition.reconciler_digest.is_some()
+                || definition.validator.is_some()
+            {
+                continue;
+            }
+            let change = set_table_change(name, definition);
             catalog.validate_change(&change).map_err(|error| match error {
                 CatalogChangeError::InvalidTable(text) => {
                     AdminError::InvalidTable(format!("[tables.{name}]: {text}"))
@@ -307,15 +418,17 @@ impl Node {
 
     /// On the first read of the config file, creates the tables that the cluster does not have, and
     /// returns the proposed definitions. Strict tables and settings added after release 0.1 are
-    /// applied later, because the node may be joining a 0.1 cluster.
+    /// applied later, because the node may be joining a 0.1 cluster. So are tables that have
+    /// validation rules or need an upload.
     async fn propose_config_tables(
         &self,
         config: &ConfigTables,
     ) -> Result<TableDefinitions, AdminError> {
         let _admin_guard = self.admin_lock.lock().await;
-        let tables = config.tables.iter();
+        let (tables, catalog) = (config.tables.iter(), self.catalog());
         let tables: TableDefinitions = tables
-            .filter(|(_, definition)| !definition.is_strict())
+            .filter(|(_, definition)| !definition.is_strict() && !has_validation(definition))
+            .filter(|(name, definition)| blocking_reason(&catalog, name, definition).is_none())
             .map(|(name, definition)| {
                 (name.clone(), table_spec::without_newer_settings(definition, FIRST_VERSION))
             })
@@ -333,13 +446,14 @@ impl Node {
 
     /// Applies the config file's table edits and returns the definitions now in effect. If the node
     /// is reading its config file for the first time, existing cluster settings take precedence.
-    /// Sets `deferral_reason` if an edit must be retried.
+    /// Sets `deferral_reason` if an edit must be retried, and adds blocked edits to `blocks`.
     async fn apply_edits(
         &self,
         config: &ConfigTables,
         applied_definitions: TableDefinitions,
         is_first_read: bool,
         deferral_reason: &mut Option<String>,
+        blocks: &mut BTreeMap<String, String>,
     ) -> Result<TableDefinitions, AdminError> {
         // Block concurrent table changes through this node's API.
         let _edit_guard = self.table_edit_lock.clone().lock_owned().await;
@@ -369,13 +483,18 @@ impl Node {
                 };
             }
             match result {
-                Ok(TableEdit::Unchanged) => {}
-                Ok(TableEdit::Set(definition)) => updates.push((name.clone(), *definition)),
+                Ok(TableEdit::Unchanged) => continue,
+                Ok(TableEdit::Set(definition)) => {
+                    updates.push((name.clone(), *definition));
+                    continue;
+                }
+                Ok(TableEdit::Blocked(reason)) => {
+                    blocks.insert(name.clone(), reason);
+                }
                 Ok(TableEdit::Deferred(cause)) => {
                     let cause = format!("the table {name} is not created yet: {cause}");
                     *lock(&self.pending_config_table) = Some((name.clone(), cause.clone()));
                     *deferral_reason = Some(cause);
-                    updated_definitions.remove(name);
                 }
                 Err(reason) => {
                     tracing::error!(
@@ -385,25 +504,18 @@ impl Node {
                         "an edit of the config file was not applied; undo it, or make the change \
                          with `kinfold table set`"
                     );
-                    // Record the old definition as the last applied one, so that the edit is
-                    // retried at the next startup.
-                    match applied_definitions.get(name) {
-                        Some(applied_definitions) => {
-                            updated_definitions.insert(name.clone(), applied_definitions.clone())
-                        }
-                        None => updated_definitions.remove(name),
-                    };
                 }
             }
+            // Record the old definition as the last applied one, so that the edit is retried.
+            match applied_definitions.get(name) {
+                Some(definition) => updated_definitions.insert(name.clone(), definition.clone()),
+                None => updated_definitions.remove(name),
+            };
         }
         if !updates.is_empty() {
             let catalog = self.catalog();
             for (name, definition) in &updates {
-                let change = CatalogChange::SetTable {
-                    name: name.as_str().into(),
-                    definition: definition.clone(),
-                    base: None,
-                };
+                let change = set_table_change(name, definition);
                 let change = cluster_events::describe_catalog_change(&catalog, &change);
                 tracing::info!(by = config.file, "the config file changes {change}");
             }
@@ -458,7 +570,11 @@ impl Node {
             return Ok(TableEdit::Unchanged);
         }
         let Some(current_definition) = catalog.table(name) else {
-            return Ok(TableEdit::Set(Box::new(config.tables[name].clone())));
+            let definition = &config.tables[name];
+            return Ok(match blocking_reason(&catalog, name, definition) {
+                Some(reason) => TableEdit::Blocked(reason),
+                None => TableEdit::Set(Box::new(definition.clone())),
+            });
         };
         let definition = table_changes::apply(current_definition, edits)?;
         if definition == *current_definition {
@@ -467,19 +583,21 @@ impl Node {
         if definition.sort_keys != current_definition.sort_keys {
             return Err(TableEditError::SortKeysChanged);
         }
+        if let Some(reason) = blocking_reason(&catalog, name, &definition) {
+            return Ok(TableEdit::Blocked(reason));
+        }
         let table = self.tables().get(name).map(|table| table.id);
         if cluster_events::makes_items_unreadable(&catalog, current_definition, &definition)
             && self.table_may_have_items(table).await
         {
             return Err(TableEditError::ItemsUnreadable { name: name.to_owned() });
         }
-        let change = CatalogChange::SetTable {
-            name: name.into(),
-            definition: definition.clone(),
-            base: None,
-        };
+        let change = set_table_change(name, &definition);
         match self.preflight_catalog_change(&change, name).await {
-            Err(AdminError::BreakingChange { summary, .. }) => {
+            Err(
+                AdminError::BreakingChange { summary, .. }
+                | AdminError::InvalidItems { summary, .. },
+            ) => {
                 return Err(TableEditError::BreakingChange { name: name.to_owned(), summary });
             }
             // Apply a config file edit even if its dry run could not be completed.

@@ -20,6 +20,7 @@ mod access;
 mod admin;
 mod change_feed;
 pub mod cluster_events;
+mod config_modules;
 mod config_tables;
 pub mod dry_run;
 mod emptiness_check;
@@ -53,6 +54,7 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::oneshot;
 
 pub use admin::{AdminError, UploadOptions, UploadResult};
+pub use config_modules::ConfigModule;
 pub use config_tables::ConfigTables;
 pub use history::HistoryEvent;
 pub use lifecycle::NotReadyError;
@@ -203,6 +205,11 @@ pub struct Node {
     is_creating_config_tables: AtomicBool,
     /// The name of a table from the config file that could not be created yet, and the reason.
     pending_config_table: Mutex<Option<(String, String)>>,
+    /// The config file's tables that cannot be created until a module is uploaded, with the reason.
+    blocked_config_tables: Mutex<BTreeMap<String, String>>,
+    /// Counts the loads of the config file, so that a reload ends the retries of earlier edits. Held
+    /// while edits are applied. Acquire this lock before `table_edit_lock`.
+    config_generation: tokio::sync::Mutex<u64>,
     /// Whether clients are directed to other nodes because shutdown is imminent. Requests are still
     /// served.
     shutdown_announced: AtomicBool,
@@ -279,6 +286,8 @@ impl Node {
             is_shutting_down: AtomicBool::new(false),
             is_creating_config_tables: AtomicBool::new(false),
             pending_config_table: Mutex::default(),
+            blocked_config_tables: Mutex::default(),
+            config_generation: tokio::sync::Mutex::default(),
             shutdown_announced: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             runtime,

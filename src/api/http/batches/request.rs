@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use super::MAX_BATCH_REQUESTS;
 use crate::access::Caller;
 use crate::items::edits;
-use crate::lookup_errors::no_such_table;
+use crate::lookup_errors::{blocked_table, no_such_table};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::QuorumOptions;
 use crate::strict::attempt::RetryInfo;
@@ -268,7 +268,10 @@ fn validate_entry(
     let scope = fields.scope(&partition_key);
     caller.authorize(kind.action(), scope)?;
     let tables = node.tables();
-    let table = tables.get(&*fields.table).cloned().ok_or_else(|| no_such_table(node))?;
+    let table = tables
+        .get(&*fields.table)
+        .cloned()
+        .ok_or_else(|| blocked_table(node, &fields.table).unwrap_or_else(|| no_such_table(node)))?;
     write_checks::ensure_not_restoring(&table)?;
     if !table.definition.is_strict() && !matches!(mode, BatchMode::Batch) {
         return Err(Problem::new(

@@ -34,6 +34,9 @@ pub enum CatalogChange {
     /// Adds a module version that tables can pin, without making it current. Creates the reconciler
     /// if it does not exist.
     AddModule { name: Arc<str>, module: ModuleInfo },
+    /// Creates a reconciler from a config file. Does nothing if it exists, and loses to a
+    /// concurrent upload by an operator.
+    InitReconciler { name: Arc<str>, module: ModuleInfo },
     /// Rolls a reconciler back to the version `digest`, or to the previous version if `digest` is
     /// `None`.
     RollBack { name: Arc<str>, digest: Option<Digest> },
@@ -181,6 +184,7 @@ impl CatalogChange {
                 Some(("access key support".into(), keys::KEYS_FORMAT_VERSION))
             }
             CatalogChange::SetReconciler { module, .. }
+            | CatalogChange::InitReconciler { module, .. }
             | CatalogChange::AddModule { module, .. } => {
                 module.required_format().map(|(feature, version)| (feature.into(), version))
             }
@@ -239,6 +243,7 @@ impl Catalog {
                 None => Err(CatalogChangeError::NoSuchTable),
             },
             CatalogChange::SetReconciler { name, module }
+            | CatalogChange::InitReconciler { name, module }
             | CatalogChange::AddModule { name, module } => {
                 let has_capacity = self.reconcilers().count() < MAX_RECONCILERS;
                 if self.reconciler(name).is_none() && !has_capacity {
@@ -246,7 +251,9 @@ impl Catalog {
                         "there are {MAX_RECONCILERS} reconcilers already; delete one first"
                     )));
                 }
-                if matches!(change, CatalogChange::SetReconciler { .. }) {
+                if matches!(change, CatalogChange::SetReconciler { .. })
+                    || self.reconciler(name).is_none()
+                {
                     self.check_module_fits_tables(name, module)?;
                 }
                 Ok(vec![module.digest])
@@ -416,6 +423,9 @@ impl Catalog {
                     return Err(too_many_versions_error(name));
                 }
             }
+            CatalogChange::InitReconciler { name, module } => {
+                outcome = self.init_reconciler(name, module, origin)
+            }
             CatalogChange::RollBack { name, .. } => {
                 outcome.previous_digest =
                     self.reconciler(name).map(|existing_reconciler| existing_reconciler.current);
@@ -447,6 +457,30 @@ impl Catalog {
         Ok(outcome)
     }
 
+    /// Creates a reconciler with register version 0, unless it exists.
+    fn init_reconciler(
+        &mut self,
+        name: &str,
+        module: &ModuleInfo,
+        origin: &ChangeOrigin,
+    ) -> ChangeOutcome {
+        let previous_digest = self.reconciler(name).map(|reconciler| reconciler.current);
+        let was_created = previous_digest.is_none();
+        if was_created {
+            self.propose_reconciler(name, module.clone());
+            self.require_format_version(module.required_format().map_or(0, |(_, version)| version));
+            self.record_deployment(name, origin.at_us, &origin.node_name, DeployAction::Uploaded);
+        }
+        let current_digest = previous_digest.or(Some(module.digest));
+        ChangeOutcome {
+            was_created,
+            was_changed: was_created,
+            previous_digest,
+            current_digest,
+            ..ChangeOutcome::default()
+        }
+    }
+
     /// Returns a partial catalog with only the entries that `change` touches, for replicating the
     /// change to other nodes.
     pub fn delta_for(&self, change: &CatalogChange) -> Catalog {
@@ -462,6 +496,7 @@ impl Catalog {
                     .collect()
             }
             CatalogChange::SetReconciler { name, .. }
+            | CatalogChange::InitReconciler { name, .. }
             | CatalogChange::AddModule { name, .. }
             | CatalogChange::RollBack { name, .. }
             | CatalogChange::DeleteReconciler { name } => vec![name],

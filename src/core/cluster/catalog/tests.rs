@@ -463,3 +463,20 @@ fn change_invalidates_cached_digest_without_affecting_clones() {
         }
     }
 }
+
+#[test]
+fn config_file_module_never_replaces_an_upload() {
+    let origin = ChangeOrigin { at_us: 1, node_name: "a".into() };
+    // Try both assignments, so that the tie-break by digest cannot decide the result.
+    for (file, upload) in [(module("one"), module("two")), (module("two"), module("one"))] {
+        let init = CatalogChange::InitReconciler { name: "m".into(), module: file };
+        let (mut stale, mut current) = (Catalog::default(), Catalog::default());
+        current.set_reconciler("m", upload.clone());
+        assert!(!current.apply(&init, &origin).expect("valid").was_changed);
+        assert!(stale.apply(&init, &origin).expect("valid").was_created);
+        current.merge(&stale);
+        stale.merge(&current);
+        assert_eq!(stale, current);
+        assert_eq!(current.reconciler("m").expect("exists").current, upload.digest);
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads and checks the module files that a config file names.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use kinfold_base::clock::SeededRng;
+use kinfold_cluster::catalog::{Catalog, CatalogChange};
+use kinfold_node::ConfigModule;
+use kinfold_reconcile::cancellation::{LAW_CHECK_TIMEOUT, run_cancellable};
+use kinfold_reconcile::registry::Registry;
+use kinfold_reconcile::wasm::{MAX_MODULE_BYTES, Sandbox};
+
+use crate::config::Config;
+
+/// Reads all module files. Fails if one is unreadable, too large or not WebAssembly.
+pub(super) fn read_modules(config: &Config) -> anyhow::Result<Vec<ConfigModule>> {
+    let mut modules = Vec::new();
+    for (name, path) in &config.reconcilers {
+        let bytes = read_module(path).with_context(|| error_context(name, path))?;
+        modules.push(ConfigModule { name: name.clone(), path: path.clone(), bytes });
+    }
+    Ok(modules)
+}
+
+fn error_context(name: &str, path: &Path) -> String {
+    format!("reconcilers.{name}.path: cannot use {}", path.display())
+}
+
+fn read_module(path: &Path) -> anyhow::Result<Bytes> {
+    const REMEDY: &str = "specify the .wasm file that `kinfold reconciler build` creates";
+    let metadata = std::fs::metadata(path)?;
+    anyhow::ensure!(metadata.is_file(), "not a file; {REMEDY}");
+    let size = metadata.len();
+    anyhow::ensure!(
+        size <= MAX_MODULE_BYTES,
+        "the file has {size} bytes, more than the {MAX_MODULE_BYTES} allowed"
+    );
+    let bytes = std::fs::read(path)?;
+    anyhow::ensure!(bytes.starts_with(b"\0asm"), "not a WebAssembly module; {REMEDY}");
+    Ok(bytes.into())
+}
+
+/// Runs the upload checks on the config's module files, and checks the tables that use them.
+///
+/// # Errors
+///
+/// Fails if a node would reject a module, or a table could not use its module.
+pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
+    if config.reconcilers.is_empty() {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
+    let sandbox = Arc::new(Sandbox::new(config.sandbox.limits(), None)?);
+    let registry = Registry::open(dir.path().to_owned(), sandbox)?;
+    let (mut catalog, seed) = (Catalog::default(), SeededRng::from_system().next_u64());
+    for ConfigModule { name, path, bytes } in read_modules(config)? {
+        let upload = run_cancellable(
+            LAW_CHECK_TIMEOUT,
+            || true,
+            || registry.validate_upload(&bytes, false, seed),
+        );
+        catalog.set_reconciler(&name, upload.with_context(|| error_context(&name, &path))?.info);
+    }
+    for (name, definition) in &config.tables {
+        // Ignore other modules and pinned versions, which only the cluster has.
+        let mut definition = definition.clone();
+        let is_pinned = definition.reconciler_digest.take().is_some();
+        definition.reconciler.take_if(|name| is_pinned || !config.reconcilers.contains_key(name));
+        definition.validator.take_if(|name| !config.reconcilers.contains_key(name));
+        let change = CatalogChange::SetTable { name: name.clone(), definition, base: None };
+        catalog.validate_change(&change).with_context(|| format!("tables.{name}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! Tests modules that a config file names, and their logs.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use crate::common::{Cluster, ClusterConfig, KINFOLD_BIN, ResponseExt, item_url, wait_until};
+
+const CONFIG: &str = r#"
+[reconcilers.mine]
+path = "merge.wasm"
+
+[tables.bags]
+reconciler = "mine"
+
+[tables.waiting]
+reconciler = "later"
+"#;
+
+fn read_module(name: &str) -> Vec<u8> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
+    fs::read(dir.join(name)).expect("a prebuilt module")
+}
+
+fn run_cli(arguments: &[&str]) -> Output {
+    Command::new(KINFOLD_BIN).env_clear().args(arguments).output().expect("the command runs")
+}
+
+#[test]
+fn config_file_deploys_a_module_but_never_replaces_it() {
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(CONFIG));
+    let install = |node: usize, module: &str| {
+        let path = cluster.dir().join(&cluster.nodes[node].name).join("merge.wasm");
+        fs::write(path, read_module(module)).expect("a module file");
+    };
+    (0..3).for_each(|node| install(node, "released/cart-union.wasm"));
+    cluster.start_all();
+    let bag = item_url("bags", "bob");
+    cluster.client(0).put(&bag, r#"{"apple":1}"#).assert_status(204);
+    cluster.client(1).put(&bag, r#"{"pear":2}"#).assert_status(204);
+    let merged = r#"{"apple":1,"pear":2}"#;
+    assert_eq!(cluster.client(2).get(&bag).text(), merged);
+
+    // A table waits for its module, without affecting other table names.
+    let item = item_url("waiting", "k");
+    let detail = cluster.client(0).put(&item, "trap").assert_error(503, "not_ready");
+    assert!(detail.contains("later"), "{detail}");
+    cluster.client(0).get(&item_url("other", "k")).assert_error(404, "no_such_table");
+    let upload = "/v1/reconcilers/later?accept=unlawful&timeout_ms=60000";
+    cluster.client(0).put(upload, read_module("test/misbehave.wasm")).assert_status(201);
+    for node in [0, 1] {
+        wait_until("the table is created", || {
+            cluster.client(node).put(&item, "trap").status == 204
+        });
+    }
+
+    // Node a reports the trap on node b, and names the node that is down.
+    wait_until("the module traps", || {
+        let reply = cluster.client(1).get(&item);
+        reply.header("kinfold-reconcile-error").is_some_and(|error| error.contains("trap"))
+    });
+    cluster.nodes[2].kill9();
+    let logs =
+        run_cli(&["--endpoint", &cluster.nodes[0].endpoint(), "reconciler", "logs", "later"]);
+    let is_trap = |line: &str| line.contains(" b ") && line.contains("failure waiting/k: ");
+    assert!(String::from_utf8_lossy(&logs.stdout).lines().any(is_trap), "{logs:?}");
+    assert!(String::from_utf8_lossy(&logs.stderr).contains("node c is unreachable"), "{logs:?}");
+
+    cluster.nodes[2].wipe_data();
+    install(2, "released/lww.wasm");
+    cluster.restart(2);
+    wait_until("the changed file is reported", || {
+        cluster.nodes[2].log_text().contains("differs from the cluster's module mine")
+    });
+    assert_eq!(cluster.client(2).get(&bag).text(), merged);
+}
+
+#[test]
+fn config_check_rejects_unusable_module_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dir.path().join("node.toml");
+    fs::write(dir.path().join("unlawful.wasm"), read_module("test/misbehave.wasm"))
+        .expect("a file");
+    for (path, reason) in [
+        ("absent.wasm", "No such file"),
+        (".", "not a file"),
+        ("node.toml", "not a WebAssembly module"),
+        ("unlawful.wasm", "law check"),
+    ] {
+        fs::write(&config, format!("node.name = 'a'\nreconcilers.mine.path = '{path}'"))
+            .expect("a file");
+        let output = run_cli(&["config", "check", config.to_str().expect("UTF-8")]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{error}");
+        assert!(error.contains("reconcilers.mine.path") && error.contains(reason), "{error}");
+    }
+}
