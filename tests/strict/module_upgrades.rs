@@ -20,11 +20,12 @@ fn push(node: &HttpClient, version: &str, query: &str) -> Reply {
     node.send(with_header(request, "content-type", "application/wasm"))
 }
 
-/// Sends a request, and retries it while a node is still loading the module.
+/// Sends a request, and retries it while a node is still loading the module. A write with an
+/// idempotency key then gets 504, because it could be a retry.
 fn send_with_retries(node: &HttpClient, request: impl Fn() -> Request) -> Reply {
     eventually("the table is available", || {
         let reply = node.send(request());
-        if reply.status == 503 { Err(reply.text()) } else { Ok(reply) }
+        if reply.status == 503 || reply.status == 504 { Err(reply.text()) } else { Ok(reply) }
     })
 }
 
@@ -126,7 +127,8 @@ fn check_rollback_of_faulty_version(cluster: &Cluster) {
         |query: &str| node.post(&format!("{MODULE_PATH}/rollback?timeout_ms=60000{query}"), "{}");
     roll_back("").assert_error(409, "needs_confirm");
     assert_eq!(wait_for_migration(cluster, &roll_back(CONFIRM).assert_status(200)), 1);
-    let failure = apply(node, "debtor", 1, &json!({"withdraw": 500})).text();
+    let failure =
+        apply(node, "debtor", 1, &json!({"withdraw": 500})).assert_error(500, "reconcile_failed");
     assert!(failure.contains("no permitted version"), "{failure}");
     assert_eq!(read(node, "debtor").json_body()["balance"], -5);
     assert!(run_cli(cluster, "reconciler failures account", 7).contains("debtor"));

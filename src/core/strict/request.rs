@@ -488,6 +488,11 @@ pub enum Rejection {
     #[error("{0}; the write may still be stored, so retry with the same Idempotency-Key")]
     #[serde(skip)]
     Indeterminate(StallCause),
+    /// The module failed on an operation, but an earlier attempt may still commit. Created by the
+    /// client's node, and never stored or sent to a peer.
+    #[error("the table's reconciler failed, but an earlier attempt may still be stored: {0}")]
+    #[serde(skip)]
+    ModuleFailedOnRetry(String),
 }
 
 impl Rejection {
@@ -495,7 +500,9 @@ impl Rejection {
     pub fn may_have_applied(&self) -> bool {
         matches!(
             self,
-            Rejection::QuorumUnmet { may_have_applied: true } | Rejection::Indeterminate(_)
+            Rejection::QuorumUnmet { may_have_applied: true }
+                | Rejection::Indeterminate(_)
+                | Rejection::ModuleFailedOnRetry(_)
         )
     }
 

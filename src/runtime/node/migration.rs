@@ -287,9 +287,7 @@ fn item_failure(node: &Node, response: Response) -> Result<Option<StrictRejectio
         return Ok(None);
     };
     match rejection {
-        StrictRejection::ModuleFailed(_)
-        | StrictRejection::Quarantined(_)
-        | StrictRejection::ValueRejected(_) => Ok(Some(rejection)),
+        StrictRejection::ModuleFailed(_) | StrictRejection::ValueRejected(_) => Ok(Some(rejection)),
         _ => Err(node.to_scan_rejection(rejection)),
     }
 }

@@ -511,9 +511,10 @@ impl QuarantineRunner {
 
 impl ModuleRunner for QuarantineRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        if request.is_fallback_module {
+        if request.is_fallback_module || request.task == ModuleTask::Migrate {
             // Bypass the circuit breaker for a fallback module version: failing on a state written
-            // by another module version does not make the fallback unhealthy.
+            // by another module version does not make the fallback unhealthy. A migration is
+            // throttled and visits each item once, so a quarantine would make it skip valid items.
             return self.inner.submit(request, callback);
         }
         let summary = RequestSummary::from_request(&request);

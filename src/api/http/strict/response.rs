@@ -45,6 +45,7 @@ impl From<Rejection> for Problem {
             }
             Rejection::Storage(_) => (ErrorCode::StorageFailed, false),
             Rejection::ModuleFailed(_) => (ErrorCode::ReconcileFailed, false),
+            Rejection::ModuleFailedOnRetry(_) => (ErrorCode::ReconcileFailed, true),
             Rejection::Quarantined(_) => (ErrorCode::Quarantined, false),
             Rejection::CursorExpired => (ErrorCode::CursorExpired, false),
             Rejection::ValueRejected(_) => (ErrorCode::ValueRejected, false),

@@ -70,7 +70,7 @@ struct ItemSample {
     items_scanned: u64,
     /// Whether the scan skipped an unavailable partition.
     has_gaps: bool,
-    /// Whether the scan read every ring segment to its end.
+    /// Whether the scan read all ring segments completely.
     is_complete: bool,
     /// Whether to keep all scanned items instead of a few per page.
     is_exhaustive: bool,

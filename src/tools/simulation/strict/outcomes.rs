@@ -22,6 +22,7 @@ impl Outcome {
         match rejection {
             Rejection::QuorumUnmet { may_have_applied: true }
             | Rejection::Indeterminate(_)
+            | Rejection::ModuleFailedOnRetry(_)
             | Rejection::DedupRecordExpired => Outcome::Unknown,
             // A node that does not admit a request reports only on that attempt.
             Rejection::NotReady(_) | Rejection::Overloaded if was_unknown => Outcome::Unknown,

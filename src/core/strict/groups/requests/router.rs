@@ -591,7 +591,13 @@ impl RequestRouter {
         {
             // Report the outcome as unknown: these errors imply that nothing was written, but an
             // earlier attempt may have been applied.
-            *rejection = routed_request.unknown_outcome(rejection.stall_cause());
+            let is_operation = routed_request.request.kind.operation().is_some();
+            *rejection = match (&*rejection, routed_request.origin) {
+                (Rejection::ModuleFailed(reason), RequestOrigin::Client(_)) if is_operation => {
+                    Rejection::ModuleFailedOnRetry(reason.clone())
+                }
+                _ => routed_request.unknown_outcome(rejection.stall_cause()),
+            };
         }
         deliver_response(env, routed_request.origin, response);
     }
