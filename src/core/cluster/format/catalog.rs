@@ -87,7 +87,8 @@ impl From<Register<TableDefinitionV3>> for TableEntry {
         table.retain_settings(|name| {
             table_spec::setting_format_version(name) == Some(super::FIRST_VERSION)
         });
-        table
+        // Decode the settings as later formats do, which clamps out-of-range values.
+        table.entry().clone().into()
     }
 }
 
