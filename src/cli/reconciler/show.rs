@@ -117,8 +117,13 @@ fn summary_lines(response: &Value) -> Vec<String> {
         ));
     }
     if health["quarantined_since"].is_string() {
+        let consequence = if response["kind"] == "validator" {
+            "writes are rejected"
+        } else {
+            "siblings are served unmerged"
+        };
         lines.push(format!(
-            "QUARANTINED on this node since {} UTC: siblings are served unmerged; {remedy}",
+            "QUARANTINED on this node since {} UTC: {consequence}; {remedy}",
             format_time(&health["quarantined_since"])
         ));
     }

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, Table};
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind, Table};
 use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
@@ -257,7 +257,9 @@ fn prepare_dry_run(
         }
     };
     if let Some(reason) = candidate.incompatibility(&table.definition) {
-        let advice = if table.definition.is_strict() {
+        let advice = if candidate.kind == ModuleKind::Validator {
+            "setting or pushing a table's validator tests it on stored items"
+        } else if table.definition.is_strict() {
             "a strict table takes data types, whose operations are executed serially"
         } else {
             "try it on a strict table"

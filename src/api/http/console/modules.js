@@ -47,7 +47,7 @@ function renderHealth(health) {
   const { folds, refusals = 0, failing_items: items, spared, last_failure: last } = health;
   const regressed = health.regressed_items ?? 0;
   const badge = health.quarantined_since
-    ? statusBadge('bad', 'Quarantined: reads return unmerged siblings')
+    ? statusBadge('bad', 'Quarantined: calls to the module fail')
     : regressed > 0
       ? statusBadge('bad', `Rejects ${pluralize(regressed, 'item')} that another version accepts`)
       : failures > 0
