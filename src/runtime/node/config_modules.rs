@@ -69,17 +69,18 @@ impl Node {
 
     async fn upload_if_absent(&self, upload: &mut PendingUpload) -> Result<(), AdminError> {
         let ConfigModule { name, path, bytes } = upload.file.clone();
-        if self.catalog().reconciler(&name).is_some() {
-            return Ok(());
-        }
         let digest = Digest::of(&bytes);
+        let current_digest = self.catalog().reconciler(&name).map(|reconciler| reconciler.current);
+        match current_digest {
+            // Another node uploaded the same file. Load it before this node reports ready.
+            Some(current) if current == digest => return self.install_module(digest, bytes).await,
+            Some(_) => return Ok(()),
+            None => {}
+        }
         let module = match upload.validated.clone() {
             Some(module) => {
                 // The node unloads a module that stays out of the catalog, so load it again.
-                let modules = self.services.modules.clone();
-                let install = tokio::task::spawn_blocking(move || modules.install(digest, &bytes));
-                map_join_error(install.await)??;
-                self.announce_loaded_modules(vec![digest]);
+                self.install_module(digest, bytes).await?;
                 module
             }
             None => self.validate_and_install(digest, bytes, false).await?,
@@ -89,6 +90,15 @@ impl Node {
         if self.replicate_catalog_change(change, REPLICATION_TIMEOUT_MS).await?.was_created {
             tracing::info!(path = %path.display(), "the config file uploaded {digest} as reconciler {name}");
         }
+        Ok(())
+    }
+
+    /// Stores and loads a module that has already passed the upload checks.
+    async fn install_module(&self, digest: Digest, bytes: Bytes) -> Result<(), AdminError> {
+        let modules = self.services.modules.clone();
+        let install = tokio::task::spawn_blocking(move || modules.install(digest, &bytes));
+        map_join_error(install.await)??;
+        self.announce_loaded_modules(vec![digest]);
         Ok(())
     }
 

@@ -25,6 +25,7 @@ use kinfold_cluster::catalog::{
 };
 use kinfold_protocol::effect::{StoreError, StoreRequest};
 use kinfold_protocol::format::record;
+use kinfold_protocol::message::Rejection;
 use kinfold_reconcile::registry::is_built_in;
 
 use crate::config_modules::{ConfigModule, PendingUpload};
@@ -68,7 +69,7 @@ enum TableEdit {
     /// The catalog needs no update for this table.
     Unchanged,
     Set(Box<TableDefinition>),
-    /// The table is new, and its name could not be reserved yet.
+    /// A new table's name could not be reserved yet, or stored items could not be checked yet.
     Deferred(AdminError),
     /// The edit needs another catalog change first, usually a module upload. Holds the reason.
     Blocked(String),
@@ -491,6 +492,10 @@ impl Node {
                 Ok(TableEdit::Blocked(reason)) => {
                     blocks.insert(name.clone(), reason);
                 }
+                Ok(TableEdit::Deferred(cause)) if self.catalog().table(name).is_some() => {
+                    *deferral_reason =
+                        Some(format!("the table {name} is not changed yet: {cause}"));
+                }
                 Ok(TableEdit::Deferred(cause)) => {
                     let cause = format!("the table {name} is not created yet: {cause}");
                     *lock(&self.pending_config_table) = Some((name.clone(), cause.clone()));
@@ -600,7 +605,15 @@ impl Node {
             ) => {
                 return Err(TableEditError::BreakingChange { name: name.to_owned(), summary });
             }
-            // Apply a config file edit even if its dry run could not be completed.
+            Err(AdminError::ConfirmationRequired(_)) => {
+                return Err(TableEditError::ItemsUnreadable { name: name.to_owned() });
+            }
+            // For example, this node is still fetching a module that was just uploaded.
+            Err(error @ (AdminError::Busy(_) | AdminError::Rejected(Rejection::NotReady(_)))) => {
+                return Ok(TableEdit::Deferred(error));
+            }
+            Err(error) if has_validation(&definition) => return Ok(TableEdit::Deferred(error)),
+            // Apply any other edit even if its dry run could not be completed.
             Err(error) => {
                 tracing::warn!(table = name, %error, "applying an edit without a dry run")
             }
