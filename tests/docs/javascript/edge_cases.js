@@ -105,6 +105,9 @@ expect(write('{"balance":5}', null), 'zoë holds 5');
 expect(write(null, ''), 'invalid value: not JSON');
 expect(write(null, '{}'), 'invalid value: /balance: missing field');
 expect(write('[]', null), 'invalid stored value');
+const unknown = schemas.merge[0][0].fields.extra;
+const lenient = validateExports({ validate: (_, old) => old.constructor.name }, [unknown, unknown]);
+expect(attempt(() => lenient.validate.check(item, toBytes('hello'), null)), 'Uint8Array');
 
 expect(attempt(Math.random), 'Error: Math.random() is not available');
 expect(attempt(() => new Date()), 'Error: new Date() is not available');

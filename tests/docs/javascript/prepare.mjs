@@ -10,7 +10,8 @@ const { merge, validate } = deriveSchemas('src/index.js');
 writeFileSync('src/schemas.js', `export default { merge: [${merge}], validate: [${validate}] };`);
 
 for (const template of process.argv.slice(2)) {
-  assert.doesNotMatch(Object.values(deriveSchemas(template)).join(), /schema0\.push\(\.\.\./, 'untyped');
+  const [[valueSchema]] = Object.values(deriveSchemas(template));
+  assert.equal(eval(valueSchema)[0].kind, 'object', `${template} declares its value type`);
 }
 
 for (const [source, error] of [

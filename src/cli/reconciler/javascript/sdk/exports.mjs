@@ -104,8 +104,14 @@ export function validateExports(project, [newSchema, oldSchema]) {
     runFallible(() => {
       const newValue = read(newBytes, newSchema);
       if (newValue instanceof InvalidValue) return `invalid value: ${newValue}`;
-      const oldValue = read(oldBytes, oldSchema);
-      if (oldValue instanceof InvalidValue) return `invalid stored value: ${oldValue}`;
+      let oldValue = read(oldBytes, oldSchema);
+      if (oldValue instanceof InvalidValue) {
+        if (!oldSchema[0]?.isUntyped) {
+          return `invalid stored value: ${oldValue}; to allow repairs, declare oldValue as unknown`;
+        }
+        // The item may predate the validator. Passing undefined would bypass the rules for deletes.
+        oldValue = oldBytes;
+      }
       return expectRejection(project.validate(newValue, oldValue, toItem(item)), 'validate');
     });
   return { validate: { check } };

@@ -59,7 +59,7 @@ class SchemaWriter {
     const name = checker.typeToString(type);
     const anyJson = () => this.#schema(checker.getAnyType(), path);
     if (type.flags & UNTYPED) {
-      return `...['null', 'boolean', 'number', 'bigint', 'string'].map((kind) => ({ kind })),
+      return `...['null', 'boolean', 'number', 'bigint', 'string'].map((kind) => ({ kind, isUntyped: true })),
         { kind: 'array', element: ${anyJson()} },
         { kind: 'object', fields: { __proto__: null }, required: [], rest: ${anyJson()} }`;
     }

@@ -9,16 +9,17 @@
  * an exception counts as a failure of the module.
  *
  * `newValue` is undefined for a delete. `oldValue` is undefined for a new item, and always in
- * eventual tables.
+ * eventual tables. Its type is unknown, so that clients can repair items that predate these rules.
  *
  * @param {Account} [newValue]
- * @param {Account} [oldValue]
+ * @param {unknown} [oldValue]
  */
 export function validate(newValue, oldValue) {
   if (newValue && newValue.balance < 0) {
     return 'the balance cannot go below zero';
   }
-  if (!newValue && oldValue && oldValue.balance !== 0) {
-    return `the account still holds ${oldValue.balance}`;
+  const oldBalance = /** @type {Partial<Account> | null} */ (oldValue)?.balance ?? 0;
+  if (!newValue && oldBalance !== 0) {
+    return `the account still holds ${oldBalance}`;
   }
 }

@@ -9,13 +9,14 @@ type Account = { balance: number };
  * an exception counts as a failure of the module.
  *
  * `newValue` is undefined for a delete. `oldValue` is undefined for a new item, and always in
- * eventual tables.
+ * eventual tables. Its type is unknown, so that clients can repair items that predate these rules.
  */
-export function validate(newValue?: Account, oldValue?: Account): string | undefined {
+export function validate(newValue?: Account, oldValue?: unknown): string | undefined {
   if (newValue && newValue.balance < 0) {
     return 'the balance cannot go below zero';
   }
-  if (!newValue && oldValue && oldValue.balance !== 0) {
-    return `the account still holds ${oldValue.balance}`;
+  const oldBalance = (oldValue as Partial<Account> | null)?.balance ?? 0;
+  if (!newValue && oldBalance !== 0) {
+    return `the account still holds ${oldBalance}`;
   }
 }
