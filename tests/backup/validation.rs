@@ -47,13 +47,14 @@ fn validation_settings_survive_restore_and_copy() {
         assert!(error.contains("overdrawn"), "{error}");
         run(&format!("table set accounts {setting} --confirm accounts"), 0);
     }
-    node.delete("/v1/reconcilers/rules").assert_error(409, "reconciler_in_use");
+    node.delete("/v1/reconcilers/rules?confirm=rules").assert_error(409, "reconciler_in_use");
+    run("reconciler failures rules", 0);
     run("backup all.backup", 0);
     run("backup verify all.backup", 0);
 
     run("table set accounts --validator none --json-schema none", 0);
     put("accounts", json!({})).assert_status(204);
-    node.delete("/v1/reconcilers/rules").assert_status(204);
+    node.delete("/v1/reconcilers/rules?confirm=rules").assert_status(204);
     let report = run("restore all.backup --table accounts --as restored", 0);
     assert_eq!(report["tables"][0]["warnings"], json!([]));
     assert_validated("restored");

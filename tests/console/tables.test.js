@@ -23,7 +23,7 @@ before(async () => {
     many: {},
     stock: { consistency: 'strict', reconciler: 'counter', deletion_protection: true },
     users: { consistency: 'strict', indexes: { by_city: '/city', by_email: '/email' } },
-    locks: { consistency: 'strict', json_schema: { required: ['by'] } },
+    locks: { consistency: 'strict', json_schema: { maxProperties: 9 } },
   };
   for (const [name, table] of Object.entries(tables)) {
     await send(a, 'PUT', `v1/tables/${name}`, table);
@@ -68,7 +68,7 @@ test('the table list shows the type, reconciler and indexes of each table', asyn
 test('the settings show the JSON Schema', async () => {
   const { page, check } = await open(browser, a, '#/tables/locks/settings');
   const schema = await page.getByRole('table', { name: 'Settings' }).locator('pre').textContent();
-  assert.deepEqual(JSON.parse(schema), { required: ['by'] });
+  assert.deepEqual(JSON.parse(schema), { maxProperties: 9 });
   await check();
 });
 
@@ -248,7 +248,7 @@ test('a value rejected by the module shows the reason and can be corrected', asy
   await dialog.getByLabel('Key', { exact: true }).fill('bob');
   await dialog.getByLabel('Value').fill('"no basket"');
   await dialog.getByRole('button', { name: 'Save' }).click();
-  await dialog.getByText("the table's reconciler rejected the value").waitFor();
+  await dialog.getByText('the write failed validation').waitFor();
   await dialog.getByLabel('Value').fill('{"fig": 2}');
   await dialog.getByLabel('TTL or expiry time').fill('2h');
   await dialog.getByRole('button', { name: 'Save' }).click();

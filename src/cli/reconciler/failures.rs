@@ -50,7 +50,11 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
     let (mut failures, mut failed_count, mut tested_count, mut is_complete) =
         (Vec::new(), 0, 0, true);
     for table in &tables {
-        let report = dry_run_table(&client, &module, table).await?;
+        let Some(report) = dry_run_table(&client, &module, table).await? else {
+            output.info(&format!(
+                "{table} uses {0} only as a validator; `kinfold reconciler logs {0}` shows its failures", args.name))?;
+            continue;
+        };
         let count = |key: &str| report[key].as_u64().unwrap_or_default();
         failed_count += ["failed", "unresolved", "unreadable"].map(count).iter().sum::<u64>();
         tested_count += count("sibling_sets") + count("states");
@@ -91,10 +95,18 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
     Err(CliError::DryRunFailed { name: args.name, failed: failed_count, tried: tested_count })
 }
 
-/// Dry-runs the module version that `table` uses against the table's items.
-async fn dry_run_table(client: &Client, module: &Value, table: &str) -> Result<Value, CliError> {
+/// Dry-runs the module version that `table` uses against the table's items. Returns `None` if the
+/// table uses the module only as its validator.
+async fn dry_run_table(
+    client: &Client,
+    module: &Value,
+    table: &str,
+) -> Result<Option<Value>, CliError> {
     let table_path = format!("/v1/tables/{}", segment(table.as_bytes()));
     let definition: Value = expect_success(client.get(&table_path).await?)?.json()?;
+    if definition["validator"] == module["name"] && definition["reconciler"] != module["name"] {
+        return Ok(None);
+    }
     let digest = match &definition["reconciler_digest"] {
         Value::Null => &module["digest"],
         pinned_digest => pinned_digest,
@@ -108,7 +120,7 @@ async fn dry_run_table(client: &Client, module: &Value, table: &str) -> Result<V
     let request = Request::post(format!("{table_path}/dry-run"), body.to_string());
     let request = request.content_type("application/json")?;
     tracing::debug!(table, digest = short_digest(digest), "looking for items that fail");
-    dry_run::run_with_progress(client, request).await
+    dry_run::run_with_progress(client, request).await.map(Some)
 }
 
 /// Builds the output entry for a failing item, including the reason.

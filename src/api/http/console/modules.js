@@ -178,15 +178,16 @@ export function showModule({ main, path, signal }) {
             items !== null && ` (items: ${items}, failed: ${failed})`,
           ),
         ),
-        h(
-          'p',
-          {},
+        module.kind !== 'validator' &&
           h(
-            'a',
-            { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
-            'Start a dry run',
+            'p',
+            {},
+            h(
+              'a',
+              { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
+              'Start a dry run',
+            ),
           ),
-        ),
       );
       if (module.health)
         replaceIfChanged(health, section('Health on this node', renderHealth(module.health)));

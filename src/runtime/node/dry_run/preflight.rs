@@ -142,10 +142,17 @@ impl Node {
             }
         }
         let reports = self.find_breaking_changes(changes).await?;
+        let validation = self.validate_stored_items(validation_changes, name).await;
         if reports.is_empty() {
-            return self.validate_stored_items(validation_changes, name).await;
+            return validation;
         }
-        let summaries: Vec<String> = reports.iter().map(describe_impact).collect();
+        let mut summaries: Vec<String> = reports.iter().map(describe_impact).collect();
+        // One confirmation overrides both checks, so report both. The summary may cover tables that
+        // the caller cannot read, so it names no items.
+        match validation {
+            Err(AdminError::InvalidItems { summary, .. }) => summaries.push(summary),
+            result => result?,
+        }
         Err(AdminError::BreakingChange {
             summary: summaries.join("; "),
             name: name.to_owned(),

@@ -62,6 +62,12 @@ impl Node {
             let table = change.old_table.clone();
             let sample = self.sample_items(table.id, SAMPLING_TIMEOUT / table_count, true).await;
             if sample.items_scanned == 0 {
+                if !sample.is_complete && self.may_hold_items(table.id).await {
+                    return Err(AdminError::Busy(
+                        "no stored items could be read for validation, and nothing was changed; try \
+                         again, or confirm the change to skip the check",
+                    ));
+                }
                 continue;
             }
             let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
