@@ -246,6 +246,7 @@ fn setting_schema(setting: &SettingInfo) -> Value {
             "type": ["object", "null"],
             "examples": [{"by_email": "/email", "by_day": ["/customer", "/day"]}],
         }),
+        SettingType::JsonSchema => json!({"type": ["object", "boolean", "string", "null"]}),
         SettingType::Schema => json!({"type": ["object", "null"]}),
         SettingType::Limits => component_ref("schemas", "Limits"),
     };

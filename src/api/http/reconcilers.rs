@@ -4,17 +4,20 @@
 //! nodes. Module statistics and quarantine status are local to the responding node.
 
 mod endpoints;
+mod logs;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
+use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
     ModuleKind, ReconcilerDefinition, table_spec,
 };
-use kinfold_node::{LastFailure, ModuleHealth, Node, UploadOptions};
+use kinfold_node::{LastFailure, MigrationStatus, ModuleHealth, Node, UploadOptions};
 use serde_json::{Value, json};
 
 use crate::problem::{ErrorCode, Problem};
@@ -34,6 +37,7 @@ const JSON: &str = "application/json";
 pub(super) fn kind_label(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Reconciler => "reconciler",
+        ModuleKind::Validator => "validator",
         // Report all three data type kinds as `data-type`, because existing clients know only that
         // label and `reconciler`. The `strict_only` and `editable` JSON fields tell the three
         // apart.
@@ -99,12 +103,16 @@ fn health_to_json(
     document
 }
 
+/// Returns the HTTP path of the item `key`.
+fn item_path(catalog: &Catalog, table: &str, key: &ItemKey) -> String {
+    let (_, partition_key, sort_key) = key.parts();
+    let sort_key = sort_key.filter(|_| catalog.table(table).is_some_and(|table| table.sort_keys));
+    path::item_path(table, &partition_key, sort_key.as_deref())
+}
+
 /// Converts a module failure to JSON, including the affected item's path.
 fn describe_failure(catalog: &Catalog, failure: &LastFailure) -> Value {
-    let (_, partition_key, sort_key) = failure.key.parts();
-    let table = catalog.table(&failure.table);
-    let sort_key = sort_key.filter(|_| table.is_some_and(|table| table.sort_keys));
-    let item = path::item_path(&failure.table, &partition_key, sort_key.as_deref());
+    let item = item_path(catalog, &failure.table, &failure.key);
     json!({
         "error": failure.error,
         "at": rfc3339(failure.at_us),
@@ -120,6 +128,8 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
         "kind": kind_label(module.kind),
         "strict_only": module.kind == ModuleKind::StrictType,
         "editable": module.kind == ModuleKind::EditableType,
+        "validates": module.interfaces.validate,
+        "migrates": module.interfaces.migration,
         "eager": module.merges_eagerly(),
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),
@@ -190,15 +200,49 @@ fn describe_reconciler(
     document
 }
 
+/// Lists the latest migration of each strict table whose data type is the reconciler `name`.
+fn migrations_to_json(
+    node: &Node,
+    statuses: &BTreeMap<Arc<str>, MigrationStatus>,
+    name: &str,
+) -> Value {
+    let catalog = node.catalog();
+    let uses_module = |table: &str| {
+        catalog.table(table).is_some_and(|table| table.reconciler.as_deref() == Some(name))
+    };
+    let migrations =
+        statuses.iter().filter(|(table, _)| uses_module(table)).map(|(table, status)| {
+            let (state, progress) = match status {
+                MigrationStatus::Waiting => ("waiting", None),
+                MigrationStatus::Running(progress) => ("running", Some(progress)),
+                MigrationStatus::Done(progress) => ("done", Some(progress)),
+                MigrationStatus::Unknown => ("unknown", None),
+            };
+            json!({
+                "table": table.as_ref(),
+                "state": state,
+                "partitions": node.partition_count(),
+                "partitions_done": progress.map(|progress| progress.partitions_done),
+                "items": progress.map(|progress| progress.items),
+                "failed": progress.map(|progress| progress.failed_items),
+            })
+        });
+    migrations.collect()
+}
+
 /// Handles `GET /v1/reconcilers`.
-fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let catalog = node.catalog();
-    let health_by_module = node.module_failures();
+    let migrations = node.migration_statuses().await;
+    let health_by_module = logs::redacted_health(node, request.caller);
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
         .map(|(name, definition)| {
-            describe_reconciler(node, &catalog, &health_by_module, name, definition)
+            let mut document =
+                describe_reconciler(node, &catalog, &health_by_module, name, definition);
+            document["migrations"] = migrations_to_json(node, &migrations, name);
+            document
         })
         .collect();
     Ok(crate::json_response(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
@@ -210,11 +254,11 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
     match request.parts.method {
         Method::PUT => put(node, name, request).await,
         Method::DELETE => delete(node, name, request).await,
-        _ => get(node, name, request),
+        _ => get(node, name, request).await,
     }
 }
 
-fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
+async fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["digest"])?;
     let catalog = node.catalog();
     let name = name.ok_or_else(Problem::no_such_reconciler)?;
@@ -230,10 +274,18 @@ fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult
         }
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
-        Some(JSON) => crate::json_response(
-            StatusCode::OK,
-            &describe_reconciler(node, &catalog, &node.module_failures(), &name, definition),
-        ),
+        Some(JSON) => {
+            let mut document = describe_reconciler(
+                node,
+                &catalog,
+                &logs::redacted_health(node, request.caller),
+                &name,
+                definition,
+            );
+            document["migrations"] =
+                migrations_to_json(node, &node.migration_statuses().await, &name);
+            crate::json_response(StatusCode::OK, &document)
+        }
         Some(_) => {
             let bytes = node.module_bytes(digest).ok_or_else(|| {
                 Problem::new(
@@ -361,8 +413,13 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
     let catalog = node.catalog();
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
-    let mut document =
-        describe_reconciler(node, &catalog, &node.module_failures(), &name, definition);
+    let mut document = describe_reconciler(
+        node,
+        &catalog,
+        &logs::redacted_health(node, request.caller),
+        &name,
+        definition,
+    );
     document["rolled_back"] = json!({
         "from": digest_to_json(change_outcome.previous_digest),
         "to": digest_to_json(change_outcome.current_digest),

@@ -16,7 +16,9 @@ mod build;
 mod delete;
 mod dry_run;
 mod failures;
+mod javascript;
 mod list;
+mod logs;
 mod new;
 mod push;
 mod replay;
@@ -36,10 +38,10 @@ const SHORT_DIGEST_CHARS: usize = 12;
 
 #[derive(Subcommand, Debug)]
 pub enum ReconcilerCommand {
-    /// Create a new module crate from a template
+    /// Create a module project in Rust, TypeScript or JavaScript
     #[command(after_help = new::EXAMPLES)]
     New(new::NewArgs),
-    /// Compile a crate into a module
+    /// Compile a project into a module
     Build(build::BuildArgs),
     /// Upload a module
     #[command(after_help = push::EXAMPLES)]
@@ -54,6 +56,9 @@ pub enum ReconcilerCommand {
     /// List the stored items that a module cannot merge or read
     #[command(after_help = failures::EXAMPLES)]
     Failures(failures::FailuresArgs),
+    /// Show a module's recent panics and messages from all nodes
+    #[command(after_help = logs::EXAMPLES)]
+    Logs(logs::LogsArgs),
     /// Roll a module back to an earlier version
     #[command(after_help = rollback::EXAMPLES)]
     Rollback(rollback::RollbackArgs),
@@ -77,6 +82,7 @@ pub async fn run(global_args: &GlobalArgs, command: ReconcilerCommand) -> Result
         ReconcilerCommand::List => list::run(global_args).await,
         ReconcilerCommand::Show(args) => show::run(global_args, args).await,
         ReconcilerCommand::Failures(args) => failures::run(global_args, args).await,
+        ReconcilerCommand::Logs(args) => logs::run(global_args, args).await,
         ReconcilerCommand::Rollback(args) => rollback::run(global_args, args).await,
         ReconcilerCommand::Delete(args) => delete::run(global_args, args).await,
         ReconcilerCommand::Check(args) => check::run(global_args, &args),

@@ -40,6 +40,7 @@ mod entry;
 mod entry_digests;
 mod history;
 mod indexes;
+mod json_schema;
 mod keys;
 mod modules;
 mod setting_serde;
@@ -50,6 +51,8 @@ mod table_entry;
 pub mod table_spec;
 #[cfg(test)]
 mod tests;
+mod upgrades;
+mod validation;
 
 pub use api::{STREAM_RETENTION_MS, TableApi};
 pub use change::{CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome};
@@ -61,10 +64,12 @@ pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHis
 pub use indexes::{
     CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
 };
+pub use json_schema::{JsonSchema, MAX_JSON_SCHEMA_BYTES};
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
 pub use modules::{
-    LawCheckResult, ModuleInfo, ModuleKind, ReconcilerDefinition, STRICT_TYPES_FORMAT_VERSION,
+    LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
+    STRICT_TYPES_FORMAT_VERSION,
 };
 pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
 pub use settings_log::SettingsLog;
@@ -128,9 +133,9 @@ impl<T: Serialize> Register<T> {
     /// the generation (creation count of the name), deletion (which wins), the change counter, and
     /// the value's digest as a tie-breaker.
     fn precedence(&self) -> (u64, bool, u64, [u8; 32]) {
-        // Hash the value in the first format version's encoding, so that all releases break ties
+        // Hash the value in the oldest format that can encode it, so that all releases break ties
         // the same way.
-        let bytes = format::encode(&self.value, format::FIRST_VERSION).unwrap_or_default();
+        let (_, bytes) = format::encode_oldest(&self.value, format::FIRST_VERSION);
         (self.generation, self.value.is_none(), self.version, Digest::of(&bytes).0)
     }
 }
@@ -168,9 +173,15 @@ pub struct Table {
     pub definition: TableDefinition,
     /// The module that merges the table's siblings, if any.
     pub module: Option<ModuleInfo>,
+    /// The current version of the table's validator. `None` if the table has no validator, or if a
+    /// concurrent change deleted the module or removed its `validate` interface.
+    pub validator: Option<ModuleInfo>,
     /// Up to [`MAX_FALLBACK_MODULES`] other versions of the merge module, most recently deployed
     /// first. Tried when the current version rejects an item's siblings.
     pub fallback_modules: Arc<[Digest]>,
+    /// The fallback versions that may apply operations. A strict table without a pinned digest has
+    /// no rolled-back versions here, and none at all if its module exports `migrate`.
+    pub operation_fallbacks: Arc<[Digest]>,
     /// Whether the table refers to a reconciler that was deleted.
     pub reconciler_deleted: bool,
     /// The versions of the table definition at which each index was created and change history was
@@ -440,7 +451,7 @@ impl Catalog {
         keep_current: Option<Digest>,
     ) -> bool {
         let mut modules = self.reconciler(name).map_or_else(Vec::new, |r| r.modules.clone());
-        let (added_digest, kind) = (module.digest, module.kind);
+        let (added_digest, required_format) = (module.digest, module.required_format());
         let current = keep_current.unwrap_or(added_digest);
         let existing = modules.iter().position(|existing| existing.digest == added_digest);
         match existing.map(|index| modules.remove(index)) {
@@ -462,8 +473,8 @@ impl Catalog {
             };
         }
         set_register(&mut self.reconcilers, name, ReconcilerDefinition { current, modules });
-        if kind.gated_feature().is_some() {
-            self.require_format_version(STRICT_TYPES_FORMAT_VERSION);
+        if let Some((_, version)) = required_format {
+            self.require_format_version(version);
         }
         true
     }
@@ -480,10 +491,10 @@ impl Catalog {
         })
     }
 
-    /// Returns the names of the tables that use `reconciler`.
+    /// Returns the names of the tables that use a module as their reconciler or validator.
     pub fn tables_using(&self, reconciler: &str) -> impl Iterator<Item = &Arc<str>> {
         self.tables()
-            .filter(move |(_, table)| table.reconciler.as_deref() == Some(reconciler))
+            .filter(move |(_, table)| table.module_names().any(|name| &**name == reconciler))
             .map(|(name, _)| name)
     }
 
@@ -545,12 +556,16 @@ impl Catalog {
                 versions.module(definition.reconciler_digest.unwrap_or(versions.current)).cloned()
             });
             let fallbacks = definition.reconciler.as_deref().zip(module.as_ref());
-            let fallbacks =
-                fallbacks.map(|(reconciler, module)| self.fallback_digests(reconciler, module));
+            let operation_fallbacks = fallbacks.map(|(reconciler, module)| {
+                self.operation_fallbacks(definition, reconciler, module)
+            });
+            let fallbacks = fallbacks
+                .map(|(reconciler, module)| self.fallback_digests(reconciler, module, |_| true));
             let table = Table {
                 id: TableId::from_name(name, entry.entry().generation),
                 name: name.clone(),
                 fallback_modules: fallbacks.unwrap_or_default().into(),
+                operation_fallbacks: operation_fallbacks.unwrap_or_default().into(),
                 reconciler_deleted: definition.reconciler.as_ref().is_some_and(|reconciler| {
                     let register = self.reconcilers.get(reconciler);
                     register.is_some_and(|register| register.value.is_none())
@@ -558,22 +573,28 @@ impl Catalog {
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
                 module,
+                validator: self.validator_of(definition).ok().flatten().cloned(),
             };
             resolved_tables.insert(name.clone(), Arc::new(table));
         }
         resolved_tables
     }
 
-    /// Returns the digests of the reconciler's other module versions that have the same
+    /// Returns the digests of the reconciler's other permitted versions that have the same
     /// [`ModuleKind`] as `module`, most recently deployed first.
-    fn fallback_digests(&self, reconciler: &str, module: &ModuleInfo) -> Vec<Digest> {
+    fn fallback_digests(
+        &self,
+        reconciler: &str,
+        module: &ModuleInfo,
+        is_permitted: impl Fn(&Digest) -> bool,
+    ) -> Vec<Digest> {
         let Some(definition) = self.reconciler(reconciler) else {
             return Vec::new();
         };
         let previously_current_digests = self.history(reconciler).rev().map(|entry| entry.digest);
         let digests_newest_first = definition.modules.iter().rev().map(|module| module.digest);
         let mut fallbacks = Vec::new();
-        for digest in previously_current_digests.chain(digests_newest_first) {
+        for digest in previously_current_digests.chain(digests_newest_first).filter(is_permitted) {
             let same_kind_module = definition
                 .module(digest)
                 .filter(|same_kind_module| same_kind_module.kind == module.kind);

@@ -12,12 +12,14 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use crate::derived::rows;
 use crate::edits;
 use crate::entry::{Change, DedupRecord, Write};
+use crate::migration::evaluate_migration;
 use crate::request::{
     Condition, ExpiryPolicy, Item, MAX_DEDUP_VALUE_BYTES, Rejection, Request, RequestAttempt,
     RequestKind, Response, Version, WriteOutcome,
 };
 use crate::transactions::intent::WriteIntent;
 use crate::transactions::{TransactionRecord, TransactionStep, participant};
+use crate::validation::{self, ValueChange, WriteValidation};
 
 /// The minimum retention of a deduplication record, measured from the request's first attempt.
 /// Longer than clients keep retrying.
@@ -44,6 +46,8 @@ pub struct EvaluationContext<'a> {
     pub next_version: Version,
     /// The result of the request's operation, if the table's module has already run it.
     pub module_run: Option<&'a VersionedOperationResult>,
+    /// The table's validation rules, or `None` if it has none.
+    pub validation: Option<WriteValidation<'a>>,
     /// True if the transaction's coordinator has sent no heartbeat for so long that the transaction
     /// may be aborted.
     pub coordinator_timed_out: bool,
@@ -85,6 +89,8 @@ pub enum Evaluation {
     Respond(Response),
     /// The table's data type module must first run the operation on the current item.
     RunOperation,
+    /// The table's modules must first validate this change.
+    RunValidator(ValueChange),
     /// The Raft group must first raise its next item version above the given version, which belongs
     /// to an item being restored.
     NeedsVersionBump(Version),
@@ -111,7 +117,9 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     if let RequestKind::IndexTask(task) = kind {
         return rows::evaluate_index_task(request, task, context);
     }
+    let is_migration = matches!(kind, RequestKind::Migrate { .. });
     if !kind.is_read()
+        && !is_migration
         && let Some(response) = deduplicate(attempt, context)
     {
         return Evaluation::Respond(response);
@@ -127,11 +135,22 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     if let RequestKind::TransactionStep(step) = kind {
         return participant::evaluate_transaction_step(request, step, context);
     }
+    if is_migration {
+        return evaluate_migration(request, context);
+    }
     if kind.is_read() {
         return Evaluation::Respond(Response::Item(context.item.cloned()));
     }
     let (outcome, change, returned_item) = match evaluate_write(kind, context) {
         Ok(write_result) => write_result,
+        Err(evaluation) => return *evaluation,
+    };
+    let (outcome, change, returned_item) = match validation::find_violation(kind, &change, context)
+    {
+        Ok(None) => (outcome, change, returned_item),
+        Ok(Some(reason)) => {
+            (WriteOutcome::ValueRejected { reason: reason.into() }, Change::Keep, None)
+        }
         Err(evaluation) => return *evaluation,
     };
     // Log a deduplication record for a successful DynamoDB write even if the write changes nothing:
@@ -415,6 +434,7 @@ mod tests {
             now_us: NOW_US,
             next_version: Version(9),
             module_run: None,
+            validation: None,
             coordinator_timed_out: false,
         }
     }
@@ -499,6 +519,30 @@ mod tests {
         assert!(matches!(evaluate(&request, &context), Evaluation::Propose { .. }));
         context.dedup_horizon_us += 1;
         assert_eq!(evaluate(&request, &context), rejection);
+    }
+
+    #[test]
+    fn migration_writes_only_an_outdated_item_that_has_not_changed() {
+        let item = Item { expires_at_us: Some(77), ..item_with_version(4) };
+        let migrate = |item, base_version: Option<u64>, value: &'static str| {
+            let result = OperationResult::Item {
+                value: value.into(),
+                content_type: "text/plain".into(),
+                state: None,
+            };
+            let module_run =
+                VersionedOperationResult { base_version: base_version.map(Version), result };
+            let context = EvaluationContext { module_run: Some(&module_run), ..context_for(item) };
+            evaluate(&request(RequestKind::Migrate { module_digest: [1; 32] }, false), &context)
+        };
+        assert_eq!(migrate(Some(&item), Some(3), "new"), Evaluation::RunOperation);
+        assert_eq!(migrate(None, Some(4), "new"), Evaluation::RunOperation);
+        assert!(matches!(migrate(None, None, "new"), Evaluation::Respond(_)));
+        assert!(matches!(migrate(Some(&item), Some(4), "old"), Evaluation::Respond(_)));
+        let Evaluation::Propose { write, .. } = migrate(Some(&item), Some(4), "new") else {
+            panic!("expected a write")
+        };
+        assert_eq!((write.change.expires_at_us(), write.record_to_store()), (Some(77), None));
     }
 
     #[test]

@@ -21,7 +21,9 @@
 //! | [`raft`] | Raft consensus for one group, independent of items |
 //! | [`evaluate`] | evaluation of a request against an item's current state |
 //! | `edits` | evaluation of DynamoDB API writes |
+//! | `migration` | evaluation of the migration of an item to a new module version |
 //! | [`transactions`] | atomic transactions across groups |
+//! | [`validation`] | validation of writes by a schema or a module |
 //! | [`derived`] | table histories and secondary indexes |
 //! | [`groups`] | multi-Raft: all groups of a node, driven by client requests and peer messages |
 //! | [`well_formed`] | validation of peer messages, and matching of responses to requests |
@@ -45,10 +47,12 @@ pub mod evaluate;
 pub mod groups;
 pub mod in_memory;
 pub mod linearizability;
+mod migration;
 pub mod raft;
 pub mod request;
 pub mod storage;
 #[cfg(test)]
 mod tests;
 pub mod transactions;
+pub mod validation;
 pub mod well_formed;

@@ -112,6 +112,12 @@ pub enum RequestKind {
     /// A DynamoDB API write, encoded by
     /// [`ItemWrite::encode`](kinfold_attributes::item_write::ItemWrite::encode).
     DynamoDbWrite(Bytes),
+    /// Sent by the background migration: converts the item's state and renders its view again. The
+    /// leader rejects the request unless it uses this module version for the table, even if the
+    /// item does not exist. Requires format version 6 on all nodes.
+    Migrate {
+        module_digest: [u8; 32],
+    },
 }
 
 impl RequestKind {
@@ -370,6 +376,9 @@ pub enum WriteOutcome {
     /// The table's data type module rejected the operation. `is_invalid` is true if the operation
     /// would be rejected whatever the item's state.
     OperationRejected { reason: Arc<str>, is_invalid: bool },
+    /// The table's schema or one of its modules rejected the write. Never sent to release 0.3,
+    /// because the settings that cause it need format version 6.
+    ValueRejected { reason: Arc<str> },
 }
 
 impl WriteOutcome {
@@ -377,7 +386,9 @@ impl WriteOutcome {
     pub fn is_rejection(&self) -> bool {
         matches!(
             self,
-            WriteOutcome::ConditionFailed { .. } | WriteOutcome::OperationRejected { .. }
+            WriteOutcome::ConditionFailed { .. }
+                | WriteOutcome::OperationRejected { .. }
+                | WriteOutcome::ValueRejected { .. }
         )
     }
 }
@@ -477,6 +488,11 @@ pub enum Rejection {
     #[error("{0}; the write may still be stored, so retry with the same Idempotency-Key")]
     #[serde(skip)]
     Indeterminate(StallCause),
+    /// The module failed on an operation, but an earlier attempt may still commit. Created by the
+    /// client's node, and never stored or sent to a peer.
+    #[error("the table's reconciler failed, but an earlier attempt may still be stored: {0}")]
+    #[serde(skip)]
+    ModuleFailedOnRetry(String),
 }
 
 impl Rejection {
@@ -484,7 +500,9 @@ impl Rejection {
     pub fn may_have_applied(&self) -> bool {
         matches!(
             self,
-            Rejection::QuorumUnmet { may_have_applied: true } | Rejection::Indeterminate(_)
+            Rejection::QuorumUnmet { may_have_applied: true }
+                | Rejection::Indeterminate(_)
+                | Rejection::ModuleFailedOnRetry(_)
         )
     }
 

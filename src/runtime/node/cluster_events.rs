@@ -26,7 +26,8 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
             format!("table {name}: {}", describe_table_change(current, Some(definition)))
         }
         CatalogChange::DeleteTable { name } => format!("table {name}: deleted"),
-        CatalogChange::SetReconciler { name, module } => {
+        CatalogChange::SetReconciler { name, module }
+        | CatalogChange::InitReconciler { name, module } => {
             format!("reconciler {name}: uploaded {}", module.digest)
         }
         CatalogChange::AddModule { name, module } => {
@@ -266,7 +267,7 @@ fn storage_format<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Sto
         Some(ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
             StorageFormat::DataTypeStates(name)
         }
-        None => StorageFormat::Unknown,
+        Some(ModuleKind::Validator) | None => StorageFormat::Unknown,
     }
 }
 
@@ -296,6 +297,7 @@ mod tests {
             version: "".into(),
             law_check: LawCheckResult::Unchecked,
             built_in: false,
+            interfaces: Default::default(),
         }
     }
 

@@ -20,6 +20,7 @@ mod access;
 mod admin;
 mod change_feed;
 pub mod cluster_events;
+mod config_modules;
 mod config_tables;
 pub mod dry_run;
 mod emptiness_check;
@@ -31,6 +32,8 @@ mod lifecycle;
 mod local_modules;
 mod machine_lock;
 pub mod metrics;
+mod migration;
+mod module_logs;
 mod no_modules;
 mod recovery;
 mod requests;
@@ -51,10 +54,13 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::oneshot;
 
 pub use admin::{AdminError, UploadOptions, UploadResult};
+pub use config_modules::ConfigModule;
 pub use config_tables::ConfigTables;
 pub use history::HistoryEvent;
 pub use lifecycle::NotReadyError;
 use machine_lock::MachineLock;
+pub use migration::{MigrationProgress, MigrationStatus};
+pub use module_logs::ClusterModuleLog;
 pub use no_modules::NoModules;
 pub use recovery::RecoveryResult;
 pub use strict::{DegradedPartitions, StrictTablesStatus};
@@ -79,6 +85,7 @@ use kinfold_causality::pending::PendingMap;
 pub use kinfold_protocol::machine::Tables;
 use kinfold_protocol::machine::{Machine, PublishError};
 use kinfold_protocol::message::{Message, Rejection, Response};
+use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 pub use kinfold_reconcile::ModuleStats;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -135,6 +142,8 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     fn stats(&self, digest: Digest) -> ModuleStats;
     /// Returns the execution statistics of all modules.
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats>;
+    /// Returns a module's recent log entries on this node. Does no I/O.
+    fn log_entries(&self, digest: Digest) -> Vec<LogEntry>;
 }
 
 /// The I/O services injected into a node.
@@ -173,6 +182,7 @@ pub struct Node {
     /// Response channels of in-flight scan requests.
     pending_scans: ResponseChannels<Result<ScanPage, Rejection>>,
     pending_feed_reads: ResponseChannels<Result<ChangeFeedPage, Rejection>>,
+    pending_module_logs: ResponseChannels<Option<Vec<LogEntry>>>,
     pending_checksums: ResponseChannels<Result<BucketHashes, Rejection>>,
     /// Response channels of in-flight requests on strict tables.
     pending_strict_requests: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
@@ -195,6 +205,11 @@ pub struct Node {
     is_creating_config_tables: AtomicBool,
     /// The name of a table from the config file that could not be created yet, and the reason.
     pending_config_table: Mutex<Option<(String, String)>>,
+    /// The config file's tables that cannot be created until a module is uploaded, with the reason.
+    blocked_config_tables: Mutex<BTreeMap<String, String>>,
+    /// Counts the loads of the config file, so that a reload ends the retries of earlier edits. Held
+    /// while edits are applied. Acquire this lock before `table_edit_lock`.
+    config_generation: tokio::sync::Mutex<u64>,
     /// Whether clients are directed to other nodes because shutdown is imminent. Requests are still
     /// served.
     shutdown_announced: AtomicBool,
@@ -256,6 +271,7 @@ impl Node {
             pending_catalog_changes: Mutex::default(),
             pending_scans: Mutex::default(),
             pending_feed_reads: Mutex::default(),
+            pending_module_logs: Mutex::default(),
             pending_checksums: Mutex::default(),
             pending_strict_requests: Mutex::default(),
             item_watchers: item_watch::ItemWatchers::default(),
@@ -270,6 +286,8 @@ impl Node {
             is_shutting_down: AtomicBool::new(false),
             is_creating_config_tables: AtomicBool::new(false),
             pending_config_table: Mutex::default(),
+            blocked_config_tables: Mutex::default(),
+            config_generation: tokio::sync::Mutex::default(),
             shutdown_announced: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             runtime,
@@ -470,6 +488,12 @@ impl Node {
                             }
                         }
                     });
+                }
+                Effect::ServeModuleLogs { to, address, id, digests } => {
+                    self.serve_module_logs(to, &address, id, &digests)
+                }
+                Effect::ModuleLogs { request, entries } => {
+                    send_response(&self.pending_module_logs, request, entries)
                 }
                 Effect::RemoteUsage { usage } => {
                     let now_ms = self.services.clock.now().monotonic_ms;

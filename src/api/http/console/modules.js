@@ -12,6 +12,7 @@ import {
   table,
 } from './dom.js';
 import { renderImpact, renderLawStatus } from './dry-run.js';
+import { logSection } from './module-logs.js';
 import { formatBytes, pluralize, digest, formatNumber, renderText, renderTime } from './text.js';
 import {
   routeUrl,
@@ -46,7 +47,7 @@ function renderHealth(health) {
   const { folds, refusals = 0, failing_items: items, spared, last_failure: last } = health;
   const regressed = health.regressed_items ?? 0;
   const badge = health.quarantined_since
-    ? statusBadge('bad', 'Quarantined: reads return unmerged siblings')
+    ? statusBadge('bad', 'Quarantined: calls to the module fail')
     : regressed > 0
       ? statusBadge('bad', `Rejects ${pluralize(regressed, 'item')} that another version accepts`)
       : failures > 0
@@ -141,6 +142,7 @@ export function showModule({ main, path, signal }) {
   const overview = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const health = h('div');
   const versions = h('div');
+  const logs = h('div');
   const problem = h('div');
   const breadcrumbs = h(
     'p',
@@ -148,13 +150,14 @@ export function showModule({ main, path, signal }) {
     h('a', { href: routeUrl(['modules']) }, 'Modules'),
     ' /',
   );
-  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions);
+  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions, logs);
   let renderedFingerprint = '';
   void poll(signal, POLL_MS, async () => {
     try {
       /** @type {Module} */
       const module = await fetchJson(`v1/reconcilers/${encodeURIComponent(name)}`, { signal });
       replace(problem);
+      if (logs.childElementCount === 0) replace(logs, logSection(name, signal));
       const links = module.tables.flatMap((tableName, index) => [
         index > 0 && ', ',
         h('a', { href: tableUrl(tableName) }, renderText(tableName)),
@@ -167,15 +170,24 @@ export function showModule({ main, path, signal }) {
           {},
           ...(links.length > 0 ? ['Used by ', ...links, '.'] : ['Not used by any table.']),
         ),
-        h(
-          'p',
-          {},
+        ...(module.migrations ?? []).map(({ table: tableName, state, items, failed }) =>
           h(
-            'a',
-            { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
-            'Start a dry run',
+            'p',
+            {},
+            `Migration of ${tableName}: ${state}`,
+            items !== null && ` (items: ${items}, failed: ${failed})`,
           ),
         ),
+        module.kind !== 'validator' &&
+          h(
+            'p',
+            {},
+            h(
+              'a',
+              { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
+              'Start a dry run',
+            ),
+          ),
       );
       if (module.health)
         replaceIfChanged(health, section('Health on this node', renderHealth(module.health)));

@@ -1,7 +1,5 @@
 //! Routes and OpenAPI definitions for reconcilers.
 
-use std::future::ready;
-
 use kinfold_cluster::access::Action;
 
 use super::{handle, list, roll_back};
@@ -15,7 +13,7 @@ impl Endpoint {
         category: EndpointCategory::Cluster,
         permission: RequiredPermission::Global(Action::Observe),
         metric_label: "reconciler",
-        handler: Handler::Function(|api, _, request| buffered(ready(list(&api.node, request)))),
+        handler: Handler::Function(|api, _, request| buffered(list(&api.node, request))),
         paths: &[(
             "/v1/reconcilers",
             r#"{
@@ -143,18 +141,33 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "name": {"type": "string"}, "digest": {"$ref": "Digest"},
-        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type"]},
+        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
         "strict_only": {
           "type": "boolean", "description": "Whether it is for strict tables only."
         },
         "editable": {
           "type": "boolean", "description": "Whether the module accepts a PUT of an edited view."
         },
+        "validates": {"type": "boolean", "description": "Whether it can be a table's validator."},
+        "migrates": {"type": "boolean", "description": "Whether it converts older states."},
         "eager": {"type": "boolean"}, "summary": {"type": "string"},
         "version": {"type": "string"}, "built_in": {"type": "boolean"},
         "laws": {"$ref": "Laws"}, "folds": {"type": "integer"}, "failures": {"type": "integer"},
         "versions": {"type": "array", "items": {"$ref": "Module"}},
         "tables": {"type": "array", "items": {"type": "string"}}, "health": {"$ref": "Health"},
+        "migrations": {
+          "type": "array",
+          "description": "The latest background migration of each strict table. Only in a GET.",
+          "items": {
+            "type": "object",
+            "properties": {
+              "table": {"type": "string"},
+              "state": {"enum": ["waiting", "running", "done", "unknown"]},
+              "partitions": {"type": "integer"}, "partitions_done": {"type": ["integer", "null"]},
+              "items": {"type": ["integer", "null"]}, "failed": {"type": ["integer", "null"]}
+            }
+          }
+        },
         "previous": {
           "anyOf": [{"$ref": "Digest"}, {"type": "null"}],
           "description": "The version that a rollback without a digest restores."
@@ -175,7 +188,8 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "digest": {"$ref": "Digest"}, "size_bytes": {"type": "integer"},
-        "kind": {"enum": ["reconciler", "data-type"]}, "strict_only": {"type": "boolean"},
+        "kind": {"enum": ["reconciler", "data-type", "validator"]}, "strict_only": {"type": "boolean"},
+        "validates": {"type": "boolean"}, "migrates": {"type": "boolean"},
         "editable": {"type": "boolean"}, "eager": {"type": "boolean"},
         "summary": {"type": "string"}, "version": {"type": "string"},
         "built_in": {"type": "boolean"}, "laws": {"$ref": "Laws"}, "folds": {"type": "integer"},
@@ -227,7 +241,7 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "name": {"type": "string"}, "digest": {"$ref": "Digest"},
-        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type"]},
+        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
         "laws": {"$ref": "Laws"}
       },
       "required": ["name", "digest", "size_bytes", "kind", "laws"]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::history::DeployAction;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
-use super::{LawCheckResult, MAX_MODULE_VERSIONS, STRICT_TYPES_FORMAT_VERSION};
+use super::{LawCheckResult, MAX_MODULE_VERSIONS};
 use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
 use crate::access::{AccessKey, KeyId};
 use crate::format::release_name;
@@ -34,6 +34,9 @@ pub enum CatalogChange {
     /// Adds a module version that tables can pin, without making it current. Creates the reconciler
     /// if it does not exist.
     AddModule { name: Arc<str>, module: ModuleInfo },
+    /// Creates a reconciler from a config file. Does nothing if it exists, and loses to a
+    /// concurrent upload by an operator.
+    InitReconciler { name: Arc<str>, module: ModuleInfo },
     /// Rolls a reconciler back to the version `digest`, or to the previous version if `digest` is
     /// `None`.
     RollBack { name: Arc<str>, digest: Option<Digest> },
@@ -181,8 +184,9 @@ impl CatalogChange {
                 Some(("access key support".into(), keys::KEYS_FORMAT_VERSION))
             }
             CatalogChange::SetReconciler { module, .. }
+            | CatalogChange::InitReconciler { module, .. }
             | CatalogChange::AddModule { module, .. } => {
-                Some((module.kind.gated_feature()?.into(), STRICT_TYPES_FORMAT_VERSION))
+                module.required_format().map(|(feature, version)| (feature.into(), version))
             }
             CatalogChange::DeleteTable { .. }
             | CatalogChange::RollBack { .. }
@@ -226,7 +230,10 @@ impl Catalog {
                         "there are {MAX_TABLES} tables already; delete one first"
                     )));
                 }
-                self.check_table_reconciler(definition).map(|digest| digest.into_iter().collect())
+                self.check_json_schema_capacity(name, definition)?;
+                let validator = self.validator_of(definition)?.map(|module| module.digest);
+                let reconciler = self.check_table_reconciler(definition)?;
+                Ok(reconciler.into_iter().chain(validator).collect())
             }
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(table) if table.is_deletion_protected() => {
@@ -236,6 +243,7 @@ impl Catalog {
                 None => Err(CatalogChangeError::NoSuchTable),
             },
             CatalogChange::SetReconciler { name, module }
+            | CatalogChange::InitReconciler { name, module }
             | CatalogChange::AddModule { name, module } => {
                 let has_capacity = self.reconcilers().count() < MAX_RECONCILERS;
                 if self.reconciler(name).is_none() && !has_capacity {
@@ -243,7 +251,9 @@ impl Catalog {
                         "there are {MAX_RECONCILERS} reconcilers already; delete one first"
                     )));
                 }
-                if matches!(change, CatalogChange::SetReconciler { .. }) {
+                if matches!(change, CatalogChange::SetReconciler { .. })
+                    || self.reconciler(name).is_none()
+                {
                     self.check_module_fits_tables(name, module)?;
                 }
                 Ok(vec![module.digest])
@@ -342,6 +352,7 @@ impl Catalog {
         name: &str,
         module: &ModuleInfo,
     ) -> Result<(), CatalogChangeError> {
+        self.check_module_can_validate(name, module)?;
         let mut unpinned_tables = self.tables().filter(|(_, table)| {
             table.reconciler.as_deref() == Some(name) && table.reconciler_digest.is_none()
         });
@@ -412,6 +423,9 @@ impl Catalog {
                     return Err(too_many_versions_error(name));
                 }
             }
+            CatalogChange::InitReconciler { name, module } => {
+                outcome = self.init_reconciler(name, module, origin)
+            }
             CatalogChange::RollBack { name, .. } => {
                 outcome.previous_digest =
                     self.reconciler(name).map(|existing_reconciler| existing_reconciler.current);
@@ -443,32 +457,59 @@ impl Catalog {
         Ok(outcome)
     }
 
+    /// Creates a reconciler with register version 0, unless it exists.
+    fn init_reconciler(
+        &mut self,
+        name: &str,
+        module: &ModuleInfo,
+        origin: &ChangeOrigin,
+    ) -> ChangeOutcome {
+        let previous_digest = self.reconciler(name).map(|reconciler| reconciler.current);
+        let was_created = previous_digest.is_none();
+        if was_created {
+            self.propose_reconciler(name, module.clone());
+            self.require_format_version(module.required_format().map_or(0, |(_, version)| version));
+            self.record_deployment(name, origin.at_us, &origin.node_name, DeployAction::Uploaded);
+        }
+        let current_digest = previous_digest.or(Some(module.digest));
+        ChangeOutcome {
+            was_created,
+            was_changed: was_created,
+            previous_digest,
+            current_digest,
+            ..ChangeOutcome::default()
+        }
+    }
+
     /// Returns a partial catalog with only the entries that `change` touches, for replicating the
     /// change to other nodes.
     pub fn delta_for(&self, change: &CatalogChange) -> Catalog {
         let mut delta = Catalog::default();
-        let reconciler = match change {
+        let module_names: Vec<&Arc<str>> = match change {
             CatalogChange::SetTable { name, .. } | CatalogChange::DeleteTable { name } => {
                 let table = self.tables.get(name);
                 delta.tables.extend(table.map(|table| (name.clone(), table.clone())));
                 table
                     .and_then(|table| table.definition())
-                    .and_then(|definition| definition.reconciler.clone())
+                    .into_iter()
+                    .flat_map(TableDefinition::module_names)
+                    .collect()
             }
             CatalogChange::SetReconciler { name, .. }
+            | CatalogChange::InitReconciler { name, .. }
             | CatalogChange::AddModule { name, .. }
             | CatalogChange::RollBack { name, .. }
-            | CatalogChange::DeleteReconciler { name } => Some(name.clone()),
+            | CatalogChange::DeleteReconciler { name } => vec![name],
             CatalogChange::SetKey { id, .. } => return self.delta_for_keys([*id]),
             CatalogChange::RevokeKeys { ids, .. } => {
                 return self.delta_for_keys(ids.iter().copied());
             }
         };
-        if let Some(name) = reconciler {
-            let register = self.reconcilers.get(&name).cloned();
-            let history = self.histories.get(&name).cloned();
+        for name in module_names {
+            let register = self.reconcilers.get(name).cloned();
+            let history = self.histories.get(name).cloned();
             delta.reconcilers.extend(register.map(|register| (name.clone(), register)));
-            delta.histories.extend(history.map(|history| (name, history)));
+            delta.histories.extend(history.map(|history| (name.clone(), history)));
         }
         delta
     }

@@ -3,9 +3,10 @@
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_cluster::catalog::consistency::{self, EVENTUAL_ONLY_SETTINGS};
 use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
+use kinfold_cluster::catalog::{TableDefinition, table_changes};
 use serde_json::{Map, Value, json};
 
-use super::fail_as_unsupported;
+use super::{CHANGE_FEED_RETENTION, fail_as_unsupported};
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
 use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
@@ -16,14 +17,8 @@ use crate::table_setup::is_table_empty;
 const EVENTUAL_COUNTER: &str = "pn-counter";
 const STRICT_COUNTER: &str = "counter";
 /// Table settings that the target table does not inherit from the source table.
-const NON_INHERITED_SETTINGS: [&str; 6] = [
-    "name",
-    "folds_with",
-    "restoring",
-    "moved_to",
-    "check_values",
-    consistency::CONSISTENCY_SETTING,
-];
+const NON_INHERITED_SETTINGS: [&str; 5] =
+    ["name", "folds_with", "restoring", "moved_to", consistency::CONSISTENCY_SETTING];
 
 /// The destination table of a table copy.
 pub struct CopyTarget {
@@ -32,6 +27,8 @@ pub struct CopyTarget {
     pub run_id: String,
     /// Whether an earlier, interrupted table copy has already written to the target table.
     pub resumed: bool,
+    /// The settings of the source table that the target table does not share.
+    pub dropped_settings: Vec<String>,
     pub conversion: ItemConversion,
     /// Resolves the source table's siblings to the values that clients see.
     pub resolver: ValueResolver,
@@ -72,8 +69,11 @@ pub fn prepare_target(
     let module = cluster_client.download_table_module(source_table)?;
     let resumed = match existing_table {
         None => {
-            cluster_client
-                .put_table(name, &target_definition(source_table, module.as_ref(), run_id))?;
+            create_table(
+                cluster_client,
+                name,
+                target_definition(source_table, module.as_ref(), run_id),
+            )?;
             false
         }
         Some(existing_table) => {
@@ -102,9 +102,53 @@ pub fn prepare_target(
         name: name.to_owned(),
         run_id: run_id.to_owned(),
         resumed,
+        dropped_settings: dropped_settings(
+            &source_table.definition,
+            &target_table.definition,
+            resumed,
+        ),
         conversion,
         resolver,
     })
+}
+
+/// Returns the names of the source table's non-default settings that differ in the target table.
+fn dropped_settings(
+    source: &TableDefinition,
+    target: &TableDefinition,
+    resumed: bool,
+) -> Vec<String> {
+    let target_settings = target.to_json();
+    let mut settings = table_changes::diff(&TableDefinition::default(), source);
+    settings.retain(|name, value| {
+        // The first run enables the source's change feed after it has created the target.
+        let is_set_by_copy = resumed && name == "changes" && *value == CHANGE_FEED_RETENTION;
+        !is_set_by_copy
+            && !NON_INHERITED_SETTINGS.contains(&name.as_str())
+            && target_settings.get(name).unwrap_or(&Value::Null) != value
+    });
+    settings.into_iter().map(|(name, _)| name).collect()
+}
+
+/// Creates the target table. Omits `check_values` and its module while a node runs release 0.3,
+/// whose strict tables do not support them. Such a node responds with `invalid_table`.
+fn create_table(
+    cluster_client: &ClusterClient,
+    name: &str,
+    mut settings: Map<String, Value>,
+) -> Result<(), BackupError> {
+    match cluster_client.put_table(name, &settings) {
+        Err(BackupError::Rejected { problem, .. })
+            if matches!(&*problem.code, "nodes_too_old" | "invalid_table")
+                && settings.get("check_values") == Some(&json!(true)) =>
+        {
+            for setting in ["check_values", "reconciler", "reconciler_digest"] {
+                settings.remove(setting);
+            }
+            cluster_client.put_table(name, &settings)
+        }
+        result => result,
+    }
 }
 
 /// Derives the definition of the strict target table from the source table's definition.
@@ -118,13 +162,17 @@ fn target_definition(
         !NON_INHERITED_SETTINGS.contains(&&**key) && !EVENTUAL_ONLY_SETTINGS.contains(&&**key)
     };
     table_settings.retain(|key, _| is_inherited(key));
+    if module.is_none_or(|module| module.is_data_type) {
+        // Only a merge module checks values, and the setting would prevent a downgrade to 0.3.
+        table_settings.remove("check_values");
+    }
     match module {
         Some(module) if module.built_in && module.name == EVENTUAL_COUNTER => {
             table_settings.insert("reconciler".to_owned(), json!(STRICT_COUNTER));
             table_settings.remove("reconciler_digest");
         }
-        Some(module) if module.is_data_type => {}
-        // Remove any merge module: a strict table has no siblings to merge.
+        Some(module) if module.is_data_type || source_table.definition.check_values => {}
+        // Remove a merge module that checks no values: a strict table has no siblings to merge.
         _ => {
             table_settings.remove("reconciler");
             table_settings.remove("reconciler_digest");

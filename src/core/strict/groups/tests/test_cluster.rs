@@ -12,9 +12,10 @@ use super::malformed::Mutator;
 use super::rng::Rng;
 use super::store::SimulatedStore;
 use crate::evaluate::OperationResult;
-use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups};
+use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups, StateUpdate};
 use crate::request::Response;
 use crate::storage::{StorageResult, StrictStoreRequest};
+use crate::validation::ValidationResult;
 
 /// Wall clock time at which simulations start, in microseconds since the Unix epoch.
 pub const START_TIME_US: u64 = 1_700_000_000_000_000;
@@ -95,7 +96,11 @@ fn apply_counter_operation(call: &OperationCall) -> OperationResult {
         let text = std::str::from_utf8(bytes).expect("value is UTF-8");
         text.parse().expect("value is an integer")
     };
-    let sum = call.state.as_ref().map_or(0, parse_number) + parse_number(&call.operation);
+    let operand = match &call.update {
+        StateUpdate::Apply(operation) => parse_number(operation),
+        StateUpdate::Migrate { .. } => 0,
+    };
+    let sum = call.state.as_ref().map_or(0, parse_number) + operand;
     if sum < 0 {
         OperationResult::Rejected { reason: "that would be below zero".into(), is_invalid: false }
     } else {
@@ -148,6 +153,10 @@ pub enum NodeEvent {
     ModuleDone {
         job: u64,
         output: OperationResult,
+    },
+    ValidatorDone {
+        job: u64,
+        result: ValidationResult,
     },
     FsyncDone,
     Tick,
@@ -349,6 +358,11 @@ impl TestCluster {
                     };
                     self.schedule_event(delay_ms, node, NodeEvent::ModuleDone { job, output });
                 }
+                Effect::RunValidator { job, change, .. } => {
+                    let (delay_ms, result) =
+                        (self.rng.below(5), super::validation::validate(&change));
+                    self.schedule_event(delay_ms, node, NodeEvent::ValidatorDone { job, result });
+                }
                 Effect::Respond { client_request_id, response } => {
                     self.on_response(client_request_id, response)
                 }
@@ -486,6 +500,9 @@ impl TestCluster {
             NodeEvent::StoreReadDone { job, request, result } => {
                 let reply = result.unwrap_or_else(|| self.nodes[node].store.read(&request));
                 self.step(node, Event::StoreReply { job, reply });
+            }
+            NodeEvent::ValidatorDone { job, result } => {
+                self.step(node, Event::ValidationFinished { job, result })
             }
             NodeEvent::ModuleDone { job, output } => {
                 self.step(node, Event::OperationFinished { job, result: output })
