@@ -111,8 +111,8 @@ def test_native_writes_are_validated(cluster, consistency, rule, message):
 
 @EACH_CONSISTENCY
 def test_view_of_an_operation_is_validated(cluster, consistency):
-    schema = {"maximum": 5, "additionalProperties": {"maximum": 5}}
-    table = configure(cluster, consistency=consistency, reconciler="counter", json_schema=schema)
+    schema = {"maximum": 5}
+    table = configure(cluster, consistency=consistency, reconciler="pn-counter", json_schema=schema)
     call, path = partial(send, cluster.endpoints[1]), f"tables/{table}/items/a"
     accepted = call("POST", f"{path}/operations", {"add": 3})
     configure(cluster, table, validator="accounts")
@@ -129,7 +129,7 @@ def test_check_values_combines_with_a_validator(cluster, consistency):
     assert put({"balance": 1, "fig": "many"})[0] == 422
     assert_rejected(put({"fig": 1}), "numeric balance")
     assert put({"balance": 1})[0] == 204
-    assert send(cluster.endpoints[0], "DELETE", "reconcilers/accounts")[0] == 409
+    assert send(cluster.endpoints[0], "DELETE", "reconcilers/accounts?confirm=accounts")[0] == 409
 
 
 @EACH_CONSISTENCY

@@ -15,7 +15,7 @@ mod operations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::MemberStatus;
@@ -36,6 +36,11 @@ use crate::effect::{
 use crate::io::{Io, Job};
 use crate::message::{Message, MessageId};
 use crate::write_validation::{CheckStep, ModuleChecks, TableRules};
+
+/// The names and generations of the strict tables that are not in the catalog: the table name
+/// registry, DynamoDB request tokens, TTL recalculation markers and migration checkpoints. Leaders
+/// accept no writes to a system table that is missing here.
+const SYSTEM_TABLES: [(&str, u64); 4] = [("", 1), ("", 2), ("", 3), ("/migrations", 1)];
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
@@ -126,6 +131,11 @@ impl StrictTables {
                 Some((table.id, Arc::new(TableRules::of(table)?) as Arc<dyn WriteRules>))
             });
         self.deliver_event(io, Event::SetWriteRules(rules.collect()));
+        let mut known_tables: BTreeSet<TableId> = tables.clone().map(|table| table.id).collect();
+        known_tables.extend(io.cluster.membership.catalog().dropped_table_ids());
+        known_tables
+            .extend(SYSTEM_TABLES.map(|(name, generation)| TableId::from_name(name, generation)));
+        self.deliver_event(io, Event::SetKnownTables(known_tables));
         let table_derivations =
             tables.filter_map(|table| derivations::for_table(table).map(Arc::new));
         let table_derivations: Vec<_> = table_derivations.collect();

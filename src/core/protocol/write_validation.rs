@@ -26,13 +26,13 @@ const MAX_REASON_BYTES: usize = 1 << 10;
 pub(crate) struct TableRules(Arc<Table>);
 
 impl TableRules {
-    /// Returns `None` if the table has no validation settings, or is being restored.
+    /// Returns `None` if the table has no validation settings.
     pub fn of(table: &Arc<Table>) -> Option<Self> {
         let definition = &table.definition;
         let has_rules = definition.json_schema.is_some()
             || definition.validator.is_some()
             || checks_values(table);
-        (has_rules && definition.restoring.is_none()).then(|| TableRules(table.clone()))
+        has_rules.then(|| TableRules(table.clone()))
     }
 }
 
@@ -75,6 +75,10 @@ pub(crate) enum CheckStep {
 impl ModuleChecks {
     /// Starts validating a write that has passed the table's schema.
     pub fn start(table: &Arc<Table>, key: ItemKey, change: ValueChange, now_us: u64) -> CheckStep {
+        // A restore or a copy replays deletions as ordinary deletes.
+        if change.new.is_none() && table.definition.restoring.is_some() {
+            return CheckStep::Finished(ValidationResult::Accepted);
+        }
         let checks = ModuleChecks { table: table.clone(), key, change, awaits_validator: false };
         let reconciler = table.module.as_ref().filter(|_| checks_values(table));
         let Some((module, (value, content_type))) = reconciler.zip(checks.change.new.clone())
@@ -120,8 +124,9 @@ impl ModuleChecks {
                 "the validator {name} is missing; retry, or upload it again if it was deleted"
             )),
             ModuleResponse::Overloaded => Rejection::Overloaded,
-            ModuleResponse::Quarantined(reason) => {
-                Rejection::Quarantined(format!("validator {name}: {reason}"))
+            // The reason can quote another item, which the client may have no permission to read.
+            ModuleResponse::Quarantined(_) => {
+                Rejection::Quarantined(format!("see `kinfold reconciler logs {name}`"))
             }
             ModuleResponse::Failed(reason) | ModuleResponse::BadOperation { reason, .. } => {
                 Rejection::ModuleFailed(format!("validator {name}: {reason}"))

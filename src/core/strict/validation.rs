@@ -6,15 +6,18 @@
 //! Guarantees: a module's result is used only for the exact old and new values that it saw, so
 //! validation is atomic with the write. Followers never validate.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_attributes::item_write::ItemWrite;
+use kinfold_causality::id::{ItemKey, TableId};
 
 use crate::entry::Change;
 use crate::evaluate::{Evaluation, EvaluationContext};
 use crate::request::{Rejection, RequestKind, Response};
+use crate::transactions::TransactionStep;
 
 /// The validation settings of a table.
 pub trait WriteRules: Debug + Send + Sync {
@@ -50,6 +53,31 @@ pub struct WriteValidation<'a> {
     pub rules: &'a dyn WriteRules,
     /// The change that the table's modules last validated for this request, and their decision.
     pub module_result: Option<&'a (ValueChange, ValidationResult)>,
+}
+
+/// Returns whether a request has a client's write to a table that is not in `known_tables`.
+pub(crate) fn writes_unknown_table(
+    key: &ItemKey,
+    kind: &RequestKind,
+    known_tables: &BTreeSet<TableId>,
+) -> bool {
+    match kind {
+        RequestKind::Put { .. }
+        | RequestKind::Delete { .. }
+        | RequestKind::ApplyOperation { .. }
+        | RequestKind::DynamoDbWrite(_) => !known_tables.contains(&key.table()),
+        RequestKind::Transact(transaction) => transaction
+            .parts
+            .iter()
+            .any(|part| writes_unknown_table(&part.key, &part.kind, known_tables)),
+        RequestKind::TransactionStep(step) => match &**step {
+            TransactionStep::WriteIntent { kind, .. } => {
+                writes_unknown_table(key, kind, known_tables)
+            }
+            _ => false,
+        },
+        _ => false,
+    }
 }
 
 /// Returns why a write violates the table's rules, or `None` if it may be logged. If that is not

@@ -258,6 +258,8 @@ pub(crate) struct GroupContext {
     pub ttl_settings: TtlSettings,
     /// The rules of the tables that validate writes.
     pub write_rules: BTreeMap<TableId, Arc<dyn WriteRules>>,
+    /// The tables whose rules this node knows, or `None` if it runs without a catalog.
+    pub known_tables: Option<BTreeSet<TableId>>,
     /// The groups that still hold data of dropped tables.
     pub purge_scheduler: PurgeScheduler,
     /// The recent rate of global index updates in the groups that this node leads.
@@ -308,6 +310,7 @@ impl GroupContext {
             expiry_sweep: ExpirySweep::default(),
             ttl_settings: TtlSettings::default(),
             write_rules: BTreeMap::new(),
+            known_tables: None,
             purge_scheduler: PurgeScheduler::default(),
             outbox_load: OutboxLoad::default(),
             down_nodes: BTreeSet::new(),

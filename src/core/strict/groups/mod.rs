@@ -57,7 +57,7 @@ mod metrics;
 pub(crate) mod requests;
 mod store_replies;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinfold_attributes::schema::Schema;
@@ -133,6 +133,9 @@ pub enum Event {
     SetSchemas(BTreeMap<TableId, Arc<Schema>>),
     /// The rules of all tables that validate writes, sent whenever the catalog changes.
     SetWriteRules(BTreeMap<TableId, Arc<dyn WriteRules>>),
+    /// The existing, dropped and system tables, sent whenever the catalog changes. Writes to other
+    /// tables are retried until their definitions arrive.
+    SetKnownTables(BTreeSet<TableId>),
     /// Starts a replication status check, see [`RaftGroups::under_replicated`].
     CheckStatus,
     /// Starts a status check that updates [`RaftGroups::has_caught_up`]. Sent whenever
@@ -267,6 +270,7 @@ impl RaftGroups {
                 derivations.into_iter().for_each(|derivation| self.ctx.learn_derivation(derivation))
             }
             Event::SetWriteRules(rules) => self.ctx.write_rules = rules,
+            Event::SetKnownTables(tables) => self.ctx.known_tables = Some(tables),
             Event::SetSchemas(schemas) => self.ctx.ttl_settings.0 = schemas,
             Event::CheckStatus => self.with_status(StatusChecks::start),
             Event::CheckReadiness => self.with_status(StatusChecks::start_for_readiness),

@@ -25,7 +25,7 @@ use crate::request::{Item, Rejection, RequestKind, StallCause, StrictRequestId, 
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;
 use crate::transactions::intent::WriteIntent;
-use crate::validation::WriteValidation;
+use crate::validation::{WriteValidation, writes_unknown_table};
 
 /// How many parked requests a leader resumes at a time as backpressure eases.
 const RESUME_BATCH_SIZE: usize = 32;
@@ -57,6 +57,14 @@ impl RaftGroup {
         }
         if self.purge.targets_dropped_table(&self.core, &pending) {
             return reject(ctx, &pending, Rejection::TableDropped);
+        }
+        if let Some(tables) = &ctx.known_tables
+            && writes_unknown_table(&pending.request.key, &pending.request.kind, tables)
+        {
+            // A new table may have validation rules. A redirect to this node makes the router retry.
+            let reply =
+                MemberReply::NotLeader { leader: Some(ctx.me.node), may_have_applied: false };
+            return ctx.reply(pending.sender, reply);
         }
         match &pending.request.kind {
             RequestKind::DropTable => {

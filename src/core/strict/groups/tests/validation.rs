@@ -83,6 +83,17 @@ fn concurrent_writes_are_validated_against_the_latest_value() {
 }
 
 #[test]
+fn leader_accepts_no_write_until_it_knows_the_table() {
+    let mut cluster = three_node_cluster();
+    for table in [None, Some(key(0).table())] {
+        for node in 0..3 {
+            cluster.step(node, Event::SetKnownTables(table.into_iter().collect()));
+        }
+        assert_eq!(is_success(&call_node(&mut cluster, 1, &put(1), 1_000)), table.is_some());
+    }
+}
+
+#[test]
 fn delayed_attempt_of_a_rejected_write_is_not_applied() {
     let mut cluster = validating_cluster();
     let request_id = StrictRequestId([9; 16]);
