@@ -239,6 +239,7 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
     for (key, title) in [
         ("restoring", "closed for"),
         ("moved_to", "moved to"),
+        ("read_only", "read-only"),
         ("deletion_protection", "protected"),
         ("validator", "validator"),
     ] {

@@ -100,6 +100,32 @@ fn deletion_protection_is_the_same_in_both_apis() {
 }
 
 #[test]
+fn read_only_table_rejects_writes_but_allows_condition_checks() {
+    let table = TestTable::create("frozen", json!({}));
+    let item = key("a", 1);
+    table.put(item.clone());
+    native(Method::PATCH, "frozen", Some(json!({"read_only": true})));
+    let by_key = table.request(json!({"Key": item}));
+    let statement = json!({"Statement": "DELETE FROM frozen WHERE pk = 'a' AND sk = 1"});
+    for (operation, request) in [
+        ("PutItem", table.request(json!({"Item": item}))),
+        ("UpdateItem", by_key.clone()),
+        ("DeleteItem", by_key.clone()),
+        ("BatchWriteItem", json!({"RequestItems": {"frozen": [{"PutRequest": {"Item": item}}]}})),
+        ("TransactWriteItems", json!({"TransactItems": [{"Delete": by_key}]})),
+        ("ExecuteStatement", statement.clone()),
+        ("ExecuteTransaction", json!({"TransactStatements": [statement]})),
+    ] {
+        let error = crate::assert_rejected(operation, request, "ValidationException");
+        assert!(error.to_string().contains("is read-only"), "{operation}: {error}");
+    }
+    let batch = crate::call("BatchExecuteStatement", json!({"Statements": [statement]}));
+    assert_eq!(batch["Responses"][0]["Error"]["Code"], "ValidationError");
+    let check = merge_objects(by_key, json!({"ConditionExpression": "attribute_exists(pk)"}));
+    crate::call("TransactWriteItems", json!({"TransactItems": [{"ConditionCheck": check}]}));
+}
+
+#[test]
 fn ttl_changes_reach_items_that_violate_a_newer_index() {
     let table = TestTable::create("old-titles", json!({}));
     let titles = [json!({"S": "t".repeat(3_000)}), json!({"S": ""}), json!({"N": "1"})];

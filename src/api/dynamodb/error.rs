@@ -369,6 +369,7 @@ errors! {
     bad_projection(of, are) Validation "One or more parameter values were invalid: ProjectionType is {of}, but NonKeyAttributes is {are}";
     nothing_to_update() Validation "At least one of ProvisionedThroughput, BillingMode, UpdateStreamEnabled, GlobalSecondaryIndexUpdates or SSESpecification or ReplicaUpdates is required";
     no_replicas() Validation "kinfold has no global tables; leave out ReplicaUpdates, and spread the cluster's nodes over zones instead";
+    read_only(why) Validation "{why}";
     deletion_protected() Validation "Resource cannot be deleted as it is currently protected against deletion. Disable deletion protection first.";
     stream_unchanged(so) Validation "Table already has {so} stream";
     stream_view_type_mismatch() Validation "One or more parameter values were invalid: StreamViewType must be specified if, and only if, StreamEnabled is true";

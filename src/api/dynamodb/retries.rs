@@ -60,6 +60,14 @@ pub fn is_write_retry(call: &ApiRequest<'_>) -> bool {
     is_retry(call) && target.is_some_and(|(_, name)| WRITE_OPERATIONS.contains(&name))
 }
 
+/// Adds a warning to the rejection of a retry whose earlier attempts may have passed the same check.
+pub fn for_this_attempt(call: &ApiRequest<'_>, mut error: Error) -> Error {
+    if is_retry(call) {
+        error.message.push_str(EARLIER_ATTEMPT_WARNING);
+    }
+    error
+}
+
 /// Makes a transient error report that an earlier attempt's outcome is unknown. Other errors are
 /// returned unchanged.
 pub fn with_unknown_outcome(mut error: Error) -> Error {

@@ -230,12 +230,16 @@ pub async fn write_atomically(
         |error| if may_be_resubmitted { retries::with_unknown_outcome(error) } else { error };
     let TransactionResult { is_committed, mut responses, was_restarted } =
         transact(context, parts.collect(), writes.len(), attempt).await.map_err(call_error)?;
+    let check_still_writable =
+        || writes.iter().try_for_each(|write| write.check_still_writable(context));
     if let (false, Some(token)) = (is_committed, token)
         && token.is_committed(context).await.map_err(call_error)?
     {
+        check_still_writable()?;
         capacity.record_replayed_transaction(writes.iter().map(|write| &write.location.table));
         return Ok(writes);
     }
+    check_still_writable()?;
     if was_restarted && !is_committed {
         return Err(error::outcome_unknown());
     }

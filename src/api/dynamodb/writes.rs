@@ -6,6 +6,7 @@
 //! that result was evicted, the retry is executed again, as on AWS.
 
 use kinfold_api::access::rate_limits::usage;
+use kinfold_api::write_checks;
 use kinfold_attributes::condition::Condition;
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction, WriteReport};
 use kinfold_attributes::update::Update;
@@ -176,6 +177,11 @@ impl RequestContext<'_> {
         if request.condition.is_some() || request.return_values != ReturnValues::Nothing {
             self.authorize_partition_key(Permission::Read, &table, &location.partition_key)?;
         }
+        if request.kind != WriteKind::ConditionCheck {
+            write_checks::ensure_not_read_only(&table).map_err(|problem| {
+                retries::for_this_attempt(self.call, error::read_only(problem.detail()))
+            })?;
+        }
         let mut updated_attributes = request.update.0.iter().map(|(path, _)| &path.attribute);
         if let Some(key) = updated_attributes.find(|name| item_schema.keys.contains(name)) {
             return Err(error::key_updated(key));
@@ -234,6 +240,11 @@ impl PreparedWrite {
         (&*self.location.table, self.usage)
     }
 
+    /// Fails with an unknown outcome if the table became read-only while the write was in flight.
+    pub fn check_still_writable(&self, context: &RequestContext<'_>) -> Result<()> {
+        Ok(write_checks::ensure_still_writable(context.node, &self.location.table)?)
+    }
+
     /// Fails if the write is a put that the table's JSON Schema rejects. The leader checks again.
     pub fn check_json_schema(&self) -> Result<()> {
         match (&self.location.table.definition.json_schema, &self.item_write.action) {
@@ -284,6 +295,7 @@ impl PreparedWrite {
         mut response: Response,
         capacity: &mut ConsumedCapacity,
     ) -> Result<Option<String>> {
+        self.check_still_writable(context)?;
         let depends_on_item = matches!(
             response,
             Response::Written {

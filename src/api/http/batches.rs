@@ -88,7 +88,7 @@ impl Endpoint {
         "`bad_request`, `invalid_context`, `invalid_quorum`, with `request`: nothing was done"
       ],
       "401": "Unauthenticated", "403": "Forbidden",
-      "409": "`batch_incomplete`, with `failed` and `answers`", "413": "`too_large`",
+      "409": "`batch_incomplete`, with `failed` and `answers`; `read_only`", "413": "`too_large`",
       "415": "`unsupported_media_type`", "429": "Throttled", "503": "Unavailable"
     }
   },
@@ -272,11 +272,9 @@ async fn handle(
                 (true, false) => responses.push(&EntryResponse::too_large(entry)),
                 (true, true) => {
                     let result = result.next().expect("each executed request has a result");
-                    match entry.check_table_not_replaced(node) {
+                    match entry.check_still_writable(node) {
                         Ok(()) => responses.push_result(entry, result, timed_out),
-                        Err(table_replaced_error) => {
-                            responses.push(&EntryResponse::problem(entry, table_replaced_error))
-                        }
+                        Err(problem) => responses.push(&EntryResponse::problem(entry, problem)),
                     }
                 }
             }

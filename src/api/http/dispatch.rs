@@ -154,7 +154,7 @@ impl Api {
         let response =
             items::handle(&self.node, &self.metrics, table, keys, api_request, permit).await?;
         if let Some(table) = written_table {
-            write_checks::ensure_not_replaced(&self.node, &table)?;
+            write_checks::ensure_still_writable(&self.node, &table)?;
         }
         let response = if needs_tracking(&response) {
             track_response_bytes(&self.limiter, response, std::mem::take(&mut permit.reservation))

@@ -71,6 +71,7 @@ pub enum ErrorCode {
     LastMember,
     ReconcilerInUse,
     DeletionProtected,
+    ReadOnly,
     NeedsConfirm,
     BuiltIn,
     NoEarlierVersion,
@@ -186,6 +187,7 @@ impl ErrorCode {
             ErrorCode::LastMember => {
                 (S::CONFLICT, "last_member", "No node can take over this node's data")
             }
+            ErrorCode::ReadOnly => (S::CONFLICT, "read_only", "The table is read-only"),
             ErrorCode::DeletionProtected => {
                 (S::CONFLICT, "deletion_protected", "The table has deletion protection")
             }

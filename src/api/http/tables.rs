@@ -192,7 +192,8 @@ impl Endpoint {
         "unconfirmed": {
           "type": "array", "items": {"type": "string"},
           "description": [
-            "With `moved_to`: nodes that have not stored it yet, and may still take writes."
+            "With `moved_to` or `read_only`: nodes that have not stored it yet, and may still",
+            "accept writes."
           ]
         }
       }
@@ -315,7 +316,7 @@ fn change_response(
     warnings: &[String],
 ) -> hyper::Response<crate::Body> {
     let mut document = describe_table(node, name, definition);
-    if definition.moved_to.is_some() {
+    if definition.moved_to.is_some() || definition.read_only {
         document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
     }
     if !warnings.is_empty() {
@@ -325,7 +326,7 @@ fn change_response(
     crate::json_response(status, &Value::Object(document))
 }
 
-/// Preserves `deletion_protection`, `restoring` and `moved_to` in a PUT that omits them.
+/// Preserves `deletion_protection`, `read_only`, `restoring` and `moved_to` in a PUT that omits them.
 /// Applications often redefine their tables at startup, which must not remove the protection or
 /// cancel a restore or migration.
 fn preserve_safeguards(current: &TableDefinition, body: &mut Map<String, Value>) {
@@ -333,7 +334,7 @@ fn preserve_safeguards(current: &TableDefinition, body: &mut Map<String, Value>)
         body.entry(DELETION_PROTECTION_SETTING).or_insert(Value::Bool(true));
     }
     let mut current = current.to_json();
-    for key in ["restoring", "moved_to"] {
+    for key in ["read_only", "restoring", "moved_to"] {
         if let (false, Some(value)) = (body.contains_key(key), current.remove(key)) {
             body.insert(key.to_owned(), value);
         }

@@ -75,7 +75,8 @@ impl Endpoint {
       "401": "Unauthenticated", "403": "Forbidden",
       "409": [
         "`transaction_refused`, with `answers`: each failed request has its 412, 409 or 503, and",
-        "the rest 424 `not_done`; nothing was done. Or `outcome_forgotten`: it may have committed"
+        "the rest 424 `not_done`; nothing was done. Or `outcome_forgotten`: it may have committed.",
+        "Or `read_only`"
       ],
       "413": "`too_large`, `answer_too_large`", "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`", "429": "Throttled",
@@ -146,7 +147,7 @@ async fn handle(
     permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
     let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
     let result = node.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;
-    entries.iter().try_for_each(|entry| entry.check_table_not_replaced(node))?;
+    entries.iter().try_for_each(|entry| entry.check_still_writable(node))?;
     to_http_response(node, &entries, &cost, result)
 }
 

@@ -1,6 +1,6 @@
 //! Checks whether a table currently accepts requests, writes, plain values or operations.
 //!
-//! All checks except [`ensure_not_replaced`] run before the request has any effect.
+//! All checks except [`ensure_still_writable`] run before the request has any effect.
 
 use hyper::header::{ALLOW, HeaderValue};
 use kinfold_cluster::catalog::Table;
@@ -43,9 +43,28 @@ pub fn ensure_not_restoring(table: &Table) -> Result<(), Problem> {
     Err(Problem::new(ErrorCode::NotReady, detail))
 }
 
-/// Rejects writes to a table that belongs to the DynamoDB API or has been replaced by another
-/// table.
+/// Rejects a write through the HTTP API if the table does not accept one.
 pub fn ensure_writable(table: &Table) -> Result<(), Problem> {
+    ensure_not_read_only(table)?;
+    ensure_native_and_not_moved(table)
+}
+
+/// Rejects writes to a table that has the `read_only` setting.
+pub fn ensure_not_read_only(table: &Table) -> Result<(), Problem> {
+    if !table.definition.read_only {
+        return Ok(());
+    }
+    let detail = format!(
+        "the table {} is read-only; if it is a standby, write to the primary cluster or promote \
+         it, and otherwise set read_only to false",
+        table.name
+    );
+    Err(Problem::new(ErrorCode::ReadOnly, detail))
+}
+
+/// Rejects writes and condition checks on a table that belongs to the DynamoDB API or has been
+/// replaced by another table.
+pub fn ensure_native_and_not_moved(table: &Table) -> Result<(), Problem> {
     if table.definition.schema.is_some() {
         return Err(Problem::method_not_allowed(
             "GET, HEAD",
@@ -59,12 +78,23 @@ pub fn ensure_writable(table: &Table) -> Result<(), Problem> {
     }
 }
 
-/// Fails if the table was replaced while a write was in flight, because the new table may lack that
-/// write. Call this after storing the write and before acknowledging it.
-pub fn ensure_not_replaced(node: &Node, table: &Table) -> Result<(), Problem> {
+/// Fails if the table was replaced or became read-only while a write was in flight, because the new
+/// table or the promoted standby may lack that write. Call this after storing the write and before
+/// acknowledging it.
+pub fn ensure_still_writable(node: &Node, table: &Table) -> Result<(), Problem> {
     let tables = node.tables();
     let current_table =
         tables.get(&table.name).filter(|current_table| current_table.id == table.id);
+    if !table.definition.read_only
+        && current_table.is_some_and(|current| current.definition.read_only)
+    {
+        let detail = format!(
+            "the table {} became read-only during this write, which may have been applied: read \
+             the item before you retry",
+            table.name
+        );
+        return Err(Problem::new(ErrorCode::WriteOutcomeUnknown, detail).with_unknown_outcome());
+    }
     match current_table.and_then(|current_table| current_table.definition.moved_to.as_ref()) {
         None => Ok(()),
         Some(successor) => Err(Problem::new(

@@ -622,16 +622,21 @@ impl RestorePlanner<'_> {
                 }
             },
         };
-        if !resumed && existing_table.is_some_and(|table| table.definition.is_deletion_protected())
-        {
+        let safeguard = existing_table.filter(|_| !resumed).and_then(|table| {
+            if table.definition.is_deletion_protected() {
+                Some(("has deletion protection", "--deletion-protection"))
+            } else {
+                table.definition.read_only.then_some(("is read-only", "--read-only"))
+            }
+        });
+        if let Some((reason, flag)) = safeguard {
             // An earlier attempt has completed this table if the backup has no items for it.
             if self.is_resuming && table_backup.items == 0 {
                 return Ok(None);
             }
             return Err(BackupError::Unsupported(format!(
-                "nothing was restored, because the empty table {target_name} has deletion \
-                 protection and would be replaced; run `kinfold table set {target_name} \
-                 --deletion-protection false` first"
+                "nothing was restored, because the empty table {target_name} {reason} and would \
+                 be replaced; run `kinfold table set {target_name} {flag} false` first"
             )));
         }
         Ok(Some(RestoreTarget {

@@ -283,8 +283,10 @@ fn validate_entry(
             ),
         ));
     }
-    if kind != EntryKind::Get {
-        write_checks::ensure_writable(&table)?;
+    match kind {
+        EntryKind::Get => {}
+        EntryKind::Check => write_checks::ensure_native_and_not_moved(&table)?,
+        _ => write_checks::ensure_writable(&table)?,
     }
     match (&sort_key, table.definition.sort_keys) {
         (Some(key), true) => path::check_sort_key(key)?,
@@ -313,11 +315,11 @@ fn validate_entry(
 }
 
 impl ValidatedEntry {
-    /// Fails a write if its table was replaced while the write was in flight.
-    pub fn check_table_not_replaced(&self, node: &Node) -> Result<(), Problem> {
+    /// Fails a write if its table was replaced or became read-only while the write was in flight.
+    pub fn check_still_writable(&self, node: &Node) -> Result<(), Problem> {
         match self.kind {
             EntryKind::Get => Ok(()),
-            _ => write_checks::ensure_not_replaced(node, &self.table),
+            _ => write_checks::ensure_still_writable(node, &self.table),
         }
     }
 }
@@ -564,6 +566,7 @@ impl Problem {
                 | ErrorCode::InvalidQuorum
                 | ErrorCode::NotReady
                 | ErrorCode::TableMoved
+                | ErrorCode::ReadOnly
                 | ErrorCode::Forbidden
                 | ErrorCode::Unauthenticated
                 | ErrorCode::AccessKeyExpired

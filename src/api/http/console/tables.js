@@ -24,6 +24,7 @@ function tableRow(definition) {
   if (!isStrict && n === undefined) return [link, '–', '–', '–', '–', '–'];
   const settings = [
     definition.api === 'dynamodb' && 'DynamoDB API',
+    definition['read_only'] === true && 'read-only',
     definition.sort_keys && 'sort keys',
     ttl && `TTL ${ttl}`,
     changes && `change feed ${changes}`,

@@ -99,7 +99,7 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`operations_only`: the table's reconciler is a data type",
       "408": "`request_timeout`",
-      "409": "`too_many_siblings`, `stored_before`; in strict tables `outcome_forgotten`",
+      "409": "`read_only`, `too_many_siblings`, `stored_before`; in strict tables `outcome_forgotten`",
       "412": "Unmet", "413": "`too_large`",
       "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`, `value_refused` in a table with `check_values`",
@@ -121,7 +121,8 @@ impl Endpoint {
       },
       "400": "BadRequest",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
-      "409": "`too_many_siblings`; in strict tables `outcome_forgotten`", "412": "Unmet",
+      "409": "`read_only`, `too_many_siblings`; in strict tables `outcome_forgotten`",
+      "412": "Unmet",
       "422": "`idempotency_key_reused`", "429": "Throttled",
       "503": "Unavailable", "504": "MaybeStored", "507": "`storage_full`"
     }
@@ -291,7 +292,7 @@ impl Endpoint {
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`method_not_allowed`: the table's reconciler is not a data type",
-      "409": "`stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
+      "409": "`read_only`, `stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
       "412": "Unmet",
       "413": "`too_large`", "422": "`idempotency_key_reused`", "429": "Throttled",
       "500": "`reconcile_failed`", "503": "Unavailable", "504": "MaybeStored",

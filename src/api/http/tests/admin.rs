@@ -26,6 +26,36 @@ async fn protected_table_is_deleted_only_after_protection_is_disabled() {
 }
 
 #[tokio::test]
+async fn read_only_table_rejects_every_kind_of_write() {
+    let server = serve().await;
+    for table in ["eventual", "strict"] {
+        let (path, definition) =
+            (format!("/v1/tables/{table}"), json!({"consistency": table, "n": 1}));
+        assert_eq!(server.put(&path, &[], definition.to_string()).await.status, 201);
+        let item = format!("{path}/items/a");
+        server.put_text(&item, "one").await;
+        let change = server.send(Method::PATCH, &path, &[], r#"{"read_only":true}"#).await;
+        assert_eq!(change.json()["unconfirmed"], json!([]));
+        // A PUT that omits the setting keeps it.
+        assert_eq!(server.put(&path, &[], definition.to_string()).await.status, 200);
+
+        server.put(&item, &[], "two").await.assert_problem(409, "read_only");
+        server.delete(&item, &[]).await.assert_problem(409, "read_only");
+        server.post(&format!("{item}/operations"), "{}").await.assert_problem(409, "read_only");
+        let put =
+            json!({"requests": [{"put": {"table": table, "partition_key": "a", "value": 1}}]});
+        server.post("/v1/batch", put.to_string()).await.assert_problem(409, "read_only");
+        if table == "strict" {
+            server.post("/v1/transaction", put.to_string()).await.assert_problem(409, "read_only");
+        }
+        assert_eq!(&*server.get(&item).await.body, b"one");
+
+        server.send(Method::PATCH, &path, &[], r#"{"read_only":false}"#).await;
+        server.put_text(&item, "two").await;
+    }
+}
+
+#[tokio::test]
 async fn json_schema_is_checked_against_stored_items() {
     let server = serve().await;
     for consistency in ["eventual", "strict"] {

@@ -111,6 +111,7 @@ impl TableDefinition {
                 check_values: self.check_values,
                 json_schema: self.json_schema,
                 validator: self.validator,
+                read_only: self.read_only,
                 ..TableDefinition::default()
             },
         }

@@ -31,6 +31,9 @@ pub const DELETION_PROTECTION_SETTING: &str = "deletion_protection";
 /// The first format version that has the `deletion_protection` setting.
 pub const DELETION_PROTECTION_FORMAT_VERSION: u32 = 6;
 
+/// Name of the table setting that rejects client writes.
+pub const READ_ONLY_SETTING: &str = "read_only";
+
 /// Default limit on the number of actors in a causal context.
 pub const DEFAULT_MAX_ACTORS: u32 = 20;
 
@@ -109,6 +112,9 @@ pub struct TableDefinition {
         skip_serializing_if = "Option::is_none"
     )]
     pub validator: Option<Arc<str>>,
+    /// Whether both APIs reject client writes. Replication and restores can still store items.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// A placeholder setting that simulates the next release in tests.
     #[cfg(feature = "next-release")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,6 +149,7 @@ impl Default for TableDefinition {
             deletion_protection: false,
             json_schema: None,
             validator: None,
+            read_only: false,
             #[cfg(feature = "next-release")]
             next_release: None,
         }
@@ -357,6 +364,12 @@ pub const SETTINGS: &[SettingInfo] = &[
         min_version: VALIDATION_FORMAT_VERSION,
         kind: SettingType::Text,
         help: "The module that must accept every write and delete; none removes it",
+    },
+    SettingInfo {
+        name: READ_ONLY_SETTING,
+        min_version: 6,
+        kind: SettingType::Flag,
+        help: "Whether client writes and deletes are rejected, in both APIs",
     },
     #[cfg(feature = "next-release")]
     SettingInfo {

@@ -221,6 +221,11 @@ fn reuse_existing_table(
                 "the table {name} is being loaded from another source; choose another name"
             ));
         }
+        None if existing_table.definition.read_only => {
+            return fail_as_unsupported(format!(
+                "the table {name} is read-only; choose another name"
+            ));
+        }
         None => {}
     }
     let has_items =
