@@ -227,6 +227,7 @@ impl ChangeFeedReader {
             start: ChangeFeedStart::Now,
             limit: limit.unwrap_or(if is_streaming { MAX_PAGE_ITEMS } else { DEFAULT_LIMIT }),
             wait_ms,
+            raw: false,
         };
         let mut reader = ChangeFeedReader { table, history, feed_request, rate_limits };
         reader.feed_request.start = match query.get("cursor") {

@@ -264,6 +264,14 @@ pub enum PlantedBug {
     /// Planted bug: a request does not carry its table's index and history configuration to the
     /// leader.
     RequestOmitsDerivation,
+    /// Planted bug: replication between clusters omits deleted items.
+    ReplicationSkipsTombstones,
+    /// Planted bug: a replication's checkpoint covers changes that are not applied yet.
+    ReplicationCheckpointsEarly,
+    /// Planted bug: a source cluster sends an item from a replica that lacks the listed change.
+    ReplicationAcceptsStaleRead,
+    /// Planted bug: tombstone GC does not wait until linked clusters have applied the delete.
+    TombstoneHoldIgnored,
 }
 
 /// Returns whether the planted bug is enabled.

@@ -205,6 +205,20 @@ impl SiblingSet {
         self
     }
 
+    /// Replaces the values that `known` covers with empty ones. [`Self::sync`] never takes those
+    /// values, so a set with the context `known` merges the result exactly as it merges `self`.
+    /// The result must not be stored or merged into any other set.
+    pub fn without_values_in(&self, known: &Context) -> Self {
+        let mut set = self.clone();
+        for (dot, version) in self.siblings.keys().zip(set.siblings.values_mut()) {
+            if known.covers(*dot) && !version.is_tombstone() {
+                version.value = Some(Bytes::new());
+                version.content_type = Arc::default();
+            }
+        }
+        set
+    }
+
     /// Splits the set into its context and its live versions, in dot order.
     pub fn into_parts(self) -> (Context, impl ExactSizeIterator<Item = Version>) {
         (self.context, self.siblings.into_values())

@@ -325,6 +325,8 @@ pub struct ChangeFeedRequest {
     pub limit: u32,
     /// Long-poll timeout: how long to wait for the first change.
     pub wait_ms: u64,
+    /// Whether to return an eventual table's sibling sets unmerged, including tombstones.
+    pub raw: bool,
 }
 
 /// A page of the change feed, with each changed item in its current state.

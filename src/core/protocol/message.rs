@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
@@ -60,12 +61,22 @@ pub struct ItemRequest {
     )]
     pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the written value in microseconds since the Unix epoch, or
-    /// [`NEVER_EXPIRES_US`](kinfold_causality::expiry::NEVER_EXPIRES_US). `None` uses the table's TTL.
+    /// [`NEVER_EXPIRES_US`]. `None` uses the table's TTL.
     #[serde(
         skip_serializing_if = "format::needs::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub expires_at_us: Option<u64>,
+}
+
+impl ItemRequest {
+    /// Returns whether this is a raw read with expiry disabled, which only replication between
+    /// clusters sends. The response is always the stored sibling set, even if empty or expired.
+    /// With R = 1, a primary reads only its own replica.
+    pub(crate) fn reads_stored_state(&self) -> bool {
+        self.expires_at_us == Some(NEVER_EXPIRES_US)
+            && matches!(self.operation, ItemOperation::Get { raw: true })
+    }
 }
 
 /// The operation that a client requests on an item.

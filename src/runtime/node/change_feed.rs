@@ -309,6 +309,7 @@ impl Node {
             start: ChangeFeedStart::Now,
             limit: 0,
             wait_ms: 0,
+            raw: false,
         };
         let first_read = self.strict_changes(&table, request);
         let result = tokio::time::timeout(Duration::from_millis(timeout_ms), first_read).await;

@@ -94,6 +94,7 @@ impl FeedConsumer {
             start: self.cursor.clone().map_or(ChangeFeedStart::Now, ChangeFeedStart::After),
             limit: 1 + random_below(6) as u32,
             wait_ms: random_below(3) * 100,
+            raw: false,
         };
         let id = sim.request_changes(node, query);
         self.pending_request = Some((id, sim.now_ms));

@@ -23,6 +23,13 @@ impl ItemCoordinator {
         };
         let preference_list = ring.preference_list(pending_request.item.partition);
         let n = (pending_request.table.definition.n as usize).min(preference_list.len());
+        let is_local_only = pending_request.item.reads_stored_state()
+            && pending_request.item.r == 1
+            && preference_list[..n].contains(&io.me)
+            && io.cluster.has_complete_replica(pending_request.item.partition);
+        let local_node = [io.me];
+        let (preference_list, n) =
+            if is_local_only { (&local_node[..], 1) } else { (preference_list, n) };
         let (quorum_read, actions) = QuorumRead::new(
             preference_list,
             n,
@@ -250,9 +257,9 @@ impl ItemCoordinator {
         }
         match &pending_request.item.operation {
             ItemOperation::Get { raw: true } => {
-                let response = if set.is_empty()
-                    || pending_request.table.has_expired(&set, io.cluster_time_us())
-                {
+                let is_absent =
+                    set.is_empty() || pending_request.table.has_expired(&set, io.cluster_time_us());
+                let response = if is_absent && !pending_request.item.reads_stored_state() {
                     let context = (!set.is_empty()).then(|| set.context().clone());
                     Response::Absent { context }
                 } else {

@@ -3,7 +3,9 @@
 //! Accessors have no side effects. An operator's change is gossiped immediately, and the runtime
 //! persists it before responding.
 
-use kinfold_causality::id::{NodeId, Partition};
+use std::collections::BTreeMap;
+
+use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_cluster::access::SecurityStatus;
 use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::membership::admission::PeerReport;
@@ -202,6 +204,12 @@ impl Machine {
     pub fn set_repair_settings(&mut self, repair_settings: RepairSettings) {
         self.node_state.repair_settings = repair_settings;
         self.node_state.budget.set_percent(repair_settings.background_percent);
+    }
+
+    /// Restricts tombstone GC in the given tables to tombstones that every primary had before the
+    /// given cluster time, in microseconds. Replaces all earlier holds.
+    pub fn set_tombstone_holds(&mut self, holds: BTreeMap<TableId, u64>) {
+        self.tombstone_gc.set_holds(holds);
     }
 
     /// Returns the throttling delay after restoring this many items, in milliseconds.

@@ -317,7 +317,7 @@ impl ChangeFeedCoordinator {
         };
         let mut renderer = PageRenderer::default();
         for ChangedRow { key, state, set } in std::mem::take(&mut consumer.rows) {
-            renderer.add_item(io, &consumer.table, (key, state, set), false);
+            renderer.add_item(io, &consumer.table, (key, state, set), consumer.params.raw);
         }
         consumer.stage = ConsumerStage::Rendering(renderer);
         consumer.due_ms = io.now.monotonic_ms + MERGE_TIMEOUT_MS;

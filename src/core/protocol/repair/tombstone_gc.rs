@@ -5,6 +5,7 @@
 //!
 //! - It is older than `reap_after`, plus the retention period if the table has a change feed (see
 //!   [`changes`](crate::changes)).
+//! - Every cluster that the table is replicated from and to has applied the tombstone.
 //! - Every primary holds exactly this tombstone.
 //! - Every member reports that it has no hints or misplaced rows for the partition, and no work in
 //!   flight that predates the previous vote.
@@ -24,12 +25,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::membership::MemberStatus;
 
 use super::budget::BackgroundTask;
+use super::change_log;
 use super::tombstone_votes::{TombstoneVotes, VoteHistory};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
@@ -80,9 +82,26 @@ pub(crate) struct TombstoneGc {
     /// Partitions whose tombstones did not all fit in the queue.
     overflowed_partitions: BTreeSet<Partition>,
     round: Option<GcRound>,
+    /// For each replicated table, the cluster time in microseconds before which all linked clusters
+    /// have applied its changes.
+    holds: BTreeMap<TableId, u64>,
 }
 
 impl TombstoneGc {
+    /// Replaces the holds of replicated tables.
+    pub fn set_holds(&mut self, holds: BTreeMap<TableId, u64>) {
+        self.holds = holds;
+    }
+
+    /// Returns whether a linked cluster may lack a tombstone that all primaries had at its last
+    /// vote. The tombstone's own timestamp proves nothing, because it may have arrived much later.
+    fn is_held(&self, io: &Io<'_>, table: TableId, history: VoteHistory) -> bool {
+        let vote_age_us = io.now.monotonic_ms.saturating_sub(history.last_vote_ms) * 1_000;
+        let voted_at_us = change_log::now_us(io).saturating_sub(vote_age_us);
+        self.holds.get(&table).is_some_and(|applied_until_us| *applied_until_us <= voted_at_us)
+            && !is_planted(PlantedBug::TombstoneHoldIgnored)
+    }
+
     /// Queues the tombstones among a partition's Merkle leaves that are old enough for their next
     /// GC vote.
     pub fn queue_eligible_tombstones(
@@ -126,6 +145,7 @@ impl TombstoneGc {
             let is_first_vote = vote_history.votes_passed == 0;
             if (is_first_vote && self.votes.is_full())
                 || (!is_first_vote && now_ms < vote_history.last_vote_ms.saturating_add(grace_ms))
+                || (!is_first_vote && self.is_held(io, leaf.key.table(), vote_history))
             {
                 continue;
             }

@@ -105,6 +105,7 @@ impl FeedReader {
             start: self.cursor.clone().map_or(ChangeFeedStart::Now, ChangeFeedStart::After),
             limit: 1_000,
             wait_ms: 0,
+            raw: false,
         };
         let id = sim.request_changes(2, query);
         assert!(sim.run_until(10_000, |sim| sim.change_feed_responses.contains_key(&id)));

@@ -17,6 +17,7 @@ fn read_changes(
         start,
         limit: 1_000,
         wait_ms: 0,
+        raw: false,
     };
     let id = sim.request_changes(node, query);
     let has_response = sim.run_until(timeout_ms, |sim| sim.change_feed_responses.contains_key(&id));
