@@ -47,7 +47,7 @@ pub enum AccessCommand {
     Create(CreateArgs),
     /// List access keys
     List(SigningArgs),
-    /// Change the permissions or expiry time of an access key
+    /// Change the permissions, rate limits or expiry time of an access key
     #[command(after_help = GRANT_SYNTAX_HELP)]
     Grant(GrantArgs),
     /// Permanently revoke an access key and all keys created with it
@@ -86,6 +86,9 @@ pub struct CreateArgs {
     /// this command]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
+    /// Rate limits, such as reads_per_second=100,bytes_per_second=5MiB, or none
+    #[arg(long, value_name = "NAME=RATE,…")]
+    limits: Option<String>,
     /// Also create AWS credentials for signing DynamoDB API requests
     #[arg(long)]
     aws: bool,
@@ -100,6 +103,9 @@ pub struct GrantArgs {
     /// Permission that replaces the access key's current permissions; can be repeated
     #[arg(long, value_name = "GRANT")]
     allow: Vec<String>,
+    /// Rate limits, such as reads_per_second=100,bytes_per_second=5MiB, or none
+    #[arg(long, value_name = "NAME=RATE,…")]
+    limits: Option<String>,
     /// New lifetime such as 90d, an expiry time, or never
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
@@ -215,8 +221,11 @@ pub async fn run(global_args: &GlobalArgs, command: AccessCommand) -> Result<(),
             if let Some(expires) = &args.expires {
                 body.insert("expires".into(), json!(expires));
             }
+            if let Some(limits) = &args.limits {
+ body.insert("limits".into(), json!(limits));
+}
             if body.is_empty() {
-                let text = "nothing to change; specify --allow or --expires".to_owned();
+                let text = "nothing to change; specify --allow, --limits or --expires".to_owned();
                 return Err(CliError::Usage(text));
             }
             let path = key_client.resolve_key_path(&args.key).await?;
@@ -325,6 +334,9 @@ async fn create(
     if let Some(expires) = &args.expires {
         body["expires"] = json!(expires);
     }
+    if let Some(limits) = &args.limits {
+ body["limits"] = json!(limits);
+}
     if args.aws {
         body["aws"] = json!(true);
     }
@@ -361,10 +373,12 @@ fn print_keys(output: &Output, listing: &Value) -> Result<(), CliError> {
         };
         let created = [&key["made_by"], &key["made_at"]].map(cell);
         let [made_by, made_at] = created;
-        vec![cell(&key["id"]), cell(&key["name"]), allow.join(" "), expires, made_by, made_at]
+        let limits = key["limits"].as_object().into_iter().flatten();
+        let limits = Vec::from_iter(limits.map(|(name, rate)| format!("{name}={rate}"))).join(" ");
+        vec![cell(&key["id"]), cell(&key["name"]), allow.join(" "), expires, made_by, made_at, limits]
     };
     let rows = array_field(listing, "keys").iter().map(row).collect();
-    let header = ["id", "name", "permissions", "expires", "created by", "created at"];
+    let header = ["id", "name", "permissions", "expires", "created by", "created at", "limits"];
     output.table(&header, rows)
 }
 

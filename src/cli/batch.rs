@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::error::{CliError, expect_success};
-use super::output::{Output, cell};
+use super::output::{Output, cell, warn};
 use super::{GlobalArgs, item, item_cells};
 
 const EXAMPLES: &str = "\
@@ -140,11 +140,29 @@ pub fn decode_responses(reply: &Reply) -> Result<(Vec<Box<RawValue>>, usize), Cl
     Ok((answers, failed))
 }
 
+/// Prints the first warning among the responses, and the number of further warnings.
+fn print_warnings(responses: &[Box<RawValue>]) {
+    #[derive(Deserialize)]
+    struct Warned {
+        warning: String,
+    }
+    let mut warnings = responses.iter().enumerate().filter_map(|(index, response)| {
+        Some((index, serde_json::from_str::<Warned>(response.get()).ok()?.warning))
+    });
+    if let Some((index, warning)) = warnings.next() {
+        match warnings.count() {
+            0 => warn(&format!("request {index}: {warning}")),
+            count => warn(&format!("request {index} and {count} more: {warning}")),
+        }
+    }
+}
+
 pub fn print_responses(
     output: &Output,
     responses: &[Box<RawValue>],
     failed_count: usize,
 ) -> Result<(), CliError> {
+    print_warnings(responses);
     if output.json {
         // Print the raw JSON, because parsing would lose the precision of large numbers.
         let texts: Vec<&str> = responses.iter().map(|response| response.get()).collect();

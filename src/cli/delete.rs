@@ -7,7 +7,7 @@ use kinfold_client::Request;
 
 use super::GlobalArgs;
 use super::error::CliError;
-use super::item::{ContextArgs, IfMatchArgs, ItemName, QuorumArgs, print_write_result};
+use super::item::{ContextArgs, WriteArgs, ItemName, QuorumArgs, print_write_result};
 
 const EXAMPLES: &str = "\
 Without a causal context, deletes the siblings that a quorum read returns. A concurrent write
@@ -29,7 +29,7 @@ pub struct DeleteArgs {
     /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
     #[command(flatten)]
-    matching: IfMatchArgs,
+    write: WriteArgs,
     #[command(flatten)]
     context: ContextArgs,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub async fn run(global_args: &GlobalArgs, args: DeleteArgs) -> Result<(), CliEr
     let request = args.quorum.apply(Request::delete(name.path()));
     let request = args.context.apply(request)?;
     let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
-    let reply = args.matching.send(&client, request, false).await?;
+    let reply = args.write.send(&output, &client, request, false).await?;
     args.context.save(&reply)?;
     print_write_result(&output, &reply, &format!("deleted {}", name.display()))
 }

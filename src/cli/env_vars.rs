@@ -7,9 +7,33 @@ use std::collections::BTreeSet;
 
 use clap::{Command, CommandFactory};
 
+use super::reconciler::TOOLCHAIN_DIR_ENV_VAR;
 use super::{ACCESS_KEY_ENV_VAR, Cli};
 
 const ENV_VAR_PREFIX: &str = "KINFOLD_";
+
+/// Variables that commands read directly, instead of through a flag.
+const OTHER_ENV_VARS: &[&str] = &[ACCESS_KEY_ENV_VAR, TOOLCHAIN_DIR_ENV_VAR];
+
+/// Documented variables of the clients' test fixtures, the module SDK, and kinfold's own tests and
+/// build scripts. Commands inherit them from the shell.
+const TOOL_ENV_VARS: &[&str] = &[
+    "KINFOLD_BIN",
+    "KINFOLD_BLESS",
+    "KINFOLD_BROKEN",
+    "KINFOLD_BUILD_JOBS",
+    "KINFOLD_CASES",
+    "KINFOLD_FAULTS_MINUTES",
+    "KINFOLD_FAULTS_SEED",
+    "KINFOLD_FUZZ_CASES",
+    "KINFOLD_FUZZ_SEED",
+    "KINFOLD_PIN",
+    "KINFOLD_PROXIES",
+    "KINFOLD_RELEASES",
+    "KINFOLD_RUNS",
+    "KINFOLD_SOAK_MINUTES",
+    "KINFOLD_TRACE",
+];
 
 /// Returns the names of all environment variables that any command reads.
 fn recognized_env_vars() -> BTreeSet<String> {
@@ -20,7 +44,7 @@ fn recognized_env_vars() -> BTreeSet<String> {
             collect(command, recognized);
         }
     }
-    let mut names = BTreeSet::from([ACCESS_KEY_ENV_VAR.to_owned()]);
+    let mut names = OTHER_ENV_VARS.iter().map(|name| (*name).to_owned()).collect();
     collect(&Cli::command(), &mut names);
     names
 }
@@ -35,9 +59,15 @@ fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
         || name.ends_with("_PORT") && value.contains("://")
 }
 
+/// Returns whether another kinfold tool reads this variable. A `KINFOLD_SEED` that is not a number
+/// is a misspelled `KINFOLD_SEEDS`.
+fn is_tool_var(name: &str, value: &str) -> bool {
+    TOOL_ENV_VARS.contains(&name) || name == "KINFOLD_SEED" && value.parse::<u64>().is_ok()
+}
+
 fn unknown_var_warnings(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
     let kinfold_vars = variables.filter(|(name, value)| {
-        name.starts_with(ENV_VAR_PREFIX) && !is_kubernetes_service_var(name, value)
+        name.starts_with(ENV_VAR_PREFIX) && !is_kubernetes_service_var(name, value) && !is_tool_var(name, value)
     });
     let mut kinfold_vars = kinfold_vars.map(|(name, _)| name).peekable();
     if kinfold_vars.peek().is_none() {
@@ -74,10 +104,20 @@ mod tests {
             assert_eq!(warnings_for(&[(recognized, "x"), ("HOME", "/")]), [""; 0], "{recognized}");
         }
         for unknown in ["KINFOLD_SEED", "KINFOLD_PORT", "KINFOLD_DATADIR"] {
-            let warnings = warnings_for(&[(unknown, "8101"), ("KINFOLD_NAME", "a")]);
+            let warnings = warnings_for(&[(unknown, "a:8101"), ("KINFOLD_NAME", "a")]);
             assert_eq!(warnings.len(), 1, "{unknown}");
             assert!(warnings[0].contains(&format!("unknown variable {unknown};")), "{warnings:?}");
             assert!(warnings[0].contains("KINFOLD_SEEDS"), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn variables_in_the_manual_cause_no_warnings() {
+        for page in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/docs")).unwrap() {
+            let text = std::fs::read_to_string(page.unwrap().path()).unwrap_or_default();
+            let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+            let names = words.filter(|word| !word.ends_with('_'));
+            assert_eq!(warnings_for(&Vec::from_iter(names.map(|name| (name, "1")))), [""; 0]);
         }
     }
 

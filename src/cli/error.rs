@@ -23,6 +23,8 @@ pub const EXIT_UNAVAILABLE: u8 = 5;
 pub const EXIT_DIFFERS: u8 = 7;
 /// Exit code when the endpoint does not have the requested API route.
 pub const EXIT_NO_SUCH_PATH: u8 = 8;
+/// Exit code of a conditional read whose item has not changed.
+const EXIT_NOT_MODIFIED: u8 = 9;
 
 /// An error that makes a command fail.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +54,9 @@ pub enum CliError {
         reason: String,
         context: String,
     },
+    /// The item still matches the ETag of a conditional read.
+    #[error("{item} is not modified: it still matches --if-none-match")]
+    NotModified { item: String },
     /// A merge module's result depends on the order, grouping or repetition of its inputs. The
     /// counterexample has already been printed.
     #[error("{module} failed the law check (violated: {law}); {advice}")]
@@ -177,7 +182,7 @@ fn causes(error: &anyhow::Error) -> String {
 impl CliError {
     /// Returns the process exit code: 1 failure, 2 invalid usage or config, 3 not found, 4
     /// conflict, 5 temporarily unavailable, 6 nothing checked, 7 dry run differences, 8 unknown
-    /// route.
+    /// route, 9 not modified.
     pub fn exit_code(&self) -> u8 {
         match self {
             CliError::Client(error) if error.is_unavailable() => EXIT_UNAVAILABLE,
@@ -228,6 +233,7 @@ impl CliError {
                 | BenchError::Pid { .. },
             ) => 2,
             CliError::UnresolvedSiblings { .. } => 4,
+            CliError::NotModified { .. } => EXIT_NOT_MODIFIED,
             CliError::Unchecked { .. } => 6,
             CliError::TruncatedResponse | CliError::PartlyRestored { is_retryable: true, .. } => {
                 EXIT_UNAVAILABLE
@@ -286,6 +292,16 @@ impl CliError {
         }
     }
 
+    /// Replaces the HTTP syntax in a node's error message with the command's own syntax.
+    pub fn reworded(mut self, replacements: &[(&str, &str)]) -> CliError {
+        if let CliError::Rejected { detail, .. } = &mut self {
+            for (http_syntax, cli_syntax) in replacements {
+                *detail = detail.replace(http_syntax, cli_syntax);
+            }
+        }
+        self
+    }
+
     /// Builds an error from an unsuccessful HTTP response.
     pub fn from_reply(reply: &Reply) -> CliError {
         let problem = reply.problem();
@@ -306,7 +322,7 @@ impl CliError {
             hint: remedy_hint(&code, reply.header("retry-after")),
             detail: match &*code {
                 // Refer to the CLI flag instead of the query parameter.
-                "needs_confirm" => detail.replace("?confirm=", "--confirm "),
+                "needs_confirm" => detail.replace("?confirm=", "--yes or --confirm "),
                 _ => detail,
             },
             code,

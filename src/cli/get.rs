@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use hyper::StatusCode;
+use hyper::header::{IF_MATCH, IF_NONE_MATCH};
 use kinfold_client::{Reply, Request};
 use serde_json::{Value, json};
 
@@ -25,7 +26,14 @@ Examples:
   kinfold get profiles alice > alice.json
   kinfold get raw note --siblings
   kinfold get carts alice --explain --r all
+  kinfold get locks report --if-none-match '*' --wait 30s     exits with 3 once it is deleted
   kinfold get profiles alice --context-file ctx && kinfold put profiles alice '{}' --context-file ctx";
+
+/// Translates the errors of an eventual table, which does not know these parameters.
+const ERROR_WORDING: [(&str, &str); 2] = [
+    ("the parameter \"stale\" is unknown", "--stale requires a strict table; use --r 1 instead"),
+    ("the parameter \"wait\" is unknown", "--wait requires a strict table; use `kinfold changes` instead"),
+];
 
 /// Read an item
 #[derive(Args, Debug)]
@@ -42,6 +50,18 @@ pub struct GetArgs {
     /// Explain which replicas and siblings produce the result
     #[arg(long, conflicts_with_all = ["siblings", "context_file"])]
     explain: bool,
+    /// Read from the nearest replica, which may be out of date. Strict tables only
+    #[arg(long, conflicts_with_all = ["siblings", "explain", "wait"])]
+    stale: bool,
+    /// Exit with 4 unless the item has this ETag. Strict tables only
+    #[arg(long, value_name = "TAG", conflicts_with = "explain")]
+    if_match: Option<String>,
+    /// Exit with 9 if the item still has this ETag; * matches any existing item
+    #[arg(long, value_name = "TAG", conflicts_with = "explain")]
+    if_none_match: Option<String>,
+    /// Wait this long, up to 60s, for the item to stop matching --if-none-match. Strict tables only
+    #[arg(long, value_name = "SPAN", requires = "if_none_match")]
+    wait: Option<String>,
     /// Save the causal context to this file, for `put --context-file`
     #[arg(long, value_name = "FILE")]
     context_file: Option<PathBuf>,
@@ -59,6 +79,17 @@ pub async fn run(global_args: &GlobalArgs, args: GetArgs) -> Result<(), CliError
     if args.explain {
         request = request.query("explain", "true");
     }
+    if args.stale {
+        request = request.query("stale", "true");
+    }
+    if let Some(wait) = &args.wait {
+        request = request.query("wait", wait);
+    }
+    for (header, etag) in [(IF_MATCH, &args.if_match), (IF_NONE_MATCH, &args.if_none_match)] {
+        if let Some(etag) = etag {
+            request = request.header(header, &quote_etag(etag))?;
+        }
+    }
     let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = client.send(request).await?;
     if args.explain {
@@ -72,15 +103,28 @@ pub async fn run(global_args: &GlobalArgs, args: GetArgs) -> Result<(), CliError
     if let Some(path) = &args.context_file {
         item::write_context(path, &reply)?;
     }
+    match reply.status {
+        StatusCode::NOT_MODIFIED => Err(CliError::NotModified { item: name.display() }),
+        StatusCode::OK if args.siblings => print_siblings(&output, &reply),
+        _ => print_item(&output, &name, reply).map_err(|error| error.reworded(&ERROR_WORDING)),
+    }
+}
+
+/// Restores the quotes of an ETag, which shells strip.
+fn quote_etag(etag: &str) -> String {
+    if etag == "*" || etag.contains('"') { etag.to_owned() } else { format!("\"{etag}\"") }
+}
+
+/// Prints the item in a response. Fails if the response is an error or has unmerged siblings.
+pub fn print_item(output: &Output, name: &ItemName, reply: Reply) -> Result<(), CliError> {
     if reply.status == StatusCode::MULTIPLE_CHOICES {
         // Do not print siblings to a redirected stdout, where they could be mistaken for the value.
         if output.json || output.terminal {
-            print_siblings(&output, &reply)?;
+            print_siblings(output, &reply)?;
         }
-        return Err(unresolved_siblings_error(&name, &reply));
+        return Err(unresolved_siblings_error(name, &reply));
     }
-    let reply = expect_success(reply)?;
-    if args.siblings { print_siblings(&output, &reply) } else { item::print_value(&output, &reply) }
+    item::print_value(output, &expect_success(reply)?)
 }
 
 /// Builds the error for unmerged siblings, including the command that resolves them.

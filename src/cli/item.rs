@@ -6,16 +6,17 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use hyper::header::{IF_MATCH, IF_NONE_MATCH};
+use hyper::StatusCode;
+use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use kinfold_base::text;
-use kinfold_client::headers::VERSION;
+use kinfold_client::headers::{IDEMPOTENCY_KEY, VERSION, WARNING};
 use kinfold_client::path::item_path;
 use kinfold_client::{Client, Reply, Request};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::{CliError, expect_success};
-use super::output::{Output, encode_base64};
+use super::output::{Output, encode_base64, warn};
 
 /// Maximum size of a value read from a file or stdin, in bytes. Larger than any table accepts, but
 /// small enough not to exhaust memory.
@@ -174,32 +175,82 @@ impl ContextArgs {
     }
 }
 
-/// Options for a conditional write to a strict table.
+/// The option that makes it safe to rerun a command that writes.
 #[derive(Args, Debug)]
-pub struct IfMatchArgs {
+pub struct IdempotencyArgs {
+    /// Unique id of this write, such as a UUID. If you rerun the command with the same id, the write
+    /// is applied only once
+    #[arg(long, value_name = "ID")]
+    idempotency_key: Option<String>,
+}
+
+impl IdempotencyArgs {
+    /// Adds the idempotency key to a request, if one was given.
+    pub fn apply(&self, request: Request) -> Result<Request, CliError> {
+        match &self.idempotency_key {
+            Some(key) => Ok(request.header(IDEMPOTENCY_KEY, key)?),
+            None => Ok(request),
+        }
+    }
+}
+
+/// Options of every write to a single item.
+#[derive(Args, Debug)]
+pub struct WriteArgs {
     /// Write only if the item has this ETag, as shown by `get --json`; * matches any existing item.
     /// Strict tables only
     #[arg(long, value_name = "TAG")]
     if_match: Option<String>,
+    /// If the condition fails, print the current item as JSON. Strict tables only
+    #[arg(long)]
+    return_current: bool,
+    #[command(flatten)]
+    idempotency: IdempotencyArgs,
 }
 
-impl IfMatchArgs {
-    /// Sends a write with its precondition, if any. A conditional write is retried until its
-    /// outcome is known: if the first attempt was applied, rerunning the command would fail the
-    /// precondition.
+impl WriteArgs {
+    /// Sends a write with its precondition, if any, and prints the node's warnings. A conditional
+    /// write without `--idempotency-key` is retried until its outcome is known: if the first attempt
+    /// was applied, rerunning the command would fail the precondition.
     pub async fn send(
         &self,
+        output: &Output,
         client: &Client,
         request: Request,
         if_absent: bool,
     ) -> Result<Reply, CliError> {
+        #[derive(Deserialize)]
+        struct FailedCondition {
+            item: Box<RawValue>,
+        }
         let request = match &self.if_match {
             Some(etag) => request.header(IF_MATCH, etag)?,
             None if if_absent => request.header(IF_NONE_MATCH, "*")?,
-            None => return expect_success(client.send(request).await?),
+            None => request,
         };
-        expect_success(client.send_write(request).await?)
+        let request = if self.return_current { with_representation(request)? } else { request };
+        let is_conditional = if_absent || self.if_match.is_some();
+        let reply = if is_conditional && self.idempotency.idempotency_key.is_none() {
+            client.send_write(request).await?
+        } else {
+            client.send(self.idempotency.apply(request)?).await?
+        };
+        for warning in reply.headers.get_all(WARNING) {
+            warn(&String::from_utf8_lossy(warning.as_bytes()));
+        }
+        if self.return_current && reply.status == StatusCode::PRECONDITION_FAILED
+            && let Ok(FailedCondition { item }) = reply.json()
+        {
+            output.line(item.get())?;
+        }
+        // Status 300 means that the write was stored, and the returned item has siblings.
+        if reply.status == StatusCode::MULTIPLE_CHOICES { Ok(reply) } else { expect_success(reply) }
     }
+}
+
+/// Requests the item in the response to a write.
+pub fn with_representation(request: Request) -> Result<Request, CliError> {
+    Ok(request.header(HeaderName::from_static("prefer"), "return=representation")?)
 }
 
 /// Reads a context token from a UTF-8 or UTF-16 file.

@@ -15,6 +15,7 @@ pub fn parse_item(json: &str) -> Value {
         let field = field.get();
         let parsed = match name.as_str() {
             "value" => Value::String(serde_json::from_str(field).unwrap_or_else(|_| field.into())),
+            "old" => parse_item(field),
             "conflict" => {
                 let siblings: Vec<&RawValue> = serde_json::from_str(field).unwrap_or_default();
                 siblings.iter().map(|sibling| parse_item(sibling.get())).collect()

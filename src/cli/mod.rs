@@ -25,6 +25,7 @@ mod changes;
 mod check;
 mod cluster;
 mod config;
+mod confirm;
 mod copy;
 mod delete;
 mod dev;
@@ -42,7 +43,9 @@ mod local_node;
 mod manual;
 mod op;
 mod output;
+mod pages;
 mod put;
+mod query;
 mod reconciler;
 mod restore;
 mod serve;
@@ -77,6 +80,7 @@ Exit codes:
   6 unchecked: the law check could not test the module
   7 a dry run found a difference or a failure
   8 unknown path: the endpoint is not a node, is a proxy, or runs another release
+  9 not modified: the item still matches `get --if-none-match`
   70 a node stopped after an internal error   74 a node stopped because an fsync failed";
 
 /// A distributed key-value store that resolves write conflicts with WebAssembly modules
@@ -216,11 +220,13 @@ enum Command {
     Op(op::OpArgs),
     /// List the items of a table or partition key
     List(Box<list::ListArgs>),
+    /// Query a secondary index
+    Query(Box<query::QueryArgs>),
     /// Send a batch of item requests
     Batch(batch::BatchArgs),
     /// Run a transaction
     Transact(transact::TransactArgs),
-    /// Read or follow a table's change feed
+    /// Read or follow a table's change feed or history
     Changes(changes::ChangesArgs),
     /// Create a backup file, or update one incrementally
     Backup(backup::BackupArgs),
@@ -315,7 +321,7 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
         // Print warnings about unknown environment variables to stderr. Commands that run a node
         // write them to the node's log instead.
         for warning in env_vars::warnings() {
-            logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
+            output::warn(&warning);
         }
     }
     // Run backup and restore at idle CPU priority and on a multi-threaded runtime, because they do
@@ -350,6 +356,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Delete(args) => delete::run(global_args, args).await,
         Command::Op(args) => op::run(global_args, args).await,
         Command::List(args) => list::run(global_args, *args).await,
+        Command::Query(args) => query::run(global_args, *args).await,
         Command::Batch(args) => batch::run(global_args, args).await,
         Command::Transact(args) => transact::run(global_args, args).await,
         Command::Changes(args) => changes::run(global_args, args).await,

@@ -6,12 +6,13 @@ use clap::Args;
 use kinfold_base::text;
 use kinfold_client::Request;
 
-use super::GlobalArgs;
-use super::error::{CliError, expect_success};
-use super::item::{self, ItemName, QuorumArgs};
+use super::{GlobalArgs, get};
+use super::error::CliError;
+use super::item::{self, ContextArgs, ItemName, QuorumArgs, WriteArgs};
 
 const EXAMPLES: &str = "\
-Prints the item's new value. --json prints the same fields as `get --json`.
+Prints the item's new value. --json prints the same fields as `get --json`. If the
+--if-match or --if-absent condition fails, nothing is written and the exit code is 4.
 
 Examples:
   kinfold op carts alice '{\"add\":\"apple\",\"quantity\":2}'
@@ -28,14 +29,21 @@ pub struct OpArgs {
     table: String,
     /// Partition key (arbitrary bytes)
     key: OsString,
-    /// Sort key, if the table has sort keys, followed by the operation; - reads the operation from
-    /// standard input
-    #[arg(value_name = "SORT_KEY] [JSON", num_args = 1..=2, required = true)]
+    /// The operation, preceded by the sort key if the table has sort keys; - reads the operation
+    /// from standard input
+    #[arg(value_name = "JSON", num_args = 1..=2, required = true)]
     rest: Vec<OsString>,
     /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, or never [default: the
     /// table's TTL, or the item's current expiry]
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
+    #[command(flatten)]
+    write: WriteArgs,
+    /// Write only if the item does not exist. Strict tables only
+    #[arg(long, conflicts_with = "if_match")]
+    if_absent: bool,
+    #[command(flatten)]
+    context: ContextArgs,
     #[command(flatten)]
     quorum: QuorumArgs,
 }
@@ -61,6 +69,8 @@ pub async fn run(global_args: &GlobalArgs, args: OpArgs) -> Result<(), CliError>
     let request = Request::post(path, operation).content_type("application/json")?;
     let request = item::with_expiry(request, args.expires.as_deref());
     let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
-    let reply = expect_success(client.send(args.quorum.apply(request)).await?)?;
-    item::print_value(&output, &reply)
+    let request = args.context.apply_if_exists(args.quorum.apply(request))?;
+    let reply = args.write.send(&output, &client, request, args.if_absent).await?;
+    args.context.save(&reply)?;
+    get::print_item(&output, &name, reply)
 }

@@ -5,6 +5,7 @@ use std::io::{IsTerminal, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
+use kinfold_base::logging;
 use serde_json::Value;
 
 use super::error::CliError;
@@ -64,6 +65,16 @@ impl Output {
             self.line(text)?;
         }
         Ok(())
+    }
+
+    /// Reports what a command changed. With `--json`, prints to stderr, so that stdout has only
+    /// the JSON document.
+    pub fn report(&self, text: &str) -> Result<(), CliError> {
+        if self.json {
+            logging::print_to_stderr(text);
+            return Ok(());
+        }
+        self.line(text)
     }
 
     /// Prints a JSON document on a line of its own.
@@ -129,6 +140,11 @@ impl Output {
         }
         table
     }
+}
+
+/// Prints a warning to stderr.
+pub fn warn(text: &str) {
+    logging::print_to_stderr(&format!("kinfold: warning: {text}"));
 }
 
 /// Formats a JSON value for a table cell: strings without quotes, booleans as yes or no, and null

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use hyper::StatusCode;
 use kinfold_client::Request;
 
-use super::GlobalArgs;
+use super::{GlobalArgs, get};
 use super::error::CliError;
-use super::item::{self, ContextArgs, IfMatchArgs, ItemName, QuorumArgs};
+use super::item::{self, ContextArgs, WriteArgs, ItemName, QuorumArgs};
 
 const EXAMPLES: &str = "\
 --json prints the causal context, which includes this write, and for strict tables also etag
@@ -34,9 +35,9 @@ pub struct PutArgs {
     table: String,
     /// Partition key (arbitrary bytes)
     key: OsString,
-    /// Sort key, if the table has sort keys, followed by the value; - reads the value from standard
-    /// input
-    #[arg(value_name = "SORT_KEY] [VALUE", num_args = 0..=2)]
+    /// The value, preceded by the sort key if the table has sort keys; - reads the value from
+    /// standard input
+    #[arg(value_name = "VALUE", num_args = 0..=2)]
     rest: Vec<OsString>,
     /// Read the value from this file
     #[arg(long, value_name = "FILE")]
@@ -49,10 +50,13 @@ pub struct PutArgs {
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
     #[command(flatten)]
-    matching: IfMatchArgs,
+    write: WriteArgs,
     /// Write only if the item does not exist. Strict tables only
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
+    /// Print the item after the write, as `get` would, including merged concurrent writes
+    #[arg(long)]
+    return_value: bool,
     #[command(flatten)]
     context: ContextArgs,
     #[command(flatten)]
@@ -93,8 +97,12 @@ pub async fn run(global_args: &GlobalArgs, mut args: PutArgs) -> Result<(), CliE
     let request = Request::put(name.path(), value.clone()).content_type(content_type)?;
     let request = item::with_expiry(request, args.expires.as_deref());
     let request = args.context.apply_if_exists(args.quorum.apply(request))?;
+    let request = if args.return_value { item::with_representation(request)? } else { request };
     let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
-    let reply = args.matching.send(&client, request, args.if_absent).await?;
+    let reply = args.write.send(&output, &client, request, args.if_absent).await?;
     args.context.save(&reply)?;
+    if args.return_value && reply.status != StatusCode::NO_CONTENT {
+        return get::print_item(&output, &name, reply);
+    }
     item::print_write_result(&output, &reply, &format!("stored {}", name.display()))
 }

@@ -234,32 +234,32 @@ fn item_commands_send_expected_requests() {
 
 #[test]
 fn table_set_patches_only_given_flags() {
-    let (url, handle) = mock_server(&["200 OK\n\n{}", "204 No Content"]);
+    let (url, handle) = mock_server(&["200 OK\n\n{}", "200 OK\n\n{}", "204 No Content"]);
     run_cli(&url, &["table", "set", "t", "--w", "all"]).unwrap();
     run_cli(&url, &["table", "delete", "t", "--yes"]).unwrap();
     let requests = handle.join().unwrap();
-    assert_eq!(requests[0].0, "PATCH /v1/tables/t HTTP/1.1");
-    let sent_body: serde_json::Value = serde_json::from_str(&requests[0].1).unwrap();
+    assert_eq!(requests[1].0, "PATCH /v1/tables/t HTTP/1.1");
+    let sent_body: serde_json::Value = serde_json::from_str(&requests[1].1).unwrap();
     assert_eq!(sent_body, serde_json::json!({"w": "all"}));
-    assert_eq!(requests[1].0, "DELETE /v1/tables/t?confirm=t HTTP/1.1");
+    assert_eq!(requests[2].0, "DELETE /v1/tables/t?confirm=t HTTP/1.1");
 }
 
 #[test]
 fn table_set_creates_missing_table() {
-    let (url, handle) =
-        mock_server(&["404 Not Found\n\n{\"code\":\"no_such_table\"}", "201 Created\n\n{}"]);
+    const MISSING: &str = "404 Not Found\n\n{\"code\":\"no_such_table\"}";
+    let (url, handle) = mock_server(&[MISSING, MISSING, "201 Created\n\n{}"]);
     run_cli(&url, &["table", "set", "t", "--reconciler", "lww"]).unwrap();
     let requests = handle.join().unwrap();
-    assert_eq!(requests[1].0, "PUT /v1/tables/t HTTP/1.1");
-    let sent_body: serde_json::Value = serde_json::from_str(&requests[1].1).unwrap();
+    assert_eq!(requests[2].0, "PUT /v1/tables/t HTTP/1.1");
+    let sent_body: serde_json::Value = serde_json::from_str(&requests[2].1).unwrap();
     assert_eq!(sent_body, serde_json::json!({"reconciler": "lww"}));
 }
 
 #[test]
 fn table_set_falls_back_to_put_without_patch_support() {
     let (url, handle) = mock_server(&[
-        "405 Method Not Allowed\n\n{\"code\":\"method_not_allowed\"}",
         "200 OK\n\n{\"name\":\"t\",\"n\":3,\"r\":2,\"reconciler\":null}",
+        "405 Method Not Allowed\n\n{\"code\":\"method_not_allowed\"}",
         "200 OK\n\n{}",
     ]);
     run_cli(&url, &["table", "set", "t", "--w", "all"]).unwrap();
@@ -267,6 +267,38 @@ fn table_set_falls_back_to_put_without_patch_support() {
     assert_eq!(requests[2].0, "PUT /v1/tables/t HTTP/1.1");
     let sent_body: serde_json::Value = serde_json::from_str(&requests[2].1).unwrap();
     assert_eq!(sent_body, serde_json::json!({"n": 3, "r": 2, "w": "all"}));
+}
+
+#[test]
+fn all_commands_accept_both_confirmation_flags() {
+    for command in [
+        "table set t",
+        "table delete t",
+        "reconciler push /dev/null --name t",
+        "reconciler rollback t",
+        "reconciler delete t",
+    ] {
+        for flag in ["--yes", "--confirm=t"] {
+            let request_count = if command == "table set t" { 2 } else { 1 };
+            let (url, handle) = mock_server(Vec::leak(vec!["200 OK\n\n{}"; request_count]));
+            let run = |flag| run_cli(&url, &Vec::from_iter(command.split(' ').chain([flag])));
+            assert_eq!(run("--confirm=other").unwrap_err().0, 2, "{command}");
+            run(flag).unwrap();
+            let (line, _) = handle.join().unwrap().pop().unwrap();
+            assert!(line.contains("confirm=t "), "{command} {flag}: {line}");
+        }
+    }
+}
+
+#[test]
+fn value_names_have_balanced_brackets() {
+    let mut commands = vec![Cli::command()];
+    while let Some(command) = commands.pop() {
+        for name in command.get_arguments().filter_map(|arg| arg.get_value_names()).flatten() {
+            assert!(name.find('[') <= name.find(']'), "{}: {name}", command.get_name());
+        }
+        commands.extend(command.get_subcommands().cloned());
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use clap::Args;
 use kinfold_client::Request;
 
 use super::error::{CliError, expect_success};
+use super::item::IdempotencyArgs;
 use super::{GlobalArgs, batch};
 
 const EXAMPLES: &str = "\
@@ -28,6 +29,8 @@ pub struct TransactArgs {
     /// Server-side timeout for the transaction, in milliseconds
     #[arg(long, value_name = "MS")]
     timeout_ms: Option<u64>,
+    #[command(flatten)]
+    idempotency: IdempotencyArgs,
 }
 
 pub async fn run(global_args: &GlobalArgs, args: TransactArgs) -> Result<(), CliError> {
@@ -40,6 +43,7 @@ pub async fn run(global_args: &GlobalArgs, args: TransactArgs) -> Result<(), Cli
     if let Some(timeout_ms) = args.timeout_ms {
         request = request.query("timeout_ms", &timeout_ms.to_string());
     }
+    let request = args.idempotency.apply(request)?;
     let reply = global_args.client_with_timeout(args.timeout_ms)?.send(request).await?;
     let is_rejected = reply.problem().code == "transaction_refused";
     if reply.status.is_success() || is_rejected {

@@ -9,6 +9,7 @@ mod monitoring;
 mod rolling_restart;
 mod serve;
 mod simulate;
+mod strict_tables;
 
 use std::fs;
 use std::io::Write;
@@ -29,6 +30,15 @@ const TABLE_CONFIG: &str = r#"
 
 [tables.locks]
 consistency = "strict"
+
+[tables.sales]
+consistency = "strict"
+history = "1h"
+indexes = { by_day = ["/email", "/day"] }
+
+[tables.stock]
+consistency = "strict"
+reconciler = "counter"
 
 [tables.feed]
 changes = "1d"
@@ -188,12 +198,9 @@ fn op_command_prints_resulting_value() {
 #[test]
 fn table_commands_create_show_update_and_delete() {
     let cluster = shared_cluster();
-    run_cli(
-        &cluster,
-        0,
-        &["table", "set", "wishes", "--reconciler", "lww", "--max-value-bytes", "2KiB"],
-    )
-    .assert_exit_code(0);
+    let create = ["table", "set", "wishes", "--reconciler", "lww", "--max-value-bytes", "2KiB"];
+    let output = run_cli(&cluster, 0, &create).assert_exit_code(0);
+    assert_eq!(output.text(), "created table wishes (eventual)\n");
     let output =
         run_cli(&cluster, 0, &["table", "show", "wishes", "--json"]).assert_exit_code(0).json();
     assert_eq!(output["reconciler"], "lww");
@@ -216,7 +223,7 @@ fn table_commands_create_show_update_and_delete() {
         .iter()
         .filter_map(|table| table["name"].as_str())
         .collect();
-    assert_eq!(names, ["carts", "feed", "locks", "raw", "sorted", "wishes"]);
+    assert_eq!(names, ["carts", "feed", "locks", "raw", "sales", "sorted", "stock", "wishes"]);
     let list = run_cli(&cluster, 0, &["table", "list"]).assert_exit_code(0).text();
     assert!(list.contains("wishes") && list.contains("or-cart"), "{list}");
 

@@ -6,24 +6,20 @@ use serde_json::json;
 
 use super::reconciler_path;
 use crate::cli::GlobalArgs;
+use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::{CliError, expect_success};
 
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
     /// Name of the module
     name: String,
-    /// Confirm the deletion of all versions
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
 }
 
 pub async fn run(global_args: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
     let name = &args.name;
-    if !args.yes {
-        return Err(CliError::Usage(format!(
-            "deleting {name} deletes every version of it; add --yes to confirm"
-        )));
-    }
+    args.confirmation.require(name, &format!("deleting {name} deletes every version of it"))?;
     let output = global_args.output();
     let request = Request::delete(reconciler_path(name)).query("confirm", name);
     expect_success(global_args.client()?.send(request).await?)?;

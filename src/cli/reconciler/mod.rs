@@ -20,6 +20,7 @@ mod javascript;
 mod list;
 mod logs;
 mod new;
+mod pull;
 mod push;
 mod replay;
 mod rollback;
@@ -32,6 +33,7 @@ pub use build::BuildError;
 pub use dry_run::expect_change_applied;
 pub use new::NewCrateError;
 pub use rollback::MODULE_CHANGE_TIMEOUT_MS;
+pub use toolchain::TOOLCHAIN_DIR_ENV_VAR;
 
 /// Number of hex digits shown of a digest. Enough to distinguish the versions of a module.
 const SHORT_DIGEST_CHARS: usize = 12;
@@ -46,6 +48,8 @@ pub enum ReconcilerCommand {
     /// Upload a module
     #[command(after_help = push::EXAMPLES)]
     Push(push::PushArgs),
+    /// Download a module
+    Pull(pull::PullArgs),
     /// Test a module against a table's stored items without changing anything
     #[command(after_help = dry_run::EXAMPLES)]
     DryRun(dry_run::DryRunArgs),
@@ -78,6 +82,7 @@ pub async fn run(global_args: &GlobalArgs, command: ReconcilerCommand) -> Result
         ReconcilerCommand::New(args) => new::run(global_args, args),
         ReconcilerCommand::Build(args) => build::run(global_args, &args),
         ReconcilerCommand::Push(args) => push::run(global_args, args).await,
+        ReconcilerCommand::Pull(args) => pull::run(global_args, args).await,
         ReconcilerCommand::DryRun(args) => dry_run::run(global_args, args).await,
         ReconcilerCommand::List => list::run(global_args).await,
         ReconcilerCommand::Show(args) => show::run(global_args, args).await,

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kinfold_client::{Reply, Request};
+use kinfold_cluster::catalog::Digest;
 use serde_json::Value;
 
 use super::{expect_change_applied, format_law_check, reconciler_path, short_digest};
+use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::output::{Output, cell};
 use crate::cli::{GlobalArgs, item};
@@ -15,7 +17,7 @@ use crate::cli::{GlobalArgs, item};
 pub const EXAMPLES: &str = "\
 The node runs the law check before it accepts the module, and shows any counterexample. It
 also does a dry run on the tables that use the module. If clients would read different
-results, nothing changes until you pass --confirm. Otherwise the tables switch to the new
+results, nothing changes until you pass --yes. Otherwise the tables switch to the new
 version.
 
 Examples:
@@ -40,10 +42,11 @@ pub struct PushArgs {
     /// siblings eagerly on write
     #[arg(long)]
     accept_unlawful: bool,
-    /// Repeat the reconciler's name to confirm a change that may alter or break reads of stored
-    /// items
-    #[arg(long, value_name = "NAME")]
-    confirm: Option<String>,
+    /// Store the version without making it current; `table set --reconciler-digest` selects it
+    #[arg(long)]
+    no_activate: bool,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
 }
 
 pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliError> {
@@ -54,22 +57,27 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         None => name_from_file(&args.file)?,
     };
     let bytes = item::read_input(Some(&args.file))?;
+    let digest = Digest::of(&bytes);
     let mut request =
         Request::put(reconciler_path(&name), bytes).content_type("application/wasm")?;
     request = request.query("timeout_ms", PROPAGATION_TIMEOUT_MS);
     if args.accept_unlawful {
         request = request.query("accept", "unlawful");
     }
-    if let Some(confirm) = &args.confirm {
-        request = request.query("confirm", confirm);
+    if args.no_activate {
+        request = request.query("current", "false");
     }
-    let reply = client.send(request).await?;
+    let reply = client.send(args.confirmation.apply(request, &name)?).await?;
     if reply.problem().code == "law_violated" {
         return Err(report_law_violation(&output, &reply, &name, &args.file)?);
     }
     let response: Value = expect_change_applied(&output, reply)?.json()?;
     if output.json {
         return output.json(&response);
+    }
+    if args.no_activate {
+        let current = short_digest(&response["digest"]);
+        return output.line(&format!("stored {name} {digest}; the current version is {current}"));
     }
     output.line(&format!(
         "{name} {} ({}, {} bytes): {}",

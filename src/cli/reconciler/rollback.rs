@@ -1,18 +1,19 @@
 //! `kinfold reconciler rollback`: reactivates an earlier version of a module.
 
 use clap::Args;
-use kinfold_client::Request;
+use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
 use super::{expect_change_applied, reconciler_path, short_digest};
 use crate::cli::GlobalArgs;
+use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, cell};
 
 pub const EXAMPLES: &str = "\
 Tables that use the module switch to the earlier version, unless they pin a digest. A second
 rollback without a digest undoes the first. As with a push, if clients would read different
-results, nothing changes until you pass --confirm.
+results, nothing changes until you pass --yes.
 
 Examples:
   kinfold reconciler rollback my-merge                restore the previous version
@@ -29,9 +30,8 @@ pub struct RollbackArgs {
     name: String,
     /// Digest prefix of the target version [default: the previous version]
     digest: Option<String>,
-    /// Repeat the module's name to confirm a change that may alter or break reads of stored items
-    #[arg(long, value_name = "NAME")]
-    confirm: Option<String>,
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
 }
 
 pub async fn run(global_args: &GlobalArgs, args: RollbackArgs) -> Result<(), CliError> {
@@ -40,25 +40,23 @@ pub async fn run(global_args: &GlobalArgs, args: RollbackArgs) -> Result<(), Cli
     let name = &args.name;
     let body = match &args.digest {
         None => json!({}),
-        Some(prefix) => {
-            let module: Value =
-                expect_success(client.get(&reconciler_path(name)).await?)?.json()?;
-            let versions = output::array_field(&module, "versions");
-            let digests: Vec<String> =
-                versions.iter().map(|entry| cell(&entry["digest"])).collect();
-            json!({ "digest": resolve_digest_prefix(&digests, prefix, name)? })
-        }
+        Some(prefix) => json!({ "digest": find_digest(&client, name, prefix).await? }),
     };
     let request = Request::post(format!("{}/rollback", reconciler_path(name)), body.to_string());
-    let mut request = request.content_type("application/json")?;
-    if let Some(confirm) = &args.confirm {
-        request = request.query("confirm", confirm);
-    }
+    let request = args.confirmation.apply(request.content_type("application/json")?, name)?;
     let response: Value = expect_change_applied(&output, client.send(request).await?)?.json()?;
     if output.json {
         return output.json(&response);
     }
     output.line(&format_summary(name, &response))
+}
+
+/// Fetches a module's versions and returns the full digest of the one that `prefix` selects.
+pub async fn find_digest(client: &Client, name: &str, prefix: &str) -> Result<String, CliError> {
+    let module: Value = expect_success(client.get(&reconciler_path(name)).await?)?.json()?;
+    let versions = output::array_field(&module, "versions");
+    let digests: Vec<String> = versions.iter().map(|entry| cell(&entry["digest"])).collect();
+    resolve_digest_prefix(&digests, prefix, name).map(str::to_owned)
 }
 
 /// Returns the digest that starts with `prefix`. Fails unless exactly one matches.

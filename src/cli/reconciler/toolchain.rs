@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 /// The compilation target for modules. It has no system interface, so modules need no imports.
 pub const WASM_TARGET: &str = "wasm32-unknown-unknown";
 /// Environment variable that points to a standalone WASM toolchain.
-const TOOLCHAIN_DIR_ENV_VAR: &str = "KINFOLD_WASM_TOOLCHAIN";
+pub const TOOLCHAIN_DIR_ENV_VAR: &str = "KINFOLD_WASM_TOOLCHAIN";
 
 /// The cargo binary, environment and arguments for building a module.
 #[derive(Debug)]
