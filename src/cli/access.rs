@@ -222,8 +222,8 @@ pub async fn run(global_args: &GlobalArgs, command: AccessCommand) -> Result<(),
                 body.insert("expires".into(), json!(expires));
             }
             if let Some(limits) = &args.limits {
- body.insert("limits".into(), json!(limits));
-}
+                body.insert("limits".into(), json!(limits));
+            }
             if body.is_empty() {
                 let text = "nothing to change; specify --allow, --limits or --expires".to_owned();
                 return Err(CliError::Usage(text));
@@ -335,8 +335,8 @@ async fn create(
         body["expires"] = json!(expires);
     }
     if let Some(limits) = &args.limits {
- body["limits"] = json!(limits);
-}
+        body["limits"] = json!(limits);
+    }
     if args.aws {
         body["aws"] = json!(true);
     }
@@ -375,7 +375,15 @@ fn print_keys(output: &Output, listing: &Value) -> Result<(), CliError> {
         let [made_by, made_at] = created;
         let limits = key["limits"].as_object().into_iter().flatten();
         let limits = Vec::from_iter(limits.map(|(name, rate)| format!("{name}={rate}"))).join(" ");
-        vec![cell(&key["id"]), cell(&key["name"]), allow.join(" "), expires, made_by, made_at, limits]
+        vec![
+            cell(&key["id"]),
+            cell(&key["name"]),
+            allow.join(" "),
+            expires,
+            made_by,
+            made_at,
+            limits,
+        ]
     };
     let rows = array_field(listing, "keys").iter().map(row).collect();
     let header = ["id", "name", "permissions", "expires", "created by", "created at", "limits"];

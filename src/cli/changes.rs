@@ -91,12 +91,12 @@ pub async fn run(global_args: &GlobalArgs, args: ChangesArgs) -> Result<(), CliE
         }
         if let Some(cursor) = &cursor {
             request = request.query("cursor", cursor);
-        if let Some(wait) = wait {
-            request = request.query("wait", wait);
-        }
-        if !args.follow {
-            wait = None;
-        }
+            if let Some(wait) = wait {
+                request = request.query("wait", wait);
+            }
+            if !args.follow {
+                wait = None;
+            }
         }
         let reply = client.send(request).await.map_err(CliError::from);
         let page: ChangesPage = match reply.and_then(expect_success) {

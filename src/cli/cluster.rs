@@ -53,7 +53,8 @@ pub enum ClusterCommand {
 
 const READY_HELP: &str = "\
 Without --endpoint, queries the node configured by KINFOLD_CONFIG or KINFOLD_LISTEN, as in a
-container. Connects to its listen address, with TLS if it has a certificate.";
+container. Connects to its listen address, with TLS if the node offers it. This local check
+sends no access key and does not verify the certificate.";
 
 const LEAVE_HELP: &str = "\
 Specify exactly one node with --endpoint. The node serves requests until it has handed off all
@@ -86,8 +87,10 @@ pub async fn run(global_args: &GlobalArgs, command: ClusterCommand) -> Result<()
             print_status(&output, &response)
         }
         ClusterCommand::Ready => {
-            match local_node::config_from_env().filter(|_| !global_args.has_explicit_endpoint()) {
-                Some(local_config) => local_node::check_ready(&local_config).await?,
+            match local_node::listen_address_from_env()
+                .filter(|_| !global_args.has_explicit_endpoint())
+            {
+                Some(address) => local_node::check_ready(address).await?,
                 None => drop(expect_success(client.get("/readyz").await?)?),
             }
             output.line("ready")

@@ -7,7 +7,7 @@ use kinfold_client::Request;
 
 use super::GlobalArgs;
 use super::error::CliError;
-use super::item::{ContextArgs, WriteArgs, ItemName, QuorumArgs, print_write_result};
+use super::item::{ContextArgs, ItemName, QuorumArgs, WriteArgs, print_write_result};
 
 const EXAMPLES: &str = "\
 Without a causal context, deletes the siblings that a quorum read returns. A concurrent write

@@ -67,7 +67,9 @@ fn is_tool_var(name: &str, value: &str) -> bool {
 
 fn unknown_var_warnings(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
     let kinfold_vars = variables.filter(|(name, value)| {
-        name.starts_with(ENV_VAR_PREFIX) && !is_kubernetes_service_var(name, value) && !is_tool_var(name, value)
+        name.starts_with(ENV_VAR_PREFIX)
+            && !is_kubernetes_service_var(name, value)
+            && !is_tool_var(name, value)
     });
     let mut kinfold_vars = kinfold_vars.map(|(name, _)| name).peekable();
     if kinfold_vars.peek().is_none() {

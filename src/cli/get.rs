@@ -32,7 +32,10 @@ Examples:
 /// Translates the errors of an eventual table, which does not know these parameters.
 const ERROR_WORDING: [(&str, &str); 2] = [
     ("the parameter \"stale\" is unknown", "--stale requires a strict table; use --r 1 instead"),
-    ("the parameter \"wait\" is unknown", "--wait requires a strict table; use `kinfold changes` instead"),
+    (
+        "the parameter \"wait\" is unknown",
+        "--wait requires a strict table; use `kinfold changes` instead",
+    ),
 ];
 
 /// Read an item

@@ -238,7 +238,8 @@ impl WriteArgs {
         for warning in reply.headers.get_all(WARNING) {
             warn(&String::from_utf8_lossy(warning.as_bytes()));
         }
-        if self.return_current && reply.status == StatusCode::PRECONDITION_FAILED
+        if self.return_current
+            && reply.status == StatusCode::PRECONDITION_FAILED
             && let Ok(FailedCondition { item }) = reply.json()
         {
             output.line(item.get())?;

@@ -67,10 +67,7 @@ impl ListArgs {
                 request = request.query_bytes(name, value.as_encoded_bytes());
             }
         }
-        let flags = [
-            ("reverse", self.reverse),
-            ("siblings", self.siblings),
-        ];
+        let flags = [("reverse", self.reverse), ("siblings", self.siblings)];
         for (name, _) in flags.iter().filter(|(_, is_set)| *is_set) {
             request = request.query(name, "true");
         }
@@ -80,8 +77,8 @@ impl ListArgs {
             request = request.query("reverse", "false");
         }
         if let Some(segment) = &self.segment {
- request = request.query("segment", segment);
-}
+            request = request.query("segment", segment);
+        }
         request
     }
 }

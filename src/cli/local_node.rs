@@ -1,13 +1,13 @@
 //! Readiness check for the node in the same container, which is located through their shared
 //! environment variables.
 //!
-//! Guarantees: the check needs no settings beyond the node's own. It connects to the node's listen
-//! address, with TLS if the node has a certificate, which must be valid for the advertised host. It
-//! sends no access key.
+//! Guarantees: the check needs only the node's listen address, because it cannot see a config file
+//! that was passed as an argument. It uses TLS if the node offers it. Like a Kubernetes probe, it
+//! does not verify the certificate, so it never sends an access key.
 
-use std::env;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
+use std::{env, io};
 
 use bytes::Bytes;
 use clap::Parser;
@@ -16,12 +16,11 @@ use hyper::header::HOST;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use kinfold_client::ClientError;
-use kinfold_net::{DialTarget, TrustStore};
+use kinfold_net::{DialTarget, Stream};
 use serde_json::Value;
 
 use super::error::CliError;
 use super::serve::NodeConfigArgs;
-use crate::config::Config;
 
 /// Timeout for connecting, and again for the response. The total stays below Docker's health check
 /// timeout.
@@ -36,22 +35,19 @@ struct EnvArgs {
     config_args: NodeConfigArgs,
 }
 
-/// Loads the local node's config from the environment. Returns `None` if the environment does not
-/// describe a valid node.
-pub fn config_from_env() -> Option<Config> {
-    let env_vars = ["KINFOLD_CONFIG", "KINFOLD_LISTEN"];
-    if env_vars.iter().all(|name| env::var_os(name).is_none()) {
-        return None;
-    }
-    // Return `None` if the environment variables are invalid, because the local node could not have
-    // started with them.
-    let env_args = EnvArgs::try_parse_from(["kinfold"]).ok()?;
-    env_args.config_args.load().ok()
+/// Returns the local node's listen address, or `None` if the environment does not specify one.
+pub fn listen_address_from_env() -> Option<SocketAddr> {
+    let from_config = || {
+        env::var_os("KINFOLD_CONFIG").or(env::var_os("KINFOLD_LISTEN"))?;
+        let env_args = EnvArgs::try_parse_from(["kinfold"]).ok()?;
+        Some(env_args.config_args.load().ok()?.node.listen)
+    };
+    // The config is incomplete if the node got some of its settings as arguments.
+    from_config().or_else(|| env::var("KINFOLD_LISTEN").ok()?.parse().ok())
 }
 
-/// Returns the node's listen address, with a wildcard IP replaced by loopback.
-fn address(config: &Config) -> SocketAddr {
-    let mut address = config.node.listen;
+/// Returns a listen address with a wildcard IP replaced by loopback.
+fn dial_address(mut address: SocketAddr) -> SocketAddr {
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
@@ -60,28 +56,26 @@ fn address(config: &Config) -> SocketAddr {
     address
 }
 
-fn target(config: &Config) -> anyhow::Result<DialTarget> {
-    let address = address(config).to_string();
-    if config.tls.certificate.is_none() {
-        return Ok(DialTarget::plain(address));
+/// Connects with TLS, or else in plaintext. TLS comes first, because operators wait for a node's
+/// count of plaintext connections to stop growing before they require TLS.
+async fn connect(address: SocketAddr) -> io::Result<Stream> {
+    match DialTarget::unverified_tls(address).dial(HEALTH_CHECK_TIMEOUT).await {
+        Err(error) if error.kind() != io::ErrorKind::TimedOut => {
+            DialTarget::plain(address.to_string()).dial(HEALTH_CHECK_TIMEOUT).await
+        }
+        result => result,
     }
-    let advertised = config.node.advertised_address(config.node.listen);
-    let host = advertised.rsplit_once(':').map_or("", |(host, _)| host);
-    let authorities = config.tls.authorities.as_deref().map(TrustStore::from_file);
-    let host = host.trim_matches(['[', ']']);
-    Ok(DialTarget::tls(address, host, authorities.transpose()?)?)
 }
 
 /// Requests `/readyz` from the local node. Fails with the node's reason if it is not ready.
-pub async fn check_ready(config: &Config) -> Result<(), CliError> {
-    let target = target(config)
-        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
-    let endpoints = || target.address().to_owned();
-    let stream = target.dial(HEALTH_CHECK_TIMEOUT).await;
+pub async fn check_ready(listen_address: SocketAddr) -> Result<(), CliError> {
+    let address = dial_address(listen_address);
+    let endpoints = || address.to_string();
+    let stream = connect(address).await;
     let stream =
         stream.map_err(|source| ClientError::Unreachable { endpoints: endpoints(), source })?;
     let connection_error = |source| ClientError::Broken { endpoint: endpoints(), source };
-    let request = Request::get("/readyz").header(HOST, target.address());
+    let request = Request::get("/readyz").header(HOST, endpoints());
     let request = request.body(Empty::<Bytes>::new()).expect("a request");
     let round_trip = async {
         let io = TokioIo::new(stream);
@@ -106,7 +100,6 @@ pub async fn check_ready(config: &Config) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::NodeSettings;
 
     #[test]
     fn health_check_targets_listen_address() {
@@ -115,10 +108,7 @@ mod tests {
             ("[::]:8101", "[::1]:8101"),
             ("10.0.0.2:9000", "10.0.0.2:9000"),
         ] {
-            let text = format!("[node]\nname = \"a\"\nlisten = \"{listen}\"\n");
-            let text = text + "advertise = \"a.example:1\"\n";
-            let config = Config::parse(&text, "", NodeSettings::default()).expect("a valid config");
-            assert_eq!(target(&config).expect("a node").address(), expected);
+            assert_eq!(dial_address(listen.parse().unwrap()).to_string(), expected);
         }
     }
 }

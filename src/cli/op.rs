@@ -6,9 +6,9 @@ use clap::Args;
 use kinfold_base::text;
 use kinfold_client::Request;
 
-use super::{GlobalArgs, get};
 use super::error::CliError;
 use super::item::{self, ContextArgs, ItemName, QuorumArgs, WriteArgs};
+use super::{GlobalArgs, get};
 
 const EXAMPLES: &str = "\
 Prints the item's new value. --json prints the same fields as `get --json`. If the

@@ -63,7 +63,12 @@ impl PageArgs {
 }
 
 /// Prints one page of the results of `query`, or all results with `--all`.
-pub async fn print(output: &Output, client: &Client, query: &Request, args: &PageArgs) -> Result<(), CliError> {
+pub async fn print(
+    output: &Output,
+    client: &Client,
+    query: &Request,
+    args: &PageArgs,
+) -> Result<(), CliError> {
     if args.all {
         return stream_all(output, client, query, args).await;
     }
@@ -97,7 +102,12 @@ pub async fn print(output: &Output, client: &Client, query: &Request, args: &Pag
 }
 
 /// Streams and prints all items. If the stream ends early, resumes from the last cursor.
-async fn stream_all(output: &Output, client: &Client, query: &Request, args: &PageArgs) -> Result<(), CliError> {
+async fn stream_all(
+    output: &Output,
+    client: &Client,
+    query: &Request,
+    args: &PageArgs,
+) -> Result<(), CliError> {
     let mut cursor = args.cursor.clone();
     let mut remaining_limit = args.limit;
     let mut attempts = 0;

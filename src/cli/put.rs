@@ -7,9 +7,9 @@ use clap::Args;
 use hyper::StatusCode;
 use kinfold_client::Request;
 
-use super::{GlobalArgs, get};
 use super::error::CliError;
-use super::item::{self, ContextArgs, WriteArgs, ItemName, QuorumArgs};
+use super::item::{self, ContextArgs, ItemName, QuorumArgs, WriteArgs};
+use super::{GlobalArgs, get};
 
 const EXAMPLES: &str = "\
 --json prints the causal context, which includes this write, and for strict tables also etag

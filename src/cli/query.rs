@@ -71,7 +71,11 @@ fn value_to_json(text: &str) -> String {
 
 /// Converts a prefix to JSON. A prefix such as 2026 is a string, because numbers have no prefixes.
 fn prefix_to_json(text: &str) -> String {
-    if text.starts_with(['"', '[', '{']) { value_to_json(text) } else { Value::from(text).to_string() }
+    if text.starts_with(['"', '[', '{']) {
+        value_to_json(text)
+    } else {
+        Value::from(text).to_string()
+    }
 }
 
 impl QueryArgs {

@@ -33,8 +33,8 @@ pub enum TableCommand {
     /// Delete a table and all its items
     Delete {
         name: String,
-    #[command(flatten)]
-    confirmation: ConfirmArgs,
+        #[command(flatten)]
+        confirmation: ConfirmArgs,
     },
 }
 
@@ -58,7 +58,10 @@ pub async fn run(global_args: &GlobalArgs, command: TableCommand) -> Result<(), 
         TableCommand::Set(args) => set::run(&output, &client, &args).await,
         TableCommand::Copy(args) => super::copy::run(global_args, args).await,
         TableCommand::Delete { name, confirmation } => {
-            confirmation.require(&name, &format!("deleting {name} deletes every item in it on every node"))?;
+            confirmation.require(
+                &name,
+                &format!("deleting {name} deletes every item in it on every node"),
+            )?;
             let request = Request::delete(table_path(&name)).query("confirm", &name);
             expect_success(client.send(request).await?)?;
             if output.json {
@@ -142,4 +145,3 @@ fn print_definition(output: &Output, table: &Value) -> Result<(), CliError> {
         .collect();
     output.table(&["key", "value"], rows)
 }
-

@@ -185,6 +185,8 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     let config = dir.join("a/node.toml");
     let config = config.to_str().expect("text");
     run_cli_ok(&dir, &["cluster", "ready"], &[("KINFOLD_CONFIG", config)]);
+    // A container whose node runs with `--config FILE` has only the listen address.
+    run_cli_ok(&dir, &["cluster", "ready"], &[("KINFOLD_LISTEN", &rollout.cluster.seeds()[0])]);
     let plaintext_check =
         run_cli(&dir, &["cluster", "ready"], &[("KINFOLD_ENDPOINT", &plain_endpoint)]);
     assert!(!plaintext_check.status.success(), "TLS is required");
@@ -269,6 +271,9 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     wait_until("the node logs the secret mismatch", || {
         node.log_text().contains("has a different secret")
             || node.log_text().contains("other_secret")
+    });
+    wait_until("the rejecting node logs the secret mismatch", || {
+        rollout.cluster.nodes[0].log_text().contains("node c has a different secret")
     });
     assert!(node.readiness_error().is_some());
     // With the correct secret, the node rejoins.

@@ -44,11 +44,17 @@ fn indexes_and_history_can_be_read() {
         let page = run(&cluster, &format!("query sales by_day a/b --json {flags}"), 0).json();
         assert_eq!(page["items"][0]["partition_key"], "2", "{flags}");
     }
-    run(&cluster, "query sales by_day a --partition-key 1", 1).assert_stderr_contains("omit --partition-key");
+    run(&cluster, "query sales by_day a --partition-key 1", 1)
+        .assert_stderr_contains("omit --partition-key");
     wait_until("the history has the old value", || {
-        run_cli(&cluster, 0, &["changes", "sales", "--every", "--start"]).text().contains("draft → {")
+        run_cli(&cluster, 0, &["changes", "sales", "--every", "--start"])
+            .text()
+            .contains("draft → {")
     });
-    assert_eq!(run(&cluster, "changes sales --every --start --limit 1", 0).text().lines().count(), 1);
+    assert_eq!(
+        run(&cluster, "changes sales --every --start --limit 1", 0).text().lines().count(),
+        1
+    );
 }
 
 #[test]

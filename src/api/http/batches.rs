@@ -36,7 +36,7 @@ use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query};
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view as strict_without_view;
-use crate::{ApiRequest, Body, items, json_body};
+use crate::{ApiRequest, Body, index_warnings, items, json_body};
 
 /// Maximum number of requests in a batch, equal to the maximum page size.
 pub const MAX_BATCH_REQUESTS: usize = 1_000;
@@ -192,7 +192,8 @@ impl Endpoint {
       "description": "The status that the request would have on its own.",
       "properties": {
         "status": {"type": "integer"}, "code": {"type": "string"}, "detail": {"type": "string"},
-        "stored": {"type": "string", "enum": ["no", "maybe"]}
+        "stored": {"type": "string", "enum": ["no", "maybe"]},
+        "warning": {"type": "string", "description": "As the Kinfold-Warning header of a write."}
       },
       "required": ["status"]
     }
@@ -447,6 +448,8 @@ struct BatchResponseBuilder {
     may_have_written: bool,
     /// Whether the response has reached its size limit.
     is_full: bool,
+    /// The first warning of any response.
+    warning: Option<&'static str>,
 }
 
 impl BatchResponseBuilder {
@@ -457,6 +460,7 @@ impl BatchResponseBuilder {
     fn push_text(&mut self, response: &EntryResponse<'_>, text: &[u8]) {
         self.failed_count += usize::from(response.has_failed);
         self.may_have_written |= response.may_have_written;
+        self.warning = self.warning.or(response.warning());
         if !self.text.is_empty() {
             self.text.push(b',');
         }
@@ -500,6 +504,6 @@ impl BatchResponseBuilder {
         let mut response = Response::new(Body::from(Bytes::from(text)));
         let json = HeaderValue::from_static(JSON);
         response.headers_mut().insert(CONTENT_TYPE, json);
-        response
+        index_warnings::attach(response, self.warning)
     }
 }

@@ -158,6 +158,9 @@ pub struct ItemJson<'a> {
     /// Batches only: the HTTP status of the equivalent single request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
+    /// Batches only: the `Kinfold-Warning` header of the equivalent single request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

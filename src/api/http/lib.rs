@@ -52,6 +52,7 @@ pub mod headers;
 pub mod health;
 pub mod history_records;
 pub mod idempotency;
+pub mod index_warnings;
 mod indexes;
 pub mod item_json;
 pub mod items;
@@ -439,7 +440,7 @@ impl Api {
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
         if header_flags.has(HeaderFlags::UNKNOWN) && !is_peer {
             self.log_unknown_header(&parts);
-            response.headers_mut().insert(headers::WARNING, UNKNOWN_HEADER_WARNING);
+            response.headers_mut().append(headers::WARNING, UNKNOWN_HEADER_WARNING);
         }
         let response_headers = response.headers_mut();
         response_headers.insert(headers::REQUEST_ID, id);

@@ -27,7 +27,7 @@ use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query};
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view;
-use crate::{ApiRequest, Body, idempotency, items, json_body};
+use crate::{ApiRequest, Body, idempotency, index_warnings, items, json_body};
 
 /// Maximum size of a transaction's request body.
 const MAX_BODY_BYTES: u64 = 4 << 20;
@@ -248,11 +248,13 @@ fn to_http_response(
     let entry_results = entries.iter().zip(&result);
     cost.charge(node, entry_results.filter_map(|(entry, result)| Some((entry, result.as_ref()?))));
     let mut text = b"\"answers\":[".to_vec();
+    let mut warning = None;
     for (index, (entry, result)) in entries.iter().zip(&result).enumerate() {
         let response = match result {
             Some(result) => EntryResponse::new(entry, result, false),
             None => EntryResponse::aborted(entry),
         };
+        warning = warning.or(response.warning());
         if index > 0 {
             text.push(b',');
         }
@@ -280,7 +282,7 @@ fn to_http_response(
     let mut response = Response::new(Body::from(Bytes::from(text)));
     let json = HeaderValue::from_static(JSON);
     response.headers_mut().insert(CONTENT_TYPE, json);
-    Ok(response)
+    Ok(index_warnings::attach(response, warning))
 }
 
 fn rejection_to_problem(rejection: Rejection) -> Problem {

@@ -86,6 +86,7 @@ impl ImportArgs {
         Ok(Target::Native(NativeTarget {
             key_fields,
             has_sort_keys: table["sort_keys"] == true,
+            has_indexes: table["indexes"].is_object(),
             max_value_bytes: table["max_value_bytes"].as_u64().unwrap_or(u64::MAX),
             is_operations: self.operations,
         }))

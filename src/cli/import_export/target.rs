@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_api::{expires, item_json};
+use kinfold_api::{expires, index_warnings, item_json};
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, MAX_KEY_BYTES};
 use kinfold_attributes::{Attributes, MAX_ITEM_BYTES, Value, json};
 use kinfold_base::clock::{Clock, SystemClock};
@@ -43,6 +43,7 @@ pub struct NativeTarget {
     /// The names of the key fields. Empty if the input is in the JSON item format.
     pub key_fields: Vec<String>,
     pub has_sort_keys: bool,
+    pub has_indexes: bool,
     pub max_value_bytes: u64,
     /// Whether each record is a data type operation.
     pub is_operations: bool,
@@ -298,12 +299,17 @@ impl NativeTarget {
         }
         self.check_key_count(item.key.len())?;
         let value = fields.get("value").and_then(|json| serde_json::from_str(json).ok());
-        let (value, _) = item_json::parse_value(
+        let (value, content_type) = item_json::parse_value(
             value,
             text("value_base64")?.as_deref(),
             text("content_type")?.as_deref(),
         )
         .map_err(|error| error.to_string())?;
+        if self.has_indexes
+            && let Some(warning) = index_warnings::for_value(&value, &content_type)
+        {
+            diagnostics.warn(warning, "");
+        }
         if value.len() as u64 > self.max_value_bytes {
             return Err(format!(
                 "the value has {} bytes, but the limit is {}; raise it with `kinfold table set \

@@ -252,6 +252,7 @@ fn native_items_are_validated_before_any_write() {
         let target = NativeTarget {
             key_fields: Vec::new(),
             has_sort_keys: false,
+            has_indexes: false,
             max_value_bytes: 4,
             is_operations: false,
         };

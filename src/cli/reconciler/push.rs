@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kinfold_client::{Reply, Request};
-use kinfold_cluster::catalog::Digest;
 use serde_json::Value;
 
 use super::{expect_change_applied, format_law_check, reconciler_path, short_digest};
@@ -57,7 +56,6 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         None => name_from_file(&args.file)?,
     };
     let bytes = item::read_input(Some(&args.file))?;
-    let digest = Digest::of(&bytes);
     let mut request =
         Request::put(reconciler_path(&name), bytes).content_type("application/wasm")?;
     request = request.query("timeout_ms", PROPAGATION_TIMEOUT_MS);
@@ -76,8 +74,8 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         return output.json(&response);
     }
     if args.no_activate {
-        let current = short_digest(&response["digest"]);
-        return output.line(&format!("stored {name} {digest}; the current version is {current}"));
+        let digest = cell(&response["digest"]);
+        return output.line(&format!("stored {name} {digest}"));
     }
     output.line(&format!(
         "{name} {} ({}, {} bytes): {}",

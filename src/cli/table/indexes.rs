@@ -1,7 +1,7 @@
 //! The index flags of `kinfold table set`.
 
 use clap::Args;
-use kinfold_cluster::catalog::indexes::Indexes;
+use kinfold_cluster::catalog::Indexes;
 use serde_json::Value;
 
 use crate::cli::error::CliError;
@@ -40,7 +40,9 @@ impl IndexEditArgs {
         }
         indexes.retain(|name, _| !self.drop_index.contains(name));
         for (name, index) in self.add_index.iter().flat_map(entries) {
-            if let Some(existing) = indexes.insert(name.clone(), index.clone()) && existing != *index {
+            if let Some(existing) = indexes.insert(name.clone(), index.clone())
+                && existing != *index
+            {
                 return Err(CliError::Usage(format!(
                     "the index {name} is already defined as {}; choose another name, or add \
                      --drop-index {name} to rebuild it",

@@ -178,7 +178,9 @@ pub async fn run(output: &Output, client: &Client, args: &SetArgs) -> Result<(),
     } else if before.is_null() {
         output.report(&format!("updated table {name}"))?;
         if replaces_indexes {
-            output::warn("any index that you did not list was dropped; naming them requires the observe permission");
+            output::warn(
+                "any index that you did not list was dropped; naming them requires the observe permission",
+            );
         }
     } else {
         output.report(&describe_update(name, &before, &after))?;
@@ -214,9 +216,13 @@ fn describe_update(table: &str, before: &Value, after: &Value) -> String {
             _ => format_setting(definition, name),
         });
         match name {
-            INDEXES_SETTING => changes.extend(indexes::describe_changes(&before[name], &after[name])),
+            INDEXES_SETTING => {
+                changes.extend(indexes::describe_changes(&before[name], &after[name]))
+            }
             // Schemas are too large to print.
-            JSON_SCHEMA_SETTING if after[name].is_null() => changes.push(format!("{name}: removed")),
+            JSON_SCHEMA_SETTING if after[name].is_null() => {
+                changes.push(format!("{name}: removed"))
+            }
             JSON_SCHEMA_SETTING | "schema" => changes.push(format!("{name}: changed")),
             _ => changes.push(format!("{name}: {old} → {new}")),
         }

@@ -1,6 +1,7 @@
 //! Opens outbound TCP and TLS connections.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -35,6 +36,13 @@ impl DialTarget {
             address: address.into(),
             tls_client: Some(TlsClient::new(host, authorities)?),
         })
+    }
+
+    /// Creates a TLS target that accepts any certificate. Use it only for health checks: the server
+    /// is not authenticated, so the connection must not carry credentials or data.
+    pub fn unverified_tls(address: SocketAddr) -> Self {
+        DialTarget::tls(address.to_string(), "localhost", Some(TrustStore::unverified()))
+            .expect("localhost is a valid host name")
     }
 
     /// Returns the address as `host:port`.

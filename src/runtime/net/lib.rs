@@ -13,6 +13,7 @@ mod pem;
 mod stream;
 mod tls;
 mod trust_store;
+mod unverified;
 
 use std::sync::Arc;
 

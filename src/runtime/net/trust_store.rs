@@ -68,6 +68,13 @@ impl TrustStore {
         })
     }
 
+    /// Creates a trust store that accepts any certificate.
+    pub(crate) fn unverified() -> Self {
+        let roots =
+            LoadedRoots { content_hash: 0, config: crate::unverified::config(), roots: None };
+        TrustStore { pem_path: None, loaded_roots: Arc::new(RwLock::new(roots)) }
+    }
+
     /// Reloads the PEM file. Keeps the current certificates if the file is unreadable or unchanged.
     pub fn reload(&self) -> Result<(), PemError> {
         if let Some(file) = &self.pem_path {

@@ -10,6 +10,7 @@
 
 use std::path::PathBuf;
 
+use kinfold_api::index_warnings;
 use kinfold_base::logging;
 use kinfold_client::{Found as ItemContent, Item as LiveItem, Key};
 use serde_json::Value;
@@ -104,6 +105,15 @@ pub fn restore_items(
         )
     };
     let data_type_resolver = module.map(resolver).transpose()?;
+    let index_warning = |item: &BackupItem| {
+        index_warnings::for_value(item.value.as_ref()?.as_bytes(), item.content_type.as_deref()?)
+            .map(|warning| format!("{}/{}: {warning}", plan.target_table, item.name()))
+    };
+    if !target_table.definition.indexes.is_empty()
+        && let Some(warning) = items.iter().find_map(index_warning)
+    {
+        logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
+    }
     let mut results = corrupt_items;
     for item in &items {
         let action = match &data_type_resolver {

@@ -3,15 +3,15 @@
 use hyper::Method;
 use kinfold_causality::context::Context;
 use kinfold_protocol::message::{Rejection, Response};
-use kinfold_strict::request::{Response as StrictResponse, Version, WriteOutcome};
+use kinfold_strict::request::{RequestKind, Response as StrictResponse, Version, WriteOutcome};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::request::{EntryKind, ValidatedEntry};
+use super::request::{EntryKind, NodeRequest, ValidatedEntry};
 use crate::item_json::{self, ItemJson};
 use crate::problem::{ErrorCode, Problem};
 use crate::strict::condition::Precondition;
-use crate::{context_token, items, strict};
+use crate::{context_token, index_warnings, items, strict};
 
 /// The node's result for one request in a batch.
 pub enum EntryResult {
@@ -39,6 +39,20 @@ impl EntryResult {
             }
             _ => None,
         }
+    }
+}
+
+/// Returns a warning if the table's indexes skip the value that a request wrote.
+fn index_warning(entry: &ValidatedEntry, result: &StrictResponse) -> Option<&'static str> {
+    let NodeRequest::Strict(request, _) = &entry.node_request else {
+        return None;
+    };
+    match &request.kind {
+        RequestKind::Put { value, content_type, .. } => {
+            index_warnings::for_put(&entry.table, value, content_type)
+        }
+        RequestKind::ApplyOperation { .. } => index_warnings::for_operation(&entry.table, result),
+        _ => None,
     }
 }
 
@@ -89,11 +103,14 @@ impl<'a> EntryResponse<'a> {
         let item_result =
             strict::to_batch_item(&entry.key, entry.kind.has_value(), precondition, result);
         match item_result {
-            Ok(item) => EntryResponse {
-                has_failed: false,
-                may_have_written: !entry.kind.is_read_only(),
-                body: EntryBody::Item(Box::new(item)),
-            },
+            Ok(mut item) => {
+                item.warning = index_warning(entry, result);
+                EntryResponse {
+                    has_failed: false,
+                    may_have_written: !entry.kind.is_read_only(),
+                    body: EntryBody::Item(Box::new(item)),
+                }
+            }
             Err(problem) => {
                 let is_absent = problem.code() == ErrorCode::NotFound;
                 let mut response = Self::problem(entry, problem);
@@ -237,6 +254,14 @@ impl<'a> EntryResponse<'a> {
         body.remove("type");
         body.remove("title");
         EntryResponse { has_failed: true, may_have_written, body: EntryBody::Problem(body) }
+    }
+
+    /// Returns the warning about a successful write, if there is one.
+    pub fn warning(&self) -> Option<&'static str> {
+        match &self.body {
+            EntryBody::Item(item) => item.warning,
+            EntryBody::Problem(_) => None,
+        }
     }
 
     /// Serializes the response as JSON.

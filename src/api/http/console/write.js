@@ -78,6 +78,16 @@ function condition(tag) {
  */
 
 /**
+ * Sends a write, and shows the node's warning if there is one.
+ * @param {Parameters<typeof send>} request
+ */
+async function sendWrite(...request) {
+  const warning = (await send(...request)).headers.get('Kinfold-Warning');
+  // The caller navigates next, which would close one of the console's own dialogs.
+  if (warning) window.alert(`Saved with a warning.\n\n${warning}`);
+}
+
+/**
  * Writes a value, using a batch request if the key cannot appear in a URL.
  * @param {Put} put
  * @param {AbortSignal} signal
@@ -102,11 +112,11 @@ async function putItem(
     const text = JSON.stringify(request).slice(0, -1);
     const body = `{"requests":[{"put":${text},"value":${json ? value : JSON.stringify(value)}}}]}`;
     const headers = { 'Content-Type': 'application/json' };
-    await fetchJson('v1/batch', { method: 'POST', headers, body, signal });
+    await sendWrite('v1/batch', { method: 'POST', headers, body, signal });
     return;
   }
   const query = expires ? `?expires=${encodeURIComponent(expires)}` : '';
-  await send(apiPath(table, keys) + query, {
+  await sendWrite(apiPath(table, keys) + query, {
     method: 'PUT',
     headers: {
       'Content-Type': type,
@@ -204,7 +214,7 @@ async function applyOperation(table, keys, operation, idempotencyKey, signal) {
     throw new InputError('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
   const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': idempotencyKey };
   const path = `${apiPath(table, keys)}/operations`;
-  await send(path, { method: 'POST', headers, body: operation, signal });
+  await sendWrite(path, { method: 'POST', headers, body: operation, signal });
   announce('Operation applied.');
 }
 
@@ -394,7 +404,7 @@ export function openTransactionDialog({ name: table, sort_keys: hasSortKeys }) {
       // Splice in the requests as text, because parsing them would round long numbers.
       const body = `{"requests":${text.value}}`;
       try {
-        await fetchJson('v1/transaction', { method: 'POST', headers, body, signal });
+        await sendWrite('v1/transaction', { method: 'POST', headers, body, signal });
       } catch (error) {
         if (!(error instanceof Problem) || error.code !== 'transaction_refused') throw error;
         // A rejected transaction may succeed after the items change, so retry with a new key.

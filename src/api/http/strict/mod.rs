@@ -36,7 +36,10 @@ use crate::items::{ItemTarget, prefers_representation, reject_partial_content};
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
-use crate::{ApiRequest, ApiResult, change_feed, expires, headers, json_body, path, write_checks};
+use crate::{
+    ApiRequest, ApiResult, change_feed, expires, headers, index_warnings, json_body, path,
+    write_checks,
+};
 
 /// The only accepted value of each quorum parameter, because strict tables always use a majority.
 const FIXED_QUORUM_PARAMS: [(&str, &str); 3] =
@@ -246,9 +249,11 @@ async fn put(
         .admit(node, usage::for_write(value.len()))?;
     let echoed_value =
         should_return_item(target, request).then(|| (value.clone(), content_type.clone()));
+    let warning = index_warnings::for_put(&target.table, &value, &content_type);
     let write = options.put(&target.table, &target.key, value, content_type)?;
     let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
     response::for_write(target, request, &write.precondition, echoed_value, result)
+        .map(|response| index_warnings::attach(response, warning))
 }
 
 async fn apply_operation(
@@ -269,7 +274,9 @@ async fn apply_operation(
         .admit(node, usage::for_write(operation.len()))?;
     let write = options.apply_operation(&target.table, &target.key, operation)?;
     let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    let warning = index_warnings::for_operation(&target.table, &result);
     response::for_write(target, request, &write.precondition, None, result)
+        .map(|response| index_warnings::attach(response, warning))
 }
 
 async fn delete(node: &Node, target: &ItemTarget<'_>, request: &ApiRequest<'_>) -> ApiResult {

@@ -121,8 +121,13 @@ pub enum TableSpecError {
     #[error("reconciler_digest: the table has no reconciler")]
     DigestWithoutReconciler,
     #[error(
-        "consistency: this setting is fixed when a table is created, and this one is {current}; create \
-         another table, or leave it as it is: a PATCH changes only what it names"
+        "consistency: this setting is fixed when a table is created, and this one is {current}; {}",
+        if *current == "strict" {
+            "keep consistency = \"strict\", or move the items to a new table with `kinfold export` \
+             and `kinfold import`"
+        } else {
+            "`kinfold table copy OLD NEW --consistency strict` copies it to a new strict table"
+        }
     )]
     ConsistencyImmutable { current: &'static str },
 }

@@ -250,11 +250,11 @@ impl PeerAuthenticator {
         let describe_peer = || {
             format!("node {}", String::from_utf8_lossy(header_bytes(request_headers, NODE_HEADER)))
         };
-        let handle_missing_proof =
-            || self.handle_auth_failure(PeerAuthError::Unauthenticated { peer: describe_peer() });
         let (Some(connection), Some(peer_nonce)) = (connection, parse_nonce(request_headers))
         else {
-            return handle_missing_proof().map_err(reject);
+            return self
+                .handle_auth_failure(PeerAuthError::Unauthenticated { peer: describe_peer() })
+                .map_err(reject);
         };
         let mut pending_challenge =
             connection.pending_challenge.lock().unwrap_or_else(PoisonError::into_inner);
@@ -271,9 +271,6 @@ impl PeerAuthenticator {
                 channel_binding,
             )));
         };
-        if proof == NO_PROOF {
-            return handle_missing_proof().map_err(reject);
-        }
         let verified_secrets =
             pending_challenge.take().and_then(|(local_nonce, challenge_headers)| {
                 let transcript = HandshakeTranscript {
@@ -387,20 +384,25 @@ pub(super) async fn send_authenticated(
         common_secret
             .map(|secret| transcript.with_hmac_input(DIALER_ROLE, |parts| secret.sign(parts)[0]))
     };
-    let proof = match proof {
-        Some(proof) => hex_header_value(&proof),
-        None => {
-            auth.handle_auth_failure(PeerAuthError::SecretMismatch { peer: describe_peer() })?;
-            HeaderValue::from_static(NO_PROOF)
-        }
+    // Respond to the challenge even without a common secret, so that the peer logs the mismatch too.
+    let (proof, auth_result) = match proof {
+        Some(proof) => (hex_header_value(&proof), Ok(())),
+        None => (
+            HeaderValue::from_static(NO_PROOF),
+            auth.handle_auth_failure(PeerAuthError::SecretMismatch { peer: describe_peer() }),
+        ),
     };
     // Drain the challenge body, so that the connection can be reused.
     let challenge_headers = response.headers().clone();
     let body = Limited::new(response.into_body(), MAX_CHALLENGE_BYTES);
     let _text = body.collect().await;
-    sender.ready().await?;
     retry_request.headers_mut().insert(PROOF_HEADER, proof);
-    let response = sender.send_request(retry_request).await?;
+    let response = match sender.ready().await {
+        Ok(()) => sender.send_request(retry_request).await,
+        Err(error) => Err(error),
+    };
+    auth_result?;
+    let response = response?;
     // The final response must carry the same identity that the peer authenticated with.
     let matches_challenge_header = |name| {
         let header_value = response.headers().get(name);

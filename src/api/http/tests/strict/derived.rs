@@ -358,3 +358,34 @@ async fn history_cursor_expires_only_if_it_has_lost_records() {
     assert_eq!(read_history(&server, &caught_up).await.json()["items"], json!([]));
     assert!(history_complete_since_us(&server).await > created_us + 1_000_000);
 }
+
+#[tokio::test]
+async fn writes_that_indexes_skip_return_a_warning() {
+    let server = serve_orders_table(json!({"indexes": {"by_day": "/day"}})).await;
+    let path = format!("{ORDERS_PATH}/items/ada/1");
+    for (content_type, value, is_skipped) in [
+        ("application/x-www-form-urlencoded", r#"{"day":1}"#, true),
+        ("application/json", "{day:1}", true),
+        ("Application/LD+JSON; charset=utf-8", "\u{feff}{\"day\":1}", false),
+        ("application/json", "{}", false),
+    ] {
+        let response = server.put(&path, &[("content-type", content_type)], value).await;
+        assert_eq!(response.status, 204);
+        assert_eq!(response.has_header("kinfold-warning"), is_skipped, "{content_type}: {value}");
+    }
+    let requests = ["application/json", "text/plain"].map(|content_type| {
+        json!({"put": {"table": "orders", "partition_key": "ada", "sort_key": content_type,
+            "value": "{}", "content_type": content_type}})
+    });
+    for route in ["/v1/batch", "/v1/transaction"] {
+        let response = server.post(route, json!({"requests": requests}).to_string()).await;
+        let warning = response.header("kinfold-warning");
+        assert!(warning.starts_with("not_indexed: "), "{warning}");
+        assert_eq!(response.json()["answers"][0].get("warning"), None);
+        assert_eq!(response.json()["answers"][1]["warning"], warning);
+    }
+    let failing_condition = [("if-none-match", "*"), ("prefer", "return=representation")];
+    assert!(!server.put(&path, &failing_condition, "text").await.has_header("kinfold-warning"));
+    patch_table(&server, json!({"indexes": null})).await;
+    assert!(!server.put(&path, &[], "text").await.has_header("kinfold-warning"));
+}

@@ -58,6 +58,19 @@ fn peers_with_common_secret_can_connect() {
 }
 
 #[test]
+fn accepting_node_records_a_peer_with_a_wrong_secret() {
+    for mode in [AuthMode::Enforce, AuthMode::Warn] {
+        let mut net = SocketCluster::default();
+        net.authenticators.insert("a".into(), authenticator(AuthMode::Enforce, &[1]));
+        net.authenticators.insert("b".into(), authenticator(mode, &[2]));
+        net.start("a");
+        net.start("b");
+        net.expect_rejected("a", "b");
+        assert!(net.authenticators["b"].unauthenticated_count() > 0, "{mode}");
+    }
+}
+
+#[test]
 fn peer_with_revoked_secret_is_disconnected() {
     let mut net = SocketCluster::default();
     let shared_secrets = SharedSecrets::new(Secrets::from_bytes([1; 32]));
