@@ -45,7 +45,9 @@ fn status_names_unavailable_strict_replicas() {
 
     cluster.nodes[1].kill9();
     let unavailable_message = "strict tables: partitions 0-255 cannot be written or read: b and c are missing; start \
-         them, or if they are permanently lost: kinfold cluster recover --lost b,c\n";
+         them or restore the network. Do not recover while they may still be running: both \
+         sides would accept writes. Only if they are stopped and permanently lost: \
+         kinfold cluster recover --lost b,c\n";
     wait_until("b is reported down too", || {
         status(&cluster, 0).contains(unavailable_message)
             && leaderless_group_count(&cluster, 0) == 256

@@ -213,6 +213,11 @@ impl FailureDetector {
         }
     }
 
+    /// Returns whether a message has arrived from `peer` since this process started.
+    pub fn has_had_contact(&self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| peer.has_direct_contact)
+    }
+
     /// Returns whether a message has arrived from any peer since this process started.
     pub fn has_any_contact(&self) -> bool {
         self.peers.values().any(|peer| peer.has_direct_contact)

@@ -50,6 +50,7 @@ mod member;
 mod merge;
 mod peer_reports;
 mod placement;
+mod proximity;
 mod readiness;
 #[cfg(test)]
 mod tests;

@@ -21,7 +21,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::groups::{
-    Effect as GroupEffect, Event, GroupMetrics, Message as GroupMessage, RaftGroups,
+    Effect as GroupEffect, Event, GroupMetrics, Message as GroupMessage, RaftGroups, Topology,
     UnderReplicated,
 };
 use kinfold_strict::request::{
@@ -44,6 +44,8 @@ const SYSTEM_TABLES: [(&str, u64); 4] = [("", 1), ("", 2), ("", 3), ("/migration
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
+/// Interval between updates of the Raft groups' topology. Gossip measures latency about as often.
+const TOPOLOGY_INTERVAL_MS: u64 = 500;
 
 /// The reason that clients are given once the node's Raft state is known to be rolled back.
 const ROLLED_BACK_REASON: &str = "the node's data directory is an older copy, and it is about to \
@@ -92,6 +94,7 @@ pub(super) struct StrictTables {
     /// The ring last passed to the Raft groups, and whether this node's status was `Up` then.
     last_sent_ring: Option<(Arc<Ring>, bool)>,
     last_tick_ms: u64,
+    next_topology_update_ms: u64,
     /// The client requests that await a response, and whether each is a write. Bounded by the
     /// API's concurrency limit.
     pending_requests: PendingMap<u64, bool>,
@@ -429,6 +432,7 @@ impl StrictTables {
     /// Ticks the Raft groups, at a lower rate while they are idle.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         self.check_readiness(io);
+        self.update_topology(io);
         let Some(groups) = &self.groups else {
             return;
         };
@@ -438,6 +442,24 @@ impl StrictTables {
             self.update_placement(io);
             self.deliver_event(io, Event::Tick);
         }
+    }
+
+    /// Passes the peers' zones and network latencies to the Raft groups, if an update is due.
+    fn update_topology(&mut self, io: &Io<'_>) {
+        let is_due = io.now.monotonic_ms >= self.next_topology_update_ms;
+        let Some(groups) = self.groups.as_mut().filter(|_| is_due) else {
+            return;
+        };
+        self.next_topology_update_ms = io.now.monotonic_ms + TOPOLOGY_INTERVAL_MS;
+        let membership = &io.cluster.membership;
+        let nodes = || membership.members().map(|member| member.node);
+        let has_zones = !nodes().all(|node| membership.is_in_local_zone(node));
+        let local_zone = nodes().filter(|node| has_zones && membership.is_in_local_zone(*node));
+        let latency_allowances_ms = nodes()
+            .map(|node| (node, membership.latency_allowance_ms(node)))
+            .filter(|(node, allowance_ms)| *allowance_ms > 0 && membership.is_up(*node))
+            .collect();
+        groups.set_topology(Topology { local_zone: local_zone.collect(), latency_allowances_ms });
     }
 
     /// Starts a readiness check if one is due. Waits until the node is otherwise ready, because its

@@ -297,7 +297,10 @@ impl Simulation {
             sent_ms: self.now_ms,
             bytes: bytes.to_vec(),
         };
-        let delay_ms = (delay_ms * self.slowdown_factor(target)).min(MAX_MESSAGE_DELAY_MS);
+        let mut delay_ms = (delay_ms * self.slowdown_factor(target)).min(MAX_MESSAGE_DELAY_MS);
+        if self.nodes[from].identity.zone != self.nodes[target].identity.zone {
+            delay_ms += self.settings.cross_zone_delay_ms;
+        }
         match self.network.route(frame) {
             RouteOutcome::Deliver(frame) => {
                 let duplication_percent =

@@ -308,7 +308,7 @@ impl Simulation {
             name: name.into(),
             address: address(node),
             weight_milli: 1000,
-            zone: "z".into(),
+            zone: "z".repeat(1 + node % self.settings.zone_count).into(),
             wire_version: kinfold_protocol::format::NEWEST,
             seeds: (0..self.settings.node_count.min(SEED_NODE_COUNT)).map(address).collect(),
             partitions: self.settings.partitions,
@@ -589,4 +589,5 @@ mod tests {
     mod planted_bugs;
     mod repair;
     mod transcripts;
+    mod zones;
 }

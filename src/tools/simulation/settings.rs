@@ -51,6 +51,10 @@ pub struct SimSettings {
     pub mixed_versions: bool,
     /// Whether some tables have a change feed.
     pub change_feeds: bool,
+    /// Number of zones. Nodes are assigned to them round-robin.
+    pub zone_count: usize,
+    /// Additional one-way delay of messages between zones.
+    pub cross_zone_delay_ms: u64,
 }
 
 impl Default for SimSettings {
@@ -69,6 +73,8 @@ impl Default for SimSettings {
             max_wrong_clocks: usize::MAX,
             mixed_versions: true,
             change_feeds: false,
+            zone_count: 1,
+            cross_zone_delay_ms: 0,
         }
     }
 }

@@ -42,7 +42,7 @@ type StrictItemLocation = (Partition, ItemKey);
 
 impl Simulation {
     /// Creates the strict table and runs until it is fully replicated.
-    fn create_strict_table(&mut self) -> Result<(), String> {
+    pub(crate) fn create_strict_table(&mut self) -> Result<(), String> {
         let definition =
             TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
         let now = self.now(0);
@@ -58,7 +58,11 @@ impl Simulation {
 
     /// Sends a strict table request to a node. Returns `None` if the node is down. The table need
     /// not be in that node's catalog.
-    fn send_strict_request(&mut self, node: usize, item: StrictItemRequest) -> Option<RequestId> {
+    pub(crate) fn send_strict_request(
+        &mut self,
+        node: usize,
+        item: StrictItemRequest,
+    ) -> Option<RequestId> {
         self.machine(node)?;
         self.last_request_id += 1;
         let (request, item) = (RequestId(self.last_request_id), Box::new(item));

@@ -68,7 +68,9 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
             String::new()
         } else {
             format!(
-                "; start them, or if they are permanently lost: kinfold cluster recover --lost {}",
+                "; start them or restore the network. Do not recover while they may still be running: \
+                 both sides would accept writes. Only if they are stopped and permanently lost: \
+                 kinfold cluster recover --lost {}",
                 down.join(",")
             )
         };
@@ -184,7 +186,9 @@ mod tests {
         };
         let expected = [
             "strict tables: partitions 0-2, 7 cannot be written or read: a and b are missing; start \
-             them, or if they are permanently lost: kinfold cluster recover --lost a,b",
+             them or restore the network. Do not recover while they may still be running: both \
+             sides would accept writes. Only if they are stopped and permanently lost: \
+             kinfold cluster recover --lost a,b",
             "strict tables: partition 9 has fewer replicas than configured: a and b are missing, c is \
              rebuilding",
         ];

@@ -13,7 +13,7 @@ use kinfold_causality::time::Now;
 use super::Membership;
 
 /// Number of round trips kept for estimating a peer's clock offset.
-const CLOCK_SAMPLES: usize = 8;
+pub(super) const CLOCK_SAMPLES: usize = 8;
 /// Samples with a longer round trip are too imprecise and are discarded.
 const MAX_ROUND_TRIP_US: u64 = 10_000_000;
 
@@ -48,6 +48,11 @@ impl ClockFilter {
                 self.samples.pop_front();
             }
         }
+    }
+
+    /// Returns the recent round-trip times, newest first.
+    pub(super) fn round_trips_us(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.samples.iter().rev().map(|&(round_trip_us, _)| round_trip_us)
     }
 
     pub(super) fn offset_us(&self) -> Option<i64> {

@@ -100,6 +100,11 @@ pub enum NotReadyReason {
     )]
     Isolated,
     #[error(
+        "this node cannot reach a quorum of replicas for most partitions, so most requests fail \
+         here; check the network between zones and that the other nodes are running"
+    )]
+    QuorumUnreachable,
+    #[error(
         "this node is being rebuilt from its peers; its replicas do not count towards quorums yet"
     )]
     Rebuilding,

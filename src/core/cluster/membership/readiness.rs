@@ -1,6 +1,12 @@
 //! Readiness checks based on cluster membership.
 
+use kinfold_causality::id::{NodeId, Partition};
+
 use super::{MemberStatus, Membership, NotReadyReason};
+
+/// A node is not ready if unreachable nodes hold the majority of more than this share of the
+/// partitions. Above half, so that the survivor of two equal zones stays in the load balancer.
+const MAX_UNREACHABLE_PERCENT: u32 = 60;
 
 impl Membership {
     /// Returns whether the node was restarted or paused and only needs a gossip response to become
@@ -68,6 +74,43 @@ impl Membership {
         } else {
             Ok(())
         }
+    }
+
+    /// Checks that this node is not on the minority side of a network partition, such as a zone
+    /// whose nodes reach only each other.
+    pub fn check_quorums_reachable(&self) -> Result<(), NotReadyReason> {
+        let down_nodes: Vec<NodeId> =
+            self.peers().map(|peer| peer.node).filter(|node| !self.is_up(*node)).collect();
+        if down_nodes.is_empty() || self.is_cluster_restarting() {
+            return Ok(());
+        }
+        let Some(layout) = self.read_layout() else {
+            return Ok(());
+        };
+        let (mut has_any_quorum, mut unreachable_count) = (false, 0);
+        for partition in (0..layout.partitions()).map(Partition) {
+            let replicas = || layout.replica_nodes(partition);
+            let down_count = replicas().filter(|node| down_nodes.contains(node)).count();
+            let up_count = replicas().count() - down_count;
+            has_any_quorum |= up_count > down_count;
+            unreachable_count += u32::from(down_count > up_count);
+        }
+        if has_any_quorum
+            && unreachable_count * 100 <= layout.partitions() * MAX_UNREACHABLE_PERCENT
+        {
+            Ok(())
+        } else {
+            Err(NotReadyReason::QuorumUnreachable)
+        }
+    }
+
+    /// Returns whether the cluster seems to be starting after a full shutdown: every peer that this
+    /// process has heard from has restarted too, and is still up. Some orchestrators then start the
+    /// next node only once this one is ready.
+    fn is_cluster_restarting(&self) -> bool {
+        self.peers().filter(|peer| self.detector.has_had_contact(peer.node)).all(|peer| {
+            self.is_up(peer.node) && self.previous_incarnations.contains_key(&peer.node)
+        })
     }
 
     /// Returns whether the read layout has several nodes, and every live serving peer reads from it

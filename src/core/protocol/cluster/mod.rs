@@ -10,6 +10,7 @@ mod peer_report;
 pub(super) mod publisher;
 pub(super) mod record;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -189,6 +190,30 @@ impl ClusterView {
     /// Returns whether the local failure detector considers the peer up.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.membership.is_up(node)
+    }
+
+    /// Reorders the `n` primaries of a preference list so that those in this node's zone come
+    /// first. Returns the list unchanged if this node is a primary, since it uses its own replica.
+    pub fn local_zone_first<'a>(
+        &self,
+        preference_list: &'a [NodeId],
+        n: usize,
+    ) -> Cow<'a, [NodeId]> {
+        let is_remote = |node: &NodeId| !self.membership.is_in_local_zone(*node);
+        let mut nodes = Cow::Borrowed(preference_list);
+        let is_primary = nodes[..n].contains(&self.membership.local_member().node);
+        if !is_primary && !nodes[..n].is_sorted_by_key(is_remote) {
+            nodes.to_mut()[..n].sort_by_key(is_remote);
+        }
+        nodes
+    }
+
+    /// Returns the time to add to a hedge delay for the network latency to the farthest of the
+    /// first `n` live nodes in a partition's preference list.
+    pub fn latency_allowance_ms(&self, partition: Partition, n: usize) -> u64 {
+        let nodes = self.read_ring.iter().flat_map(|ring| ring.preference_list(partition));
+        let live_nodes = nodes.filter(|node| self.is_up(**node)).take(n);
+        live_nodes.map(|node| self.membership.latency_allowance_ms(*node)).max().unwrap_or(0)
     }
 
     /// Returns whether the peer has unanswered probes or is considered down.

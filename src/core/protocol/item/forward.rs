@@ -25,7 +25,7 @@ const NOT_READY_BACKOFF_MS: u64 = 1_000;
 
 /// Delay before a forwarded idempotent write is hedged to another coordinator. Longer than the
 /// coordinator's own delay for hedging to fallbacks.
-const FORWARD_HEDGE_MS: u64 = 500;
+pub(super) const FORWARD_HEDGE_MS: u64 = 500;
 
 /// State for request forwarding. Remembers the ids of requests that peers forwarded here, to drop
 /// duplicates. Also tracks which peers to avoid temporarily when forwarding.
@@ -84,13 +84,6 @@ impl ItemCoordinator {
         };
         let preference_list = ring.preference_list(pending_request.item.partition);
         let n = (pending_request.table.definition.n as usize).min(preference_list.len());
-        let eligible_nodes = if pending_request.item.strict_quorum {
-            &preference_list[..n]
-        } else {
-            preference_list
-        };
-        let reachable_nodes: Vec<NodeId> =
-            eligible_nodes.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
         // Route every retry of a CRDT operation to the same coordinator, so that the coordinator
         // can detect duplicates. Skip this if the table's module detects duplicates itself.
         let needs_single_coordinator = pending_request.item.idempotency.is_some()
@@ -101,6 +94,18 @@ impl ItemCoordinator {
                 ItemOperation::Edit(_) => true,
                 _ => false,
             };
+        let preference_list = if needs_single_coordinator {
+            preference_list.into()
+        } else {
+            io.cluster.local_zone_first(preference_list, n)
+        };
+        let eligible_nodes = if pending_request.item.strict_quorum {
+            &preference_list[..n]
+        } else {
+            &preference_list[..]
+        };
+        let reachable_nodes: Vec<NodeId> =
+            eligible_nodes.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
         let is_local_coordinator = match reachable_nodes.first() {
             Some(first_reachable_node)
                 if needs_single_coordinator && pending_request.forwarded_to.is_empty() =>

@@ -34,7 +34,7 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 
 use self::deferred::DeferredRequest;
-use self::forward::ForwardingState;
+use self::forward::{FORWARD_HEDGE_MS, ForwardingState};
 use self::idempotency_lookup::OutageTracker;
 use self::timers::{HedgeQueue, RequestTimers};
 use self::validation::PlannedOperation;
@@ -155,6 +155,8 @@ struct PendingRequest {
     forwarded_to: Vec<NodeId>,
     /// When the request was last forwarded.
     forwarded_at_ms: u64,
+    /// When the latest peer request was sent, or else when the request started.
+    last_rpc_at_ms: u64,
     /// Whether a node that the request was forwarded to may have applied it without responding.
     may_be_applied: bool,
     /// Whether the table's module deduplicates the operation; see
@@ -182,6 +184,23 @@ struct PendingRequest {
     /// The replica responses and merge result recorded for a diagnostic (explain) read; `None` for
     /// other requests.
     trace: Option<Box<explain::ReadTrace>>,
+}
+
+impl PendingRequest {
+    /// Returns a later time for hedging, if network latency explains why responses are still
+    /// outstanding. Returns `None` if the fixed hedge delay applies or that time has passed.
+    fn postponed_hedge_ms(&self, io: &Io<'_>) -> Option<u64> {
+        let n = self.table.definition.n as usize;
+        let allowance_ms = io.cluster.latency_allowance_ms(self.item.partition, n);
+        let delay_ms = match self.stage {
+            // Allow for the coordinator's own requests to the replicas too.
+            RequestStage::Forwarded => FORWARD_HEDGE_MS + allowance_ms,
+            _ if self.item.operation.is_read() => READ_HEDGE_MS,
+            _ => WRITE_HEDGE_MS,
+        };
+        let hedge_at_ms = self.last_rpc_at_ms + delay_ms + allowance_ms;
+        (allowance_ms > 0 && io.now.monotonic_ms < hedge_at_ms).then_some(hedge_at_ms)
+    }
 }
 
 /// Tracks and coordinates this node's in-flight item requests.
@@ -300,6 +319,7 @@ impl ItemCoordinator {
             pending_rpcs: Vec::new(),
             forwarded_to: Vec::new(),
             forwarded_at_ms: 0,
+            last_rpc_at_ms: now_ms,
             may_be_applied: false,
             module_deduplicates: false,
             cas_attempts: 0,
@@ -365,6 +385,10 @@ impl ItemCoordinator {
             return;
         };
         if now_ms < pending_request.deadline_ms {
+            if let Some(hedge_at_ms) = pending_request.postponed_hedge_ms(io) {
+                pending_request.next_timer_at_ms = hedge_at_ms.min(pending_request.deadline_ms);
+                return self.timers.set((pending_request.next_timer_at_ms, id));
+            }
             pending_request.next_timer_at_ms = pending_request.deadline_ms;
             self.hedge_forward(io, id);
             let Some(pending_request) = self.requests.get(&id) else {
@@ -507,6 +531,7 @@ impl ItemCoordinator {
         let message = io.send_rpc(node, caller, message);
         if let Some(pending_request) = self.requests.get_mut(&id) {
             pending_request.pending_rpcs.push(message);
+            pending_request.last_rpc_at_ms = io.now.monotonic_ms;
         }
     }
 

@@ -31,7 +31,7 @@ impl ItemCoordinator {
         let (preference_list, n) =
             if is_local_only { (&local_node[..], 1) } else { (preference_list, n) };
         let (quorum_read, actions) = QuorumRead::new(
-            preference_list,
+            &io.cluster.local_zone_first(preference_list, n),
             n,
             pending_request.item.r as usize,
             pending_request.item.strict_quorum,

@@ -27,8 +27,8 @@ type Timer = (u64, PendingRequestId);
 #[derive(Default)]
 pub(super) struct RequestTimers {
     hedge_queues: [VecDeque<Timer>; 2],
-    /// Timers of requests that were already hedged, or whose timeout is shorter than the hedge
-    /// delay.
+    /// Timers of requests that were already hedged, wait for distant replicas, or have a timeout
+    /// shorter than the hedge delay.
     deadlines: BTreeSet<Timer>,
 }
 

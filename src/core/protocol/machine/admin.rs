@@ -97,6 +97,7 @@ impl Machine {
     /// The node may still serve requests that reach it.
     pub fn traffic_readiness(&self) -> Result<(), ReadinessError> {
         self.cluster.traffic_readiness(self.node_state.now.monotonic_ms)?;
+        self.cluster.membership.check_quorums_reachable()?;
         if self.strict.has_caught_up() { Ok(()) } else { Err(ReadinessError::StrictReplicasBehind) }
     }
 

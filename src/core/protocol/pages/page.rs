@@ -144,7 +144,7 @@ impl ScanCoordinator {
             (pending_page.params.r as usize, pending_page.params.strict_quorum);
         let is_up = |node| io.cluster.is_up(node);
         let range_read = QuorumRangeRead::new(
-            preference_list,
+            &io.cluster.local_zone_first(preference_list, replication_factor),
             replication_factor,
             read_quorum,
             strict_quorum,
@@ -153,7 +153,9 @@ impl ScanCoordinator {
         );
         pending_page.range_read =
             Some(if pending_page.params.hash_only { range_read.hashes_only() } else { range_read });
-        pending_page.hedge_at_ms = io.now.monotonic_ms + HEDGE_DELAY_MS;
+        let allowance_ms =
+            io.cluster.latency_allowance_ms(pending_page.position.partition, replication_factor);
+        pending_page.hedge_at_ms = io.now.monotonic_ms + HEDGE_DELAY_MS + allowance_ms;
         self.advance_range_read(io, page_id);
     }
 

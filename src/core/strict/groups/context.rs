@@ -24,7 +24,7 @@ use super::requests::operations::{LoadedRequest, OperationCall, PendingValidatio
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
 use super::requests::response_queue::ReadRound;
 use super::requests::wait_queue::Turn;
-use super::{ControlMessage, Effect, ForwardedRequest, Message};
+use super::{ControlMessage, Effect, ForwardedRequest, Message, Topology};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
 use crate::raft;
@@ -266,6 +266,8 @@ pub(crate) struct GroupContext {
     pub outbox_load: OutboxLoad,
     /// The nodes that the failure detector suspects.
     pub down_nodes: BTreeSet<NodeId>,
+    /// The zones and network latencies of the peers.
+    pub topology: Topology,
     /// The nodes that are out of disk space.
     pub full_disks: FullDisks,
     /// The groups that hold one of this node's snapshot transfer slots.
@@ -314,6 +316,7 @@ impl GroupContext {
             purge_scheduler: PurgeScheduler::default(),
             outbox_load: OutboxLoad::default(),
             down_nodes: BTreeSet::new(),
+            topology: Topology::default(),
             full_disks: FullDisks::default(),
             snapshot_slots: SnapshotSlots::default(),
             departed_groups: Vec::new(),

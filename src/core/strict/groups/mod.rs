@@ -21,6 +21,7 @@
 //! | `local_groups` | the running and dormant members of a node |
 //! | `commits` | pipelining and retry of store commits |
 //! | `full_disks` | which nodes are out of disk space |
+//! | `topology` | zones and network latencies of peers |
 //! | `clocks` | cluster time |
 //! | `store_replies` | dispatch of store replies |
 //! | `messages` | messages between nodes |
@@ -56,6 +57,7 @@ mod messages;
 mod metrics;
 pub(crate) mod requests;
 mod store_replies;
+mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,6 +96,7 @@ use requests::operations::PendingValidation;
 pub use requests::operations::{OperationCall, StateUpdate};
 use requests::read_index;
 use requests::router::{RequestOrigin, RequestRouter, RouterEnv};
+pub use topology::Topology;
 
 /// An input to the state machine of a node's Raft groups.
 #[derive(Debug)]
@@ -283,6 +286,11 @@ impl RaftGroups {
         self.drain_local_messages();
         self.ctx.flush();
         std::mem::swap(&mut self.ctx.effects, effects);
+    }
+
+    /// Updates the zones and network latencies of this node's peers.
+    pub fn set_topology(&mut self, topology: Topology) {
+        self.ctx.topology = topology;
     }
 
     /// Processes the messages and replies that this node addressed to itself, until none remain.

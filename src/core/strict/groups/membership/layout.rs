@@ -481,7 +481,7 @@ pub(crate) fn on_hello(ctx: &mut GroupContext, groups: &mut LocalGroups, node: N
 }
 
 /// Returns the nodes to which the layout assigns a partition.
-fn primaries(bootstrap: &Bootstrap, partition: Partition) -> &[NodeId] {
+pub(crate) fn primaries(bootstrap: &Bootstrap, partition: Partition) -> &[NodeId] {
     let primaries = &bootstrap.target_layout().primaries;
     let index = primaries.binary_search_by_key(&partition, |(partition, _)| *partition);
     index.map_or(&[], |position| &primaries[position].1)

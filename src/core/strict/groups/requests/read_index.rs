@@ -32,7 +32,7 @@ use crate::groups::local_groups::LocalGroups;
 use crate::groups::messages::MemberReply;
 use crate::request::{Item, RequestKind, Response, Version};
 
-/// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
+/// The timeout of a ReadIndex probe on a local network. Peers respond from memory, so a delay
 /// indicates a problem, and the groups fall back to their own rounds.
 const PROBE_TIMEOUT_MS: u64 = 20;
 
@@ -230,16 +230,17 @@ impl GroupReadIndex {
         self.leadership_ack.filter(is_usable)
     }
 
-    /// Records a follower's response in the current term. Prefers the live follower with the lowest
-    /// member id, so that many groups send their ReadIndex probes to the same peer.
+    /// Records a follower's response in the current term. Prefers the nearest live follower, and then
+    /// the lowest member id, so that many groups send their ReadIndex probes to the same peer.
     pub fn record_leadership_ack(
         &mut self,
         ctx: &GroupContext,
         follower: Member,
         term_changes: TermChangeCount,
     ) {
+        let rank = |member: Member| (ctx.topology.latency_allowance_ms(member.node), member);
         let should_replace = |ack: LeadershipAck| {
-            follower <= ack.follower || ctx.down_nodes.contains(&ack.follower.node)
+            rank(follower) <= rank(ack.follower) || ctx.down_nodes.contains(&ack.follower.node)
         };
         if self.leadership_ack.is_none_or(should_replace) {
             self.leadership_ack = Some(LeadershipAck { follower, term_changes });
@@ -333,7 +334,9 @@ pub(crate) fn fail_probes_to(ctx: &mut GroupContext, groups: &mut LocalGroups, n
 /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
 pub(crate) fn time_out_probes(ctx: &mut GroupContext, groups: &mut LocalGroups) {
     let now_ms = ctx.now_ms();
-    let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
+    let has_timed_out = |peer, sent_ms: u64| {
+        now_ms >= sent_ms + PROBE_TIMEOUT_MS + ctx.topology.latency_allowance_ms(peer)
+    };
     let abandoned_reads = ctx.read_index.abandon_probes(has_timed_out);
     finish_batched_reads(ctx, groups, abandoned_reads, 0);
 }

@@ -18,7 +18,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use crate::groups::context::{GroupContext, PendingRequest, RequestSender, size_bytes};
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::membership::bootstrap_driver::BootstrapDriver;
-use crate::groups::membership::layout::candidate_nodes;
+use crate::groups::membership::layout::{candidate_nodes, primaries};
 use crate::groups::messages::MemberReply;
 use crate::groups::{ControlMessage, Effect};
 use crate::request::{Rejection, Request, RequestKind, Response, StallCause, WriteOutcome};
@@ -88,6 +88,18 @@ pub(crate) struct RouterEnv<'a> {
     pub ctx: &'a mut GroupContext,
     pub groups: &'a mut LocalGroups,
     pub bootstrap: &'a BootstrapDriver,
+}
+
+impl RouterEnv<'_> {
+    /// Returns the replicas in this node's zone for a stale read, and none for a request that needs
+    /// the leader.
+    fn nearby_replicas(&self, request: &Request) -> Vec<NodeId> {
+        if !matches!(request.kind, RequestKind::GetStale) {
+            return Vec::new();
+        }
+        let replicas = primaries(self.bootstrap.state(), request.partition).iter().copied();
+        replicas.filter(|node| self.ctx.topology.local_zone.contains(node)).collect()
+    }
 }
 
 /// The requests that this node is routing to group leaders.
@@ -197,7 +209,8 @@ impl RequestRouter {
             deadline_ms: now_ms + timeout_ms,
             resend_cutoff_ms: now_ms + timeout_ms - timeout_ms / RESEND_CUTOFF_DIVISOR,
             timer_due_ms: 0,
-            attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS,
+            attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS
+                + env.ctx.topology.max_latency_allowance_ms(),
             sent_to: None,
             failed_node: None,
             non_members: Vec::new(),
@@ -293,8 +306,8 @@ impl RequestRouter {
         env.groups.serve(env.ctx, pending);
     }
 
-    /// Returns the most likely leader for a request, or any replica for a stale read. Returns
-    /// `None` if no candidate is known.
+    /// Returns the most likely leader for a request, or the nearest replica for a stale read.
+    /// Returns `None` if no candidate is known.
     fn choose_target(
         &self,
         env: &mut RouterEnv<'_>,
@@ -318,7 +331,8 @@ impl RequestRouter {
             return Some(leader.unwrap_or(me));
         }
         let cached_leader = self.leader_cache.get(&partition).copied();
-        let mut candidates: Vec<NodeId> = cached_leader.into_iter().collect();
+        let mut candidates = env.nearby_replicas(&routed_request.request);
+        candidates.extend(cached_leader);
         candidates.extend(candidate_nodes(env.bootstrap.state(), partition));
         candidates.retain(|node| *node != me);
         if !routed_request.is_read() {
@@ -376,6 +390,7 @@ impl RequestRouter {
                 let partition = routed_request.request.partition;
                 if from != env.ctx.me.node
                     && (routed_request.should_relay || !env.groups.contains(partition))
+                    && !env.nearby_replicas(&routed_request.request).contains(&from)
                 {
                     self.leader_cache.insert(partition, from);
                 }
