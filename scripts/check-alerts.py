@@ -18,7 +18,7 @@ RULES = pathlib.Path(__file__).resolve().parent.parent / "deploy/prometheus"
 MINUTES = 360
 NODES = "abc"
 # The labels that identify the subject of an alert.
-SUBJECT_LABELS = ("instance", "node", "table", "name", "file")
+SUBJECT_LABELS = ("instance", "node", "table", "name", "file", "replication")
 
 
 class Scenario:
@@ -73,6 +73,8 @@ class Scenario:
         add("kinfold_changes_behind_seconds", 0, table="feed")
         add("kinfold_reconciler_quarantined", 0, name="cart-union")
         add("kinfold_reconciler_regressed_items", 0, name="cart-union")
+        add("kinfold_replication_lag_seconds", 0.4, replication="west", table="carts")
+        add("kinfold_replication_failed", 0, replication="west", table="carts")
         add("kinfold_certificate_days_left", 300)
         add("process_open_fds", 900)
         add("process_max_fds", 65536)
@@ -289,6 +291,22 @@ def ttl_deletion_lag(scenario):
 @case(120, "ChangesBehind instance=b table=feed")
 def one_of_two_consumers_lags(scenario):
     scenario.set("kinfold_changes_behind_seconds", lambda minute: 7200 * (minute % 2), instance="b")
+
+
+@case(70, "ReplicationLag replication=west table=carts")
+def source_cluster_unreachable(scenario):
+    scenario.set("kinfold_replication_lag_seconds", lambda minute: 60 * minute)
+
+
+@case(70)
+def one_node_has_stale_replication_status(scenario):
+    scenario.set("kinfold_replication_lag_seconds", lambda minute: 60 * minute, instance="b")
+
+
+@case(70, "ReplicationFailed replication=west table=carts")
+def replication_failed(scenario):
+    source_cluster_unreachable(scenario)
+    scenario.set("kinfold_replication_failed", 1)
 
 
 @case(70, "ModuleQuarantined instance=b name=cart-union")

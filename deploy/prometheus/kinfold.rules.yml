@@ -209,6 +209,21 @@ groups:
           severity: ticket
         annotations:
           summary: "A change feed consumer of {{ $labels.table }} is {{ $value | humanizeDuration }} behind"
+      # Every node reports every replicated table. A failed table has its own alert.
+      - alert: KinfoldReplicationLag
+        expr: "min by (job, replication, table) (kinfold_replication_lag_seconds) > 60 unless on (job, replication, table) kinfold_replication_failed == 1"
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "Table {{ $labels.table }} of replication {{ $labels.replication }} is {{ $value | humanizeDuration }} behind its source"
+      - alert: KinfoldReplicationFailed
+        expr: "max by (job, replication, table) (kinfold_replication_failed) == 1"
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "Replication {{ $labels.replication }} has failed for table {{ $labels.table }} and needs an operator"
       - alert: KinfoldModuleQuarantined
         expr: "kinfold_reconciler_quarantined == 1"
         for: 5m

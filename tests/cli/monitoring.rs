@@ -9,13 +9,13 @@ use super::{run_cli, shared_cluster};
 use crate::common::{ResponseExt, item_url};
 
 /// Metrics that the test cluster does not export, because they require backups, authentication,
-/// TLS or a failure.
-const OPTIONAL_METRICS: [&str; 6] = [
+/// TLS, a second cluster or a failure.
+const OPTIONAL_METRICS: [&str; 8] = [
     "kinfold_background_failures",
     "kinfold_backup_finished_seconds",
     "kinfold_certificate_days_left",
     "kinfold_insufficient_keys",
-    "kinfold_plain_connections",
+    "kinfold_plain_connections","kinfold_replication_failed","kinfold_replication_lag_seconds",
     "kinfold_unproven_peers",
 ];
 

@@ -413,3 +413,24 @@ test('every view is accessible and fits desktop and mobile screens', async () =>
     }
   }
 });
+
+test('the replication page shows the state of each table, pauses, and reports errors', async (t) => {
+  const source = await start({ count: 1 });
+  t.after(() => source.stop());
+  const [origin] = source.nodes;
+  await send(origin, 'PUT', 'v1/tables/remote', { n: 1, changes: '1h' });
+  const { page, check } = await open(browser, a, '#/replication');
+  await page.getByText('pulls no tables').waitFor();
+  await send(a, 'PUT', 'v1/replications/west', { from: [origin.url], tables: ['remote'] });
+  const row = page.getByRole('row', { name: 'remote' });
+  await row.getByText('following').waitFor();
+  for (const [verb, state] of Object.entries({ Pause: 'paused', Resume: 'following' })) {
+    await page.getByRole('button', { name: `${verb} west` }).click();
+    await page.getByRole('dialog').getByRole('button', { name: verb }).click();
+    await row.getByText(state).waitFor();
+  }
+  await source.kill(origin);
+  await page.locator('section .problem').waitFor();
+  assert.deepEqual(await accessibilityViolations(page), []);
+  await check();
+});

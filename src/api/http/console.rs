@@ -68,6 +68,7 @@ files![
     "module-logs.js",
     "modules.js",
     "playground.js",
+    "replication.js",
     "ring.js",
     "strict.js",
     "style.css",

@@ -11,6 +11,7 @@ import { showItem } from './item.js';
 import { showItems } from './items.js';
 import { showModule } from './modules.js';
 import { showModules } from './playground.js';
+import { showReplication } from './replication.js';
 import { showSettings, showTables } from './tables.js';
 import { routeUrl, openKeyDialog, heading } from './ui.js';
 
@@ -34,6 +35,8 @@ function matchRoute(path) {
       return part === 'items' && keys.length > 0 && keys.length < 3 ? showItem : null;
     case 'modules':
       return name ? showModule : showModules;
+    case 'replication':
+      return name ? null : showReplication;
     default:
       return null;
   }

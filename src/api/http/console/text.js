@@ -178,7 +178,7 @@ export function formatDuration(micros) {
 }
 
 /** @param {number} ms */
-function formatInterval(ms) {
+export function formatInterval(ms) {
   const seconds = Math.round(Math.abs(ms) / 1000);
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
