@@ -1,7 +1,8 @@
-//! `kinfold dev`: runs a development cluster of up to three nodes in one process, and prints
-//! example requests.
+//! `kinfold dev`: runs one or two development clusters of up to three nodes in one process, and
+//! prints example requests.
 
 mod module_cache;
+mod replication;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -22,8 +23,19 @@ use super::output::{Output, array_field};
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
-/// The names of the development nodes, in port order.
-const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
+/// The names that one development cluster uses.
+struct SiteLayout {
+    name: &'static str,
+    /// The names of the nodes, in port order.
+    nodes: [&'static str; 3],
+    /// The subdirectory for the files of `--secure`.
+    access_dir: &'static str,
+}
+
+static SITES: [SiteLayout; 2] = [
+    SiteLayout { name: "site-1", nodes: ["a", "b", "c"], access_dir: "access" },
+    SiteLayout { name: "site-2", nodes: ["d", "e", "f"], access_dir: "access-2" },
+];
 /// The default port of the first node.
 const DEFAULT_PORT_BASE: u16 = 8101;
 /// Time allowed for the cluster to become ready: a few gossip rounds, plus compiling the built-in
@@ -79,6 +91,7 @@ Examples:
   kinfold dev
   kinfold dev --nodes 1                fastest startup, for tests
   kinfold dev --empty                  without the example tables
+  kinfold dev --sites 2                two linked clusters, on ports 8101-8106
   kinfold dev --data-dir ./play
   kinfold dev --secure                 with authentication and TLS
   kinfold dev --port-base 0 --json     free ports, for scripts";
@@ -87,9 +100,12 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct DevArgs {
-    /// Number of nodes, from 1 to 3
-    #[arg(long, value_name = "COUNT", default_value_t = NODE_NAMES.len() as u16, value_parser = value_parser!(u16).range(1..=3))]
+    /// Number of nodes per cluster, from 1 to 3
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = value_parser!(u16).range(1..=3))]
     nodes: u16,
+    /// Number of clusters, 1 or 2; two clusters replicate the example tables
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u16).range(1..=2))]
+    sites: u16,
     /// Port of the first node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT_BASE)]
     port_base: u16,
@@ -128,29 +144,38 @@ pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError
             temp_dir_guard.path()
         }
     };
-    let names = &NODE_NAMES[..args.nodes.into()];
-    check_node_count(data_dir, names.len())?;
-    let listeners = bind_all(args.port_base, args.nodes)?;
-    let addresses: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
-    let scheme = if args.secure { "https" } else { "http" };
-    let endpoints: Vec<String> =
-        addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
-    let security_files =
-        if args.secure { Some(DevSecurityFiles::create(&data_dir.join("access"))?) } else { None };
+    let mut unused_listeners = bind_all(args.port_base, args.nodes * args.sites)?.into_iter();
+    let (mut sites, mut configured_nodes) = (Vec::new(), Vec::new());
+    for layout in &SITES[..args.sites.into()] {
+        check_node_count(data_dir, layout, args.nodes.into())?;
+        let listeners: Vec<Listener> = unused_listeners.by_ref().take(args.nodes.into()).collect();
+        let addresses: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
+        let access_dir = data_dir.join(layout.access_dir);
+        let security_files =
+            args.secure.then(|| DevSecurityFiles::create(&access_dir)).transpose()?;
+        // The second site gets its tables through replication.
+        let is_empty = args.empty || !sites.is_empty();
+        for (name, listener) in layout.nodes.into_iter().zip(listeners) {
+            let mut config = node_config(name, listener.address(), &addresses, data_dir, is_empty)?;
+            if let Some(security_files) = &security_files {
+                security_files.apply(&mut config);
+            }
+            config.access.origins.clone_from(&args.origin);
+            if args.data_dir.is_none() {
+                // Temporary data does not need an fsync before each acknowledgement.
+                config.node.durability = Durability::Os;
+                module_cache::link_into(&config.node.data_dir);
+            }
+            configured_nodes.push((name, config, listener));
+        }
+        let scheme = if args.secure { "https" } else { "http" };
+        let endpoints = addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
+        sites.push(StartingSite { layout, endpoints, security_files });
+    }
 
     let (stop_tx, stop_signal) = watch::channel(());
     let mut nodes = JoinSet::new();
-    for (name, listener) in names.iter().copied().zip(listeners) {
-        let mut config = node_config(name, listener.address(), &addresses, data_dir, args.empty)?;
-        if let Some(security_files) = &security_files {
-            security_files.apply(&mut config);
-        }
-        config.access.origins.clone_from(&args.origin);
-        if args.data_dir.is_none() {
-            // Temporary data does not need an fsync before each acknowledgement.
-            config.node.durability = Durability::Os;
-            module_cache::link_into(&config.node.data_dir);
-        }
+    for (name, config, listener) in configured_nodes {
         let mut stop_signal = stop_signal.clone();
         nodes.spawn(async move {
             let stop_signal = async move {
@@ -167,7 +192,7 @@ pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError
 
     let outcome = tokio::select! {
         Some(join_result) = nodes.join_next() => flatten_join_result(join_result),
-        outcome = announce_and_wait(&output, &endpoints, data_dir, &args, security_files) => outcome,
+        outcome = announce_and_wait(&output, sites, data_dir, &args) => outcome,
     };
     // Stop all nodes after a shutdown signal or the failure of any node.
     serve::exit_on_second_signal();
@@ -187,8 +212,8 @@ fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
 
 /// Fails if `data_dir` belongs to a cluster with more nodes, because the started nodes would wait
 /// for the missing ones.
-fn check_node_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
-    let mut unused_names = NODE_NAMES[nodes..].iter();
+fn check_node_count(data_dir: &Path, layout: &SiteLayout, nodes: usize) -> Result<(), CliError> {
+    let mut unused_names = layout.nodes[nodes..].iter();
     match unused_names.rposition(|name| data_dir.join(name).exists()) {
         None => Ok(()),
         Some(last_index) => Err(CliError::Usage(format!(
@@ -244,70 +269,150 @@ fn node_config(
     Ok(Config::parse(if is_empty { "" } else { &tables }, "dev", settings)?)
 }
 
-/// Waits until the nodes are ready, prints the endpoints and examples, and waits for a shutdown
-/// signal.
-async fn announce_and_wait(
-    output: &Output,
-    endpoints: &[String],
-    data_dir: &Path,
-    args: &DevArgs,
+/// A cluster whose nodes may not be ready yet.
+struct StartingSite {
+    layout: &'static SiteLayout,
+    endpoints: Vec<String>,
     security_files: Option<DevSecurityFiles>,
-) -> Result<(), CliError> {
-    let startup = async {
+}
+
+impl StartingSite {
+    async fn wait_until_ready(self) -> Result<ReadySite, CliError> {
+        let StartingSite { layout, endpoints, security_files } = self;
         let credentials = match security_files {
-            Some(security_files) => {
-                let credentials_result = tokio::time::timeout(
-                    READY_TIMEOUT,
-                    security_files.create_credentials(endpoints),
-                )
-                .await;
-                let timed_out = |_| CliError::NotReady {
-                    seconds: READY_TIMEOUT.as_secs(),
-                    detail: "failed to create an access key on any node".to_owned(),
-                };
-                Some(credentials_result.map_err(timed_out)??)
+            Some(files) => {
+                let failure = "failed to create an access key on any node";
+                Some(with_ready_timeout(failure, files.create_credentials(&endpoints)).await?)
             }
             None => None,
         };
-        let access = credentials.as_ref().map(|credentials| credentials.access.clone());
-        wait_until_all_ready(endpoints, &access.unwrap_or_default()).await?;
-        Ok::<_, CliError>(credentials)
-    };
-    let credentials = tokio::select! {
-        ready = startup => ready?,
-        signal = serve::shutdown_signal() => return signal,
-    };
-    if output.json {
-        let nodes: Vec<_> = NODE_NAMES
-            .iter()
-            .zip(endpoints)
-            .map(|(name, endpoint)| json!({ "name": name, "endpoint": endpoint }))
-            .collect();
-        let mut summary = json!({ "nodes": nodes, "data_dir": data_dir.to_string_lossy() });
-        if let Some(DevCredentials { curl_config, key_and_ca_paths, .. }) = &credentials {
+        let site = ReadySite { layout, endpoints, credentials };
+        wait_until_all_ready(&site.endpoints, &site.access()).await?;
+        Ok(site)
+    }
+}
+
+/// A cluster that serves requests.
+struct ReadySite {
+    layout: &'static SiteLayout,
+    endpoints: Vec<String>,
+    credentials: Option<DevCredentials>,
+}
+
+impl ReadySite {
+    fn access(&self) -> Access {
+        self.credentials.as_ref().map(|credentials| credentials.access.clone()).unwrap_or_default()
+    }
+
+    fn client(&self) -> Result<Client, CliError> {
+        Ok(Client::with_access(&self.endpoints[0], READY_TIMEOUT, &self.access())?)
+    }
+
+    /// Returns the start of a curl command. The access key is in a config file, because other users
+    /// can see command-line arguments.
+    fn curl(&self) -> String {
+        match &self.credentials {
+            Some(credentials) => format!("curl -K {}", credentials.curl_config.display()),
+            None => "curl".to_owned(),
+        }
+    }
+
+    /// Returns the options that connect a `kinfold` command to this site.
+    fn cli_options(&self) -> String {
+        let mut options = format!("--endpoint {}", self.endpoints[0]);
+        if let Some(DevCredentials { key_and_ca_paths: [key, ca], .. }) = &self.credentials {
+            options += &format!(" --key-file {} --ca {}", key.display(), ca.display());
+        }
+        options
+    }
+
+    fn to_json(&self) -> Value {
+        let nodes = self.layout.nodes.iter().zip(&self.endpoints);
+        let nodes = nodes.map(|(name, endpoint)| json!({ "name": name, "endpoint": endpoint }));
+        let mut summary = json!({ "nodes": nodes.collect::<Value>() });
+        if let Some(DevCredentials { curl_config, key_and_ca_paths, .. }) = &self.credentials {
             summary["curl_config"] = json!(curl_config.to_string_lossy());
             summary["key_file"] = json!(key_and_ca_paths[0].to_string_lossy());
             summary["ca"] = json!(key_and_ca_paths[1].to_string_lossy());
         }
+        summary
+    }
+}
+
+/// Runs a startup step, and reports `failure` if it takes longer than [`READY_TIMEOUT`].
+async fn with_ready_timeout<T>(
+    failure: &str,
+    step: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
+    tokio::time::timeout(READY_TIMEOUT, step).await.unwrap_or_else(|_| {
+        Err(CliError::NotReady { seconds: READY_TIMEOUT.as_secs(), detail: failure.to_owned() })
+    })
+}
+
+/// Waits until the sites are ready and linked, prints the endpoints and examples, and waits for a
+/// shutdown signal.
+async fn announce_and_wait(
+    output: &Output,
+    starting_sites: Vec<StartingSite>,
+    data_dir: &Path,
+    args: &DevArgs,
+) -> Result<(), CliError> {
+    let startup = async {
+        let mut sites = Vec::new();
+        for site in starting_sites {
+            sites.push(site.wait_until_ready().await?);
+        }
+        if let ([first, second], false) = (&sites[..], args.empty) {
+            let linking = replication::link(first, second, data_dir);
+            with_ready_timeout("the sites have not copied their tables", linking).await?;
+        }
+        Ok::<_, CliError>(sites)
+    };
+    let sites = tokio::select! {
+        ready = startup => ready?,
+        signal = serve::shutdown_signal() => return signal,
+    };
+    if output.json {
+        let mut summary = sites[0].to_json();
+        summary["data_dir"] = json!(data_dir.to_string_lossy());
+        if sites.len() > 1 {
+            summary["sites"] = sites.iter().map(ReadySite::to_json).collect();
+        }
         output.json(&summary)?;
     } else {
-        let mut examples = example_commands(endpoints, data_dir, args);
-        if let Some(DevCredentials { curl_config, key_and_ca_paths, .. }) = &credentials {
-            // Pass the access key and CA in a curl config file, because other users can see
-            // command-line arguments.
-            examples = examples.replace("curl ", &format!("curl -K {} ", curl_config.display()));
-            let command = if args.empty { "table list" } else { "get profiles alice" };
-            examples.push_str(&format!(
-                "\n# The same with the CLI.\nkinfold {command} --endpoint {} --key-file \
-                 {} --ca {}\n",
-                endpoints[0],
-                key_and_ca_paths[0].display(),
-                key_and_ca_paths[1].display()
-            ));
-        }
-        output.line(&examples)?;
+        output.line(&announcement(&sites, data_dir, args))?;
     }
     serve::shutdown_signal().await
+}
+
+/// Returns the text that is printed at startup.
+fn announcement(sites: &[ReadySite], data_dir: &Path, args: &DevArgs) -> String {
+    let nodes = match args.nodes {
+        1 => "one node is ready",
+        2 => "two nodes are ready",
+        _ => "three nodes are ready",
+    };
+    let mut text = String::new();
+    for ReadySite { layout, endpoints, .. } in sites {
+        let location = if sites.len() > 1 { format!(" at {}", layout.name) } else { String::new() };
+        text += &format!("kinfold: {nodes}{location}: {}\n", endpoints.join(" "));
+    }
+    let (first, curl) = (&sites[0], sites[0].curl());
+    let retention = if args.data_dir.is_some() { "kept" } else { "removed on exit" };
+    text += &format!("data in {} ({retention}); Ctrl-C stops them\n", data_dir.display());
+    text += &format!("web console: {}/console\n", first.endpoints[0]);
+    text += &match sites {
+        _ if args.empty => {
+            format!("\n# List the tables.\n{curl} {}/v1/tables\n", first.endpoints[0])
+        }
+        [_, second] => replication::example_commands(first, second),
+        _ => example_commands(&first.endpoints).replace("curl ", &format!("{curl} ")),
+    };
+    if args.secure && sites.len() == 1 {
+        let command = if args.empty { "table list" } else { "get profiles alice" };
+        text += &format!("\n# The same with the CLI.\nkinfold {command} {}\n", first.cli_options());
+    }
+    text
 }
 
 /// Waits until every node is ready, sees all other nodes, and reports no under-replicated
@@ -353,28 +458,11 @@ async fn check_ready(client: &Client, count: usize) -> Result<(), String> {
 }
 
 /// Returns the example commands printed at startup. Each is self-contained and can be repeated.
-fn example_commands(endpoints: &[String], data_dir: &Path, args: &DevArgs) -> String {
+fn example_commands(endpoints: &[String]) -> String {
     // With fewer than three nodes, the examples reuse endpoints.
     let [a, b, c] = [0, 1, 2].map(|index| &endpoints[index % endpoints.len()]);
-    let nodes = match endpoints.len() {
-        1 => "one node is ready",
-        2 => "two nodes are ready",
-        _ => "three nodes are ready",
-    };
-    let endpoint_list = endpoints.join(" ");
-    let retention = if args.data_dir.is_some() { "kept" } else { "removed on exit" };
-    let summary = format!(
-        "kinfold: {nodes}: {endpoint_list}
-data in {dir} ({retention}); Ctrl-C stops them
-web console: {a}/console",
-        dir = data_dir.display(),
-    );
-    if args.empty {
-        return format!("{summary}\n\n# List the tables.\ncurl {a}/v1/tables\n");
-    }
     format!(
-        r#"{summary}
-
+        r#"
 # Write through one node. The Kinfold-Context response header is the causal context.
 curl -i -X PUT {a}/v1/tables/profiles/items/alice -H content-type:application/json -d '{{"name":"Alice"}}'
 

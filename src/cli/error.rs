@@ -19,7 +19,7 @@ use kinfold_bench::BenchError;
 
 /// Exit code for a temporary failure: a retry may succeed.
 pub const EXIT_UNAVAILABLE: u8 = 5;
-/// Exit code of a dry run that found differences or failures.
+/// Exit code of a dry run or a comparison that found differences or failures.
 pub const EXIT_DIFFERS: u8 = 7;
 /// Exit code when the endpoint does not have the requested API route.
 pub const EXIT_NO_SUCH_PATH: u8 = 8;
@@ -79,6 +79,12 @@ pub enum CliError {
          version, or roll back: kinfold reconciler rollback {name}"
     )]
     DryRunFailed { name: String, failed: u64, tried: u64 },
+    /// Replicated tables differ between two clusters. The items have already been printed.
+    #[error(
+        "the clusters differ in {items}; check `kinfold replication list` on both, because an \
+         eventual table needs a running replication in each direction"
+    )]
+    ClustersDiffer { items: String },
     /// A module failed to merge an item's siblings. The siblings have already been printed.
     #[error("{module} failed to merge these siblings: {reason}")]
     MergeFailed { module: String, reason: String },
@@ -238,7 +244,9 @@ impl CliError {
             CliError::TruncatedResponse | CliError::PartlyRestored { is_retryable: true, .. } => {
                 EXIT_UNAVAILABLE
             }
-            CliError::DryRunDiffers { .. } | CliError::DryRunFailed { .. } => EXIT_DIFFERS,
+            CliError::DryRunDiffers { .. }
+            | CliError::DryRunFailed { .. }
+            | CliError::ClustersDiffer { .. } => EXIT_DIFFERS,
             _ => 1,
         }
     }
@@ -350,6 +358,7 @@ fn remedy_hint(code: &str, retry_after: Option<&str>) -> String {
             "check that --endpoint is a kinfold node and that any proxy forwards paths unchanged"
         }
         "no_such_table" => "`kinfold table list` shows the tables, `kinfold table set` creates one",
+        "no_such_replication" => "`kinfold replication list` shows the replications",
         "no_such_member" => "`kinfold cluster status` shows the members",
         "no_such_reconciler" => {
             "`kinfold reconciler list` shows the modules, `kinfold reconciler push` adds one"

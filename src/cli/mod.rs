@@ -47,6 +47,7 @@ mod pages;
 mod put;
 mod query;
 mod reconciler;
+mod replication;
 mod restore;
 mod serve;
 mod simulate;
@@ -78,7 +79,7 @@ Exit codes:
   0 success   1 failure   2 usage or config error   3 not found
   4 conflict: unresolved siblings   5 temporarily unavailable: retry
   6 unchecked: the law check could not test the module
-  7 a dry run found a difference or a failure
+  7 a dry run or `replication verify` found a difference or a failure
   8 unknown path: the endpoint is not a node, is a proxy, or runs another release
   9 not modified: the item still matches `get --if-none-match`
   70 a node stopped after an internal error   74 a node stopped because an fsync failed";
@@ -245,6 +246,9 @@ enum Command {
     /// Inspect the cluster and decommission nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Replicate tables from other clusters
+    #[command(subcommand)]
+    Replication(replication::ReplicationCommand),
     /// Manage access keys, the cluster secret and TLS certificates
     #[command(subcommand)]
     Access(access::AccessCommand),
@@ -367,6 +371,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Table(command) => table::run(global_args, command).await,
         Command::Reconciler(command) => reconciler::run(global_args, command).await,
         Command::Cluster(command) => cluster::run(global_args, command).await,
+        Command::Replication(command) => replication::run(global_args, command).await,
         Command::Access(command) => access::run(global_args, command).await,
         Command::Bench(args) => bench::run(global_args, *args).await,
         Command::Simulate(args) => simulate::run(global_args, &args),

@@ -11,11 +11,20 @@ use serde_json::{Value, json};
 use super::{CommandOutput, cli_command};
 use crate::common::{
     HttpClient, ResponseExt, cancel_kill_on_exit, item_url, kill_on_exit, signals, wait_for_child,
+    wait_until,
 };
 
-/// Starts a single dev node with its temporary files and cache under `dir`, runs `test` against it,
-/// and stops it.
+/// Runs `test` against a single dev node.
 fn with_one_node(dir: &Path, options: &[&str], test: impl FnOnce(&HttpClient)) {
+    with_dev(dir, options, |cluster_info| {
+        let endpoint = cluster_info["nodes"][0]["endpoint"].as_str().expect("a URL");
+        test(&HttpClient::new(&[endpoint.trim_start_matches("http://").to_owned()]));
+    });
+}
+
+/// Starts one dev node per site with temporary files and cache under `dir`, passes the command's
+/// output to `test`, and stops the nodes.
+fn with_dev(dir: &Path, options: &[&str], test: impl FnOnce(&Value)) {
     let arguments = ["dev", "--nodes", "1", "--port-base", "0", "--json"];
     let mut child = cli_command("http://127.0.0.1:1", &arguments)
         .args(options)
@@ -29,8 +38,7 @@ fn with_one_node(dir: &Path, options: &[&str], test: impl FnOnce(&HttpClient)) {
     let line = lines.next().expect("a line").expect("text");
     let cluster_info: Value = serde_json::from_str(&line).expect("JSON");
     assert_eq!(cluster_info["nodes"].as_array().map(Vec::len), Some(1), "{cluster_info}");
-    let endpoint = cluster_info["nodes"][0]["endpoint"].as_str().expect("an endpoint");
-    test(&HttpClient::new(&[endpoint.trim_start_matches("http://").to_owned()]));
+    test(&cluster_info);
     signals::terminate(&child);
     assert_eq!(wait_for_child(&mut child).code(), Some(0));
     cancel_kill_on_exit(&child);
@@ -68,6 +76,63 @@ fn dev_node_serves_immediately_and_reuses_compiled_modules() {
         node.get("/v1/tables/accounts").assert_status(404);
     });
     assert_eq!(compiled_file_inodes(dir.path()), initial_cache, "nothing is compiled again");
+}
+
+#[test]
+fn replication_commands_manage_two_secure_dev_sites() {
+    let dir = tempfile::tempdir().unwrap();
+    // Share the compiled modules of the other tests.
+    std::os::unix::fs::symlink(env!("CARGO_TARGET_TMPDIR"), dir.path().join("caches")).unwrap();
+    with_dev(dir.path(), &["--sites", "2", "--secure"], |cluster_info| {
+        let (first, second) = (&cluster_info["sites"][0], &cluster_info["sites"][1]);
+        let text = |value: &Value| value.as_str().expect("text").to_owned();
+        let url = |site: &Value| text(&site["nodes"][0]["endpoint"]);
+        let run = |site: &Value, line: &str| -> CommandOutput {
+            let mut command = cli_command(&url(site), &line.split(' ').collect::<Vec<_>>());
+            command.args(["--key-file", &text(&site["key_file"]), "--ca", &text(&site["ca"])]);
+            command.output().expect("run command").into()
+        };
+        let succeed = |site: &Value, line: &str| run(site, line).assert_exit_code(0);
+
+        succeed(first, "put accounts ada 1");
+        succeed(second, "put raw both 1");
+        wait_until("the write reaches the first site", || {
+            run(first, "get raw both").code == Some(0)
+        });
+        run(second, "put accounts ada 2").assert_exit_code(4).assert_stderr_contains("read_only");
+        for (verb, is_paused) in [("pause", true), ("resume", false)] {
+            let status = succeed(first, &format!("replication {verb} site-2 --json")).json();
+            assert_eq!(status["paused"], is_paused);
+        }
+
+        let key = format!("--source-key-file {}", text(&first["key_file"]));
+        let source = format!("--from {} {key} --source-ca {}", url(first), text(&first["ca"]));
+        succeed(second, &format!("replication add site-1 {source} --table accounts --table raw"));
+        run(second, "replication verify site-1")
+            .assert_exit_code(2)
+            .assert_stderr_contains("--source-key-file");
+        let verify = format!("replication verify site-1 {key} --json");
+        assert_eq!(succeed(second, &verify).json()["tables"][0]["items"], 1);
+
+        run(second, "replication remove site-1").assert_exit_code(4);
+        assert!(
+            succeed(second, "replication promote site-1").text().starts_with("promoted accounts:")
+        );
+        succeed(second, "put accounts ada 2");
+        run(first, "put accounts ada 3").assert_exit_code(4);
+
+        // Writes at the destination of a one-way replication are differences.
+        succeed(first, "table set notes --n 1 --changes 1h");
+        succeed(second, &format!("replication add site-1 {source} --table notes"));
+        succeed(second, "put notes extra 1");
+        let report = run(second, &verify).assert_exit_code(7).json();
+        let expected = json!([{"item": "notes/extra", "kind": "only_in_destination"}]);
+        assert_eq!(report["tables"][0]["differences"], expected);
+
+        succeed(second, "replication remove site-1");
+        run(second, "replication status site-1").assert_exit_code(3);
+        assert_eq!(succeed(second, "replication list --json").json(), json!({"replications": []}));
+    });
 }
 
 #[test]

@@ -15,7 +15,9 @@ const OPTIONAL_METRICS: [&str; 8] = [
     "kinfold_backup_finished_seconds",
     "kinfold_certificate_days_left",
     "kinfold_insufficient_keys",
-    "kinfold_plain_connections","kinfold_replication_failed","kinfold_replication_lag_seconds",
+    "kinfold_plain_connections",
+    "kinfold_replication_failed",
+    "kinfold_replication_lag_seconds",
     "kinfold_unproven_peers",
 ];
 

@@ -25,6 +25,7 @@ mod item_json;
 mod lines;
 mod list;
 pub mod path;
+mod replication;
 mod reply;
 mod request;
 mod retry;
@@ -51,6 +52,7 @@ pub use item::{Context, Found, Item, Sibling, Value};
 /// A node address, for applications that open their own connections. See [`servers`].
 pub use kinfold_net::DialTarget;
 pub use list::{Entries, Entry, Page};
+pub use replication::{ReplicatedTable, Replication, ReplicationSource};
 pub use reply::{Problem, Reply};
 pub use request::Request;
 pub use retry_policy::MAX_TRIES;

@@ -10,6 +10,7 @@
 //! - [`verify`]: checks that a backup file is complete and readable;
 //! - [`restore`]: recreates tables from a backup;
 //! - [`live_restore`]: restores individual items into a live table;
+//! - [`comparison`]: compares a replicated table in two clusters;
 //! - [`copy`]: copies a live table into a new strict table, without a file.
 //!
 //! Guarantees: the file always holds a complete backup, even if a run is interrupted. Corrupt items
@@ -28,6 +29,7 @@ mod checksums;
 mod clocks;
 pub mod cluster_client;
 mod commit;
+pub mod comparison;
 pub mod copy;
 mod cpu_yield;
 pub mod expiry;
@@ -114,6 +116,12 @@ pub enum BackupError {
     /// Nodes that were down have not yet received all hinted writes.
     #[error("nodes that were down have not caught up yet: try again in a minute")]
     HandoffPending,
+    /// Differences between two clusters cannot be distinguished from changes in flight.
+    #[error(
+        "cannot verify {table}, because its replication has not caught up; check `kinfold \
+         replication list` on both clusters, and try again"
+    )]
+    ReplicationBehind { table: String },
     /// The table was copied, but the switchover to the new table failed.
     #[error(
         "{source}; {}",
@@ -185,6 +193,7 @@ impl BackupError {
             | BackupError::Busy(_)
             | BackupError::InUse(_)
             | BackupError::NodesDown { .. }
+            | BackupError::ReplicationBehind { .. }
             | BackupError::HandoffPending => true,
             _ => false,
         }
