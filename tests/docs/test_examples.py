@@ -52,8 +52,8 @@ def shell(cluster: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("KINFOLD_ENDPOINT", f"http://{cluster[0]}")
     monkeypatch.setenv("PATH", str(binaries), prepend=os.pathsep)
     monkeypatch.setenv("CURL_HOME", str(tmp_path))
-    # All modules and test runs share the compiled dependencies.
-    monkeypatch.setenv("CARGO_TARGET_DIR", str(REPOSITORY / "target/docs-tests/modules"))
+    # Shares the compiled dependencies between runs, and with tests/module_authoring.rs.
+    monkeypatch.setenv("CARGO_TARGET_DIR", str(REPOSITORY / "target/tmp/author"))
     with closing(Shell(tmp_path)) as running:
         yield running
 
