@@ -7,7 +7,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -58,10 +58,23 @@ def shell(cluster: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         yield running
 
 
+def reserve_port_pair(listeners: ExitStack) -> int:
+    """Listens on two consecutive free ports, and returns the first."""
+    while True:
+        port: int = listeners.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+        with suppress(OSError, OverflowError):
+            listeners.enter_context(socket.create_server(("127.0.0.1", port + 1)))
+            return port
+
+
 def replace_ports(markdown: str, cluster: list[str]) -> str:
     """Maps the development cluster's addresses to `cluster`, and all others to free ports."""
     addresses = dict(zip(DEV_ADDRESSES, cluster, strict=True))
     with ExitStack() as listeners:
+        for base in map(int, re.findall(r"--port-base ([1-9]\d*)", markdown)):
+            port = reserve_port_pair(listeners)
+            markdown = markdown.replace(f"--port-base {base}", f"--port-base {port}")
+            addresses |= {f"127.0.0.1:{base + n}": f"127.0.0.1:{port + n}" for n in (0, 1)}
         for address in set(ADDRESS.findall(markdown)) - addresses.keys():
             listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
             addresses[address] = f"127.0.0.1:{listener.getsockname()[1]}"
