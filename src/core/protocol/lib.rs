@@ -77,6 +77,7 @@
 //! | request coordination | [`put`], [`get`], [`hint`], [`scan`] |
 //! | anti-entropy | [`kinfold_causality::merkle`], [`trees`], [`anti_entropy`] |
 //! | change feed | [`changes`] |
+//! | replication between clusters | [`replication`] |
 //! | storage and wire formats | [`mod@format`] |
 //! | peer messages | [`message`], [`rpc`] |
 //! | runtime interface | [`effect`], [`kinfold_causality::time`] |
@@ -106,6 +107,7 @@ mod pages;
 pub mod put;
 mod repair;
 pub mod replica;
+pub mod replication;
 pub mod rpc;
 pub mod scan;
 pub mod trees;

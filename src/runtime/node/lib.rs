@@ -36,6 +36,7 @@ mod migration;
 mod module_logs;
 mod no_modules;
 mod recovery;
+mod replication;
 mod requests;
 mod strict;
 mod strict_scans;

@@ -162,7 +162,7 @@ impl Node {
 
     /// Registers a response channel in `channels`, submits the request to the state machine and
     /// awaits the response.
-    async fn call_machine<T>(
+    pub(super) async fn call_machine<T>(
         &self,
         channels: &ResponseChannels<Result<T, Rejection>>,
         build_input: impl FnOnce(RequestId) -> Input,

@@ -257,6 +257,7 @@ pub(crate) mod tests {
     pub(crate) mod expiry;
     mod failover;
     mod model;
+    mod tombstone_holds;
 
     use kinfold_causality::dot::{Actor, Epoch};
     use kinfold_causality::id::NodeId;

@@ -1,0 +1,380 @@
+//! The destination's state machine: a pipeline that lists, compares, fetches and stores items.
+//!
+//! The stages overlap, so the round-trip time does not limit throughput. Each stops while the next
+//! is full, so memory does not grow with the backlog.
+//!
+//! Guarantees: the checkpoint covers a page only once it and all earlier pages are applied.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::SiblingSet;
+
+use super::wire::{ListedItem, MAX_FETCH_ITEMS, Position, SourceRequest, SourceResponse};
+use super::{Checkpoint, Site};
+use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use crate::message::{ItemOperation, ItemRequest, Response};
+
+/// Maximum number of pages in the pipeline: one for each stage.
+const MAX_PAGES: usize = 4;
+
+/// Maximum number of fetches in flight: 50,000 items per second at a round-trip time of 80 ms.
+const MAX_FETCHES: usize = 4;
+
+/// Maximum number of chunks that are written concurrently.
+const MAX_CONCURRENT_CHUNKS: usize = 8;
+
+/// Number of queued items for each additional concurrent chunk. A replication that keeps up thus
+/// delays clients by one chunk at most.
+const BACKLOG_PER_CHUNK: usize = 256;
+
+/// Size of the sibling sets in a stage at which the stage before it stops.
+const MAX_STAGE_BYTES: usize = 16 << 20;
+
+/// Interval between listings while the source changes. Adds to the lag, but batches the changes.
+const MIN_POLL_INTERVAL_US: u64 = 50_000;
+
+/// Interval between listings of an idle source. Keeps the lag of the next write below a second.
+const MAX_POLL_INTERVAL_US: u64 = 400_000;
+
+/// Age at which the pipeline is discarded, for example after a process pause. Its values must not
+/// be written after they were deleted and their tombstones purged.
+const MAX_PAGE_AGE_US: u64 = TOMBSTONE_EXTRA_RETENTION_MS / 2 * 1_000;
+
+/// A request that the caller of a [`Puller`] must execute.
+#[derive(Debug)]
+pub enum PullAction {
+    /// Send the request to the source, and call [`Puller::on_source_response`].
+    Send(SourceRequest),
+    /// Execute the requests in the local cluster, and call [`Puller::on_item_responses`] with the
+    /// responses in the same order.
+    Execute(Vec<ItemRequest>),
+}
+
+/// Why a [`Puller`] must be discarded. Its checkpoint remains valid.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PullError {
+    /// A new puller may continue from the checkpoint.
+    Retry(String),
+    /// Changes may have been missed, so both directions must stop until an operator intervenes.
+    Gap(String),
+}
+
+/// What the source reports about its table.
+#[derive(Clone, Copy, Debug)]
+pub struct SourceStatus {
+    /// The table's `changes` setting.
+    pub retention_ms: u64,
+    /// The source has applied this cluster's changes up to this local cluster time; 0 during its
+    /// initial copy. `None` if it does not replicate the table from this cluster.
+    pub reverse_applied_until_us: Option<u64>,
+}
+
+/// A listed page, and what the checkpoint becomes once it is applied.
+struct Page {
+    requested_us: u64,
+    item_count: usize,
+    remaining_items: usize,
+    position: Position,
+    applied_until_us: u64,
+    purge_before_us: Option<u64>,
+}
+
+/// An item in the pipeline.
+struct Item {
+    page_id: u64,
+    listed: ListedItem,
+    /// Empty at first, then the local state, and finally its join with the source's.
+    set: SiblingSet,
+}
+
+/// The items that wait for one kind of request, and those whose request is in flight.
+#[derive(Default)]
+struct Stage {
+    queue: VecDeque<Item>,
+    in_flight: BTreeMap<u64, Vec<Item>>,
+    bytes: usize,
+}
+
+impl Stage {
+    fn push(&mut self, item: Item) {
+        self.bytes += item.set.max_encoded_bytes();
+        // The rest of a partial fetch goes back before the items of later pages.
+        match self.queue.front() {
+            Some(first) if item.page_id <= first.page_id => self.queue.push_front(item),
+            _ => self.queue.push_back(item),
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= MAX_STAGE_BYTES
+    }
+
+    fn may_start_chunk(&self) -> bool {
+        let limit = self.queue.len().div_ceil(BACKLOG_PER_CHUNK).min(MAX_CONCURRENT_CHUNKS);
+        self.in_flight.len() < limit
+    }
+
+    fn start(&mut self, id: u64, max_items: usize) -> &[Item] {
+        let items = self.queue.drain(..max_items.min(self.queue.len())).collect();
+        self.in_flight.entry(id).or_insert(items)
+    }
+
+    fn finish(&mut self, id: u64) -> Option<Vec<Item>> {
+        let items = self.in_flight.remove(&id)?;
+        self.bytes -= items.iter().map(|item| item.set.max_encoded_bytes()).sum::<usize>();
+        Some(items)
+    }
+}
+
+/// A [`SourceRequest::List`] in flight.
+struct Listing {
+    id: u64,
+    requested_us: u64,
+    /// [`Puller::acknowledged_us`] when the request was sent.
+    acknowledged_us: u64,
+}
+
+/// Replicates one table from one source cluster. All times are on the local cluster clock.
+pub struct Puller {
+    site: Site,
+    checkpoint: Checkpoint,
+    /// The time up to which the source has applied this cluster's changes.
+    acknowledged_us: u64,
+    listing: Option<Listing>,
+    last_listing_us: u64,
+    poll_interval_us: u64,
+    pages: BTreeMap<u64, Page>,
+    applied_pages: usize,
+    applied_items: u64,
+    comparing: Stage,
+    fetching: Stage,
+    storing: Stage,
+    last_id: u64,
+}
+
+impl Puller {
+    /// Creates a puller that continues after `checkpoint`.
+    pub fn new(site: Site, checkpoint: Checkpoint) -> Self {
+        Puller {
+            site,
+            acknowledged_us: checkpoint.purge_before_us,
+            checkpoint,
+            listing: None,
+            last_listing_us: 0,
+            poll_interval_us: 0,
+            pages: BTreeMap::new(),
+            applied_pages: 0,
+            applied_items: 0,
+            comparing: Stage::default(),
+            fetching: Stage::default(),
+            storing: Stage::default(),
+            last_id: 0,
+        }
+    }
+
+    /// Returns the progress, which the caller may store at any time.
+    pub fn checkpoint(&self) -> &Checkpoint {
+        &self.checkpoint
+    }
+
+    /// Returns the number of listed items that the checkpoint has passed since [`Self::new`].
+    pub fn applied_items(&self) -> u64 {
+        self.applied_items
+    }
+
+    /// Returns when to call [`Self::poll`] if no response arrives; `u64::MAX` to wait for one.
+    pub fn next_poll_us(&self) -> u64 {
+        if self.may_list() { self.last_listing_us + self.poll_interval_us } else { u64::MAX }
+    }
+
+    fn may_list(&self) -> bool {
+        self.listing.is_none() && self.pages.len() < MAX_PAGES
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Records the source's status, which was requested at `now_us`.
+    pub fn on_source_status(&mut self, status: SourceStatus, now_us: u64) {
+        self.checkpoint.source_retention_ms = Some(status.retention_ms);
+        self.acknowledged_us = status.reverse_applied_until_us.unwrap_or(now_us);
+    }
+
+    /// Returns the requests that can start now, with their ids. Call this after every response.
+    pub fn poll(&mut self, now_us: u64) -> Result<Vec<(u64, PullAction)>, PullError> {
+        self.checkpoint.check_lag(&self.site.table, now_us)?;
+        if self.pages.values().any(|page| now_us > page.requested_us + MAX_PAGE_AGE_US) {
+            return Err(PullError::Retry("applying a page of changes timed out".to_owned()));
+        }
+        let mut actions = Vec::new();
+        // The absolute difference keeps the puller running if the clock is set back.
+        if self.may_list() && now_us.abs_diff(self.last_listing_us) >= self.poll_interval_us {
+            let (id, acknowledged_us) = (self.next_id(), self.acknowledged_us);
+            self.listing = Some(Listing { id, requested_us: now_us, acknowledged_us });
+            self.last_listing_us = now_us;
+            let position = self.pages.values().next_back().map(|page| &page.position);
+            let position = position.or(self.checkpoint.position.as_ref()).cloned();
+            actions.push((id, PullAction::Send(SourceRequest::List(position))));
+        }
+        // Read one chunk at a time, because the size of the local items is not known in advance.
+        if self.comparing.in_flight.is_empty()
+            && !self.comparing.queue.is_empty()
+            && !self.fetching.is_full()
+        {
+            // The previous puller may have left items on a single replica. Read repair spreads them.
+            let r = if self.applied_pages < MAX_PAGES { self.site.quorum() } else { 1 };
+            let id = self.next_id();
+            let items = self.comparing.start(id, self.site.chunk_items()).iter();
+            let reads = items.map(|item| self.site.read(&item.listed.key, r));
+            actions.push((id, PullAction::Execute(reads.collect())));
+        }
+        while self.may_fetch() {
+            let id = self.next_id();
+            let items = self.fetching.start(id, MAX_FETCH_ITEMS).iter();
+            let wanted = items
+                .map(|item| (item.listed.clone(), item.set.without_values_in(item.set.context())));
+            actions.push((id, PullAction::Send(SourceRequest::Fetch(wanted.collect()))));
+        }
+        while self.storing.may_start_chunk() {
+            let id = self.next_id();
+            let writes = self.storing.start(id, self.site.chunk_items()).iter().map(|item| {
+                self.site
+                    .request(&item.listed.key, ItemOperation::Restore { set: item.set.clone() })
+            });
+            actions.push((id, PullAction::Execute(writes.collect())));
+        }
+        Ok(actions)
+    }
+
+    /// Returns whether there is capacity for a fetch, and no reason to wait for more items.
+    fn may_fetch(&self) -> bool {
+        let Some(first) = self.fetching.queue.front() else {
+            return false;
+        };
+        let mut comparing = self.comparing.in_flight.values().flatten();
+        let is_growing = comparing.any(|item| item.page_id == first.page_id);
+        (!is_growing || self.fetching.queue.len() >= MAX_FETCH_ITEMS)
+            && self.fetching.in_flight.len() < MAX_FETCHES
+            && !self.storing.is_full()
+    }
+
+    /// Handles the response to a [`PullAction::Send`].
+    pub fn on_source_response(
+        &mut self,
+        id: u64,
+        response: SourceResponse,
+    ) -> Result<(), PullError> {
+        let invalid = || PullError::Retry("the source sent an invalid response".to_owned());
+        match response {
+            SourceResponse::Page { items, position, backlog_us } => {
+                let listing =
+                    self.listing.take_if(|listing| listing.id == id).ok_or_else(invalid)?;
+                self.on_page(&listing, items, position, backlog_us);
+            }
+            SourceResponse::Sets(sets) => {
+                let items = self.fetching.finish(id).ok_or_else(invalid)?;
+                if !(1..=items.len()).contains(&sets.len())
+                    || !sets.iter().flatten().all(SiblingSet::is_well_formed)
+                {
+                    return Err(invalid());
+                }
+                let mut sets = sets.into_iter();
+                for mut item in items {
+                    match sets.next() {
+                        Some(Some(set)) => {
+                            item.set.sync(&set);
+                            self.storing.push(item);
+                        }
+                        Some(None) => self.complete(&item),
+                        None => self.fetching.push(item),
+                    }
+                }
+            }
+        }
+        self.advance_checkpoint();
+        Ok(())
+    }
+
+    fn on_page(
+        &mut self,
+        listing: &Listing,
+        items: Vec<ListedItem>,
+        position: Position,
+        backlog_us: Option<u64>,
+    ) {
+        self.poll_interval_us = if backlog_us.is_some() || position.scan.is_some() {
+            0
+        } else if items.is_empty() {
+            (self.poll_interval_us * 2).clamp(MIN_POLL_INTERVAL_US, MAX_POLL_INTERVAL_US)
+        } else {
+            MIN_POLL_INTERVAL_US
+        };
+        let page = Page {
+            requested_us: listing.requested_us,
+            item_count: items.len(),
+            remaining_items: items.len(),
+            position,
+            applied_until_us: listing.requested_us.saturating_sub(backlog_us.unwrap_or(0)),
+            // The source's acknowledgement counts only after everything it had logged by then.
+            purge_before_us: backlog_us.is_none().then_some(listing.acknowledged_us),
+        };
+        self.pages.insert(listing.id, page);
+        for listed in items {
+            self.comparing.push(Item { page_id: listing.id, listed, set: SiblingSet::new() });
+        }
+    }
+
+    /// Handles the responses to a [`PullAction::Execute`].
+    pub fn on_item_responses(
+        &mut self,
+        id: u64,
+        responses: Vec<Response>,
+    ) -> Result<(), PullError> {
+        if let Some(items) = self.comparing.finish(id) {
+            for (item, response) in items.into_iter().zip(responses) {
+                match response {
+                    Response::Siblings { set, .. } if set.hash() == item.listed.hash => {
+                        self.complete(&item)
+                    }
+                    Response::Siblings { set, .. } => self.fetching.push(Item { set, ..item }),
+                    // The comparison only saves bandwidth, so fetch an unreadable item in full.
+                    _ => self.fetching.push(item),
+                }
+            }
+        } else if let Some(items) = self.storing.finish(id) {
+            for (item, response) in items.iter().zip(responses) {
+                if let Response::Rejected(rejection) = response {
+                    return Err(PullError::Retry(format!(
+                        "failed to store a replicated item: {rejection}"
+                    )));
+                }
+                self.complete(item);
+            }
+        }
+        self.advance_checkpoint();
+        Ok(())
+    }
+
+    fn complete(&mut self, item: &Item) {
+        if let Some(page) = self.pages.get_mut(&item.page_id) {
+            page.remaining_items -= 1;
+        }
+    }
+
+    fn advance_checkpoint(&mut self) {
+        while let Some(first) = self.pages.first_entry()
+            && (first.get().remaining_items == 0
+                || is_planted(PlantedBug::ReplicationCheckpointsEarly))
+        {
+            let (page, checkpoint) = (first.remove(), &mut self.checkpoint);
+            checkpoint.position = Some(page.position);
+            checkpoint.applied_until_us = page.applied_until_us;
+            checkpoint.purge_before_us = page.purge_before_us.unwrap_or(checkpoint.purge_before_us);
+            self.applied_pages += 1;
+            self.applied_items += page.item_count as u64;
+        }
+    }
+}
