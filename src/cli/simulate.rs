@@ -44,11 +44,12 @@ same run. Hectic runs inject many faults within seconds; calm runs simulate ten 
 production timing.
 
 The report lists in how many seeds each check ran. With 200 seeds or more, and without
---faults, --nodes and --minutes, a check that never ran fails the command.
+--faults, --nodes, --sites and --minutes, a check that never ran fails the command.
 
 Examples:
   kinfold simulate --for 10m                              search for a failing seed
   kinfold simulate --seeds 0..1000 --tempo hectic --strict
+  kinfold simulate --seeds 0..100 --tempo hectic --sites 3
   kinfold simulate --seed 7 --minutes 3 --tempo calm --nodes 5
   kinfold simulate --seed 7 --faults kill,partition --trace";
 
@@ -80,6 +81,9 @@ pub struct SimulateArgs {
     /// Include a strict table in every cluster, regardless of the seed
     #[arg(long)]
     strict: bool,
+    /// Run 2 or 3 clusters that replicate their eventual tables over a faulty link
+    #[arg(long, conflicts_with = "strict", value_parser = clap::value_parser!(u64).range(2..=3))]
+    sites: Option<u64>,
     /// Number of seeds to run in parallel [default: the number of cores]
     #[arg(long)]
     threads: Option<usize>,
@@ -125,6 +129,9 @@ impl SimulateArgs {
         if self.strict {
             plan = plan.with_strict_table();
         }
+        if let Some(sites) = self.sites {
+            plan = plan.with_sites(sites as usize);
+        }
         if let Some(minutes) = self.minutes {
             plan.duration_ms = (minutes * MS_PER_MINUTE) as u64;
         }
@@ -138,10 +145,10 @@ impl SimulateArgs {
     }
 
     /// Returns whether a run of `seeds` seeds must have exercised every invariant check. False for
-    /// small samples, and if `--faults`, `--nodes` or `--minutes` could make a check inapplicable.
+    /// small samples, and if an option such as `--faults` could make a check inapplicable.
     fn expects_every_check(&self, seeds: u64) -> bool {
         let is_overridden = self.faults.is_some() || self.nodes.is_some() || self.minutes.is_some();
-        seeds >= FULL_COVERAGE_SEEDS && !is_overridden
+        seeds >= FULL_COVERAGE_SEEDS && !is_overridden && self.sites.is_none()
     }
 
     /// Returns the seeds to run. Without `--seed` or `--seeds`, the range starts at a random seed

@@ -244,7 +244,7 @@ fn saw_lost_write(reader_context: &Context, stored_siblings: &SiblingSet) -> boo
 
 impl Simulation {
     /// Sends a change feed request to a node.
-    fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
+    pub(crate) fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
         self.last_request_id += 1;
         let request = RequestId(self.last_request_id);
         self.step(node, Input::Changes { request, params: query });

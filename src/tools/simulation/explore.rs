@@ -56,6 +56,31 @@ pub struct RunResult {
 }
 
 impl RunResult {
+    /// Collects the statistics of a finished run, and the trace of its violation.
+    pub(crate) fn of(run: WorkloadRun, violation: Option<Violation>) -> Self {
+        let trace = match &violation {
+            Some(violation) => run.sim.trace_lines(violation.item.as_ref()),
+            None => Vec::new(),
+        };
+        RunResult {
+            violation,
+            trace,
+            simulated_ms: run.sim.now_ms,
+            event_count: run.sim.events_processed,
+            operation_count: run.operation_count,
+            acknowledged_writes: run.acknowledged_writes,
+            rejected_requests: run.rejected_requests,
+            strict_response_count: run
+                .strict_clients
+                .as_ref()
+                .map_or(0, |clients| clients.completed_requests),
+            fault_counts: run.nemesis.fault_counts.clone(),
+            trace_hash: run.sim.trace_hash(),
+            failure_detector_stats: run.sim.failure_detector_stats,
+            coverage: run.sim.coverage,
+        }
+    }
+
     /// Adds the statistics of another run.
     pub fn merge(&mut self, other: &RunResult) {
         self.simulated_ms += other.simulated_ms;
@@ -74,6 +99,15 @@ impl RunResult {
 
 /// Runs the simulation for one seed and checks all invariants.
 pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
+    if plan.settings.site_count > 1 {
+        let outcome = catch_unwind(|| crate::replication::run_seed(seed, plan));
+        let outcome =
+            outcome.unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(&*panic))));
+        return outcome.unwrap_or_else(|message| RunResult {
+            violation: Some(Violation { invariant: 0, item: None, at_ms: 0, message }),
+            ..RunResult::default()
+        });
+    }
     // Unwind safety: after a panic, `run` is only read to build the report.
     let mut run = None;
     let outcome = catch_unwind(AssertUnwindSafe(|| match WorkloadRun::new(seed, plan) {
@@ -97,27 +131,7 @@ pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
     let Some(run) = run else {
         return RunResult { violation, ..RunResult::default() };
     };
-    let trace = match &violation {
-        Some(violation) => run.sim.trace_lines(violation.item.as_ref()),
-        None => Vec::new(),
-    };
-    RunResult {
-        violation,
-        trace,
-        simulated_ms: run.sim.now_ms,
-        event_count: run.sim.events_processed,
-        operation_count: run.operation_count,
-        acknowledged_writes: run.acknowledged_writes,
-        rejected_requests: run.rejected_requests,
-        strict_response_count: run
-            .strict_clients
-            .as_ref()
-            .map_or(0, |clients| clients.completed_requests),
-        fault_counts: run.nemesis.fault_counts.clone(),
-        trace_hash: run.sim.trace_hash(),
-        failure_detector_stats: run.sim.failure_detector_stats,
-        coverage: run.sim.coverage,
-    }
+    RunResult::of(run, violation)
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
@@ -178,9 +192,13 @@ pub fn replay_command(seed: u64, plan: &SimulationPlan) -> String {
         Tempo::Hectic => "hectic",
         Tempo::Calm => "calm",
     };
-    let strict_flag = if plan.has_strict_table { " --strict" } else { "" };
+    let mode_flag = match plan.settings.site_count {
+        1 if plan.has_strict_table => " --strict".to_owned(),
+        1 => String::new(),
+        site_count => format!(" --sites {site_count}"),
+    };
     format!(
-        "kinfold simulate --seed {seed} --tempo {tempo_name}{strict_flag} --nodes {} --minutes {} --faults {} --trace",
+        "kinfold simulate --seed {seed} --tempo {tempo_name}{mode_flag} --nodes {} --minutes {} --faults {} --trace",
         plan.settings.node_count,
         plan.duration_ms as f64 / 60_000.0,
         plan.faults

@@ -15,6 +15,7 @@
 //! - Search: `explore` runs seeds and shrinks failures. `seeds` lists the seeds that every build
 //!   runs.
 //! - Passive observers: `audit`, `coverage`, `detection` and `trace`.
+//! - `replication` links several clusters.
 //! - `module_simulation` tests a user's merge module in a simulated cluster.
 //!
 //! [`MemoryStore`]: kinfold_store::memory::MemoryStore
@@ -41,6 +42,7 @@ pub mod module_simulation;
 mod network;
 pub mod plan;
 mod publish;
+mod replication;
 mod scans;
 pub mod seeds;
 pub mod settings;
@@ -246,8 +248,13 @@ const SEED_NODE_COUNT: usize = 3;
 impl Simulation {
     /// Creates a cluster and starts all its nodes.
     pub fn new(seed: u64, settings: SimSettings) -> Self {
-        let scenario =
-            if settings.change_feeds { Scenario::with_change_feeds() } else { Scenario::default() };
+        let scenario = if settings.site_count > 1 {
+            Scenario::replicated()
+        } else if settings.change_feeds {
+            Scenario::with_change_feeds()
+        } else {
+            Scenario::default()
+        };
         Simulation::with_scenario(seed, settings, scenario)
     }
 

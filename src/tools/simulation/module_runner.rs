@@ -10,7 +10,7 @@ use kinfold_protocol::effect::{JobId, ModuleRequest, ModuleResponse};
 use kinfold_reconcile::native::NativeModuleRunner;
 
 use crate::module_simulation::ledger::VersionLedger;
-use crate::tables::{propose_tables, propose_tables_with_change_feed};
+use crate::tables::{propose_replicated_tables, propose_tables, propose_tables_with_change_feed};
 use crate::{SimEvent, Simulation};
 
 /// How a node's module calls behave: normally, or with an injected failure.
@@ -33,6 +33,11 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
+    /// Returns the default scenario with change feeds enabled on all tables.
+    pub fn replicated() -> Self {
+        Scenario { define_tables: Rc::new(propose_replicated_tables), ledger: None }
+    }
+
     /// Returns the default scenario with change feeds enabled on some tables.
     pub fn with_change_feeds() -> Self {
         Scenario { define_tables: Rc::new(propose_tables_with_change_feed), ledger: None }

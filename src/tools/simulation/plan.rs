@@ -186,6 +186,20 @@ impl SimulationPlan {
         self
     }
 
+    /// Runs `site_count` linked clusters, without the clients that check a single cluster's scans,
+    /// change feed, backups and strict table.
+    pub fn with_sites(mut self, site_count: usize) -> Self {
+        self.settings.site_count = site_count;
+        self.settings.mixed_versions = false;
+        SimulationPlan {
+            runs_scans: false,
+            reads_change_feed: false,
+            runs_backups: false,
+            has_strict_table: false,
+            ..self
+        }
+    }
+
     /// Derives the cluster size, workload and fault kinds from a seed. Enabling a random half of
     /// the faults finds bugs that enabling all would mask (swarm testing, Groce et al., ISSTA
     /// 2012).
@@ -303,7 +317,8 @@ impl SimulationPlan {
 
     pub(super) fn fault_interval_ms(&self) -> u64 {
         match self.tempo {
-            Tempo::Hectic => 60,
+            // Replication makes progress only while two sites work at the same time.
+            Tempo::Hectic => 60 * self.settings.site_count as u64,
             Tempo::Calm => 2_000,
         }
     }

@@ -51,6 +51,8 @@ pub struct SimSettings {
     pub mixed_versions: bool,
     /// Whether some tables have a change feed.
     pub change_feeds: bool,
+    /// Number of clusters that replicate their eventual tables to each other.
+    pub site_count: usize,
     /// Number of zones. Nodes are assigned to them round-robin.
     pub zone_count: usize,
     /// Additional one-way delay of messages between zones.
@@ -73,6 +75,7 @@ impl Default for SimSettings {
             max_wrong_clocks: usize::MAX,
             mixed_versions: true,
             change_feeds: false,
+            site_count: 1,
             zone_count: 1,
             cross_zone_delay_ms: 0,
         }

@@ -174,15 +174,20 @@ pub(super) fn module_info(digest: Digest, kind: ModuleKind, summary: &str) -> Mo
 
 /// Proposes the simulated tables to the catalog, as a node does with the tables in its config.
 pub(super) fn propose_tables(catalog: &mut Catalog) {
-    propose_catalog(catalog, None);
+    propose_catalog(catalog, &[]);
 }
 
 /// Proposes the simulated tables, enabling the change feed on those that have change feed readers.
 pub(super) fn propose_tables_with_change_feed(catalog: &mut Catalog) {
-    propose_catalog(catalog, Some(CHANGE_RETENTION_MS));
+    propose_catalog(catalog, &change_feed::TABLES);
 }
 
-fn propose_catalog(catalog: &mut Catalog, change_retention_ms: Option<u64>) {
+/// Proposes the simulated tables, each with the change feed that replication needs.
+pub(super) fn propose_replicated_tables(catalog: &mut Catalog) {
+    propose_catalog(catalog, &TABLES.map(|table| table.name));
+}
+
+fn propose_catalog(catalog: &mut Catalog, change_feed_tables: &[&str]) {
     let lines_module = module_info(LINES_DIGEST, ModuleKind::Reconciler, "union of lines");
     catalog.propose_reconciler("lines", lines_module);
     let set_module = module_info(Digest([0x73; 32]), ModuleKind::DataType, "set of lines");
@@ -200,7 +205,7 @@ fn propose_catalog(catalog: &mut Catalog, change_retention_ms: Option<u64>) {
             n: table.replication_factor,
             reconciler: reconciler.map(Into::into),
             fold_above,
-            changes: change_retention_ms.filter(|_| change_feed::TABLES.contains(&table.name)),
+            changes: change_feed_tables.contains(&table.name).then_some(CHANGE_RETENTION_MS),
             ..TableDefinition::default()
         };
         if table.workload_kind == (WorkloadKind::Register { truncates_context: true }) {

@@ -257,7 +257,7 @@ impl WorkloadRun {
     }
 
     /// Sends a random request from a random client to a random node, unless that node is down.
-    fn send_random_request(&mut self) {
+    pub(crate) fn send_random_request(&mut self) {
         let client_index = self.random_index(self.plan.client_count);
         let item_index = self.choose_item();
         let node = self.random_index(self.sim.len());
@@ -468,12 +468,17 @@ impl WorkloadRun {
         }
     }
 
-    fn collect_responses(&mut self) {
+    /// Delivers the responses to the clients, and returns those to other requests.
+    pub(crate) fn collect_responses(&mut self) -> Vec<(RequestId, Response)> {
+        let mut other_responses = Vec::new();
         for (id, response) in std::mem::take(&mut self.sim.responses) {
             if let Some(pending) = self.pending_requests.remove(&id) {
                 self.on_response(pending, response);
+            } else {
+                other_responses.push((id, response));
             }
         }
+        other_responses
     }
 
     fn on_rejection(&mut self, pending_request: &PendingRequest, rejection: &Rejection) {
@@ -564,12 +569,17 @@ impl WorkloadRun {
 
     /// Records the requests still pending at the end of the run as indeterminate.
     pub fn abandon_pending_requests(&mut self) {
+        self.abandon_pending_increments();
+        self.items.iter_mut().for_each(ItemHistory::finalize_duplicates);
+    }
+
+    /// Drops the pending requests, and records the increments among them as indeterminate.
+    pub(crate) fn abandon_pending_increments(&mut self) {
         for (_, pending) in std::mem::take(&mut self.pending_requests) {
             if let OperationKind::Increment { amount, duplicate_id } = pending.kind {
                 self.items[pending.item_index].record_increment(amount, duplicate_id, false);
             }
         }
-        self.items.iter_mut().for_each(ItemHistory::finalize_duplicates);
     }
 }
 
