@@ -226,15 +226,16 @@ impl ReplicationRun {
             if self.sites.iter().all(|site| site.live_values(item) == expected) {
                 continue;
             }
+            let states: Vec<_> = self.sites.iter().map(|site| site.state_of(item)).collect();
             // A write can reach another site and then be lost with its only local replica. Each
             // site is still checked for the writes that must survive.
-            if self.plan.may_lose_data() {
-                self.sites[0].run.sim.coverage.record_exemption(Exemption::FeedSawLostWrite);
-                continue;
+            let has_lost_write =
+                |site: &SimSite| states.iter().any(|state| site.has_lost_write_in(item, state));
+            if !self.sites.iter().any(has_lost_write) {
+                let message = format!("the sites disagree on {}: {states:?}", item.name());
+                return Err(self.violation(2, Some(item), message));
             }
-            let states: Vec<_> = self.sites.iter().map(|site| site.state_of(item)).collect();
-            let message = format!("the sites disagree on {}: {states:?}", item.name());
-            return Err(self.violation(2, Some(item), message));
+            self.sites[0].run.sim.coverage.record_exemption(Exemption::FeedSawLostWrite);
         }
         Ok(())
     }

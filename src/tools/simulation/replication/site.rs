@@ -26,7 +26,6 @@ const MIN_REBUILD_MS: u64 = 2_000;
 pub(super) struct SharedHistory {
     pub items: Vec<ItemHistory>,
     pub operation_count: u64,
-    value_by_dot: BTreeMap<Dot, Option<Bytes>>,
     dot_by_value: BTreeMap<Bytes, Dot>,
     audit: StoreAudit,
 }
@@ -51,7 +50,6 @@ impl SharedHistory {
             swap(&mut shared.quorum_writes, &mut local.quorum_writes);
         }
         swap(&mut self.operation_count, &mut run.operation_count);
-        swap(&mut self.value_by_dot, &mut run.sim.value_by_dot);
         swap(&mut self.dot_by_value, &mut run.sim.dot_by_value);
         swap(&mut self.audit, &mut run.sim.audit);
     }
@@ -160,6 +158,14 @@ impl SimSite {
             state.sync(&self.run.sim.stored_state(node, item.table.name, &item.key));
         }
         state
+    }
+
+    /// Returns whether this site once stored a write that `remote` covers, and has lost it.
+    pub fn has_lost_write_in(&self, item: &ItemHistory, remote: &SiblingSet) -> bool {
+        let local = self.state_of(item);
+        let mut stored_dots = self.run.sim.value_by_dot.keys();
+        self.run.plan.may_lose_data()
+            && stored_dots.any(|dot| remote.context().covers(*dot) && !local.context().covers(*dot))
     }
 
     /// Returns an item's values by dot; none if it is deleted or expired.
