@@ -8,7 +8,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kinfold_client::{
-    Answer, Ask, Client, ClientError, Context, Found, Item, Key, Problem, Value as Bytes,
+    Answer, Ask, Call, Client, ClientError, Context, Found, IndexQuery, Item, Key, Problem,
+    Request, Transaction, Value as Bytes,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -16,6 +17,8 @@ use serde_json::{Value, json};
 use crate::common::http::runtime;
 use crate::common::{Cluster, ClusterConfig, Node, wait_until};
 
+/// Maximum number of polls, 100 ms apart, for an eventually consistent result.
+const MAX_POLLS: usize = 600;
 const CONFORMANCE_SUITE_JSON: &str = include_str!("../../clients/cases.json");
 
 #[derive(Deserialize)]
@@ -91,6 +94,33 @@ fn item_to_json(item: &Item, expected: &Value) -> Value {
     }
 }
 
+/// Returns an item's JSON value, or null if it is absent.
+fn json_value(item: &Item) -> Value {
+    item.values().next().map_or(Value::Null, |value| value.json().expect("JSON"))
+}
+
+fn warning_code(context: &Context) -> Option<&str> {
+    context.warning()?.split(':').next()
+}
+
+/// Returns the arguments of a step that are plain query parameters.
+fn parameters(args: &Value) -> impl Iterator<Item = (&'static str, String)> {
+    let names = ["r", "w", "timeout_ms", "segment", "keys_only", "background", "reverse"];
+    names.into_iter().filter_map(|name| Some((name, args.get(name)?.to_string().replace('"', ""))))
+}
+
+fn parse_index_query(args: &Value) -> IndexQuery {
+    let fields = args.as_object().expect("arguments").clone().into_iter();
+    fields.fold(IndexQuery::new(text(&args["index"])), |query, (name, value)| match &*name {
+        "value" => query.value(value),
+        "partition_key" => query.partition_key(text(&value)),
+        "prefix" => query.prefix(value),
+        "start" => query.start(value),
+        "end" => query.end(value),
+        _ => query,
+    })
+}
+
 fn union_with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
     let mut entries: Vec<String> = versions.into_iter().flatten().collect();
     entries.push(entry.to_owned());
@@ -163,6 +193,109 @@ impl ConformanceRunner<'_> {
         &self.cluster.nodes[self.cluster.node_index(name.as_str().expect("a name"))]
     }
 
+    /// Applies the options in a step's arguments to a call.
+    fn configure<T>(&self, call: Call<T>, args: &Value) -> Call<T> {
+        let call = parameters(args).fold(call, |call, (name, value)| call.parameter(name, value));
+        args.as_object().expect("arguments").iter().fold(
+            call,
+            |call, (name, value)| match &**name {
+                "expires" => call.expires(&text(value)),
+                "idempotency_key" => call.idempotency_key(text(value)),
+                "if_absent" => call.if_absent(),
+                "if_match" => call.if_match(self.saved_context(value).etag()),
+                "context" => call.context(&self.saved_context(value)),
+                "wait" => call.wait(&text(value)),
+                "page" => call.parameter("limit", value),
+                _ => call,
+            },
+        )
+    }
+
+    /// Parses one request of a `send` step.
+    fn parse_request(&self, step: &Value) -> Ask {
+        let (verb, args) = step.as_object().and_then(|step| step.iter().next()).expect("a request");
+        let (table, key) = (text(&args["table"]), parse_key(args));
+        let request = match &**verb {
+            "get" => Ask::get(table, key),
+            "put" => {
+                let (bytes, media_type) = parse_value(args);
+                Ask::put(table, key, bytes, media_type)
+            }
+            "delete" => Ask::delete(table, key),
+            "check" => Ask::check(table, key),
+            _ => Ask::operate(table, key, args["operation"].to_string()).expect("JSON"),
+        };
+        let request =
+            parameters(args).fold(request, |request, (name, value)| request.parameter(name, value));
+        args.as_object().expect("arguments").iter().fold(request, |request, (name, value)| {
+            match &**name {
+                "expires" => request.expires(text(value)),
+                "if_absent" => request.if_absent(),
+                "if_match" => request.if_match(self.saved_context(value).etag()),
+                _ => request,
+            }
+        })
+    }
+
+    async fn send(&self, args: &Value) -> Result<Value, ClientError> {
+        let requests = args["requests"].as_array().expect("requests").iter();
+        let requests: Vec<Ask> = requests.map(|request| self.parse_request(request)).collect();
+        let work = async |transaction: &mut Transaction| {
+            for read in args["reads"].as_array().into_iter().flatten() {
+                transaction.get(text(&read["table"]), parse_key(read)).await?;
+            }
+            Ok(requests
+                .iter()
+                .map(|request| transaction.write(request.clone()))
+                .collect::<Vec<_>>())
+        };
+        let results = match &*text(&args["via"]) {
+            "batch" => self.client.batch(&requests).await?,
+            "atomic_batch" => {
+                self.client.atomic_batch(&requests, args["idempotency_key"].as_str()).await?
+            }
+            _ => {
+                let writes = self.client.transact(work).await?;
+                writes.iter().map(|write| write.result().expect("committed").clone()).collect()
+            }
+        };
+        let results = results.iter().map(|result| match result {
+            Answer::Item(item) => json_value(item),
+            Answer::Written(context) => json!(warning_code(context).unwrap_or("written")),
+            Answer::Failed(problem) => json!(problem.code),
+        });
+        Ok(json!({"results": results.collect::<Vec<_>>()}))
+    }
+
+    async fn history(&self, args: &Value) -> Result<Value, ClientError> {
+        let table = self.client.table(text(&args["table"]));
+        let (mut cursor, mut records) = ("start".to_owned(), Vec::new());
+        loop {
+            let page = self.configure(table.history().since(&cursor), args).await?;
+            if page.items.is_empty() {
+                return Ok(json!({"records": records}));
+            }
+            for record in page.items {
+                let old = record.old.as_ref().map(json_value);
+                records.push(json!([old, json_value(&record.item), record.transaction.is_some()]));
+            }
+            cursor = page.cursor;
+        }
+    }
+
+    /// Repeats a call until it returns the expected result, or returns its last result.
+    async fn poll(&self, verb: &str, args: &Value, expected: &Value) -> Result<Value, ClientError> {
+        let mut result = self.call(verb, args, expected, None).await;
+        for _ in 0..MAX_POLLS {
+            if result.as_ref().is_ok_and(|result| result == expected) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            result = self.call(verb, args, expected, None).await;
+        }
+        result
+    }
+
     /// Executes a step's client call and returns the result as JSON. `call_index` distinguishes
     /// concurrent calls of the same step.
     async fn call(
@@ -174,8 +307,21 @@ impl ConformanceRunner<'_> {
     ) -> Result<Value, ClientError> {
         let table = self.client.table(args["table"].as_str().unwrap_or_default());
         Ok(match verb {
+            "get" if args["if_none_match"].is_string() => {
+                let saved = self.saved_context(&args["if_none_match"]);
+                let get = table.get_if_changed(parse_key(args), saved.etag());
+                let item = self.configure(get, args).await?;
+                item.map_or(json!({"unchanged": true}), |item| item_to_json(&item, expected))
+            }
             "get" => {
-                let item = table.get(parse_key(args)).await?;
+                let mut get = self.configure(table.get(parse_key(args)), args);
+                if args["stale"] == true {
+                    get = get.stale();
+                }
+                if args["siblings"] == true {
+                    get = get.siblings();
+                }
+                let item = get.await?;
                 self.save_and_check_version(args, expected, item.context());
                 match expected.get("expires") {
                     Some(_) => json!({"expires": item.expires}),
@@ -184,28 +330,17 @@ impl ConformanceRunner<'_> {
             }
             "put" => {
                 let (bytes, media_type) = parse_value(args);
-                let mut put = table.put(parse_key(args), bytes).content_type(media_type);
-                if let Some(expiry) = args["expires"].as_str() {
-                    put = put.expires(expiry);
+                let put = self
+                    .configure(table.put(parse_key(args), bytes).content_type(media_type), args);
+                if args["return_item"] == true {
+                    return Ok(item_to_json(&put.return_item().await?, expected));
                 }
-                if let Some(name) = args["idempotency_key"].as_str() {
-                    put = put.idempotency_key(name);
-                }
-                if args["if_absent"] == true {
-                    put = put.if_absent();
-                }
-                if args["if_match"].is_string() {
-                    put = put.if_match(self.saved_context(&args["if_match"]).etag());
-                }
-                self.save_and_check_version(args, expected, &put.await?);
-                Value::Null
+                let context = put.await?;
+                self.save_and_check_version(args, expected, &context);
+                json!({"warning": warning_code(&context).unwrap_or_default()})
             }
             "delete" => {
-                let mut delete = table.delete(parse_key(args));
-                if args["if_match"].is_string() {
-                    delete = delete.if_match(self.saved_context(&args["if_match"]).etag());
-                }
-                delete.await?;
+                self.configure(table.delete(parse_key(args)), args).await?;
                 Value::Null
             }
             "update" => {
@@ -217,11 +352,14 @@ impl ConformanceRunner<'_> {
                 json!({"json": table.update(parse_key(args), change).await?})
             }
             "operate" => {
-                let mut call = table.operate(parse_key(args), args["operation"].to_string());
-                if let Some(name) = args["idempotency_key"].as_str() {
-                    call = call.idempotency_key(name);
+                let call = table.operate(parse_key(args), args["operation"].to_string());
+                let call = self.configure(call, args);
+                if args["minimal"] == true {
+                    return call.minimal().await.map(|_| json!({"absent": true}));
                 }
-                item_to_json(&call.await?, expected)
+                let item = call.await?;
+                self.save_and_check_version(args, expected, item.context());
+                if expected.is_null() { Value::Null } else { item_to_json(&item, expected) }
             }
             "count" => {
                 let counters = self.client.counters(text(&args["table"]));
@@ -234,7 +372,22 @@ impl ConformanceRunner<'_> {
                 };
                 json!({ "json": number })
             }
-            "list" => self.list(args, expected).await?,
+            "explain" => json!({"status": table.explain(parse_key(args)).await?["status"]}),
+            "tables" => {
+                let tables = self.client.tables().await?;
+                json!({"reconciler": tables[&text(&args["table"])]["reconciler"]})
+            }
+            "request" => {
+                let method = text(&args["method"]).parse().expect("a method");
+                let mut request = Request::new(method, text(&args["path"]));
+                if let Some(body) = args.get("json") {
+                    request = request.body(body.to_string()).content_type("application/json")?;
+                }
+                json!({"status": self.client.send(request).await?.status.as_u16()})
+            }
+            "send" => self.send(args).await?,
+            "history" => self.history(args).await?,
+            "list" | "query" => self.list(args, expected).await?,
             "batch" => self.batch(args).await?,
             other => panic!("unknown step {other}"),
         })
@@ -252,13 +405,10 @@ impl ConformanceRunner<'_> {
         if let Some(start) = args["start"].as_str() {
             list = list.start(start);
         }
-        if args["reverse"] == true {
-            list = list.parameter("reverse", true);
+        if args["index"].is_string() {
+            list = table.query(parse_index_query(args));
         }
-        if let Some(page) = args["page"].as_u64() {
-            list = list.parameter("limit", page);
-        }
-        let (mut entries, mut keys) = (list.entries(), Vec::new());
+        let (mut entries, mut keys) = (self.configure(list, args).entries(), Vec::new());
         while let Some(entry) = entries.next().await? {
             keys.push(String::from_utf8_lossy(entry.key.sort().unwrap_or_default()).into_owned());
         }
@@ -284,8 +434,7 @@ impl ConformanceRunner<'_> {
         let requests: Vec<Ask> = keys.iter().map(|key| Ask::get(&table, text(key))).collect();
         let values = self.client.batch(&requests).await?.into_iter().map(|response| {
             let Answer::Item(item) = response else { panic!("{response:?}") };
-            let value = item.values().next().map(|value| value.json::<Value>());
-            value.map_or(Value::Null, |value| value.expect("JSON"))
+            json_value(&item)
         });
         Ok(json!({"values": values.collect::<Vec<_>>()}))
     }
@@ -316,7 +465,7 @@ impl ConformanceRunner<'_> {
     async fn run_step(&mut self, step: &Value) {
         let fields = step.as_object().expect("a step");
         let is_verb = |name: &&String| {
-            !["gives", "fails", "times", "done", "within"].contains(&name.as_str())
+            !["gives", "fails", "times", "done", "within", "eventually"].contains(&name.as_str())
         };
         let verb = fields.keys().find(is_verb).expect("the step has a verb");
         let args = &step[verb];
@@ -340,6 +489,7 @@ impl ConformanceRunner<'_> {
                 });
             }
             "changes" => Ok(self.changes(args, expected).await),
+            _ if step["eventually"] == true => self.poll(verb, args, expected).await,
             _ => match step["times"].as_u64() {
                 None => self.call(verb, args, expected, None).await,
                 Some(times) => {
@@ -405,7 +555,7 @@ fn rust_client_passes_conformance_suite() {
         serde_json::from_str(CONFORMANCE_SUITE_JSON).expect("cases");
     for (name, settings) in &tables {
         let path = format!("/v1/tables/{name}");
-        let put = kinfold_client::Request::put(path, settings.to_string());
+        let put = Request::put(path, settings.to_string());
         let response =
             cluster.client(0).send(put.content_type("application/json").expect("a type"));
         assert!(response.status.is_success(), "{name}: {:?}", response.problem());

@@ -4,6 +4,8 @@
 //! [`MAX_TRIES`]), and a permanent failure is returned as that request's result. Each write has an
 //! idempotency key, so retries are deduplicated.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use base64::Engine;
@@ -16,7 +18,7 @@ use tokio::time::sleep;
 use crate::call::new_idempotency_key;
 use crate::headers::is_json;
 use crate::item_json::ItemJson;
-use crate::{Client, ClientError, Context, Item, Key, MAX_TRIES, Problem, Reply, Request};
+use crate::{Call, Client, ClientError, Context, Item, Key, MAX_TRIES, Problem, Reply, Request};
 
 /// A batch entry that has no final result yet: its index, the request and its JSON encoding.
 type PendingRequest<'a> = (usize, &'a Ask, String);
@@ -39,7 +41,7 @@ pub struct Ask {
     pub(crate) key: Key,
     body: Bytes,
     /// Set for a delete with an empty causal context, which has no effect and is not sent.
-    is_no_op: bool,
+    pub(crate) is_no_op: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -62,11 +64,13 @@ pub(crate) struct RequestFields {
     pub(crate) idempotency_key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    /// Transaction precondition: the ETag that the item must have.
+    /// Precondition: the ETag that the item must have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) if_match: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) if_none_match: Option<&'static str>,
+    #[serde(flatten)]
+    parameters: BTreeMap<String, String>,
 }
 
 /// The result of one request in a batch.
@@ -134,6 +138,12 @@ impl Ask {
         Self::new("delete", table, key)
     }
 
+    /// Checks a condition without writing the item. Valid only in a transaction. Set the condition
+    /// with [`Ask::if_match`] or [`Ask::if_absent`].
+    pub fn check(table: impl Into<String>, key: impl Into<Key>) -> Self {
+        Self::new("check", table, key)
+    }
+
     /// Applies a JSON operation to an item in a table with a data type.
     pub fn operate(
         table: impl Into<String>,
@@ -164,10 +174,49 @@ impl Ask {
         self
     }
 
-    /// Sets the item's TTL or expiry time. See [`Call::expires`](crate::Call::expires).
+    /// Sets the item's TTL or expiry time. See [`Call::expires`].
     pub fn expires(mut self, expiry: impl Into<String>) -> Self {
         self.fields.expires = Some(expiry.into());
         self
+    }
+
+    /// Requires the item to have this ETag. See [`Call::if_match`].
+    pub fn if_match(mut self, etag: impl AsRef<str>) -> Self {
+        self.fields.if_match = Some(etag.as_ref().to_owned());
+        self
+    }
+
+    /// Requires that the item does not exist. Strict tables only.
+    pub fn if_absent(mut self) -> Self {
+        self.fields.if_none_match = Some("*");
+        self
+    }
+
+    /// Sets `r`, `w` or `quorum`, such as `("w", "all")`.
+    pub fn parameter(mut self, name: &str, value: impl Display) -> Self {
+        self.fields.parameters.insert(name.to_owned(), value.to_string());
+        self
+    }
+
+    /// Copies this request's options to the equivalent single-item call.
+    fn configure<T>(&self, mut call: Call<T>) -> Call<T> {
+        let fields = &self.fields;
+        if let Some(key) = &fields.idempotency_key {
+            call = call.idempotency_key(key);
+        }
+        if let Some(token) = &fields.context {
+            call = call.context(&token.clone().into());
+        }
+        if let Some(etag) = &fields.if_match {
+            call = call.if_match(etag);
+        }
+        if fields.if_none_match.is_some() {
+            call = call.if_absent();
+        }
+        for (name, value) in &fields.parameters {
+            call = call.parameter(name, value);
+        }
+        call.expires_if_set(fields.expires.as_deref())
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -249,10 +298,6 @@ impl Client {
         &self,
         chunk: &[&PendingRequest<'_>],
     ) -> Result<Result<Vec<Answer>, Reply>, ClientError> {
-        #[derive(Deserialize)]
-        struct BatchResponse {
-            answers: Vec<Box<RawValue>>,
-        }
         let texts: Vec<&str> = chunk.iter().map(|(_, _, text)| &**text).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let request = Request::post("/v1/batch", body).content_type("application/json")?;
@@ -261,47 +306,24 @@ impl Client {
         if !reply.status.is_success() && reply.problem().code != "batch_incomplete" {
             return Ok(Err(reply));
         }
-        let parsed: BatchResponse = reply.json()?;
-        if parsed.answers.len() != chunk.len() {
-            let source = serde::de::Error::custom(
-                "the number of responses does not match the number of requests",
-            );
-            return Err(ClientError::NotJson { source });
-        }
-        let responses = parsed.answers.iter().zip(chunk);
-        let responses =
-            responses.map(|(response, (_, request, _))| request.parse_response(response));
-        responses.collect::<Result<_, _>>().map(Ok)
+        self.log_first_warning(&reply);
+        parse_responses(&reply, chunk.iter().map(|(_, request, _)| *request)).map(Ok)
     }
 
     /// Sends one batch entry as an ordinary single-item request.
     async fn send_individually(&self, request: &Ask) -> Result<Answer, ClientError> {
         let (fields, key) = (&request.fields, request.key.clone());
         let table = self.table(&fields.table);
-        let idempotency_key = fields.idempotency_key.clone().unwrap_or_default();
-        let context = Context::from(fields.context.clone().unwrap_or_default());
         let media_type = fields.content_type.as_deref().unwrap_or_default();
         let body = request.body.clone();
         let response = match request.verb {
-            "get" => table.get(key).await.map(Answer::Item),
+            "get" => request.configure(table.get(key)).await.map(Answer::Item),
             "put" => {
                 let put = table.put(key, body).content_type(media_type);
-                let put = put.context(&context).idempotency_key(idempotency_key);
-                let put = put.expires_if_set(fields.expires.as_deref());
-                put.await.map(Answer::Written)
+                request.configure(put).await.map(Answer::Written)
             }
-            "delete" => {
-                let mut delete = table.delete(key).idempotency_key(idempotency_key);
-                if !context.is_empty() {
-                    delete = delete.context(&context);
-                }
-                delete.await.map(Answer::Written)
-            }
-            _ => {
-                let operate = table.operate(key, body).idempotency_key(idempotency_key);
-                let operate = operate.expires_if_set(fields.expires.as_deref());
-                operate.await.map(Answer::Item)
-            }
+            "delete" => request.configure(table.delete(key)).await.map(Answer::Written),
+            _ => request.configure(table.operate(key, body)).await.map(Answer::Item),
         };
         match response {
             Err(ClientError::Refused(problem)) => Ok(Answer::Failed(problem)),
@@ -380,12 +402,40 @@ pub fn fitting(lengths: impl IntoIterator<Item = usize>) -> usize {
     fits.count().max(1)
 }
 
+/// Parses the per-request results in the response to a batch or transaction.
+pub(crate) fn parse_responses<'a>(
+    reply: &Reply,
+    requests: impl ExactSizeIterator<Item = &'a Ask>,
+) -> Result<Vec<Answer>, ClientError> {
+    #[derive(Deserialize)]
+    struct BatchResponse {
+        answers: Vec<Box<RawValue>>,
+    }
+    let parsed: BatchResponse = reply.json()?;
+    if parsed.answers.len() != requests.len() {
+        let source = serde::de::Error::custom(
+            "the number of responses does not match the number of requests",
+        );
+        return Err(ClientError::NotJson { source });
+    }
+    requests
+        .zip(&parsed.answers)
+        .map(|(request, response)| request.parse_response(response))
+        .collect()
+}
+
 impl Ask {
     /// Parses this request's entry in a batch response.
     fn parse_response(&self, response: &RawValue) -> Result<Answer, ClientError> {
         let not_json = |source| ClientError::NotJson { source };
         let parsed: ItemJson = serde_json::from_str(response.get()).map_err(not_json)?;
         let problem: Problem = serde_json::from_str(response.get()).map_err(not_json)?;
+        if problem.code == "precondition_failed" {
+            return Ok(Answer::Failed(Problem::precondition_failed(
+                problem.detail,
+                parsed.context(),
+            )));
+        }
         let is_absent = parsed.status == 404 && problem.code == "not_found";
         if !is_absent && !(200..=300).contains(&parsed.status) {
             return Ok(Answer::Failed(problem));

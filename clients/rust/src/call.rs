@@ -3,12 +3,13 @@
 use std::fmt::Display;
 use std::pin::Pin;
 
-use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+use hyper::{Method, StatusCode};
 
 use crate::headers::{IDEMPOTENCY_KEY, PREFER};
 use crate::request::IdempotencyKeySource;
-use crate::{Client, ClientError, Context, Reply, Request};
+use crate::table::parse_write_reply;
+use crate::{Client, ClientError, Context, Item, Reply, Request};
 
 /// Largest value size for which a conditional write asks the node to return the item, which saves a
 /// read if the precondition fails. Larger writes do not ask, because a successful response would
@@ -25,8 +26,8 @@ pub struct Call<T> {
     idempotency_key: Option<String>,
     /// Whether the idempotency key was generated for this call rather than supplied by the caller.
     is_key_generated: bool,
-    /// The result of a call that has no effect and need not be sent.
-    local_result: Option<T>,
+    /// Whether the call has no effect and need not be sent.
+    is_no_op: bool,
     parse_reply: fn(Reply) -> Result<T, ClientError>,
 }
 
@@ -50,7 +51,7 @@ impl<T> Call<T> {
             request: Ok(request),
             idempotency_key: is_write.then(new_idempotency_key),
             is_key_generated: true,
-            local_result: None,
+            is_no_op: false,
             parse_reply,
         }
     }
@@ -96,19 +97,37 @@ impl<T> Call<T> {
         self.is_key_generated = false;
         self
     }
-}
 
-/// Options for puts and deletes.
-impl Call<Context> {
+    /// Long-polls for a change, for a duration such as `30s` (at most one minute). Applies to the
+    /// change feed, the history and [`Table::get_if_changed`](crate::Table::get_if_changed).
+    pub fn wait(self, duration: &str) -> Self {
+        self.parameter("wait", duration)
+    }
+
+    /// Changes the result type of the call.
+    pub(crate) fn parse_with<U>(self, parse_reply: fn(Reply) -> Result<U, ClientError>) -> Call<U> {
+        let Call { client, request, idempotency_key, is_key_generated, is_no_op, .. } = self;
+        Call { client, request, idempotency_key, is_key_generated, is_no_op, parse_reply }
+    }
+
+    /// Sets a header, replacing any earlier value.
+    pub(crate) fn header(mut self, name: HeaderName, value: &str) -> Self {
+        self.request = self.request.and_then(|mut request| {
+            request.headers.retain(|(other, _)| *other != name);
+            request.header(name, value)
+        });
+        self
+    }
+
     /// Sets the causal context. The write replaces exactly the item versions that the context
     /// covers. Without a context, a `put` replaces nothing and a `delete` removes all current item
-    /// versions.
+    /// versions. The positions in an operation on a text or list refer to the context's version.
     pub fn context(mut self, context: &Context) -> Self {
         match self.request {
             // Skip a delete whose causal context is empty: sent without a context, the delete would
             // remove item versions that the caller has not seen.
             Ok(request) if context.is_empty() && request.method == Method::DELETE => {
-                self.local_result = Some(Context::default());
+                self.is_no_op = true;
                 self.request = Ok(request);
             }
             Ok(request) if !context.is_empty() => self.request = request.context(context.as_str()),
@@ -117,7 +136,7 @@ impl Call<Context> {
         self
     }
 
-    /// Makes the write conditional on the item's ETag, taken from an [`Item`](crate::Item) or from
+    /// Makes the call conditional on the item's ETag, taken from an [`Item`](crate::Item) or from
     /// the [`Context`] of an earlier write. `*` matches any existing item. A mismatch fails with
     /// [`PreconditionFailed`](crate::ErrorKind::PreconditionFailed). Strict tables only.
     pub fn if_match(self, etag: impl AsRef<str>) -> Self {
@@ -131,11 +150,39 @@ impl Call<Context> {
 
     fn with_precondition(mut self, name: HeaderName, value: &str) -> Self {
         self.request = self.request.and_then(|request| {
-            let is_small = request.body.len() <= MAX_ECHOED_VALUE_BYTES;
+            let wants_item = request.body.len() <= MAX_ECHOED_VALUE_BYTES
+                && request.headers.iter().all(|(other, _)| *other != PREFER);
             let request = request.header(name, value)?;
-            if is_small { request.header(PREFER, "return=representation") } else { Ok(request) }
+            if wants_item { request.header(PREFER, "return=representation") } else { Ok(request) }
         });
         self
+    }
+}
+
+/// Options for reads and operations.
+impl Call<Item> {
+    /// Reads only the nearest replica, which needs no quorum but may be stale. Strict tables only.
+    pub fn stale(self) -> Self {
+        self.parameter("stale", true)
+    }
+
+    /// Reads the item's siblings without merging them. Eventual tables only.
+    pub fn siblings(self) -> Self {
+        self.parameter("siblings", true).parse_with(Item::from_siblings_reply)
+    }
+
+    /// Omits the new value from the response to an operation. For a text or list, the returned
+    /// context describes the caller's edited copy.
+    pub fn minimal(self) -> Call<Context> {
+        self.header(PREFER, "return=minimal").parse_with(parse_write_reply)
+    }
+}
+
+/// Options for puts.
+impl Call<Context> {
+    /// Returns the item after the put, merged with any concurrent writes.
+    pub fn return_item(self) -> Call<Item> {
+        self.header(PREFER, "return=representation").parse_with(Item::from_reply)
     }
 
     /// Sets the value's media type, which is returned to readers.
@@ -151,8 +198,9 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            if let Some(local_result) = self.local_result {
-                return Ok(local_result);
+            if self.is_no_op {
+                let (headers, body) = Default::default();
+                return (self.parse_reply)(Reply { status: StatusCode::NO_CONTENT, headers, body });
             }
             let mut request = self.request?;
             let Some(key) = self.idempotency_key else {
@@ -165,7 +213,8 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
                 IdempotencyKeySource::Caller
             };
             let outcome = self.client.run_attempts(&request, true).await;
-            outcome.result.and_then(self.parse_reply).map_err(|error| match error {
+            let result = outcome.result.inspect(|reply| self.client.log_first_warning(reply));
+            result.and_then(self.parse_reply).map_err(|error| match error {
                 ClientError::Refused(problem) => {
                     ClientError::Refused(problem.with_write_outcome(outcome.may_be_stored))
                 }

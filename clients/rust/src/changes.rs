@@ -1,13 +1,13 @@
-//! Reads a table's change feed.
+//! Reads a table's change feed and history.
 
 use crate::item_json;
 use crate::path::segment;
 use crate::{Call, ClientError, Item, Key, Reply, Request, Table};
 
-/// One page of a change feed.
+/// One page of a change feed or history.
 #[derive(Clone, Debug)]
-pub struct Changes {
-    pub items: Vec<Change>,
+pub struct Changes<C = Change> {
+    pub items: Vec<C>,
     /// Cursor to resume from with [`Call::since`]. Persist it after processing these changes.
     pub cursor: String,
 }
@@ -22,6 +22,24 @@ pub struct Change {
     pub expired: bool,
 }
 
+/// One change in the history of a strict table.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct HistoryRecord {
+    /// The key of the changed item.
+    pub key: Key,
+    /// The item after the change, or `Absent` if it was deleted.
+    pub item: Item,
+    /// The item before the change, or `None` if it did not exist.
+    pub old: Option<Item>,
+    /// Whether the item was removed because its TTL expired.
+    pub expired: bool,
+    /// Time of the change (RFC 3339).
+    pub written_at: String,
+    /// An id shared by all changes of one transaction, or `None` for a single write.
+    pub transaction: Option<String>,
+}
+
 impl Table {
     /// Reads the table's change feed. Without a cursor, returns no changes, only a cursor for
     /// future ones. `parameter("cursor", "start")` starts at the oldest retained change.
@@ -29,25 +47,39 @@ impl Table {
         let path = format!("/v1/tables/{}/changes", segment(self.name.as_bytes()));
         Call::new(&self.client, Request::get(path), parse_changes)
     }
+
+    /// Reads the history of a strict table: every change, in order for each item. Cursors work as
+    /// in [`Table::changes`], but the two kinds are not interchangeable.
+    pub fn history(&self) -> Call<Changes<HistoryRecord>> {
+        self.changes().parameter("every", true).parse_with(parse_history)
+    }
 }
 
 /// Change feed options. Use `parameter("limit", 1000)` to set the page size.
-impl Call<Changes> {
+impl<C> Call<Changes<C>> {
     /// Resumes the change feed after `cursor`.
     pub fn since(self, cursor: &str) -> Self {
         self.parameter("cursor", cursor)
-    }
-
-    /// Long-polls for a change, for a duration such as `30s` (at most one minute). The client's
-    /// timeout must be longer: see [`Client::with_access`](crate::Client::with_access).
-    pub fn wait(self, duration: &str) -> Self {
-        self.parameter("wait", duration)
     }
 }
 
 fn parse_changes(reply: Reply) -> Result<Changes, ClientError> {
     let (items, cursor) = item_json::parse_page(&reply, |item| {
         Ok(Change { key: item.key()?, item: item.item()?, expired: item.expired })
+    })?;
+    Ok(Changes { items, cursor })
+}
+
+fn parse_history(reply: Reply) -> Result<Changes<HistoryRecord>, ClientError> {
+    let (items, cursor) = item_json::parse_page(&reply, |item| {
+        Ok(HistoryRecord {
+            key: item.key()?,
+            item: item.item()?,
+            old: item.old.map(|old| old.item()).transpose()?,
+            expired: item.expired,
+            written_at: item.written_at,
+            transaction: item.transaction,
+        })
     })?;
     Ok(Changes { items, cursor })
 }

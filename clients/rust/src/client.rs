@@ -51,6 +51,8 @@ pub(crate) struct ClientState {
     preferred_endpoint: AtomicUsize,
     /// Whether the initial health probe of the endpoints has run.
     pub(crate) has_probed: AtomicBool,
+    /// Whether a `not_indexed` warning was logged. Logging every one could flood the log.
+    has_logged_warning: AtomicBool,
     pub(crate) ring: RingCache,
     pub(crate) health: EndpointHealth,
     pub(crate) cluster_time: ClusterTime,
@@ -96,6 +98,7 @@ impl Client {
                 endpoints,
                 preferred_endpoint: AtomicUsize::new(0),
                 has_probed: AtomicBool::new(false),
+                has_logged_warning: AtomicBool::new(false),
                 ring: RingCache::default(),
                 health: EndpointHealth::new(count),
                 cluster_time: ClusterTime::new(count),
@@ -163,6 +166,15 @@ impl Client {
     /// Returns the index of the endpoint that responded most recently.
     pub(crate) fn preferred_endpoint(&self) -> usize {
         self.inner.preferred_endpoint.load(Ordering::Relaxed)
+    }
+
+    /// Logs the response's `not_indexed` warning, if it is the first that this client receives.
+    pub(crate) fn log_first_warning(&self, reply: &Reply) {
+        if let Some(warning) = reply.index_warning()
+            && !self.inner.has_logged_warning.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!("{warning}");
+        }
     }
 
     /// Makes the given endpoint the first choice for later requests.

@@ -124,7 +124,8 @@ impl Endpoint {
         path: &str,
     ) -> Result<(), ClientError> {
         http_request.headers_mut().insert(HOST, self.host.clone());
-        if !self.prefix.is_empty() {
+        // After a failover, the URI may still have the previous endpoint's prefix.
+        if !self.prefix.is_empty() || http_request.uri() != path {
             let path = format!("{}{path}", self.prefix);
             *http_request.uri_mut() = path.parse().map_err(|_| ClientError::BadPath { path })?;
         }

@@ -27,6 +27,11 @@ pub const PREFER: HeaderName = HeaderName::from_static("prefer");
 /// Identifies a request in logs. Nodes set it on every response.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
+/// Returns true if a `Kinfold-Warning` value reports that a stored value was not indexed.
+pub(crate) fn is_index_warning(warning: &[u8]) -> bool {
+    warning.starts_with(b"not_indexed")
+}
+
 /// Returns true for `application/json` and for media types with the `+json` suffix (RFC 6839).
 pub fn is_json(content_type: &str) -> bool {
     let media_type = content_type.split(';').next().unwrap_or_default().trim();

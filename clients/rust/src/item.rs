@@ -22,6 +22,7 @@ pub struct Context {
     token: String,
     etag: String,
     version: Option<u64>,
+    warning: Option<Box<str>>,
 }
 
 impl Context {
@@ -47,8 +48,18 @@ impl Context {
         self.version
     }
 
+    /// Returns the warning about the write that produced this context, if any. It starts with
+    /// `not_indexed` if the value was stored but is missing from the table's indexes.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
+    }
+
     pub(crate) fn new(token: String, etag: String, version: Option<u64>) -> Self {
-        Context { token, etag, version }
+        Context { token, etag, version, warning: None }
+    }
+
+    pub(crate) fn with_warning(self, warning: Option<&str>) -> Self {
+        Context { warning: warning.map(Box::from), ..self }
     }
 
     pub(crate) fn from_reply(reply: &Reply) -> Self {
@@ -59,6 +70,7 @@ impl Context {
             text(ETAG.as_str()),
             version.and_then(|version| version.parse().ok()),
         )
+        .with_warning(reply.index_warning())
     }
 }
 
@@ -157,6 +169,14 @@ impl Item {
         Item::from_reply(reply)
     }
 
+    /// Parses the response to a GET with `siblings=true`, which has the body of a 300 response.
+    pub(crate) fn from_siblings_reply(mut reply: Reply) -> Result<Self, ClientError> {
+        if reply.status == StatusCode::OK && reply.context().is_some() {
+            reply.status = StatusCode::MULTIPLE_CHOICES;
+        }
+        Item::from_get_reply(reply)
+    }
+
     /// Parses the response to a GET or to a data type operation.
     pub(crate) fn from_reply(reply: Reply) -> Result<Self, ClientError> {
         let found = match reply.status {
@@ -167,6 +187,8 @@ impl Item {
             StatusCode::MULTIPLE_CHOICES => {
                 Found::Siblings(reply.json::<SiblingsJson>()?.siblings.into_iter().collect())
             }
+            // The write was applied, but the access key may not read the value.
+            StatusCode::NO_CONTENT => Found::Absent,
             _ if is_absent(&reply) => Found::Absent,
             _ => return Err(ClientError::Refused(reply.problem())),
         };

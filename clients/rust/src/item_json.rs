@@ -35,6 +35,11 @@ pub(crate) struct ItemJson {
     /// Whether the item expired. Change feeds only.
     pub expired: bool,
     dot: String,
+    /// The item before the change. History only.
+    pub old: Option<Box<ItemJson>>,
+    /// The id of the change's transaction. History only.
+    pub transaction: Option<String>,
+    warning: Option<String>,
 }
 
 /// Parses a paginated response into its items and cursor.
@@ -47,10 +52,7 @@ pub(crate) fn parse_page<T, C: DeserializeOwned>(
         items: Vec<ItemJson>,
         cursor: C,
     }
-    if !reply.status.is_success() {
-        return Err(ClientError::Refused(reply.problem()));
-    }
-    let PageJson { items, cursor } = reply.json()?;
+    let PageJson { items, cursor } = reply.success_json()?;
     let items = items.into_iter().map(convert).collect::<Result<_, _>>()?;
     Ok((items, cursor))
 }
@@ -116,6 +118,6 @@ impl ItemJson {
 
     pub fn context(&self) -> Context {
         let token = self.context.clone().unwrap_or_default();
-        Context::new(token, self.etag.clone(), self.version)
+        Context::new(token, self.etag.clone(), self.version).with_warning(self.warning.as_deref())
     }
 }

@@ -20,6 +20,7 @@ mod endpoint;
 mod endpoint_health;
 mod error;
 pub mod headers;
+mod index;
 mod item;
 mod item_json;
 mod lines;
@@ -39,7 +40,7 @@ mod wall_clock;
 pub use access::Access;
 pub use batch::{Answer, Ask, fitting};
 pub use call::Call;
-pub use changes::{Change, Changes};
+pub use changes::{Change, Changes, HistoryRecord};
 pub use client::{
     CONNECT_TIMEOUT, Client, DEFAULT_TIMEOUT, MAX_IDLE_CONNECTIONS, MAX_REPLY_BYTES, REUSE_PATIENCE,
 };
@@ -48,6 +49,7 @@ pub use endpoint::servers;
 pub use error::{ClientError, ErrorKind};
 /// HTTP methods, headers and status codes, for raw requests and responses.
 pub use hyper::http;
+pub use index::IndexQuery;
 pub use item::{Context, Found, Item, Sibling, Value};
 /// A node address, for applications that open their own connections. See [`servers`].
 pub use kinfold_net::DialTarget;
@@ -57,7 +59,7 @@ pub use reply::{Problem, Reply};
 pub use request::Request;
 pub use retry_policy::MAX_TRIES;
 pub use table::{Key, Table};
-pub use transactions::Transaction;
+pub use transactions::{PendingResult, Transaction};
 
 /// Compiles the example in the README.
 #[cfg(doctest)]

@@ -121,7 +121,7 @@ impl Entries {
     }
 }
 
-fn parse_page(reply: Reply) -> Result<Page, ClientError> {
+pub(crate) fn parse_page(reply: Reply) -> Result<Page, ClientError> {
     let (items, cursor) = item_json::parse_page(&reply, |item| {
         Ok(Entry {
             key: item.key()?,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
-use crate::headers::CONTEXT;
+use crate::headers::{CONTEXT, WARNING, is_index_warning};
 use crate::item_json::ItemJson;
 use crate::{ClientError, Context, Found, Item};
 
@@ -49,6 +49,18 @@ impl Problem {
             status: StatusCode::BAD_REQUEST.as_u16(),
             code: "bad_request".to_owned(),
             detail: detail.to_owned(),
+            ..Problem::default()
+        }
+    }
+
+    /// Creates a `precondition_failed` error for an item with the current state `context`.
+    pub(crate) fn precondition_failed(detail: String, context: Context) -> Self {
+        Problem {
+            status: StatusCode::PRECONDITION_FAILED.as_u16(),
+            code: "precondition_failed".to_owned(),
+            detail,
+            stored: "no".to_owned(),
+            current_item: Some(Box::new(CurrentItem { context, item: None })),
             ..Problem::default()
         }
     }
@@ -120,6 +132,25 @@ impl Reply {
     /// Returns the causal context token, if the response has one.
     pub fn context(&self) -> Option<&str> {
         self.header(CONTEXT.as_str())
+    }
+
+    /// Iterates over the `Kinfold-Warning` headers.
+    pub fn warnings(&self) -> impl Iterator<Item = &str> {
+        self.headers.get_all(WARNING).iter().filter_map(|warning| warning.to_str().ok())
+    }
+
+    /// Returns the `not_indexed` warning, if the response has one.
+    pub(crate) fn index_warning(&self) -> Option<&str> {
+        self.warnings().find(|warning| is_index_warning(warning.as_bytes()))
+    }
+
+    /// Parses a successful response as JSON. Fails with the problem of any other response.
+    pub(crate) fn success_json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, ClientError> {
+        if self.status.is_success() {
+            self.json()
+        } else {
+            Err(ClientError::Refused(self.problem()))
+        }
     }
 
     /// Parses the body as JSON.

@@ -1,6 +1,11 @@
 //! Table handles and single-item operations.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::IF_NONE_MATCH;
+use serde::Deserialize;
 
 use crate::item::is_absent;
 use crate::path::{item_path, segment};
@@ -54,6 +59,23 @@ impl Client {
 
 /// Table management.
 impl Client {
+    /// Returns the settings of all tables, by name.
+    pub async fn tables(&self) -> Result<BTreeMap<String, serde_json::Value>, ClientError> {
+        #[derive(Deserialize)]
+        struct TableJson {
+            name: String,
+            #[serde(flatten)]
+            settings: serde_json::Value,
+        }
+        #[derive(Deserialize)]
+        struct TablesJson {
+            tables: Vec<TableJson>,
+        }
+        let reply = self.send_with_retries(&Request::get("/v1/tables")).await?;
+        let TablesJson { tables } = reply.success_json()?;
+        Ok(tables.into_iter().map(|table| (table.name, table.settings)).collect())
+    }
+
     /// Creates a table with JSON settings such as `{"reconciler":"lww"}` (see `docs/config.md`). If
     /// the table exists, updates its settings and keeps its items. Omitted settings are reset. With
     /// `json_schema` or `validator`, an invalid write fails with the code `value_refused`.
@@ -93,6 +115,20 @@ impl Table {
         Call::new(&self.client, self.route_by_key(&key, request), Item::from_get_reply)
     }
 
+    /// Reads an item, or returns `None` if it still has this ETag. In a strict table,
+    /// [`Call::wait`] waits for a change. An absent item is returned immediately.
+    pub fn get_if_changed(&self, key: impl Into<Key>, etag: &str) -> Call<Option<Item>> {
+        self.get(key).header(IF_NONE_MATCH, etag).parse_with(|reply| match reply.status {
+            StatusCode::NOT_MODIFIED => Ok(None),
+            _ => Item::from_get_reply(reply).map(Some),
+        })
+    }
+
+    /// Explains a read: which replicas responded, and how their siblings were merged.
+    pub fn explain(&self, key: impl Into<Key>) -> Call<serde_json::Value> {
+        self.get(key).parameter("explain", true).parse_with(|reply| reply.success_json())
+    }
+
     /// Writes a value. The returned causal context covers this write and the item versions that the
     /// write replaced.
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Bytes>) -> Call<Context> {
@@ -109,6 +145,7 @@ impl Table {
     }
 
     /// Applies a data type operation, such as `{"add":1}`, and returns the item's new value.
+    /// The value is absent if the access key lacks read permission.
     pub fn operate(&self, key: impl Into<Key>, operation: impl Into<Bytes>) -> Call<Item> {
         let key = key.into();
         let request = Request::post(format!("{}/operations", self.path(&key)), operation);
@@ -129,7 +166,7 @@ impl Table {
 }
 
 /// Parses the response to a put or delete.
-fn parse_write_reply(reply: Reply) -> Result<Context, ClientError> {
+pub(crate) fn parse_write_reply(reply: Reply) -> Result<Context, ClientError> {
     if reply.status.is_success() || is_absent(&reply) {
         Ok(Context::from_reply(&reply))
     } else {

@@ -4,14 +4,15 @@
 //! request, with the read set as preconditions. If another client has changed an item in the read
 //! set, nothing is applied.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Deserialize;
 use tokio::time::sleep;
 
+use crate::batch::parse_responses;
 use crate::retry::random;
-use crate::{Ask, Call, Client, ClientError, Found, Item, Key, Problem, Reply, Request};
+use crate::{Answer, Ask, Call, Client, ClientError, Found, Item, Key, Problem, Reply, Request};
 
 /// Maximum number of times that a transaction's closure runs.
 const MAX_TRANSACTION_ATTEMPTS: u32 = 5;
@@ -24,7 +25,18 @@ const FAILED_DEPENDENCY: u16 = 424;
 pub struct Transaction {
     client: Client,
     read_set: Vec<(String, Key, Item)>,
-    writes: Vec<Ask>,
+    writes: Vec<(Ask, PendingResult)>,
+}
+
+/// The result of a write in a transaction, which is available after the commit.
+#[derive(Clone, Debug, Default)]
+pub struct PendingResult(Arc<OnceLock<Answer>>);
+
+impl PendingResult {
+    /// Returns the result, or `None` if this run of the transaction has not committed.
+    pub fn result(&self) -> Option<&Answer> {
+        self.0.get()
+    }
 }
 
 impl Transaction {
@@ -52,7 +64,7 @@ impl Transaction {
         value: impl Into<Bytes>,
         media_type: &str,
     ) {
-        self.writes.push(Ask::put(table, key, value, media_type));
+        self.write(Ask::put(table, key, value, media_type));
     }
 
     /// Buffers a write of a new item. If the item exists, the transaction fails with
@@ -64,14 +76,12 @@ impl Transaction {
         value: impl Into<Bytes>,
         media_type: &str,
     ) {
-        let mut request = Ask::put(table, key, value, media_type);
-        request.fields.if_none_match = Some("*");
-        self.writes.push(request);
+        self.write(Ask::put(table, key, value, media_type).if_absent());
     }
 
     /// Buffers a delete until the commit.
     pub fn delete(&mut self, table: impl Into<String>, key: impl Into<Key>) {
-        self.writes.push(Ask::delete(table, key));
+        self.write(Ask::delete(table, key));
     }
 
     /// Buffers a JSON operation on an item with a data type. If the data type rejects it, the
@@ -82,8 +92,16 @@ impl Transaction {
         key: impl Into<Key>,
         operation: impl Into<String>,
     ) -> Result<(), ClientError> {
-        self.writes.push(Ask::operate(table, key, operation)?);
+        self.write(Ask::operate(table, key, operation)?);
         Ok(())
+    }
+
+    /// Buffers a put, delete, operation or check, with its conditions and TTL. Return the
+    /// [`PendingResult`] from the closure to read the result after the commit.
+    pub fn write(&mut self, request: Ask) -> PendingResult {
+        let result = PendingResult::default();
+        self.writes.push((request, result.clone()));
+        result
     }
 
     /// Returns the item from the transaction's read set, or `None` if the transaction has not read
@@ -95,70 +113,57 @@ impl Transaction {
         Some(item)
     }
 
-    /// Builds the entries of the commit request: the writes, plus a precondition for every item
-    /// read.
-    fn commit_entries(&self) -> Vec<Ask> {
+    /// Builds the entries of the commit request: `writes`, plus a precondition for every item read.
+    fn commit_entries(&self, writes: &[(Ask, PendingResult)]) -> Vec<Ask> {
         let is_written = |(table, key, _): &&(String, Key, Item)| {
-            let mut writes = self.writes.iter();
-            writes.any(|request| request.fields.table == *table && request.key == *key)
+            writes.iter().any(|(request, _)| request.fields.table == *table && request.key == *key)
         };
         let checks = self.read_set.iter().filter(|entry| !is_written(entry));
-        let checks = checks.map(|(table, key, _)| Ask::new("check", table, key.clone()));
-        let mut entries: Vec<Ask> = self.writes.iter().cloned().chain(checks).collect();
-        for entry in &mut entries {
-            entry.fields.idempotency_key = None;
-            match self.cached_read(&entry.fields.table, &entry.key) {
-                Some(item) if item.found == Found::Absent => entry.fields.if_none_match = Some("*"),
-                Some(item) => entry.fields.if_match = Some(item.etag().to_owned()),
-                None => {}
-            }
-        }
-        entries
+        let checks = checks.map(|(table, key, _)| Ask::check(table, key.clone()));
+        let entries = writes.iter().map(|(request, _)| request.clone()).chain(checks);
+        let with_precondition = |entry: Ask| match self.cached_read(&entry.fields.table, &entry.key)
+        {
+            Some(item) if item.found == Found::Absent => entry.if_absent(),
+            Some(item) => entry.if_match(item.etag()),
+            None => entry,
+        };
+        entries.map(with_precondition).collect()
+    }
+
+    /// Returns the error for a write whose condition is false for the item that was read, if any.
+    fn unmet_condition(&self) -> Option<Problem> {
+        self.writes.iter().find_map(|(Ask { fields, key, .. }, _)| {
+            let item = self.cached_read(&fields.table, key)?;
+            let is_met = match item.found {
+                Found::Absent => fields.if_match.is_none(),
+                _ => {
+                    fields.if_none_match.is_none()
+                        && fields
+                            .if_match
+                            .as_deref()
+                            .is_none_or(|etag| etag == "*" || etag.contains(item.etag()))
+                }
+            };
+            let detail = "an item that the transaction read does not meet its write's condition";
+            (!is_met)
+                .then(|| Problem::precondition_failed(detail.to_owned(), item.context().clone()))
+        })
     }
 
     /// Validates the read set and applies the buffered writes atomically.
     async fn commit(&self) -> Result<(), CommitFailure> {
-        let entries = self.commit_entries();
-        if entries.is_empty() {
-            return Ok(());
+        // An unmet condition is final only if the reads are still current, so validate them alone.
+        let unmet_condition = self.unmet_condition();
+        let writes = if unmet_condition.is_some() { &[][..] } else { &self.writes[..] };
+        let was_read = |entry: &Ask| self.cached_read(&entry.fields.table, &entry.key).is_some();
+        let results = self.client.commit(&self.commit_entries(writes), None, was_read).await?;
+        if let Some(problem) = unmet_condition {
+            return Err(CommitFailure::permanent(ClientError::Refused(problem)));
         }
-        let texts: Vec<String> = entries.iter().map(Ask::to_json).collect();
-        let body = format!("{{\"requests\":[{}]}}", texts.join(","));
-        let request = Request::post("/v1/transaction", body).content_type("application/json");
-        let request = request.map_err(CommitFailure::permanent)?;
-        let reply = Call::new(&self.client, request, parse_commit_reply).await;
-        let Some(reply) = reply.map_err(CommitFailure::permanent)? else {
-            return Ok(());
-        };
-        Err(self.abort_reason(&reply, &entries))
-    }
-
-    /// Finds the entry that aborted the transaction and decides whether to retry.
-    fn abort_reason(&self, reply: &Reply, entries: &[Ask]) -> CommitFailure {
-        #[derive(Deserialize)]
-        struct TransactionResponse {
-            answers: Vec<Problem>,
+        for ((_, pending), result) in writes.iter().zip(results) {
+            pending.0.get_or_init(|| result);
         }
-        let parsed: TransactionResponse = match reply.json() {
-            Ok(parsed) => parsed,
-            Err(error) => return CommitFailure::permanent(error),
-        };
-        let mut results = parsed.answers.into_iter().zip(entries);
-        let is_rejection = |(response, _): &(Problem, &Ask)| {
-            response.status >= 400 && ![FAILED_DEPENDENCY, 404, 503].contains(&response.status)
-        };
-        match results.find(is_rejection) {
-            // Retry if no entry of the transaction was rejected: the abort was then caused by a
-            // locked or unavailable item.
-            None => {
-                CommitFailure { error: ClientError::Refused(reply.problem()), is_retryable: true }
-            }
-            Some((problem, entry)) => CommitFailure {
-                is_retryable: problem.code == "precondition_failed"
-                    && self.cached_read(&entry.fields.table, &entry.key).is_some(),
-                error: ClientError::Refused(problem),
-            },
-        }
+        Ok(())
     }
 }
 
@@ -175,19 +180,80 @@ impl CommitFailure {
     }
 }
 
-/// Returns `None` if the transaction committed, or the response if it was aborted.
-fn parse_commit_reply(reply: Reply) -> Result<Option<Reply>, ClientError> {
-    if reply.status.is_success() {
-        return Ok(None);
-    }
-    let problem = reply.problem();
-    match &*problem.code {
-        "transaction_refused" => Ok(Some(reply)),
-        _ => Err(ClientError::Refused(problem)),
+/// Returns the response if it has per-request results: the transaction committed or was aborted.
+fn parse_commit_reply(reply: Reply) -> Result<Reply, ClientError> {
+    if reply.status.is_success() || reply.problem().code == "transaction_refused" {
+        Ok(reply)
+    } else {
+        Err(ClientError::Refused(reply.problem()))
     }
 }
 
+/// Builds the HTTP request for a transaction.
+fn commit_request(entries: &[Ask]) -> Result<Request, ClientError> {
+    if entries.iter().any(|entry| entry.is_no_op) {
+        let detail = "a delete in a transaction has an empty context; pass the context of a read";
+        return Err(ClientError::Refused(Problem::bad_request(detail)));
+    }
+    let texts = entries.iter().cloned().map(|mut entry| {
+        // A transaction has one idempotency key for all its entries.
+        entry.fields.idempotency_key = None;
+        entry.to_json()
+    });
+    let body = format!("{{\"requests\":[{}]}}", texts.collect::<Vec<_>>().join(","));
+    Request::post("/v1/transaction", body).content_type("application/json")
+}
+
 impl Client {
+    /// Executes up to 100 requests on strict tables as one transaction, and returns their results
+    /// in order. Either all requests are gets, which read a consistent snapshot, or none is.
+    ///
+    /// If a request is rejected, nothing is applied and the call fails with that request's error.
+    /// `idempotency_key` defaults to a random key, and replaces the keys of the requests.
+    pub async fn atomic_batch(
+        &self,
+        requests: &[Ask],
+        idempotency_key: Option<&str>,
+    ) -> Result<Vec<Answer>, ClientError> {
+        self.commit(requests, idempotency_key, |_| false).await.map_err(|failure| failure.error)
+    }
+
+    /// Sends a transaction. `was_read` identifies the entries whose preconditions validate a read.
+    async fn commit(
+        &self,
+        entries: &[Ask],
+        idempotency_key: Option<&str>,
+        was_read: impl Fn(&Ask) -> bool,
+    ) -> Result<Vec<Answer>, CommitFailure> {
+        if entries.is_empty() {
+            return Ok(Vec::new());
+        }
+        let request = commit_request(entries).map_err(CommitFailure::permanent)?;
+        let mut call = Call::new(self, request, parse_commit_reply);
+        if let Some(key) = idempotency_key {
+            call = call.idempotency_key(key);
+        }
+        let reply = call.await.map_err(CommitFailure::permanent)?;
+        let results = parse_responses(&reply, entries.iter()).map_err(CommitFailure::permanent)?;
+        if reply.status.is_success() {
+            return Ok(results);
+        }
+        let rejections =
+            results.into_iter().zip(entries).filter_map(|(result, entry)| match result {
+                Answer::Failed(problem)
+                    if ![FAILED_DEPENDENCY, 404, 503].contains(&problem.status) =>
+                {
+                    Some((problem.code == "precondition_failed" && was_read(entry), problem))
+                }
+                _ => None,
+            });
+        // A stale read takes precedence, because it may have caused the other rejections. Without
+        // any rejection, an item was locked or unavailable.
+        let cause = rejections.min_by_key(|(is_stale_read, _)| !is_stale_read);
+        let (is_retryable, problem) = cause.unwrap_or_else(|| (true, reply.problem()));
+        Err(CommitFailure { error: ClientError::Refused(problem), is_retryable })
+    }
+
     /// Runs `work` as an atomic transaction over items of strict tables and returns its result.
     ///
     /// The transaction commits only if every item that it read is unchanged. On a conflict, `work`

@@ -117,7 +117,7 @@ impl Endpoint {
       }
     ],
     "responses": {
-      "200": {"description": "A page.", "content": {"application/vnd.kinfold.copies": {}}},
+      "200": {"description": "A page.", "content": {"application/vnd.kinfold.copies": "binary"}},
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_table`", "429": "Throttled", "503": "Unavailable"
     }
@@ -139,11 +139,11 @@ impl Endpoint {
         "schema": {"type": "boolean", "default": true}
       }
     ],
-    "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": {}}},
+    "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": "binary"}},
     "responses": {
       "200": {
         "description": "The items that exist.",
-        "content": {"application/vnd.kinfold.copies": {}}
+        "content": {"application/vnd.kinfold.copies": "binary"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_table`", "413": "`too_large`", "415": "`unsupported_media_type`",
@@ -169,7 +169,7 @@ impl Endpoint {
         "schema": {"type": "boolean", "default": true}
       }
     ],
-    "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": {}}},
+    "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": "binary"}},
     "responses": {
       "204": {"description": "Stored."}, "400": "BadRequest", "401": "Unauthenticated",
       "403": "Forbidden", "404": "`no_such_table`", "413": "`too_large`",

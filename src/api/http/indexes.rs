@@ -85,7 +85,13 @@ impl Endpoint {
             ),
             // Route without the `{value}` segment, which a local (per partition key) index on a
             // single field does not need.
-            ("/v1/tables/{table}/indexes/{index}", ""),
+            (
+                "/v1/tables/{table}/indexes/{index}",
+                r#"{
+  "like": "/v1/tables/{table}/indexes/{index}/{value}",
+  "get": {"operationId": "queryLocalIndex", "summary": "Query a local index on a single field"}
+}"#,
+            ),
         ],
     };
 }

@@ -7,7 +7,7 @@
 //!   component of that name, and `$ref` takes a bare schema name;
 //! - any other string in place of a response describes a problem+json error;
 //! - a long description may be an array of lines;
-//! - under `content`, the `schema` wrapper is omitted;
+//! - under `content`, the `schema` wrapper is omitted, and `binary` stands for raw bytes;
 //! - `like` inherits from another member of the same object (a path, method, schema or property),
 //!   and `null` removes an inherited member;
 //! - HEAD and path parameters are omitted, and derived from GET and the path template;
@@ -156,6 +156,9 @@ fn expand(key: &str, shorthand: Value) -> Value {
         ("$ref", Value::String(name)) => component_ref("schemas", &name)["$ref"].take(),
         ("description" | "summary", Value::Array(lines)) => json!(join_lines(&lines)),
         ("content", Value::Object(types)) => expand_members(types, |_, schema| match schema {
+            Value::String(name) if name == "binary" => {
+                json!({"schema": {"type": "string", "format": "binary"}})
+            }
             Value::String(name) => json!({"schema": component_ref("schemas", &name)}),
             schema => json!({"schema": expand("", schema)}),
         }),

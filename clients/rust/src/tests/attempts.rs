@@ -224,3 +224,13 @@ async fn write_to_hung_node_has_unknown_outcome() {
     let error = client.table("t").put("k", "v").await.expect_err("no answer");
     assert_eq!(error.kind(), ErrorKind::Other, "{error}");
 }
+
+#[tokio::test]
+async fn retry_headers_are_still_sent_after_index_warning() {
+    let server = MockServer::new(|_| mock_response(204, &[(WARNING, "not_indexed: not JSON")], ""));
+    let client = Client::new(&server.url).unwrap();
+    for _ in 0..2 {
+        client.table("t").put("k", "v").await.expect("written");
+    }
+    assert!(retry_headers(&server).iter().all(|(number, _)| number.is_some()));
+}

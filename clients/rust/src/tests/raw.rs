@@ -248,3 +248,13 @@ fn invalid_port_does_not_fall_back_to_default() {
         Client::new(endpoint).map(drop).expect(endpoint);
     }
 }
+
+#[tokio::test]
+async fn failover_drops_path_prefix_of_previous_endpoint() {
+    let server = MockServer::new(|_| mock_response(204, &[], ""));
+    let client = Client::new(&format!("{}/proxy,{}", unused_url(), server.url)).expect("endpoints");
+    // Simulate a proxy that went down after the initial health probe.
+    client.inner.has_probed.store(true, Ordering::Relaxed);
+    client.put("/x?a=1", "v").await.expect("a response");
+    assert_eq!(server.requests()[0].request_line, "PUT /x?a=1");
+}

@@ -22,7 +22,12 @@ fn start_server(responses: Vec<Response<Full<Bytes>>>) -> (Client, MockServer) {
     let server = MockServer::new(move |received| match &*received.request_line {
         "POST /v1/transaction" => {
             let next = responses.lock().expect("no panic").next();
-            next.unwrap_or_else(|| mock_response(200, &[], r#"{"answers":[]}"#))
+            let body: serde_json::Value = serde_json::from_slice(&received.body).expect("JSON");
+            let count = body["requests"].as_array().expect("requests").len();
+            let results = vec![r#"{"status":204}"#; count].join(",");
+            next.unwrap_or_else(|| {
+                mock_response(200, &[], &format!(r#"{{"answers":[{results}]}}"#))
+            })
         }
         line if line.ends_with("/items/a") => {
             let headers = [
@@ -96,4 +101,29 @@ async fn persistent_conflicts_and_rejections_are_errors() {
     ])]);
     let error = client.transact(transfer_one).await.expect_err("operation is rejected");
     assert_eq!(error.kind(), ErrorKind::OperationRefused);
+}
+
+#[tokio::test]
+async fn insert_of_item_read_as_present_fails_once_reads_are_validated() {
+    let (client, server) = start_server(vec![abort_response(&[CONFLICT_RESULT])]);
+    let insert = async |transaction: &mut Transaction| {
+        transaction.get("t", "a").await?;
+        transaction.insert("t", "a", "1", "text/plain");
+        Ok(())
+    };
+    let result = client.transact(insert).await;
+    let check = r#"{"requests":[{"check":{"table":"t","partition_key_base64":"YQ==","if_match":"\"7\""}}]}"#;
+    assert_eq!(commit_bodies(&server), [check, check]);
+    assert_eq!(result.expect_err("the item exists").kind(), ErrorKind::PreconditionFailed);
+}
+
+#[tokio::test]
+async fn stale_read_is_retried_even_if_an_insert_also_failed() {
+    let (client, _server) = start_server(vec![abort_response(&[CONFLICT_RESULT, CONFLICT_RESULT])]);
+    let insert = async |transaction: &mut Transaction| {
+        transaction.get("t", "a").await?;
+        transaction.insert("t", "b", "1", "text/plain");
+        Ok(())
+    };
+    client.transact(insert).await.expect("the second run commits");
 }

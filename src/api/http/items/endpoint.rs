@@ -38,7 +38,7 @@ impl Endpoint {
         ],
         "content": {
           "application/json": {"description": "Any JSON, as a value may be."},
-          "*/*": {"type": "string", "format": "binary"},
+          "application/octet-stream": "binary", "*/*": "binary",
           "application/x-ndjson": {"type": "string"}
         }
       },
@@ -72,24 +72,23 @@ impl Endpoint {
       "description": [
         "The raw value, stored with the request's Content-Type."
       ],
-      "content": {
-        "application/octet-stream": {"type": "string", "format": "binary"},
-        "*/*": {"type": "string", "format": "binary"}
-      }
+      "content": {"application/octet-stream": "binary", "*/*": "binary"}
     },
     "responses": {
       "200": {
         "description": "With Prefer: return=representation, the same body as a GET.",
         "headers": [
-          "Kinfold-Context", "ETag", "Kinfold-Siblings", "Kinfold-Reconciler", "Kinfold-Expires"
+          "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
+          "Kinfold-Expires", "Kinfold-Warning"
         ],
         "content": {
           "application/json": {"description": "Any JSON."},
-          "*/*": {"type": "string", "format": "binary"}
+          "application/octet-stream": "binary", "*/*": "binary"
         }
       },
       "204": {
-        "description": "Stored.", "headers": ["Kinfold-Context", "ETag", "Kinfold-Version"]
+        "description": "Stored.",
+        "headers": ["Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Warning"]
       },
       "300": {
         "description": "Unmerged siblings.",
@@ -243,8 +242,8 @@ impl Endpoint {
   "get": {
     "operationId": "getSortedItem", "summary": "Read an item",
     "parameters": [
-      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "If-None-Match",
-      "If-Match"
+      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "wait_for_item",
+      "If-None-Match", "If-Match"
     ],
     "responses": {
       "200": {
@@ -274,20 +273,20 @@ impl Endpoint {
       "description": [
         "An operation of the table's data type: a JSON object for built-in types."
       ],
-      "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
+      "content": {"application/json": {}, "application/octet-stream": "binary", "*/*": "binary"}
     },
     "responses": {
       "200": {
         "description": "The new rendered view: JSON for built-in types.",
         "headers": [
           "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
-          "Kinfold-Expires"
+          "Kinfold-Expires", "Kinfold-Warning"
         ],
-        "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
+        "content": {"application/json": {}, "application/octet-stream": "binary", "*/*": "binary"}
       },
       "204": {
         "description": "Applied. The client lacks read permission, or prefers return=minimal.",
-        "headers": ["Kinfold-Context"]
+        "headers": ["Kinfold-Context", "Kinfold-Warning"]
       },
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",

@@ -61,7 +61,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": "As seen from this node.",
-        "content": {"application/json": "Reconciler", "application/wasm": {}}
+        "content": {"application/json": "Reconciler", "application/wasm": "binary"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_reconciler`", "406": "`not_acceptable`", "503": "Unavailable"
@@ -99,7 +99,7 @@ impl Endpoint {
     "requestBody": {
       "required": true,
       "content": {
-        "application/wasm": {},
+        "application/wasm": "binary",
         "application/octet-stream": {"type": "string", "format": "binary"}
       }
     },
