@@ -25,6 +25,7 @@ mod module_authoring;
 mod module_lifecycle;
 mod quorums;
 mod reconcilers;
+mod replication;
 #[cfg(target_os = "linux")]
 mod request_memory;
 mod scans_and_batches;

@@ -27,6 +27,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use kinfold_api::Api;
 use kinfold_api::access::signing_secrets;
+use kinfold_api::replication::Replicator;
 use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_net::Listener;
@@ -164,15 +165,18 @@ fn build_api(
     clock: &Arc<dyn Clock>,
 ) -> Arc<Api> {
     let NodeComponents { node, metrics, transport, .. } = components;
-    let metric_sources = (secrets.clone(), clock.clone(), transport.clone());
+    let access_control = secrets.access_control(startup_state.created_by_v0_1);
+    let replicator = Replicator::new(node, access_control.secrets.clone());
+    replicator.start();
+    let metric_sources = (secrets.clone(), clock.clone(), transport.clone(), replicator.clone());
     metrics.register_collector(Box::new(move || {
-        let (secrets, clock, transport) = &metric_sources;
+        let (secrets, clock, transport, replicator) = &metric_sources;
         let mut families = secrets.metric_families(&**clock);
         families.extend(transport_metrics(&transport.stats()));
+        families.extend(replicator.metric_families());
         families
     }));
     tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
-    let access_control = secrets.access_control(startup_state.created_by_v0_1);
     if let Some(secrets) = access_control.secrets.clone() {
         tokio::spawn(signing_secrets::reencrypt_loop(Arc::downgrade(node), secrets));
     }
@@ -180,6 +184,7 @@ fn build_api(
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_gate.handler())
         .with_idle_timeout(config.serving.idle_timeout)
         .with_dynamodb(kinfold_dynamodb::start(node))
+        .with_replicator(replicator)
         .with_access_control(access_control);
     Arc::new(api)
 }

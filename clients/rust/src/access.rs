@@ -41,6 +41,13 @@ impl Access {
         Ok(self)
     }
 
+    /// Trusts only the certificate authorities in this PEM text.
+    pub fn with_authorities_pem(self, pem: &str) -> Result<Self, ClientError> {
+        let authorities = TrustStore::from_pem(pem)
+            .map_err(|error| ClientError::BadAuthorities { reason: error.to_string() })?;
+        Ok(Access { authorities: Some(authorities), ..self })
+    }
+
     /// Returns the value of the `Authorization` header, or `None` if no access key is set.
     pub fn authorization(&self) -> Option<&HeaderValue> {
         self.key.as_ref()

@@ -45,6 +45,9 @@ pub use client::{
     CONNECT_TIMEOUT, Client, DEFAULT_TIMEOUT, MAX_IDLE_CONNECTIONS, MAX_REPLY_BYTES, REUSE_PATIENCE,
 };
 pub use data_types::{Carts, Counters, Maps, Quantities, Sets};
+// The server reuses the connection pool for replication. This is not a stable API.
+#[doc(hidden)]
+pub use endpoint::Endpoint;
 pub use endpoint::servers;
 pub use error::{ClientError, ErrorKind};
 /// HTTP methods, headers and status codes, for raw requests and responses.

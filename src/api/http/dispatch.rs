@@ -17,6 +17,7 @@ use crate::large_items::MemoryReservation;
 use crate::limiter::{ConcurrencyLimiter, RequestPermit};
 use crate::path::PathSegments;
 use crate::problem::{ErrorCode, Problem};
+use crate::replication::description;
 use crate::response_body::ResponseBody;
 use crate::{Api, ApiRequest, Body, items, scans, write_checks};
 
@@ -71,8 +72,12 @@ impl Api {
         };
         let body = RequestBody::new(header_flags, body);
         let mut api_request = ApiRequest { parts, header_flags, body, caller };
-        let result = match endpoint.check_method(&parts.method) {
-            Ok(()) => handler(self, &path_params, &mut api_request).await,
+        // Check again afterwards, because a replicated table may be replaced during a long poll.
+        let check_identity = || description::check_identity(&self.node, parts);
+        let result = match endpoint.check_method(&parts.method).and_then(|()| check_identity()) {
+            Ok(()) => handler(self, &path_params, &mut api_request)
+                .await
+                .and_then(|response| check_identity().map(|()| response)),
             Err(problem) => Err(problem),
         };
         api_request.body.discard();

@@ -67,6 +67,7 @@ pub mod path;
 pub mod problem;
 pub mod query;
 pub mod reconcilers;
+pub mod replication;
 mod request_ids;
 pub mod response_body;
 pub mod scans;
@@ -111,6 +112,7 @@ use self::limiter::ConcurrencyLimiter;
 use self::log_throttle::LogThrottle;
 use self::path::PathSegments;
 use self::problem::{ErrorCode, Problem, ProblemCode};
+use self::replication::Replicator;
 use self::request_ids::RequestIdGenerator;
 use self::response_body::ResponseBody;
 
@@ -140,6 +142,10 @@ impl Endpoint {
         Self::RECOVER,
         Self::RING,
         Self::PLACEMENT,
+        Self::REPLICATIONS,
+        Self::REPLICATION,
+        Self::PROMOTE,
+        Self::REPLICATION_SOURCE,
         Self::ACCESS_KEYS,
         Self::ACCESS_KEY,
         Self::HEALTH,
@@ -220,6 +226,7 @@ pub struct Api {
     clock: Arc<dyn Clock>,
     peer_handler: PeerHandler,
     dynamodb: Option<Arc<dyn dynamodb::DynamoDbHandler>>,
+    replicator: Arc<Replicator>,
     is_starting: bool,
     request_ids: RequestIdGenerator,
     limiter: Arc<ConcurrencyLimiter>,
@@ -297,6 +304,7 @@ impl Api {
         let overloaded_responses = [Method::GET, Method::PUT]
             .map(|method| overloaded_problem().for_method(&method).into_response());
         Api {
+            replicator: Replicator::new(&node, None),
             node,
             metrics,
             clock,
@@ -319,6 +327,12 @@ impl Api {
     /// Sets the authentication and authorization settings.
     pub fn with_access_control(mut self, access_control: AccessControl) -> Self {
         self.access_control = access_control;
+        self
+    }
+
+    /// Sets the replicator, which the caller starts.
+    pub fn with_replicator(mut self, replicator: Arc<Replicator>) -> Self {
+        self.replicator = replicator;
         self
     }
 

@@ -99,6 +99,10 @@ pub enum ErrorCode {
     TableMoved,
     Quarantined,
     StorageFull,
+    InvalidReplication,
+    NoSuchReplication,
+    ReplicationConflict,
+    SourceUnavailable,
 }
 
 impl ErrorCode {
@@ -266,6 +270,20 @@ impl ErrorCode {
                 (S::SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined")
             }
             ErrorCode::StorageFull => (S::INSUFFICIENT_STORAGE, "storage_full", "The disk is full"),
+            ErrorCode::InvalidReplication => {
+                (S::UNPROCESSABLE_ENTITY, "invalid_replication", "Invalid replication")
+            }
+            ErrorCode::NoSuchReplication => {
+                (S::NOT_FOUND, "no_such_replication", "No such replication")
+            }
+            ErrorCode::ReplicationConflict => (
+                S::CONFLICT,
+                "replication_conflict",
+                "The replication's state does not allow the request",
+            ),
+            ErrorCode::SourceUnavailable => {
+                (S::SERVICE_UNAVAILABLE, "source_unavailable", "The source cluster is unavailable")
+            }
         }
     }
 }

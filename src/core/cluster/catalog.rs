@@ -303,7 +303,7 @@ impl Catalog {
 
     /// Raises the minimum format version to at least `format_version`. Returns whether it
     /// increased.
-    fn require_format_version(&mut self, format_version: u32) -> bool {
+    pub fn require_format_version(&mut self, format_version: u32) -> bool {
         let previous_version = self.min_format_version;
         self.min_format_version = previous_version.max(format_version);
         self.min_format_version != previous_version

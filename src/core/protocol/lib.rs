@@ -108,6 +108,7 @@ pub mod put;
 mod repair;
 pub mod replica;
 pub mod replication;
+pub mod replication_reports;
 pub mod rpc;
 pub mod scan;
 pub mod trees;

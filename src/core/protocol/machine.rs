@@ -25,6 +25,7 @@ mod messages;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
@@ -103,6 +104,8 @@ pub struct Machine {
     publisher: CatalogPublisher,
     heartbeat_lease: HeartbeatLeaseRenewer,
     strict: StrictTables,
+    /// The latest replication report of each member, until the runtime takes it.
+    pub(super) replication_reports: BTreeMap<NodeId, bytes::Bytes>,
 }
 
 impl Machine {
@@ -152,6 +155,7 @@ impl Machine {
             publisher: CatalogPublisher::default(),
             heartbeat_lease: HeartbeatLeaseRenewer::default(),
             strict: StrictTables::default(),
+            replication_reports: BTreeMap::new(),
         };
         machine.node_state.effects.push(Effect::CatalogChanged);
         // Enable the change log before any row is written.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
-use crate::{anti_entropy, changes, format, module_logs, scan};
+use crate::{anti_entropy, changes, format, module_logs, replication_reports, scan};
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
 /// handler and response callbacks.
@@ -162,4 +162,7 @@ peer_rpcs! {
     /// Sent to all members by the node that serves a request for a module's logs.
     #[serde(serialize_with = "format::only_since::<6, _, _>")]
     ModuleLogs(module_logs::ModuleLogRequest) -> Vec<module_logs::LogEntry>,
+    /// Sent to all live members by each node of a cluster with replications. Has no response.
+    #[serde(serialize_with = "format::only_since::<6, _, _>")]
+    ReplicationReport(replication_reports::ReplicationReport) -> (),
 }

@@ -38,9 +38,10 @@ use crate::message::{Message, MessageId};
 use crate::write_validation::{CheckStep, ModuleChecks, TableRules};
 
 /// The names and generations of the strict tables that are not in the catalog: the table name
-/// registry, DynamoDB request tokens, TTL recalculation markers and migration checkpoints. Leaders
-/// accept no writes to a system table that is missing here.
-const SYSTEM_TABLES: [(&str, u64); 4] = [("", 1), ("", 2), ("", 3), ("/migrations", 1)];
+/// registry, DynamoDB request tokens, TTL recalculation markers, migration checkpoints and
+/// replications. Leaders accept no writes to a system table that is missing here.
+const SYSTEM_TABLES: [(&str, u64); 5] =
+    [("", 1), ("", 2), ("", 3), ("/migrations", 1), ("/replications", 1)];
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;

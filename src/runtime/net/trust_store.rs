@@ -17,7 +17,7 @@ use crate::pem::{self, PemError};
 /// A reloadable set of trusted CA certificates. A reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct TrustStore {
-    /// The PEM file, or `None` for the system trust store.
+    /// The PEM file, or `None` if there is no file to reload.
     pem_path: Option<PathBuf>,
     loaded_roots: Arc<RwLock<LoadedRoots>>,
 }
@@ -38,6 +38,12 @@ impl TrustStore {
             pem_path: Some(file.to_owned()),
             loaded_roots: Arc::new(RwLock::new(parse_roots(file, pem::read(file)?)?)),
         })
+    }
+
+    /// Parses CA certificates from PEM text.
+    pub fn from_pem(text: &str) -> Result<Self, PemError> {
+        let roots = parse_roots(Path::new("the text"), text.trim_start_matches('\u{feff}').into())?;
+        Ok(TrustStore { pem_path: None, loaded_roots: Arc::new(RwLock::new(roots)) })
     }
 
     /// Loads the system trust store, which `SSL_CERT_FILE` overrides. The result is cached because

@@ -37,6 +37,7 @@ mod module_logs;
 mod no_modules;
 mod recovery;
 mod replication;
+mod replication_support;
 mod requests;
 mod strict;
 mod strict_scans;

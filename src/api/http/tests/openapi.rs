@@ -30,7 +30,11 @@ fn every_path_is_described_with_its_methods() {
                 .extend(methods.map(String::as_str).filter(|key| *key != "parameters"));
             published_paths.insert(*path);
         }
-        if !endpoint.is_peer() && !UNDOCUMENTED_PATHS.contains(&endpoint.paths[0].0) {
+        let is_between_clusters = endpoint.paths[0].0.starts_with("/v1/tables/{table}/replication");
+        if !endpoint.is_peer()
+            && !is_between_clusters
+            && !UNDOCUMENTED_PATHS.contains(&endpoint.paths[0].0)
+        {
             assert_eq!(documented_methods, allowed_methods, "{:?}", endpoint.paths[0].0);
         }
     }

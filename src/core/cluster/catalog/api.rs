@@ -82,7 +82,7 @@ impl TableDefinition {
 
     /// Replaces the streams that a restored table inherited from its source. An enabled stream gets
     /// a new ARN, so that consumers do not resume from the source's checkpoints.
-    pub(super) fn restart_stream(&mut self, now_us: u64) {
+    pub fn restart_stream(&mut self, now_us: u64) {
         let Some(schema) = self.schema.as_mut().map(Arc::make_mut) else { return };
         let had_readable_stream = schema.has_readable_stream();
         schema.closed_streams.clear();

@@ -1,0 +1,263 @@
+//! Validates a table that is added to a replication, and creates it with its modules if necessary.
+//!
+//! Guarantees: the module version that another table uses is never replaced.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::Method;
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::{CatalogChange, Digest, QuorumSize, Table, TableDefinition};
+use kinfold_node::{AdminError, Node, UploadOptions};
+
+use super::description::{FORMAT_VERSION, ModuleDescription, TableDescription};
+use super::source::{ResponseLimits, SourceCall, SourceClient};
+use super::{invalid, standby};
+use crate::problem::Problem;
+use crate::query::DEFAULT_CHANGE_TIMEOUT_MS;
+use crate::{ApiRequest, tables};
+
+/// The validated changes that prepare one destination table.
+pub struct TablePlan {
+    pub name: String,
+    existing: Option<Arc<Table>>,
+    /// The table's definition before it becomes a standby.
+    definition: TableDefinition,
+    /// The digest of the source's module, for a new table.
+    digest: Option<Digest>,
+    /// The modules that this cluster lacks, with their names.
+    uploads: Vec<(Arc<str>, Bytes, UploadOptions)>,
+}
+
+impl TablePlan {
+    /// Checks that the table can be replicated, and downloads its modules. Changes nothing.
+    pub async fn new(
+        node: &Node,
+        call: &ApiRequest<'_>,
+        client: &SourceClient,
+        name: &str,
+        source: &TableDescription,
+    ) -> Result<Self, Problem> {
+        check_source(name, &source.definition)?;
+        let existing = node.tables().get(name).cloned();
+        let definition = match &existing {
+            Some(table) => {
+                check_existing(table, source)?;
+                check_empty_if_strict(node, table).await?;
+                table.definition.clone()
+            }
+            None => new_definition(node, source.definition.clone()),
+        };
+        let mut plan = TablePlan {
+            name: name.to_owned(),
+            existing,
+            definition,
+            digest: None,
+            uploads: Vec::new(),
+        };
+        if plan.existing.is_none() {
+            if let Some(name) = &source.definition.reconciler {
+                plan.digest =
+                    Some(plan.add_module(node, call, client, name, source.module.as_ref()).await?);
+            }
+            if let Some(name) = &source.definition.validator {
+                let digest =
+                    plan.add_module(node, call, client, name, source.validator.as_ref()).await?;
+                // A table cannot pin a version of its validator.
+                if node.catalog().reconciler(name).is_some_and(|module| module.current != digest) {
+                    return Err(invalid(format_args!(
+                        "this cluster has another version of the validator {name}; upload the source's version ({digest}), or create the table first"
+                    )));
+                }
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Downloads a module unless this cluster has it under `name`. Returns its digest.
+    async fn add_module(
+        &mut self,
+        node: &Node,
+        call: &ApiRequest<'_>,
+        client: &SourceClient,
+        name: &Arc<str>,
+        module: Option<&ModuleDescription>,
+    ) -> Result<Digest, Problem> {
+        let module = module.ok_or_else(|| {
+            invalid(format_args!(
+                "the module {name} was deleted at the source; upload it there again"
+            ))
+        })?;
+        let digest: Digest = module.digest.parse().map_err(invalid)?;
+        let catalog = node.catalog();
+        if catalog.reconciler(name).is_some_and(|versions| versions.module(digest).is_some()) {
+            return Ok(digest);
+        }
+        // Other tables may fall back to the new version, so require the rights for an upload.
+        for table in catalog.tables_using(name) {
+            call.caller.authorize(Action::Define, Scope::Table(table))?;
+        }
+        let path =
+            format!("/v1/tables/{}/replication?format={FORMAT_VERSION}&module={digest}", self.name);
+        let (body, limits) = (Bytes::new(), ResponseLimits::METADATA);
+        let response =
+            client.send(SourceCall { method: Method::GET, path, headers: &[], body, limits }).await;
+        let bytes = response.map_err(invalid)?.into_body();
+        if Digest::of(&bytes) != digest {
+            return Err(invalid(format_args!(
+                "the source's module {name} does not match its digest"
+            )));
+        }
+        let options = UploadOptions {
+            accept_unlawful: module.is_unlawful,
+            is_confirmed: true,
+            keep_current_version: true,
+        };
+        self.uploads.push((name.clone(), bytes, options));
+        Ok(digest)
+    }
+
+    /// Validates and stores the downloaded modules.
+    pub async fn install_modules(&self, node: &Node) -> Result<(), Problem> {
+        for (name, bytes, options) in &self.uploads {
+            let result =
+                node.add_reconciler(name, bytes.clone(), *options, DEFAULT_CHANGE_TIMEOUT_MS).await;
+            result.map_err(|error| match error {
+                AdminError::InvalidModule(_) | AdminError::LawViolated { .. } => {
+                    invalid(format_args!(
+                        "table {}: the source's module {name} was rejected: {error}",
+                        self.name
+                    ))
+                }
+                error => error.into(),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the definition. Pins the source's module version if another one is current here.
+    fn pinned_definition(&self, node: &Node) -> TableDefinition {
+        let (mut definition, catalog) = (self.definition.clone(), node.catalog());
+        let versions = definition.reconciler.as_ref().and_then(|name| catalog.reconciler(name));
+        if self.digest.is_some() && self.digest != versions.map(|versions| versions.current) {
+            definition.reconciler_digest = self.digest;
+        }
+        definition
+    }
+
+    /// Creates the table if it is missing, and makes a strict table a standby of `replication`.
+    /// Returns the table's generation.
+    pub async fn apply(
+        &self,
+        node: &Node,
+        call: &ApiRequest<'_>,
+        replication: &str,
+    ) -> Result<u64, Problem> {
+        let mut definition = self.pinned_definition(node);
+        if definition.is_strict() {
+            definition = standby::destination_definition(definition, replication);
+        }
+        let base = self.existing.as_ref().map(|table| &table.definition);
+        if base != Some(&definition) {
+            self.publish(node, call, base, definition).await?;
+        }
+        // A client may have written an item before the table became read-only.
+        if let Some(table) = &self.existing {
+            check_empty_if_strict(node, table).await?;
+        }
+        Ok(node.catalog().generation(&self.name))
+    }
+
+    /// Makes a strict table writable again after the replication could not be stored.
+    pub async fn revert_standby(&self, node: &Node, call: &ApiRequest<'_>) {
+        let (catalog, definition) = (node.catalog(), self.pinned_definition(node));
+        if let Some(current) =
+            catalog.table(&self.name).filter(|table| table.is_strict() && table.read_only)
+        {
+            // A failure is logged. The table is empty, so it can be deleted or added again.
+            let _logged = self.publish(node, call, Some(current), definition).await;
+        }
+    }
+
+    async fn publish(
+        &self,
+        node: &Node,
+        call: &ApiRequest<'_>,
+        base: Option<&TableDefinition>,
+        definition: TableDefinition,
+    ) -> Result<(), Problem> {
+        let (name, base) = (self.name.as_str().into(), base.cloned().map(Box::new));
+        let change = CatalogChange::SetTable { name, definition, base };
+        tables::publish(node, call, change, DEFAULT_CHANGE_TIMEOUT_MS).await.map(drop)
+    }
+}
+
+/// Rejects a source table whose changes cannot be followed.
+fn check_source(name: &str, source: &TableDefinition) -> Result<(), Problem> {
+    if source.restoring.is_some() {
+        return Err(invalid("the source table is being restored; retry when that has finished"));
+    }
+    let (setting, retention) =
+        if source.is_strict() { ("history", source.history) } else { ("changes", source.changes) };
+    retention.map(drop).ok_or_else(|| {
+        invalid(format_args!("the source table keeps no {setting}; run `kinfold table set {name} --{setting} 1d` at the source"))
+    })
+}
+
+/// Rejects an existing table that cannot store the source's items.
+fn check_existing(table: &Table, description: &TableDescription) -> Result<(), Problem> {
+    let (local, source) = (&table.definition, &description.definition);
+    let keys =
+        |table: &TableDefinition| table.schema.as_ref().map(|schema| schema.shape.keys.clone());
+    let differences = [
+        ("consistency", local.consistency != source.consistency),
+        ("api", local.api != source.api),
+        ("sort_keys", local.sort_keys != source.sort_keys),
+        ("the key schema", keys(local) != keys(source)),
+    ];
+    if let Some((setting, _)) = differences.iter().find(|(_, differs)| *differs) {
+        return Err(invalid(format_args!(
+            "{setting} differs from the source and cannot be changed; delete the table here, so that the replication creates it"
+        )));
+    }
+    if local.restoring.is_some() {
+        return Err(invalid(
+            "the table is being restored, but a destination must not be seeded from a backup",
+        ));
+    }
+    match description.limit_difference(local).filter(|_| !local.is_strict()) {
+        Some(difference) => {
+            Err(invalid(format_args!("{difference}; change it with `kinfold table set`")))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Problem> {
+    if table.definition.is_strict() && node.may_hold_items(table.id).await {
+        return Err(invalid(format_args!(
+            "a strict table must be empty to become a standby, but {} has items or could not be scanned; delete it first",
+            table.name
+        )));
+    }
+    Ok(())
+}
+
+/// Adapts the source's definition to this cluster.
+fn new_definition(node: &Node, source: TableDefinition) -> TableDefinition {
+    let mut definition = TableDefinition { moved_to: None, read_only: false, ..source };
+    let now_us = node.cluster_time_us();
+    definition.restart_stream(now_us);
+    if let Some(schema) = &mut definition.schema {
+        Arc::make_mut(schema).created_us = now_us;
+    }
+    // As in a restore, reduce the replication factor if this cluster could not reach the quorums.
+    let node_count = node.cluster_view().members.len() as u32;
+    let TableDefinition { n, r, w, .. } = definition;
+    if !definition.is_strict() && r.resolve(n).max(w.resolve(n)) > Some(node_count) {
+        let fit =
+            |quorum: QuorumSize| quorum.resolve(node_count).map_or(QuorumSize::Quorum, |_| quorum);
+        (definition.n, definition.r, definition.w) = (node_count, fit(r), fit(w));
+    }
+    definition
+}

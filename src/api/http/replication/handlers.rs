@@ -1,0 +1,166 @@
+//! Handles the requests under `/v1/replications`.
+
+use hyper::{Method, Response, StatusCode};
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::table_spec;
+use serde_json::{Value, json};
+
+use super::definition::{Definitions, Replication};
+use super::request::ReplicationRequest;
+use super::worker::{Worker, WorkerSpec};
+use super::{invalid, setup, standby};
+use crate::access::audit;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::Query;
+use crate::{Api, ApiRequest, ApiResult, json_body, json_response, path};
+
+/// Maximum size of a request body, which fits the longest table list and `ca`.
+const MAX_BODY_BYTES: u64 = 512 << 10;
+
+/// Handles `GET /v1/replications`.
+pub async fn list(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let definitions = api.replicator.definitions(&api.node).await?;
+    let replications: Vec<Value> = definitions
+        .iter()
+        .map(|(name, replication)| api.replicator.status_json(&api.node, name, replication))
+        .collect();
+    Ok(json_response(StatusCode::OK, &json!({ "replications": replications })))
+}
+
+/// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/replications/{name}`.
+pub async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let name = &path::decode_string(name)?.unwrap_or_default();
+    let definitions = api.replicator.definitions(&api.node).await?;
+    if request.parts.method == Method::PUT {
+        return put(api, name, definitions.get(name), request).await;
+    }
+    let replication = find(&definitions, name)?;
+    match request.parts.method {
+        Method::PATCH => patch(api, name, request).await,
+        Method::DELETE => delete(api, name, request).await,
+        _ => Ok(json_response(
+            StatusCode::OK,
+            &api.replicator.status_json(&api.node, name, replication),
+        )),
+    }
+}
+
+fn find<'a>(definitions: &'a Definitions, name: &str) -> Result<&'a Replication, Problem> {
+    definitions.get(name).ok_or_else(|| {
+        let detail =
+            "no replication into this cluster has this name; GET /v1/replications lists them";
+        Problem::new(ErrorCode::NoSuchReplication, detail)
+    })
+}
+
+fn authorize_table(request: &ApiRequest<'_>, table: &str) -> Result<(), Problem> {
+    request.caller.authorize(Action::Define, Scope::Table(table))?;
+    request.caller.authorize(Action::Write, Scope::Table(table))
+}
+
+/// Requires `define` and `write` on all tables of a replication. The route requires `operate`.
+fn authorize(request: &ApiRequest<'_>, replication: &Replication) -> Result<(), Problem> {
+    replication.tables.iter().try_for_each(|entry| authorize_table(request, &entry.name))
+}
+
+/// Records a change in the audit log, and waits until the other nodes have applied it.
+async fn finish_change(api: &Api, request: &ApiRequest<'_>, name: &str, change: &str) {
+    audit::record_change(request, api.node.name(), &format!("replication {name}: {change}"));
+    api.replicator.wait_for_propagation(&api.node).await;
+}
+
+async fn put(
+    api: &Api,
+    name: &str,
+    old: Option<&Replication>,
+    request: &mut ApiRequest<'_>,
+) -> ApiResult {
+    if !table_spec::is_valid_name(name) {
+        return Err(invalid(format_args!("a replication's name has {}", table_spec::NAME_RULE)));
+    }
+    let body = ReplicationRequest::parse(json_body::read_object(request, MAX_BODY_BYTES).await?)?;
+    body.tables.iter().try_for_each(|table| authorize_table(request, table))?;
+    old.map_or(Ok(()), |old| authorize(request, old))?;
+    let change = format!("{} from {}", body.tables.join(", "), body.from.join(", "));
+    let (definitions, was_created) = setup::put(api, request, name, body).await?;
+    finish_change(api, request, name, &change).await;
+    let status = if was_created { StatusCode::CREATED } else { StatusCode::OK };
+    Ok(json_response(
+        status,
+        &api.replicator.status_json(&api.node, name, find(&definitions, name)?),
+    ))
+}
+
+async fn patch(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let body = json_body::read_object(request, MAX_BODY_BYTES).await?;
+    let paused = body.get("paused").and_then(Value::as_bool).filter(|_| body.len() == 1);
+    let paused = paused.ok_or_else(|| {
+        invalid("expected only the boolean field `paused`; use PUT to change other fields")
+    })?;
+    let update = api.replicator.update(&api.node, |definitions| {
+        authorize(request, find(definitions, name)?)?;
+        definitions.entry(name.to_owned()).and_modify(|replication| replication.paused = paused);
+        Ok(())
+    });
+    let definitions = update.await?;
+    finish_change(api, request, name, if paused { "paused" } else { "resumed" }).await;
+    Ok(json_response(
+        StatusCode::OK,
+        &api.replicator.status_json(&api.node, name, find(&definitions, name)?),
+    ))
+}
+
+async fn delete(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
+    let update = api.replicator.update(&api.node, |definitions| {
+        let replication = find(definitions, name)?;
+        authorize(request, replication)?;
+        if let Some(entry) = replication.standby_tables(&api.node).first() {
+            let detail = format!(
+                "the table {} is a standby; run `kinfold replication promote {name}` or delete the standby tables first",
+                entry.name
+            );
+            return Err(Problem::new(ErrorCode::ReplicationConflict, detail));
+        }
+        definitions.remove(name);
+        Ok(())
+    });
+    update.await?;
+    finish_change(api, request, name, "removed").await;
+    let mut response = Response::new(crate::Body::default());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    Ok(response)
+}
+
+/// Handles `POST /v1/replications/{name}/promote`.
+pub async fn promote(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
+    let force = Query::parse(request.parts.uri.query(), &["force"])?.flag("force")?;
+    let name = &path::decode_string(name)?.unwrap_or_default();
+    let (node, replicator) = (&api.node, &api.replicator);
+    find(&*replicator.definitions(node).await?, name)?;
+    // The first read may have come from the cache.
+    let (definitions, _) = replicator.load(node).await?;
+    let replication = find(&definitions, name)?;
+    authorize(request, replication)?;
+    let entries = replication.standby_tables(node);
+    if entries.is_empty() {
+        let detail = "the replication has no standby tables: they were promoted already, or its tables are eventual and always writable";
+        return Err(Problem::new(ErrorCode::ReplicationConflict, detail));
+    }
+    let spec = WorkerSpec::new(replicator, node, name, replication, &entries).ok_or_else(|| {
+        Problem::new(
+            ErrorCode::NotReady,
+            "this node has not received the standby tables yet; retry",
+        )
+    })?;
+    let worker = Worker::new(replicator, node, spec);
+    // A separate task completes the promotion even if the client disconnects.
+    let result = tokio::spawn(async move { standby::promote(&worker, force).await }).await;
+    let document = result.map_err(|error| {
+        let detail = format!("the promotion was interrupted ({error}); repeat the request");
+        Problem::new(ErrorCode::WriteOutcomeUnknown, detail).with_unknown_outcome()
+    })??;
+    finish_change(api, request, name, if force { "promoted by force" } else { "promoted" }).await;
+    Ok(json_response(StatusCode::OK, &document))
+}

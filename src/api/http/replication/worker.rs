@@ -1,0 +1,335 @@
+//! The services that a replication worker uses: the source, its checkpoint and status reports.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::{Method, Response};
+use kinfold_cluster::access::Token;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use serde::{Deserialize, Serialize};
+
+use super::definition::{Replication, TableEntry};
+use super::description::{FORMAT_VERSION, IDENTITY_HEADER, TableDescription, module_digest};
+use super::source::{ResponseLimits, SourceCall, SourceClient, SourceError};
+use super::status::Progress;
+use super::{Replicator, registry};
+use crate::problem::{ErrorCode, Problem};
+
+/// The reason that a worker stopped.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum WorkerError {
+    /// A transient error. The worker restarts from its checkpoint.
+    #[error("{0}")]
+    Retry(String),
+    /// The clusters differ. The worker resumes when they match.
+    #[error("{0}")]
+    Paused(String),
+    /// A permanent error. The worker stops until an operator adds the replication again.
+    #[error("{0}")]
+    Failed(String),
+    /// Changes may have been missed. Like `Failed`, but also fails the reverse direction.
+    #[error(
+        "{0}; either add the replication again (deleted items may return), or first drop the table \
+         on one side (its unreplicated writes are lost)"
+    )]
+    Gap(String),
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error("another node has taken over the replication")]
+    Fenced,
+}
+
+impl WorkerError {
+    /// Creates the error for a gap in the source's changes.
+    pub fn gap(reason: impl Display) -> Self {
+        WorkerError::Gap(reason.to_string())
+    }
+}
+
+impl From<Problem> for WorkerError {
+    fn from(problem: Problem) -> Self {
+        WorkerError::Retry(problem.detail().to_owned())
+    }
+}
+
+impl From<kinfold_protocol::message::Rejection> for WorkerError {
+    fn from(rejection: kinfold_protocol::message::Rejection) -> Self {
+        Problem::from(rejection).into()
+    }
+}
+
+impl From<kinfold_strict::request::Rejection> for WorkerError {
+    fn from(rejection: kinfold_strict::request::Rejection) -> Self {
+        Problem::from(rejection).into()
+    }
+}
+
+impl From<WorkerError> for Problem {
+    fn from(error: WorkerError) -> Self {
+        let code = match &error {
+            WorkerError::Retry(_) | WorkerError::Fenced => ErrorCode::NotReady,
+            WorkerError::Source(SourceError::Rejected { status: 401 | 403, .. }) => {
+                ErrorCode::Forbidden
+            }
+            WorkerError::Source(SourceError::Rejected { status: 409, .. })
+            | WorkerError::Paused(_)
+            | WorkerError::Failed(_)
+            | WorkerError::Gap(_) => ErrorCode::ReplicationConflict,
+            WorkerError::Source(_) => ErrorCode::SourceUnavailable,
+        };
+        Problem::new(code, error)
+    }
+}
+
+/// A table that a worker replicates. It has the same name in both clusters.
+#[derive(Clone, PartialEq)]
+pub struct ReplicatedTable {
+    pub local: Arc<Table>,
+    /// See [`TableEntry::id`].
+    pub id: u64,
+    pub source_partitions: u32,
+    /// See [`TableEntry::source_added_us`].
+    pub source_added_us: u64,
+    /// The value of [`IDENTITY_HEADER`], without a module digest.
+    identity: String,
+}
+
+/// Everything that a worker depends on. The worker restarts when this changes.
+#[derive(Clone, PartialEq)]
+pub struct WorkerSpec {
+    /// See [`TableEntry::worker_id`].
+    pub id: u64,
+    pub is_paused: bool,
+    pub tables: Vec<ReplicatedTable>,
+    name: String,
+    from: Vec<String>,
+    ca: Option<String>,
+    key: Result<Option<Token>, &'static str>,
+}
+
+impl WorkerSpec {
+    /// Describes the worker for `entries`. Returns `None` if there are none, or if this node lacks
+    /// one of the tables.
+    pub fn new(
+        replicator: &Replicator,
+        node: &Node,
+        name: &str,
+        replication: &Replication,
+        entries: &[&TableEntry],
+    ) -> Option<Self> {
+        let Replication { source_cluster, .. } = replication;
+        let tables = entries.iter().map(|entry| {
+            Some(ReplicatedTable {
+                local: entry.local_table(node)?,
+                id: entry.id,
+                source_partitions: replication.source_partitions,
+                source_added_us: entry.source_added_us,
+                identity: format!("{FORMAT_VERSION} {source_cluster} {}", entry.source_generation),
+            })
+        });
+        let key = replication.key.as_ref().map(|key| {
+            replicator.secrets.as_ref().and_then(|secrets| key.decrypt(&secrets.get())).ok_or(
+                "this node's cluster secret cannot decrypt the source key; add the replication again with the key",
+            )
+        });
+        Some(WorkerSpec {
+            id: entries.first()?.worker_id,
+            is_paused: replication.paused,
+            tables: tables.collect::<Option<_>>()?,
+            name: name.to_owned(),
+            from: replication.from.clone(),
+            ca: replication.ca.clone(),
+            key: key.transpose(),
+        })
+    }
+}
+
+/// A stored checkpoint, encoded with postcard.
+#[derive(Serialize, Deserialize)]
+pub enum StoredCheckpoint {
+    V1 {
+        /// [`Progress::applied_until_us`] by table, which bounds the lag after all nodes restart.
+        applied_until_us: BTreeMap<u64, u64>,
+        state: Option<Bytes>,
+    },
+}
+
+/// The context of the worker for one eventual table, or for all strict tables of a replication.
+#[derive(Clone)]
+pub struct Worker {
+    pub node: Arc<Node>,
+    /// The replication's name.
+    pub name: String,
+    pub source: Arc<SourceClient>,
+    /// The replicated tables. Never empty.
+    pub tables: Vec<ReplicatedTable>,
+    pub replicator: Arc<Replicator>,
+    id: u64,
+    /// The version and state of the checkpoint as this worker last loaded or saved it.
+    checkpoint: Arc<tokio::sync::Mutex<(u64, Option<Bytes>)>>,
+}
+
+impl Worker {
+    /// Creates a worker's context. Does no I/O.
+    pub fn new(replicator: &Arc<Replicator>, node: &Arc<Node>, spec: WorkerSpec) -> Self {
+        // The id is random, which spreads the workers over the source's URLs.
+        let source = spec.key.map_err(str::to_owned).and_then(|key| {
+            SourceClient::new(&spec.from, key.as_ref(), spec.ca.as_deref(), spec.id as usize)
+        });
+        Worker {
+            node: node.clone(),
+            name: spec.name,
+            source: Arc::new(source.unwrap_or_else(SourceClient::unusable)),
+            tables: spec.tables,
+            replicator: replicator.clone(),
+            id: spec.id,
+            checkpoint: Arc::default(),
+        }
+    }
+
+    /// Returns the destination's cluster time.
+    pub fn now_us(&self) -> u64 {
+        self.node.cluster_time_us()
+    }
+
+    /// Reads the checkpoint. Returns `None` if none was saved.
+    pub async fn load_checkpoint(&self) -> Result<Option<Bytes>, WorkerError> {
+        let mut checkpoint = self.checkpoint.lock().await;
+        let Some((version, bytes)) = registry::read_checkpoint(&self.node, self.id).await? else {
+            *checkpoint = (0, None);
+            return Ok(None);
+        };
+        let StoredCheckpoint::V1 { applied_until_us, state } = postcard::from_bytes(&bytes)
+            .map_err(|error| {
+                WorkerError::Retry(format!("failed to decode the checkpoint: {error}"))
+            })?;
+        for (id, applied_until_us) in applied_until_us {
+            let progress = Progress { applied_until_us, ..Progress::default() };
+            self.replicator.cache().progress.entry(id).or_default().merge(progress);
+        }
+        *checkpoint = (version, state.clone());
+        Ok(state)
+    }
+
+    /// Saves the checkpoint if it has changed, and returns its version. Fails with `Fenced` if
+    /// another worker has saved one since this worker's last load or save.
+    pub async fn save_checkpoint(&self, state: Bytes) -> Result<u64, WorkerError> {
+        let (mut checkpoint, state) = (self.checkpoint.lock().await, Some(state));
+        if checkpoint.1 != state {
+            *checkpoint = (self.write_checkpoint(checkpoint.0, state.clone()).await?, state);
+        }
+        Ok(checkpoint.0)
+    }
+
+    /// Loads and rewrites the checkpoint, so that an earlier owner cannot save again. Returns the
+    /// new version, which is a fencing token, and the checkpoint.
+    pub async fn fence(&self) -> Result<(u64, Option<Bytes>), WorkerError> {
+        self.load_checkpoint().await?;
+        let mut checkpoint = self.checkpoint.lock().await;
+        checkpoint.0 = self.write_checkpoint(checkpoint.0, checkpoint.1.clone()).await?;
+        Ok(checkpoint.clone())
+    }
+
+    async fn write_checkpoint(
+        &self,
+        version: u64,
+        state: Option<Bytes>,
+    ) -> Result<u64, WorkerError> {
+        let tables = self.tables.iter();
+        let applied_until_us =
+            tables.map(|table| (table.id, self.progress(table).applied_until_us)).collect();
+        let bytes = postcard::to_stdvec(&StoredCheckpoint::V1 { applied_until_us, state });
+        let bytes = bytes.expect("a checkpoint encodes into memory").into();
+        registry::write_checkpoint(&self.node, self.id, version, bytes)
+            .await?
+            .ok_or(WorkerError::Fenced)
+    }
+
+    /// Returns the reported progress of a table.
+    pub fn progress(&self, table: &ReplicatedTable) -> Progress {
+        self.replicator.cache().progress.get(&table.id).cloned().unwrap_or_default()
+    }
+
+    /// Changes the reported progress of a table, in memory.
+    pub fn report(&self, table: &str, edit: impl FnOnce(&mut Progress)) {
+        let now_us = self.now_us();
+        if let Some(table) = self.tables.iter().find(|other| *other.local.name == *table) {
+            let mut cache = self.replicator.cache();
+            let progress = cache.progress.entry(table.id).or_default();
+            edit(progress);
+            progress.updated_us = now_us.max(progress.updated_us + 1);
+        }
+    }
+
+    /// Reports that the table's initial copy is in progress.
+    pub fn report_copying(&self, table: &str) {
+        self.report(table, |progress| progress.is_copying = Some(true));
+    }
+
+    /// Reports that all source changes before `applied_until_us`, a [`Self::now_us`], are applied.
+    pub fn report_following(&self, table: &str, applied_until_us: u64) {
+        self.report(table, |progress| {
+            progress.is_copying = Some(false);
+            if applied_until_us > progress.applied_until_us {
+                (progress.applied_until_us, progress.error) = (applied_until_us, None);
+            }
+        });
+    }
+
+    /// Returns the source's description of a table.
+    pub async fn describe(&self, table: &ReplicatedTable) -> Result<TableDescription, WorkerError> {
+        let headers = [(IDENTITY_HEADER, table.identity.as_str())];
+        Ok(TableDescription::fetch(&self.source, &table.local.name, &headers).await?)
+    }
+
+    /// Removes the worker's tables from the replication, and deletes the checkpoint. Idempotent.
+    pub async fn remove_tables(&self) -> Result<(), WorkerError> {
+        let is_removed = |entry: &TableEntry| {
+            self.tables.iter().any(|table| table.id == entry.id)
+                || entry.worker_id == self.id && entry.is_dropped(&self.node)
+        };
+        let update = self.replicator.update(&self.node, |definitions| {
+            if let Some(replication) = definitions.get_mut(&self.name) {
+                replication.tables.retain(|entry| !is_removed(entry));
+            }
+            Ok(())
+        });
+        update.await?;
+        Ok(())
+    }
+
+    /// Sends an idempotent request to `/v1/tables/{table}{suffix}` at the source.
+    pub async fn request(
+        &self,
+        table: &ReplicatedTable,
+        method: Method,
+        suffix: &str,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, SourceError> {
+        self.request_with(table, method, suffix, &[], body).await
+    }
+
+    /// Like [`Self::request`], with additional headers. Their names must be lowercase.
+    pub async fn request_with(
+        &self,
+        table: &ReplicatedTable,
+        method: Method,
+        suffix: &str,
+        headers: &[(&'static str, &str)],
+        body: Bytes,
+    ) -> Result<Response<Bytes>, SourceError> {
+        let identity = if table.local.definition.is_strict() {
+            table.identity.clone()
+        } else {
+            format!("{} {}", table.identity, module_digest(&table.local))
+        };
+        let headers = &[headers, &[(IDENTITY_HEADER, identity.as_str())]].concat();
+        let path = format!("/v1/tables/{}{suffix}", table.local.name);
+        self.source
+            .send(SourceCall { method, path, headers, body, limits: ResponseLimits::DATA })
+            .await
+    }
+}
