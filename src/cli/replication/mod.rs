@@ -14,14 +14,14 @@ use super::access::read_key;
 use super::error::CliError;
 use super::output::{Output, array_field, cell};
 
-/// Timeout of a request. Adding a replication compiles modules, and a promotion catches up first.
-const REQUEST_TIMEOUT_MS: u64 = 180_000;
+/// Timeout of slow requests. It exceeds the two waits of a planned promotion, of two minutes each.
+const REQUEST_TIMEOUT_MS: u64 = 300_000;
 
 const ADD_HELP: &str = "\
 Run this command against the destination cluster. Missing tables are created there. Eventual
 tables stay writable: add a replication in each direction. Strict and DynamoDB tables become a
 read-only standby. Repeating the command replaces the whole definition, including the key and
-the CA, and restarts failed tables.
+the CA, and restarts failed eventual tables.
 
 Examples:
   kinfold replication add west --from http://w1:8101,http://w2:8101 --table carts --table orders
@@ -94,7 +94,13 @@ impl SourceCredentials {
 }
 
 pub async fn run(global_args: &GlobalArgs, command: ReplicationCommand) -> Result<(), CliError> {
-    let client = global_args.client_with_timeout(Some(REQUEST_TIMEOUT_MS))?;
+    let is_slow = matches!(
+        command,
+        ReplicationCommand::Add { .. }
+            | ReplicationCommand::Promote { .. }
+            | ReplicationCommand::Verify(_)
+    );
+    let client = global_args.client_with_timeout(is_slow.then_some(REQUEST_TIMEOUT_MS))?;
     execute(&client, &global_args.output(), command).await.map_err(|error| match error {
         // Give a rejection the same exit code and remedy as in other commands.
         CliError::Client(ClientError::Refused(problem)) if !problem.code.is_empty() => {
@@ -134,11 +140,7 @@ async fn execute(
         }
         ReplicationCommand::Remove(NameArg { name }) => {
             client.remove_replication(&name).await?;
-            if output.json {
-                output.json(&json!({"removed": name}))
-            } else {
-                output.line(&format!("removed the replication {name}; its tables keep their data"))
-            }
+            output.report(&format!("removed the replication {name}; its tables keep their data"))
         }
     }
 }
@@ -196,7 +198,8 @@ fn print_promotion(output: &Output, report: &Value, is_forced: bool) -> Result<(
     let tables: Vec<String> = array_field(report, "tables").iter().map(cell).collect();
     let consequence = if is_forced {
         format!(
-            "writes after {} are lost; keep clients away from the source, which may still accept writes",
+            "writes after {} are lost; keep clients away from the source, which may still \
+             accept writes",
             cell(&report["cut"])
         )
     } else {

@@ -8,7 +8,6 @@ use kinfold_backup::BackupError;
 use kinfold_backup::cluster_client::ClusterClient;
 use kinfold_backup::comparison::{ComparisonReport, Difference, compare_table};
 use kinfold_base::clock::Stopwatch;
-use kinfold_base::logging;
 use kinfold_client::{Access, Client, ClientError, ReplicatedTable, Replication};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -16,7 +15,7 @@ use tokio::runtime::Handle;
 use super::{NameArg, REQUEST_TIMEOUT_MS, SourceCredentials};
 use crate::cli::backup::{pluralize, progress_reporter, run_blocking};
 use crate::cli::error::CliError;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, warn};
 
 /// Maximum wait for changes in flight. A replication that lags more cannot be verified yet.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -137,14 +136,14 @@ fn lag_is_below(replications: &[Replication], table: &str, limit: Duration) -> b
         match status.state.as_str() {
             "following" if Duration::from_millis(status.lag_ms) < limit => {}
             state @ ("paused" | "failed") => warnings.push(format!(
-                "kinfold: warning: {table} has the state {state} in the replication {name}, so its \
+                "{table} has the state {state} in the replication {name}, so its \
                  pending changes count as differences"
             )),
             _ => return false,
         }
     }
     for warning in warnings {
-        logging::print_to_stderr(&warning);
+        warn(&warning);
     }
     true
 }
