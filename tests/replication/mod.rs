@@ -1,5 +1,6 @@
 //! Replication between clusters of real processes, over links that tests can cut.
 
+mod active;
 mod link;
 
 use hyper::Method;

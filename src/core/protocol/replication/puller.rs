@@ -371,7 +371,7 @@ impl Puller {
         {
             let (page, checkpoint) = (first.remove(), &mut self.checkpoint);
             checkpoint.position = Some(page.position);
-            checkpoint.applied_until_us = page.applied_until_us;
+            checkpoint.applied_until_us = page.applied_until_us.max(checkpoint.applied_until_us);
             checkpoint.purge_before_us = page.purge_before_us.unwrap_or(checkpoint.purge_before_us);
             self.applied_pages += 1;
             self.applied_items += page.item_count as u64;
