@@ -36,6 +36,17 @@ class SyncCaller:
     async def batch(self, requests: Sequence[Any]) -> list[Any]:
         return await asyncio.to_thread(self.client.batch, requests)
 
+    async def call_client(self, name: str, *values: Any, **options: Any) -> Any:
+        return await asyncio.to_thread(getattr(self.client, name), *values, **options)
+
+    async def transact(self, reads: Sequence[Any], writes: Sequence[Any]) -> list[Any]:
+        def work(transaction: Any) -> list[Any]:
+            for read in reads:
+                transaction.get(**read)
+            return [transaction.write(request) for request in writes]
+
+        return [pending.result for pending in await self.call_client("transact", work)]
+
     async def close(self) -> None:
         self.client.close()
 
@@ -62,6 +73,17 @@ class AsyncCaller:
 
     async def batch(self, requests: Sequence[Any]) -> list[Any]:
         return await self.client.batch(requests)
+
+    async def call_client(self, name: str, *values: Any, **options: Any) -> Any:
+        return await getattr(self.client, name)(*values, **options)
+
+    async def transact(self, reads: Sequence[Any], writes: Sequence[Any]) -> list[Any]:
+        async def work(transaction: Any) -> list[Any]:
+            for read in reads:
+                await transaction.get(**read)
+            return [transaction.write(request) for request in writes]
+
+        return [pending.result for pending in await self.call_client("transact", work)]
 
     async def close(self) -> None:
         await self.client.close()

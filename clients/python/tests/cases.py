@@ -13,12 +13,14 @@ import pytest
 from callers import Caller
 from cluster import REPOSITORY, Cluster
 
-from kinfold import Get, Item, PreconditionFailed, Put, Refused, Written
+from kinfold import Check, Delete, Get, Item, Operate, PreconditionFailed, Put, Refused, Written
 from kinfold.times import parse_timestamp
 
 SUITE = json.loads((REPOSITORY / "clients/cases.json").read_text())
-STEP_MODIFIERS = ("gives", "fails", "times", "done", "within")
+STEP_MODIFIERS = ("gives", "fails", "times", "done", "within", "eventually")
 """Keys of a step that do not name its action."""
+POSITIONAL = ("table", "key", "sort", "json", "text", "base64", "operation", "keep", "return_item")
+"""Arguments of an action that are not keyword options of the client."""
 WAIT_TIMEOUT = 60.0
 """Seconds to poll for a result that may be delayed."""
 
@@ -72,25 +74,39 @@ class CaseRunner:
                 # Clock skew or load can delay expiry, and the change feed reads from one primary,
                 # which may lag.
                 may_lag = verb == "changes" or (verb == "get" and self._has_waited)
-                if not (may_lag and time.monotonic() < deadline):
+                if not ((may_lag or "eventually" in step) and time.monotonic() < deadline):
                     raise AssertionError(mismatch)
                 await asyncio.sleep(0.1)
                 result = await action(params)
 
     async def _get(self, params: dict[str, Any]) -> Any:
-        return self._save(params, await self._caller.call(params["table"], "get", key(params)))
+        return await self._call("get", params) or {"unchanged": True}
+
+    async def _explain(self, params: dict[str, Any]) -> Any:
+        return await self._call("explain", params)
 
     async def _put(self, params: dict[str, Any]) -> Any:
-        names = ("expires", "if_absent", "idempotency_key")
-        options = {name: params[name] for name in names if name in params} | self._match(params)
-        call = self._caller.call(params["table"], "put", key(params), value(params), **options)
-        return self._save(params, await call)
+        return await self._call(
+            "put_and_get" if "return_item" in params else "put", params, value(params)
+        )
 
     async def _delete(self, params: dict[str, Any]) -> Any:
-        await self._caller.call(params["table"], "delete", key(params), **self._match(params))
+        await self._call("delete", params)
 
-    def _match(self, params: dict[str, Any]) -> dict[str, Any]:
-        return {"if_match": self._saved[params["if_match"]].etag} if "if_match" in params else {}
+    async def _call(self, name: str, params: dict[str, Any], *values: Any) -> Any:
+        call = self._caller.call(
+            params["table"], name, key(params), *values, **self._options(params)
+        )
+        return self._save(params, await call)
+
+    def _options(self, params: dict[str, Any]) -> dict[str, Any]:
+        """Returns an action's keyword options, with the saved results that they name."""
+        options = {name: params[name] for name in params if name not in POSITIONAL}
+        for name in options.keys() & {"if_match", "if_none_match"}:
+            options[name] = self._saved[options[name]].etag
+        if "context" in options:
+            options["context"] = self._saved[options["context"]]
+        return options
 
     def _save(self, params: dict[str, Any], result: Any) -> Any:
         if "keep" in params:
@@ -111,6 +127,8 @@ class CaseRunner:
         result = result.item if isinstance(result, PreconditionFailed) else result
         if isinstance(result, Item):
             result = {"versions": result.versions, "expires": result.expires}
+        if isinstance(result, Written):
+            result = {"warning": result.warning.split(":")[0]}
         return differences(expected, result)
 
     async def _update(self, params: dict[str, Any]) -> Any:
@@ -125,11 +143,7 @@ class CaseRunner:
         return {"versions": [written]}
 
     async def _operate(self, params: dict[str, Any]) -> Any:
-        options = {name: params[name] for name in ["idempotency_key"] if name in params}
-        item = await self._caller.call(
-            params["table"], "operate", key(params), params["operation"], **options
-        )
-        return {"versions": item.versions}
+        return await self._call("operate", params, params["operation"])
 
     async def _count(self, params: dict[str, Any]) -> Any:
         name = "set" if "set" in params else "add"
@@ -160,6 +174,56 @@ class CaseRunner:
             "keys": [change.key for change in changes if not change.deleted],
             "deleted": [change.key for change in changes if change.deleted],
         }
+
+    async def _query(self, params: dict[str, Any]) -> Any:
+        options = self._options(params)
+        entries = await self._caller.all(params["table"], "query", **options)
+        assert all(entry.exists != ("keys_only" in params) for entry in entries)
+        options["size"] = options.pop("page", 1)
+        pages = [await self._caller.call(params["table"], "query_page", **options)]
+        while cursor := pages[-1].next:
+            pages.append(
+                await self._caller.call(params["table"], "query_page", cursor=cursor, **options)
+            )
+        is_consistent = entries == [entry for page in pages for entry in page]
+        return {"sort_keys": [entry.sort_key for entry in entries] if is_consistent else pages}
+
+    async def _history(self, params: dict[str, Any]) -> Any:
+        table = params["table"]
+        records = await self._caller.all(table, "history", "start", wait=None, page=params["page"])
+        cursor = await self._caller.call(table, "history_cursor")
+        assert await self._caller.all(table, "history", cursor, wait=None) == []
+        return {
+            "records": [
+                [record.old and record.old.value, record.value, bool(record.transaction)]
+                for record in records
+            ]
+        }
+
+    async def _tables(self, params: dict[str, Any]) -> Any:
+        return (await self._caller.call_client("tables"))[params["table"]]
+
+    async def _request(self, params: dict[str, Any]) -> Any:
+        values = params["method"], params["path"], params.get("json")
+        return {"status": (await self._caller.call_client("request", *values)).status}
+
+    async def _send(self, params: dict[str, Any]) -> Any:
+        requests = [self._parse_request(request) for request in params["requests"]]
+        if params["via"] == "transact":
+            results = await self._caller.transact(params.get("reads", []), requests)
+        else:
+            options = {name: params[name] for name in ["idempotency_key"] if name in params}
+            results = await self._caller.call_client(params["via"], requests, **options)
+        return {"results": [summarize(result) for result in results]}
+
+    def _parse_request(self, request: dict[str, Any]) -> Any:
+        [(verb, params)] = request.items()
+        address, options = (params["table"], key(params)), self._options(params)
+        if verb == "put":
+            return Put(*address, value(params), **options)
+        if verb == "operate":
+            return Operate(*address, params["operation"], **options)
+        return {"get": Get, "delete": Delete, "check": Check}[verb](*address, **options)
 
     async def _kill(self, name: str) -> None:
         await asyncio.to_thread(self._cluster.kill, name)
@@ -196,10 +260,17 @@ def differences(expected: dict[str, Any], result: Any) -> str:
         elif name == "entries":
             matches = [len(version) for version in versions] == [value_]
         else:
-            matches = result[name] == value_
+            matches = result.get(name) == value_
         if not matches:
             return f"expected {name} to be {value_!r}, got {result!r}"
     return ""
+
+
+def summarize(result: Item | Written | Refused) -> Any:
+    """Converts the result of one request to an element of `results`."""
+    if isinstance(result, Written):
+        return result.warning.split(":")[0] or "written"
+    return result.code if isinstance(result, Refused) else result.value
 
 
 def key(params: dict[str, Any]) -> Any:

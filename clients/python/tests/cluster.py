@@ -99,10 +99,9 @@ class Cluster:
         sections = {"node": node} | {
             f"tables.{table}": settings for table, settings in tables.items()
         }
-        # These values have the same syntax in TOML and JSON.
         return "".join(
             f"[{section}]\n"
-            + "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+            + "".join(f"{key} = {to_toml(value)}\n" for key, value in settings.items())
             for section, settings in sections.items()
         )
 
@@ -120,6 +119,13 @@ class Cluster:
             time.sleep(0.05)
         log = (self._directory / f"{name}.log").read_text()
         raise RuntimeError(f"gave up waiting for {path} on node {name}; log:\n{log[-5000:]}")
+
+
+def to_toml(value: Any) -> str:
+    """Formats a setting. Only objects have a different syntax in TOML and JSON."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key} = {to_toml(field)}" for key, field in value.items()) + "}"
+    return json.dumps(value)
 
 
 def is_stable(response: bytes) -> bool:

@@ -26,6 +26,7 @@ from simulation import (
 from kinfold import OutcomeForgotten, OutcomeUnknown, PreconditionFailed, Refused, Unavailable
 from kinfold.calls import TableCalls
 from kinfold.messages import Request, RequestKind
+from kinfold.raw import send_raw
 
 FRESH_PUT = Request(
     "PUT",
@@ -193,3 +194,44 @@ def test_resend_on_closed_pooled_connection_counts_as_attempt(caller: type[Calle
     with Server() as server:
         asyncio.run(calls(server))
         assert server.attempts == ["1", "1", "2", None]
+
+
+def test_index_warning_is_logged_once_and_keeps_attempt_headers(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    simulation = Simulation("a")
+    for _ in range(3):
+        simulation.send(FRESH_PUT, [response(204, kinfold_warning="not_indexed: not JSON")])
+    assert all(simulation.attempt_headers)
+    assert caplog.messages == ["not_indexed: not JSON"]
+
+
+def test_raw_write_fails_over_only_if_unsent() -> None:
+    def send(*script: ScriptedResult) -> int:
+        simulation = Simulation("a", "b", "c")
+        return simulation.run(
+            send_raw(simulation.delivery, "POST", "/x", {}, None), iter(script)
+        ).status
+
+    assert send(REFUSED, OK) == 200
+    assert send(response(504), OK) == 504
+    for failure in (BROKEN, HUNG):
+        with pytest.raises(OutcomeUnknown):
+            send(failure, OK)
+
+
+@pytest.mark.parametrize("caller", [SyncCaller, AsyncCaller])
+def test_raw_write_is_validated_and_not_resent(caller: type[Caller]) -> None:
+    async def run(client: Caller) -> None:
+        await client.call_client("request", "GET", "/x")  # Leaves a connection in the pool.
+        with pytest.raises(OutcomeUnknown):
+            await client.call_client("request", "PUT", "/x", 1)
+        for path, headers in [("x", {}), ("/ x", {}), ("/", {"a\n": ""}), ("/", {"a": "\n"})]:
+            with pytest.raises(ValueError, match=r"invalid|ASCII"):
+                await client.call_client("request", "PUT", path, headers=headers)
+        await client.close()
+
+    with Server() as server:
+        server.writes_to_drop = 1
+        asyncio.run(run(caller([server.url])))
+        assert len(server.attempts) == 1

@@ -77,3 +77,5 @@ def test_lock_leader_election_and_unique_name_examples(
 
     run("clients.md", "## Conditional writes", {})
     assert capsys.readouterr().out.endswith("\nTrue False\n")
+    run("clients.md", "### Results and conditions", {})
+    assert capsys.readouterr().out == "40\n40 None\n"

@@ -55,8 +55,11 @@ def test_reads_become_preconditions() -> None:
     _, transaction = begin(iter([ITEM, ABSENT]))
     move(transaction)
     requests = [
-        (verb, {name: value for name, value in fields.items() if not name.endswith("base64")})
-        for _, verb, fields in transaction._requests()
+        (
+            entry.verb,
+            {name: value for name, value in entry.fields.items() if not name.endswith("base64")},
+        )
+        for entry in transaction._entries(transaction._writes)
     ]
     json_type = "application/json"
     assert requests == [
@@ -107,3 +110,13 @@ def test_empty_transaction_sends_nothing() -> None:
     simulation, transaction = begin(iter([]))
     assert simulation.run(commit(simulation.delivery, transaction, 1), iter([]))
     assert not simulation.tried
+
+
+def test_insert_of_item_read_as_present_fails_once_reads_are_validated() -> None:
+    script = iter([ITEM, aborted_reply(CHANGED), DONE])
+    simulation, transaction = begin(script)
+    transaction.get("t", "a")
+    transaction.put("t", "a", 1, if_absent=True)
+    assert not simulation.run(commit(simulation.delivery, transaction, 1), script)
+    with pytest.raises(PreconditionFailed):
+        simulation.run(commit(simulation.delivery, transaction, 2), script)

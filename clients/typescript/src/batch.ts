@@ -5,12 +5,16 @@
 
 import { toBase64, toBytes, toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
-import { Refused } from "./errors.js";
+import { PreconditionFailed, Refused } from "./errors.js";
 import { Item, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
-import { type Key, partitionKey, sortKey } from "./keys.js";
+import { type Key, partitionKey, query, sortKey } from "./keys.js";
 import {
+  type CallOptions,
+  CONDITIONS,
+  type Conditions,
   checkOptionNames,
+  conditionHeaders,
   contextToken,
   type DeleteOptions,
   formatExpiry,
@@ -18,9 +22,11 @@ import {
   type OperateOptions,
   PUT,
   type PutOptions,
+  type ReadOptions,
 } from "./options.js";
 import { isolateOversized, sendIndividually } from "./oversized.js";
 import {
+  ERRORS_BY_CODE,
   errorFromReply,
   isAbsent,
   jsonBody,
@@ -30,6 +36,7 @@ import {
 } from "./replies.js";
 import { isRetryable, MAX_ATTEMPTS } from "./retry.js";
 import { encode, isJson, JSON_TYPE, toJson } from "./values.js";
+import type { Written } from "./written.js";
 
 /** The server's limit on requests per batch. */
 const MAX_REQUESTS = 1_000;
@@ -44,25 +51,47 @@ interface ItemAddress {
   key: Key;
 }
 
-type Options<T> = Omit<T, "signal">;
+type Options<T> = Omit<T, "signal" | "timeoutMs">;
+type Preconditions = Omit<Conditions, "version">;
 
-const { signal: _, ...WRITE } = PUT;
+export type BatchOptions = Pick<CallOptions, "signal" | "timeoutMs">;
+
+const { signal: _, timeoutMs: _timeoutMs, ...WRITE } = PUT;
 /** The fields that a batch request may have. */
-const FIELDS = { ...WRITE, table: true, key: true, value: true, operation: true } as const;
+const FIELDS = {
+  ...WRITE,
+  ...CONDITIONS,
+  r: true,
+  table: true,
+  key: true,
+  value: true,
+  operation: true,
+} as const;
 
 /** One request of a batch. */
 export type Ask =
-  | { get: ItemAddress }
-  | { put: ItemAddress & { value: unknown } & Options<PutOptions> }
-  | { delete: ItemAddress & Options<DeleteOptions> }
-  | { operate: ItemAddress & { operation: unknown } & Options<OperateOptions> };
+  | { get: ItemAddress & Options<ReadOptions> }
+  | { put: ItemAddress & { value: unknown } & Options<PutOptions> & Conditions }
+  | { delete: ItemAddress & Options<DeleteOptions> & Omit<Conditions, "ifAbsent"> }
+  | { operate: ItemAddress & { operation: unknown } & Options<OperateOptions> & Preconditions };
+
+/** One request of a transaction. A check tests a condition without writing the item. */
+export type TransactionRequest = Ask | { check: ItemAddress & Preconditions };
 
 /** The result of a batch request: an item for get and operate, a causal context for put and delete,
- * or the error. */
+ * or the error. With `version: true`, a put or delete returns a `Written`. */
 export type Answer<A extends Ask = Ask> =
-  Refused | (A extends { get: ItemAddress } | { operate: ItemAddress } ? Item<unknown> : string);
+  | Refused
+  | (A extends { get: ItemAddress } | { operate: ItemAddress }
+      ? Item<unknown>
+      : A extends { put: { version: true } } | { delete: { version: true } }
+        ? Written
+        : string);
 
 export type Answers<A extends readonly Ask[]> = { -readonly [At in keyof A]: Answer<A[At]> };
+
+/** The parsed result of one request in a batch or transaction. */
+export type RequestResult = Item<unknown> | Written | Refused;
 
 interface PendingRequest {
   index: number;
@@ -74,14 +103,16 @@ interface PendingRequest {
 export async function batch(
   delivery: Delivery,
   requests: readonly Ask[],
-  signal: AbortSignal | undefined,
-): Promise<Answer[]> {
+  { signal, timeoutMs }: BatchOptions,
+): Promise<(Answer | Written)[]> {
   // A delete with an empty context is a no-op whose result is the empty context.
-  const results: Answer[] = requests.map(() => "");
+  const results: RequestResult[] = requests.map(() => ({
+    context: "",
+    etag: "",
+    version: undefined,
+  }));
   let pending = requests.flatMap((request, index): PendingRequest[] =>
-    "delete" in request && contextToken(request.delete.context) === ""
-      ? []
-      : [{ index, request, text: encodeRequest(request), isUncertain: false }],
+    isNoOp(request) ? [] : [{ index, request, text: encodeRequest(request), isUncertain: false }],
   );
   for (let tries = 1; pending.length > 0; tries++) {
     const retries: PendingRequest[] = [];
@@ -94,7 +125,7 @@ export async function batch(
         pending = pending.slice(1);
         continue;
       }
-      const reply = await send(delivery, chunk, signal);
+      const reply = await send(delivery, chunk, { signal, timeoutMs });
       // After a partial failure, the error response also contains the per-request results.
       if (!("answers" in jsonBody(reply))) {
         const oversized = await isolateOversized(delivery, jsonBody(reply), chunk, signal);
@@ -111,7 +142,7 @@ export async function batch(
         const status = fields.status ?? 0;
         entry.isUncertain ||=
           !("get" in entry.request) && status >= 400 && mayBeStored(status, fields);
-        results[entry.index] = parseResult(entry, text, fields);
+        results[entry.index] = parseResult(entry.request, text, entry.isUncertain);
         if ("get" in entry.request && fields.code === "answer_too_large") {
           results[entry.index] = await sendIndividually(delivery, entry.request, signal);
         }
@@ -122,7 +153,15 @@ export async function batch(
     pending = retries;
     if (pending.length > 0) await pause(RETRY_DELAY_MS, signal);
   }
-  return results;
+  return results.map((result, index) => {
+    if (result instanceof Refused || result instanceof Item) return result;
+    return argumentsOf(requests[index] as Ask).version ? result : result.context;
+  });
+}
+
+/** Returns whether the request is a delete with an empty context. See `Table.delete`. */
+export function isNoOp(request: TransactionRequest): boolean {
+  return "delete" in request && contextToken(request.delete.context) === "";
 }
 
 function length({ text }: PendingRequest): number {
@@ -144,11 +183,11 @@ export function batchSize(lengths: readonly number[]): number {
 function send(
   delivery: Delivery,
   chunk: readonly PendingRequest[],
-  signal: AbortSignal | undefined,
+  { signal, timeoutMs }: BatchOptions,
 ): Promise<Reply> {
   return delivery.send({
     method: "POST",
-    path: "/v1/batch",
+    path: `/v1/batch${query({ timeout_ms: timeoutMs })}`,
     headers: { "content-type": JSON_TYPE },
     body: `{"requests":[${chunk.map(({ text }) => text).join(",")}]}`,
     signal,
@@ -167,47 +206,62 @@ function batchError(reply: Reply, chunk: readonly PendingRequest[]): Refused {
   return new Refused(status, code, message, mayBeStored || (chunk[0]?.index ?? 0) > 0);
 }
 
-function parseResult(
-  { request, isUncertain }: PendingRequest,
+/** Parses a request's entry in the response to a batch or transaction. */
+export function parseResult(
+  request: TransactionRequest,
   text: string,
-  fields: Problem,
-): Answer {
-  const { status = 0, code = "", detail = "" } = fields;
-  if (status > 300 && !isAbsent(status, fields))
-    return new Refused(status, code, detail, isUncertain, tableOf(request));
+  isUncertain = false,
+): RequestResult {
   const item = new JsonItem(text);
   const metadata = item.metadata();
+  const { context, etag, version, warning } = metadata;
+  const status = item.number("status") ?? 0;
+  const code = item.text("code") ?? "";
+  if (status > 300 && !isAbsent(status, { code })) {
+    const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Refused, isUncertain];
+    const detail = item.text("detail") ?? "";
+    const error = new ErrorType(status, code, detail, mayBeStored, argumentsOf(request).table);
+    return error instanceof PreconditionFailed ? Object.assign(error, { etag, version }) : error;
+  }
   return "get" in request || "operate" in request
     ? new Item(item.siblings(), metadata)
-    : metadata.context;
+    : { context, etag, version, ...(warning && { warning }) };
 }
 
-function tableOf(request: Ask): string | undefined {
-  const [address] = Object.values(request) as ItemAddress[];
-  return address?.table;
+/** Returns the item address and options of a request of any kind. */
+export function argumentsOf(
+  request: TransactionRequest,
+): ItemAddress & PutOptions & ReadOptions & Conditions {
+  return Object.values(request)[0];
 }
 
 /** Serializes one request of a batch as JSON. */
 function encodeRequest(request: Ask): string {
-  if ("get" in request) return toJson({ get: checkedKeyFields(request.get) });
-  if ("delete" in request) return toJson({ delete: writeFields(request.delete) });
-  if ("operate" in request) {
-    return toJson({
-      operation: { ...writeFields(request.operate), body: request.operate.operation },
-    });
-  }
-  if (!("put" in request)) throw new TypeError("a request is one of get, put, delete and operate");
-  return toJson({
-    put: {
-      ...writeFields(request.put),
-      ...valueFields(request.put.value, request.put.contentType),
-    },
-  });
+  const { verb, fields } = requestFields(request);
+  if (verb !== "get") fields.idempotency_key ??= newIdempotencyKey();
+  return toJson({ [verb]: fields });
 }
 
-function checkedKeyFields(fields: ItemAddress) {
-  checkOptionNames(fields, FIELDS);
-  return keyFields(fields);
+/** Returns the verb and the JSON fields of a request in a batch or transaction. */
+export function requestFields(request: TransactionRequest): {
+  verb: string;
+  fields: Record<string, unknown>;
+} {
+  const verb = ["get", "put", "delete", "operate", "check"].find((name) => name in request);
+  if (!verb) throw new TypeError("a request is one of get, put, delete and operate");
+  const options = argumentsOf(request);
+  checkOptionNames(options, FIELDS);
+  const { r, w, quorum } = options;
+  const fields = {
+    ...keyFields(options),
+    r,
+    w,
+    quorum,
+    ...(verb !== "get" && writeFields(options)),
+    ...("put" in request && valueFields(request.put.value, request.put.contentType)),
+    ...("operate" in request && { body: request.operate.operation }),
+  };
+  return { verb: verb === "operate" ? "operation" : verb, fields };
 }
 
 /** Returns the JSON request fields that identify an item. */
@@ -220,14 +274,14 @@ export function keyFields({ table, key }: ItemAddress) {
   };
 }
 
-function writeFields(write: ItemAddress & Options<PutOptions>) {
+function writeFields(write: PutOptions & Conditions) {
+  const conditions = conditionHeaders(write, 0);
   return {
-    ...checkedKeyFields(write),
     context: contextToken(write.context) || undefined,
     expires: formatExpiry(write.expires),
-    w: write.w,
-    quorum: write.quorum,
-    idempotency_key: write.idempotencyKey ?? newIdempotencyKey(),
+    if_match: conditions["if-match"],
+    if_none_match: conditions["if-none-match"],
+    idempotency_key: write.idempotencyKey,
   };
 }
 

@@ -1,7 +1,7 @@
-// The change feed reader.
+// The reader of the change feed and the history.
 
 import type { Delivery } from "./delivery.js";
-import { Change, JsonItem } from "./items.js";
+import { JsonItem } from "./items.js";
 import { query, tablePath } from "./keys.js";
 import { type Page, readPage } from "./lists.js";
 import { checkOptionNames, type OptionNames } from "./options.js";
@@ -17,44 +17,60 @@ export interface ChangesOptions {
   /** The long-poll duration, such as "30s", up to one minute. If set, iteration continues
    * indefinitely; otherwise it stops once it has caught up. */
   wait?: string | undefined;
+  /** Changes per request, up to 1,000. */
+  page?: number | undefined;
   /** Aborts the iteration with an error. */
   signal?: AbortSignal | undefined;
 }
 
-const CHANGES_OPTIONS: OptionNames<ChangesOptions> = { cursor: true, wait: true, signal: true };
+const CHANGES_OPTIONS: OptionNames<ChangesOptions> = {
+  cursor: true,
+  wait: true,
+  page: true,
+  signal: true,
+};
 
-export async function* changes<T>(
+/** Iterates over the change feed, or over the history if `every` is set. */
+export async function* changes<C>(
   delivery: Delivery,
   table: string,
   options: ChangesOptions,
-): AsyncGenerator<Change<T>, void, undefined> {
+  ChangeType: new (parsed: JsonItem, cursor: string) => C,
+  every?: true,
+): AsyncGenerator<C, void, undefined> {
   checkOptionNames(options, CHANGES_OPTIONS);
   const { wait, signal } = options;
-  let cursor = options.cursor ?? (await readCursor(delivery, table, signal));
+  let cursor = options.cursor ?? (await readCursor(delivery, table, signal, every));
   for (;;) {
-    const page = await read(delivery, table, { cursor, wait, signal });
+    const page = await read(delivery, table, { ...options, cursor }, every);
     const next = page.cursor ?? cursor;
     for (const [index, item] of page.items.entries()) {
       // Cursors have page granularity, so resuming mid-page redelivers the whole page.
-      yield new Change<T>(new JsonItem(item), index < page.items.length - 1 ? cursor : next);
+      yield new ChangeType(new JsonItem(item), index < page.items.length - 1 ? cursor : next);
     }
     cursor = next;
     if (wait === undefined && page.items.length === 0) return;
   }
 }
 
-/** Returns the current position of a table's change feed. */
+/** Returns the current position of a table's change feed or history. */
 export async function readCursor(
   delivery: Delivery,
   table: string,
   signal: AbortSignal | undefined,
+  every?: true,
 ): Promise<string> {
-  return (await read(delivery, table, { signal })).cursor ?? "";
+  return (await read(delivery, table, { signal }, every)).cursor ?? "";
 }
 
-function read(delivery: Delivery, table: string, options: ChangesOptions): Promise<Page> {
-  const { cursor, wait, signal } = options;
-  const path = `${tablePath(table)}/changes${query({ cursor, wait, limit: PAGE_SIZE })}`;
+function read(
+  delivery: Delivery,
+  table: string,
+  options: ChangesOptions,
+  every?: true,
+): Promise<Page> {
+  const { cursor, wait, signal, page = PAGE_SIZE } = options;
+  const path = `${tablePath(table)}/changes${query({ cursor, wait, limit: page, every })}`;
   return readPage(delivery, table, {
     method: "GET",
     path,

@@ -1,14 +1,27 @@
 // The client's entry point.
 
-import { type Answers, type Ask, batch } from "./batch.js";
+import {
+  type Answers,
+  type Ask,
+  type BatchOptions,
+  batch,
+  type TransactionRequest,
+} from "./batch.js";
 import { Cart, Counter, LwwMap, OrSet } from "./datatypes.js";
 import { dropTable, makeTable, readTables } from "./definitions.js";
 import { Delivery } from "./delivery.js";
 import { authorization, toEndpoints } from "./endpoints.js";
 import { type CallOptions, checkOptionNames, type OptionNames } from "./options.js";
+import { type RawResponse, type RequestOptions, sendRaw } from "./raw.js";
 import { Table } from "./table.js";
-import { type Transaction, transact } from "./transactions.js";
-import type { Fetch } from "./transport.js";
+import {
+  type AtomicBatchOptions,
+  atomicBatch,
+  type Transaction,
+  type TransactionResults,
+  transact,
+} from "./transactions.js";
+import type { Fetch, Message } from "./transport.js";
 
 /** Default timeout per attempt. It exceeds the 5-second timeout between nodes, so that the server's
  * error arrives first. */
@@ -78,9 +91,14 @@ export class Client {
   /** Creates a table, or updates an existing table's settings and keeps its items. Example
    * settings: `{ reconciler: "lww", sort_keys: true }`. See docs/config.md for the full list.
    * Omitted settings are reset. With `json_schema: { required: ["id"] }` or `validator: "name"`, an
-   * invalid write throws `Refused` with the code `value_refused`. */
-  makeTable(name: string, settings: Readonly<Record<string, unknown>> = {}): Promise<void> {
-    return makeTable(this.#delivery, name, settings);
+   * invalid write throws `Refused` with the code `value_refused`. `confirm` accepts a change that
+   * would fail with `needs_confirm`. */
+  makeTable(
+    name: string,
+    settings: Readonly<Record<string, unknown>> = {},
+    options: { confirm?: boolean | undefined } = {},
+  ): Promise<void> {
+    return makeTable(this.#delivery, name, settings, options.confirm);
   }
 
   /** Drops a table and all its items. Succeeds if the table does not exist.
@@ -93,12 +111,9 @@ export class Client {
    * limits. A batch is not atomic: the result of a failed request is a `Refused`.
    * @throws Refused if the server rejects the batch itself. Earlier chunks may have been
    * applied. */
-  batch<const A extends readonly Ask[]>(
-    asks: A,
-    options: Pick<CallOptions, "signal"> = {},
-  ): Promise<Answers<A>> {
+  batch<const A extends readonly Ask[]>(asks: A, options: BatchOptions = {}): Promise<Answers<A>> {
     // The cast is safe because results are in request order.
-    return batch(this.#delivery, asks, options.signal) as Promise<Answers<A>>;
+    return batch(this.#delivery, asks, options) as Promise<Answers<A>>;
   }
 
   /** Runs `work` as an atomic transaction on strict tables and returns its result.
@@ -113,5 +128,27 @@ export class Client {
     options: Pick<CallOptions, "signal"> = {},
   ): Promise<T> {
     return transact(this.#delivery, work, options);
+  }
+
+  /** Executes up to 100 requests on strict tables as one transaction, and returns their results in
+   * order. Either all requests are gets, which read a consistent snapshot, or none is.
+   * @throws Refused with the error of a rejected request. Nothing is applied in that case. */
+  atomicBatch<const R extends readonly TransactionRequest[]>(
+    requests: R,
+    options: AtomicBatchOptions = {},
+  ): Promise<TransactionResults<R>> {
+    // The cast is safe because results are in request order.
+    return atomicBatch(this.#delivery, requests, options) as Promise<TransactionResults<R>>;
+  }
+
+  /** Sends any HTTP API request and returns the response, whatever its status. `path` is
+   * percent-encoded and includes the query string. Only a GET is retried. Other requests fail over
+   * only if they were not sent. */
+  request(
+    method: Message["method"],
+    path: string,
+    options: RequestOptions = {},
+  ): Promise<RawResponse> {
+    return sendRaw(this.#delivery, method, path, options);
   }
 }

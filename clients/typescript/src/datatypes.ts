@@ -1,7 +1,7 @@
 // Handles to tables of the built-in data types. Concurrent operations are merged.
 
 import type { Key } from "./keys.js";
-import type { DeleteOptions, OperateOptions, ReadOptions } from "./options.js";
+import type { ConditionalOperateOptions, DeleteOptions, GetOptions } from "./options.js";
 import type { Table } from "./table.js";
 
 class DataType<T> {
@@ -16,7 +16,7 @@ class DataType<T> {
   }
 
   /** Returns the value, or an empty collection or 0 if the item does not exist. */
-  async get(key: Key, options?: ReadOptions): Promise<T> {
+  async get(key: Key, options?: GetOptions): Promise<T> {
     return (await this.table.get(key, options)).value ?? this.#empty();
   }
 
@@ -25,7 +25,11 @@ class DataType<T> {
     await this.table.delete(key, options);
   }
 
-  protected async operate(key: Key, operation: unknown, options?: OperateOptions): Promise<T> {
+  protected async operate(
+    key: Key,
+    operation: unknown,
+    options?: ConditionalOperateOptions,
+  ): Promise<T> {
     return (await this.table.operate(key, operation, options)).value ?? this.#empty();
   }
 }
@@ -38,17 +42,17 @@ export class Cart extends DataType<Record<string, number>> {
   }
 
   /** Increases a product's quantity and returns the cart. */
-  add(key: Key, thing: string, quantity = 1, options?: OperateOptions) {
+  add(key: Key, thing: string, quantity = 1, options?: ConditionalOperateOptions) {
     return this.operate(key, { add: thing, quantity }, options);
   }
 
   /** Sets a product's quantity and returns the cart. */
-  set(key: Key, thing: string, quantity: number, options?: OperateOptions) {
+  set(key: Key, thing: string, quantity: number, options?: ConditionalOperateOptions) {
     return this.operate(key, { set: thing, quantity }, options);
   }
 
   /** Removes a product and returns the cart. */
-  remove(key: Key, thing: string, options?: OperateOptions) {
+  remove(key: Key, thing: string, options?: ConditionalOperateOptions) {
     return this.operate(key, { remove: thing }, options);
   }
 }
@@ -61,13 +65,17 @@ export class Counter extends DataType<number> {
   }
 
   /** Adds `number`, which may be negative, and returns the new value. */
-  add(key: Key, number = 1, options?: OperateOptions) {
+  add(key: Key, number = 1, options?: ConditionalOperateOptions) {
     return this.operate(key, { add: number }, options);
   }
 
   /** Sets the counter (strict tables only). `min` sets a lower bound: later operations that would
    * go below it throw `OperationRefused`. */
-  set(key: Key, number: number, { min, ...options }: OperateOptions & { min?: number } = {}) {
+  set(
+    key: Key,
+    number: number,
+    { min, ...options }: ConditionalOperateOptions & { min?: number } = {},
+  ) {
     return this.operate(key, min === undefined ? { set: number } : { set: number, min }, options);
   }
 }
@@ -80,20 +88,20 @@ export class OrSet<T = unknown> extends DataType<T[]> {
   }
 
   /** Adds a value and returns the updated set. */
-  add(key: Key, value: T, options?: OperateOptions) {
+  add(key: Key, value: T, options?: ConditionalOperateOptions) {
     return this.addAll(key, [value], options);
   }
 
-  addAll(key: Key, values: readonly T[], options?: OperateOptions) {
+  addAll(key: Key, values: readonly T[], options?: ConditionalOperateOptions) {
     return this.operate(key, { add_all: values }, options);
   }
 
   /** Removes a value and returns the updated set. */
-  remove(key: Key, value: T, options?: OperateOptions) {
+  remove(key: Key, value: T, options?: ConditionalOperateOptions) {
     return this.removeAll(key, [value], options);
   }
 
-  removeAll(key: Key, values: readonly T[], options?: OperateOptions) {
+  removeAll(key: Key, values: readonly T[], options?: ConditionalOperateOptions) {
     return this.operate(key, { remove_all: values }, options);
   }
 }
@@ -107,12 +115,12 @@ export class LwwMap<T extends object = Record<string, unknown>> extends DataType
   }
 
   /** Sets the given fields and returns the updated map. */
-  set(key: Key, fields: Partial<T>, options?: OperateOptions) {
+  set(key: Key, fields: Partial<T>, options?: ConditionalOperateOptions) {
     return this.operate(key, { set: fields }, options);
   }
 
   /** Removes the given fields and returns the updated map. */
-  unset(key: Key, names: readonly (keyof T & string)[], options?: OperateOptions) {
+  unset(key: Key, names: readonly (keyof T & string)[], options?: ConditionalOperateOptions) {
     return this.operate(key, { unset: names }, options);
   }
 }

@@ -19,11 +19,12 @@ export async function makeTable(
   delivery: Delivery,
   table: string,
   settings: Readonly<Record<string, unknown>>,
+  confirm = false,
 ): Promise<void> {
   const reply = await delivery.send({
     method: "PUT",
     kind: "table",
-    path: tablePath(table),
+    path: tablePath(table) + query({ confirm: confirm ? table : undefined }),
     headers: { "content-type": JSON_TYPE },
     body: toJson(settings),
   });

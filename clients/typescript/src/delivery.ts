@@ -17,6 +17,8 @@ export interface Request extends Omit<Message, "headers"> {
   waitMs?: number;
   /** Whether the idempotency key was generated for this call, so no earlier call has sent it. */
   hasGeneratedKey?: boolean;
+  /** Whether the request must not be sent again after a node may have received it. */
+  sendOnce?: boolean | undefined;
 }
 
 export interface Settings {
@@ -63,7 +65,9 @@ export class Delivery {
     // policy of version 0.2 nodes does not allow these headers.
     const hasGeneratedKey = request.hasGeneratedKey === true && pageOrigin() === undefined;
     const info = { kind, routingKey, isWrite, hasGeneratedKey, bodyLength, waitMs, timeoutMs };
-    const plan = new RetryPlan(this.#nodes, info);
+    const idempotencyKey = request.headers?.["idempotency-key"];
+    const hasKey = idempotencyKey !== undefined;
+    const plan = new RetryPlan(this.#nodes, { ...info, hasKey, sendOnce: request.sendOnce });
     for (;;) {
       void this.#nodes.refresh();
       const step = plan.next();
@@ -73,7 +77,6 @@ export class Delivery {
       if (completed && plan.onResult(...completed)) break;
     }
     const { response, failures, isUncertain } = plan;
-    const idempotencyKey = request.headers?.["idempotency-key"];
     if (response) return { ...response, mayBeStored: isUncertain, idempotencyKey };
     throw new Unavailable(unavailableMessage(failures, isUncertain), isUncertain, idempotencyKey);
   }

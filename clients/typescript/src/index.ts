@@ -1,6 +1,6 @@
 // The kinfold client for Node.js, browsers and Deno.
 
-export type { Answer, Answers, Ask } from "./batch.js";
+export type { Answer, Answers, Ask, BatchOptions, TransactionRequest } from "./batch.js";
 export type { ChangesOptions } from "./changes.js";
 export { Client, type ClientOptions } from "./client.js";
 export type { Cart, Counter, LwwMap, OrSet } from "./datatypes.js";
@@ -14,21 +14,33 @@ export {
   Refused,
   Unavailable,
 } from "./errors.js";
-export type { Change, Entry, Item } from "./items.js";
+export type { IndexValue, QueryOptions, QueryPageOptions } from "./indexes.js";
+export type { Change, Entry, HistoryRecord, Item } from "./items.js";
 export type { Key, KeyPart } from "./keys.js";
 export type { ListOptions } from "./lists.js";
 export type {
   CallOptions,
+  ConditionalOperateOptions,
   Conditions,
   Copies,
   DeleteOptions,
   Ends,
+  GetOptions,
   OperateOptions,
   PutOptions,
   ReadOptions,
+  WatchOptions,
   WriteOptions,
 } from "./options.js";
 export type { Page, PageOptions } from "./pages.js";
+export type { RawResponse, RequestOptions } from "./raw.js";
 export type { Table, UpdateOptions } from "./table.js";
-export type { PutInTransaction, Transaction } from "./transactions.js";
+export type {
+  AtomicBatchOptions,
+  PendingResult,
+  PutInTransaction,
+  Transaction,
+  TransactionResult,
+  TransactionResults,
+} from "./transactions.js";
 export type { Written } from "./written.js";

@@ -1,10 +1,10 @@
 // Result types of reads, scans and the change feed, and their parsers.
 
 import { fromBase64, toText } from "./bytes.js";
-import { Conflict } from "./errors.js";
+import { Conflict, PreconditionFailed, type Refused } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
-import { errorFromReply, isAbsent, jsonBody, type Reply } from "./replies.js";
+import { errorFromReply, indexWarning, isAbsent, jsonBody, type Reply } from "./replies.js";
 import { decode, isJson } from "./values.js";
 
 /** The undecoded body and content type of one sibling. */
@@ -22,6 +22,7 @@ interface ItemMetadata {
   version: number | undefined;
   /** The reason why the reconciler failed to merge the siblings, if any. */
   reason: string;
+  warning?: string | undefined;
 }
 
 /** The result of reading an item, which may not exist. */
@@ -42,6 +43,8 @@ export class Item<T> {
   readonly version: number | undefined;
   /** The value's content type. Empty unless the item has exactly one sibling. */
   readonly contentType: string;
+  /** Starts with `not_indexed` if the write stored a value that the table's indexes omit. */
+  readonly warning: string | undefined;
   readonly #siblings: readonly RawSibling[];
   readonly #reason: string;
 
@@ -55,6 +58,7 @@ export class Item<T> {
     this.etag = metadata.etag;
     this.version = metadata.version;
     this.contentType = (siblings.length === 1 && siblings[0]?.contentType) || "";
+    this.warning = metadata.warning;
     this.#siblings = siblings;
     this.#reason = metadata.reason;
   }
@@ -128,6 +132,21 @@ export class Change<T> extends Entry<T> {
   }
 }
 
+/** One change in the history of a strict table. Holds the item's state after the change. */
+export class HistoryRecord<T> extends Change<T> {
+  /** The item before the change, or undefined if it did not exist. */
+  readonly old: Item<T> | undefined;
+  /** An id shared by all changes of one transaction, or undefined for a single write. */
+  readonly transaction: string | undefined;
+
+  /** @internal */
+  constructor(parsed: JsonItem, cursor: string) {
+    super(parsed, cursor);
+    this.old = parsed.item("old");
+    this.transaction = parsed.text("transaction");
+  }
+}
+
 /** An item in a scan, change feed or batch response. Preserves the raw JSON of its values. */
 export class JsonItem {
   readonly #members: Map<string, string>;
@@ -147,6 +166,11 @@ export class JsonItem {
     return typeof parsed === "string" ? parsed : undefined;
   }
 
+  number(name: string): number | undefined {
+    const parsed = this.#read(name);
+    return typeof parsed === "number" ? parsed : undefined;
+  }
+
   flag(name: string): boolean {
     return this.#read(name) === true;
   }
@@ -154,6 +178,14 @@ export class JsonItem {
   bytes(name: string): KeyPart | undefined {
     const base64 = this.text(`${name}_base64`);
     return base64 === undefined ? this.text(name) : fromBase64(base64);
+  }
+
+  /** Parses a member that is itself an item. Returns undefined if it is missing. */
+  item<T>(name: string): Item<T> | undefined {
+    const json = this.#members.get(name);
+    if (json === undefined) return undefined;
+    const parsed = new JsonItem(json);
+    return new Item(parsed.siblings(), parsed.metadata());
   }
 
   siblings(): RawSibling[] {
@@ -173,23 +205,24 @@ export class JsonItem {
       context: this.text("context") ?? "",
       rawExpiry: this.text("expires"),
       etag: this.text("etag") ?? "",
-      version: this.#read("version") as number | undefined,
+      version: this.number("version"),
       reason: this.text("reason") ?? "",
+      warning: this.text("warning"),
     };
   }
 }
 
-/** Parses the response to a GET or an operation. */
-export function parseItem<T>(reply: Reply, table: string): Item<T> {
+/** Parses the response to a GET or an operation. `unmerged` is for `siblings=true`. */
+export function parseItem<T>(reply: Reply, table: string, unmerged = false): Item<T> {
   const { status, headers, body } = reply;
   const header = (name: string) => headers.get(name) ?? "";
   let siblings: RawSibling[] = [];
-  if (status === 200) {
+  if (status === 200 && !unmerged) {
     siblings = [{ body, contentType: header("content-type") }];
-  } else if (status === 300) {
+  } else if (status === 200 || status === 300) {
     siblings = parseSiblings(toText(body));
-  } else if (!isAbsent(status, jsonBody(reply))) {
-    throw errorFromReply(reply, table);
+  } else if (status !== 204 && !isAbsent(status, jsonBody(reply))) {
+    throw itemError(reply, table);
   }
   return new Item(siblings, {
     context: header("kinfold-context"),
@@ -197,7 +230,22 @@ export function parseItem<T>(reply: Reply, table: string): Item<T> {
     etag: header("etag"),
     version: parseVersion(headers),
     reason: header("kinfold-reconcile-error"),
+    warning: indexWarning(headers),
   });
+}
+
+/** Builds the error for a response, with the current item if a precondition failed. */
+export function itemError(reply: Reply, table: string): Refused {
+  const error = errorFromReply(reply, table);
+  if (!(error instanceof PreconditionFailed)) return error;
+  const context = reply.headers.get("kinfold-context") ?? "";
+  error.etag = reply.headers.get("etag") ?? "";
+  error.version = parseVersion(reply.headers);
+  error.item = new JsonItem(toText(reply.body)).item("item");
+  const { etag, version } = error;
+  if (etag === "")
+    error.item ??= new Item([], { context, etag, version, rawExpiry: undefined, reason: "" });
+  return error;
 }
 
 /** Returns the item version, or undefined if the response has none. */

@@ -36,7 +36,7 @@ export function itemPath(table: string, key: Key): string {
 }
 
 /** Encodes a path segment. Throws for `.` and `..`, which fetch would normalize away. */
-function segment(part: KeyPart): string {
+export function segment(part: KeyPart): string {
   const encoded = quote(part);
   if (encoded === "." || encoded === "..") {
     throw new KinfoldError(

@@ -10,7 +10,7 @@ import type { ReadOptions } from "./options.js";
 import { errorFromReply, jsonBody } from "./replies.js";
 
 /** Default size of the first page. It is small because many callers stop early. */
-const FIRST_PAGE_SIZE = 100;
+export const FIRST_PAGE_SIZE = 100;
 /** Default size of later pages. This is the server's maximum. */
 const MAX_PAGE_SIZE = 1_000;
 
@@ -25,6 +25,14 @@ export interface ListOptions extends ReadOptions {
   reverse?: boolean | undefined;
   /** Items per request, up to 1,000. */
   page?: number | undefined;
+  /** Omits the values, so that each entry's `versions` is empty. */
+  keysOnly?: boolean | undefined;
+  /** Gives other requests priority, for exports. */
+  background?: boolean | undefined;
+  /** Returns siblings without merging them. Eventual tables only. */
+  siblings?: boolean | undefined;
+  /** One part of a parallel table scan: "2/8" is the second of eight. */
+  segment?: string | undefined;
 }
 
 export async function* list<T>(
@@ -48,13 +56,14 @@ export async function listPage<T>(
   delivery: Delivery,
   table: string,
   partition: KeyPart | undefined,
-  { signal, ...parameters }: ListOptions,
+  { signal, keysOnly, timeoutMs, ...parameters }: ListOptions,
   limit: number,
   cursor: string | undefined,
 ): Promise<{ entries: Entry<T>[]; cursor: string | undefined }> {
   const path = partition === undefined ? `${tablePath(table)}/items` : itemPath(table, partition);
   const routingKey = partition === undefined ? undefined : ([table, partition] as const);
-  const pathWithQuery = path + query({ ...parameters, limit, cursor });
+  const pathWithQuery =
+    path + query({ keys_only: keysOnly, timeout_ms: timeoutMs, ...parameters, limit, cursor });
   const request = { method: "GET", path: pathWithQuery, routingKey, signal } as const;
   const result = await readPage(delivery, table, request).catch((error: unknown) => {
     throw withSortKeyHint(error, table);

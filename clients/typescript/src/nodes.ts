@@ -9,6 +9,7 @@ import { toText } from "./bytes.js";
 import { ClusterTime } from "./clustertime.js";
 import { HedgeBudget, LatencyEstimator, type RequestKind } from "./hedging.js";
 import type { Reply } from "./replies.js";
+import { indexWarning } from "./replies.js";
 import { primariesOf, type Ring, type RoutingKey, toRing } from "./ring.js";
 import { SuspendDetector } from "./suspend.js";
 import type { TransportFailure } from "./transport.js";
@@ -59,6 +60,7 @@ export class Nodes {
   /** A token bucket that limits hedged requests. */
   readonly hedgeBudget = new HedgeBudget();
   readonly suspendDetector: SuspendDetector;
+  #hasLoggedWarning = false;
   readonly #time: ClusterTime;
   #lastResponseAt = Number.NEGATIVE_INFINITY;
   #roundRobin = 0;
@@ -126,7 +128,14 @@ export class Nodes {
   /** Updates the clock estimate and legacy status from response headers. */
   observe(endpoint: Endpoint, headers: Headers): void {
     this.#time.observe(endpoint.url, headers.get("date"));
-    if (headers.has("kinfold-warning")) endpoint.legacyUntil = this.#clock() + LEGACY_NODE_TTL_MS;
+    const warning = indexWarning(headers);
+    if (warning) {
+      // Logging every such write could flood the log.
+      if (!this.#hasLoggedWarning) console.warn(`kinfold: ${warning}`);
+      this.#hasLoggedWarning = true;
+    } else if (headers.has("kinfold-warning")) {
+      endpoint.legacyUntil = this.#clock() + LEGACY_NODE_TTL_MS;
+    }
   }
 
   /** Converts a monotonic instant to cluster time. Returns undefined if the offset is unknown. */

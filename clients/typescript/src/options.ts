@@ -12,10 +12,26 @@ export interface CallOptions {
   signal?: AbortSignal | undefined;
   /** With "strict", only primaries count toward the quorum; "sloppy" also counts fallbacks. */
   quorum?: "sloppy" | "strict" | undefined;
+  /** How long the node waits for replicas. Keep it below the client's `timeoutMs`. */
+  timeoutMs?: number | undefined;
 }
 
 export interface ReadOptions extends CallOptions {
   r?: Copies | undefined;
+}
+
+export interface GetOptions extends ReadOptions, Pick<Conditions, "ifMatch"> {
+  /** Reads only the nearest replica, which may be stale. Strict tables only. */
+  stale?: boolean | undefined;
+  /** Returns the siblings in `versions` without merging them. Eventual tables only. */
+  siblings?: boolean | undefined;
+}
+
+export interface WatchOptions extends GetOptions {
+  /** Makes the read return undefined if the item still has this ETag. */
+  ifNoneMatch: Conditions["ifMatch"];
+  /** How long to wait for a change, such as "30s", up to one minute. Strict tables only. */
+  wait?: string | undefined;
 }
 
 export interface WriteOptions extends CallOptions {
@@ -49,18 +65,38 @@ export interface Conditions {
   version?: true | undefined;
 }
 
+/** Options of an operation, including its conditions. In a text or list, positions refer to the
+ * version that `context` covers. */
+export interface ConditionalOperateOptions
+  extends OperateOptions,
+    DeleteOptions,
+    Omit<Conditions, "version"> {}
+
 /** Options with none of the `Conditions` set. */
 export type Unconditional = { [name in keyof Conditions]?: undefined };
 
 /** The valid option names, for run-time validation of untyped callers. */
 export type OptionNames<T> = Record<keyof T, true>;
 
-const CALL: OptionNames<CallOptions> = { signal: true, quorum: true };
+const CALL: OptionNames<CallOptions> = { signal: true, quorum: true, timeoutMs: true };
 const WRITE: OptionNames<WriteOptions> = { ...CALL, w: true, idempotencyKey: true };
 export const READ: OptionNames<ReadOptions> = { ...CALL, r: true };
+export const GET: OptionNames<WatchOptions> = {
+  ...READ,
+  stale: true,
+  siblings: true,
+  ifMatch: true,
+  ifNoneMatch: true,
+  wait: true,
+};
 export const DELETE: OptionNames<DeleteOptions> = { ...WRITE, context: true };
-export const OPERATE: OptionNames<OperateOptions> = { ...WRITE, expires: true };
-export const PUT: OptionNames<PutOptions> = { ...DELETE, ...OPERATE, contentType: true };
+export const OPERATE: OptionNames<ConditionalOperateOptions> = {
+  ...DELETE,
+  expires: true,
+  ifMatch: true,
+  ifAbsent: true,
+};
+export const PUT: OptionNames<PutOptions> = { ...DELETE, expires: true, contentType: true };
 
 export const CONDITIONS: OptionNames<Conditions> = { ifMatch: true, ifAbsent: true, version: true };
 
@@ -104,14 +140,16 @@ export function conditionHeaders(
   const preferHeader: Record<string, string> =
     length <= MAX_ECHO_BYTES ? { prefer: "return=representation" } : {};
   if (ifMatch === undefined) return { ...preferHeader, "if-none-match": "*" };
-  const etag = typeof ifMatch === "object" ? ifMatch?.etag : ifMatch;
   if (ifAbsent) throw new TypeError("`ifMatch` and `ifAbsent` are mutually exclusive");
-  if (typeof etag !== "string" || etag === "") {
-    throw new TypeError(
-      "`ifMatch` must be the `etag` of an existing item; use `ifAbsent: true` to create one",
-    );
-  }
-  return { ...preferHeader, "if-match": etag };
+  return { ...preferHeader, "if-match": toEtag(ifMatch, "ifMatch") };
+}
+
+/** Extracts the ETag from the value of an option: a string, an item or a write result. */
+export function toEtag(source: Conditions["ifMatch"], option: "ifMatch" | "ifNoneMatch"): string {
+  const etag = typeof source === "object" ? source?.etag : source;
+  if (typeof etag === "string" && etag !== "") return etag;
+  const hint = option === "ifMatch" ? "; use `ifAbsent: true` to create one" : "";
+  throw new TypeError(`\`${option}\` must be the \`etag\` of an existing item${hint}`);
 }
 
 /** Extracts the causal context from a string or an item. Returns undefined if none was given. */

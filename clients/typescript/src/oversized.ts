@@ -1,6 +1,6 @@
 // Sends oversized requests individually, outside their batch.
 
-import type { Answer, Ask } from "./batch.js";
+import type { Ask, RequestResult } from "./batch.js";
 import { toBytes } from "./bytes.js";
 import type { Delivery } from "./delivery.js";
 import { Refused } from "./errors.js";
@@ -13,19 +13,23 @@ export async function sendIndividually(
   delivery: Delivery,
   request: Ask,
   signal: AbortSignal | undefined,
-): Promise<Answer> {
+): Promise<RequestResult> {
   try {
     if ("get" in request) {
-      const { table, key } = request.get;
-      return await new Table(delivery, table).get(key, { signal });
+      const { table, key, r, quorum } = request.get;
+      return await new Table(delivery, table).get(key, { r, quorum, signal });
     }
     if ("put" in request) {
       const { table, key, value, ...options } = request.put;
-      return await new Table(delivery, table).put(key, value, { ...options, signal });
+      return await new Table(delivery, table).put(key, value, {
+        ...options,
+        version: true,
+        signal,
+      });
     }
     if ("delete" in request) {
       const { table, key, ...options } = request.delete;
-      return await new Table(delivery, table).delete(key, { ...options, signal });
+      return await new Table(delivery, table).delete(key, { ...options, version: true, signal });
     }
     const { table, key, operation, ...options } = request.operate;
     return await new Table(delivery, table).operate(key, operation, { ...options, signal });
@@ -47,8 +51,8 @@ export async function isolateOversized<S extends EncodedRequest>(
   problem: Problem & { request?: number },
   chunk: readonly S[],
   signal: AbortSignal | undefined,
-): Promise<Map<S, Answer>> {
-  const results = new Map<S, Answer>();
+): Promise<Map<S, RequestResult>> {
+  const results = new Map<S, RequestResult>();
   const rejected = chunk[problem.request ?? -1];
   if (!rejected || !("put" in rejected.request)) return results;
   const { table, key } = rejected.request.put;

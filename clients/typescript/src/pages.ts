@@ -19,7 +19,7 @@ export interface Page<T> {
   entries: Entry<T>[];
   /** Cursor of the next page, if there is one. */
   next: string | undefined;
-  /** Cursor of the previous page, if there is one. Full table scans cannot page backward. */
+  /** Cursor of the previous page, if there is one. Only range queries can page backward. */
   previous: string | undefined;
 }
 

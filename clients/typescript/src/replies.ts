@@ -41,12 +41,18 @@ export function mayBeStored(status: number, body: Problem): boolean {
   return (body.stored ?? (status >= 500 ? "maybe" : "no")) === "maybe";
 }
 
+/** Returns a response's `not_indexed` warning, if it has one. */
+export function indexWarning(headers: Headers): string | undefined {
+  const warning = headers.get("kinfold-warning");
+  return warning?.startsWith("not_indexed") ? warning : undefined;
+}
+
 export const SORT_KEY_HINT =
   'the table has sort keys: pass [partition key, sort key], like ["ada", "0001"]';
 
 /** Maps an error code to its class and `mayBeStored` value, which holds regardless of earlier
  * attempts. */
-const ERRORS_BY_CODE: ReadonlyMap<string, readonly [typeof Refused, boolean]> = new Map([
+export const ERRORS_BY_CODE: ReadonlyMap<string, readonly [typeof Refused, boolean]> = new Map([
   ["precondition_failed", [PreconditionFailed, false]],
   ["operation_refused", [OperationRefused, false]],
   ["outcome_forgotten", [OutcomeForgotten, true]],

@@ -1,7 +1,7 @@
 // The retry, failover and hedging policy, as a state machine without I/O.
 //
-// Every request is safe to retry: reads have no effect, and writes are deduplicated by their
-// idempotency key. All clients follow the policy described in docs/clients.md.
+// Retries are safe because reads have no effect, and writes are deduplicated by their idempotency
+// key. A raw write is sent once. All clients follow the policy described in docs/clients.md.
 
 import { INITIAL_HEDGE_DELAY_MS, type RequestKind } from "./hedging.js";
 import type { Endpoint, Nodes } from "./nodes.js";
@@ -45,6 +45,10 @@ export interface RequestProfile {
   isWrite: boolean;
   /** Whether the idempotency key was generated for this call, so no earlier call has sent it. */
   hasGeneratedKey?: boolean;
+  /** Whether the request must not be sent again after a node may have received it. */
+  sendOnce?: boolean | undefined;
+  /** Whether the request has an idempotency key from any source. */
+  hasKey?: boolean;
   bodyLength: number;
   /** The long-poll duration. */
   waitMs: number;
@@ -79,6 +83,7 @@ export class RetryPlan {
   readonly #timeoutMs: number;
   readonly #startedAt: number;
   readonly #deadline: number;
+  readonly #maxAttempts: number;
   /** Cluster time of the first attempt, if known. */
   #firstSentAt: string | undefined;
   /** Whether the process just resumed, so that a connection to a healthy node may be stale. */
@@ -105,6 +110,7 @@ export class RetryPlan {
   constructor(nodes: Nodes, request: RequestProfile) {
     this.#nodes = nodes;
     this.#request = request;
+    this.#maxAttempts = request.sendOnce ? 1 : MAX_ATTEMPTS;
     this.#timeoutMs = request.timeoutMs + request.waitMs;
     this.#recentlyResumed = request.waitMs === 0 && nodes.suspendDetector.recentlyResumed();
     this.#startedAt = nodes.now();
@@ -121,7 +127,8 @@ export class RetryPlan {
     const now = this.#nodes.now();
     const step: Step = { isProbe: false, until: 0 };
     if (this.#current && now >= this.#wakeAt) this.#onSlowResponse(this.#current, step, now);
-    if (now >= this.#deadline || (!this.#current && this.#tries >= MAX_ATTEMPTS)) return undefined;
+    if (now >= this.#deadline || (!this.#current && this.#tries >= this.#maxAttempts))
+      return undefined;
     if (!this.#current && now >= this.#wakeAt) this.#start(step, now);
     step.until = Math.min(this.#wakeAt, this.#deadline);
     return step;
@@ -156,8 +163,8 @@ export class RetryPlan {
 
   /** Returns whether a single-item write or a transaction was retried after this attempt. */
   #isSuperseded(number: number): boolean {
-    const { kind, hasGeneratedKey } = this.#request;
-    const isDeduplicated = kind === "write" || kind === "operate" || hasGeneratedKey === true;
+    const { kind, hasKey } = this.#request;
+    const isDeduplicated = kind === "write" || kind === "operate" || hasKey === true;
     const later = this.#attempts.slice(number + 1);
     return isDeduplicated && later.some(({ isProbe, wasSent }) => wasSent && !isProbe);
   }
@@ -207,7 +214,7 @@ export class RetryPlan {
     this.failures.set(endpoint.url, "timed out");
     // A hung node has received the request and may still process it.
     this.#roundDelivered = true;
-    const mayTry = this.#tries < MAX_ATTEMPTS;
+    const mayTry = this.#tries < this.#maxAttempts;
     if (hasTimedOut || (isHung && mayTry)) {
       this.#failOver(now);
     } else if (this.#untried.length > 0 && mayTry && this.#nodes.hedgeBudget.tryWithdraw()) {

@@ -1,13 +1,21 @@
 // The table handle.
 
-import { type ChangesOptions, changes, readCursor } from "./changes.js";
+import { type ChangesOptions, changes, durationMs, readCursor } from "./changes.js";
 import { type Delivery, pause, type Request } from "./delivery.js";
 import { Refused } from "./errors.js";
-import { type Change, type Entry, Item, parseItem } from "./items.js";
+import {
+  type IndexValue,
+  type QueryOptions,
+  type QueryPageOptions,
+  queryIndex,
+  queryPage,
+} from "./indexes.js";
+import { Change, type Entry, HistoryRecord, Item, parseItem } from "./items.js";
 import { itemPath, type Key, type KeyPart, partitionKey, query } from "./keys.js";
 import { type ListOptions, list } from "./lists.js";
 import {
   CONDITIONS,
+  type ConditionalOperateOptions,
   type Conditions,
   checkOptionNames,
   conditionHeaders,
@@ -15,14 +23,17 @@ import {
   DELETE,
   type DeleteOptions,
   formatExpiry,
+  GET,
+  type GetOptions,
   OPERATE,
-  type OperateOptions,
   type OptionNames,
   PUT,
   type PutOptions,
   READ,
   type ReadOptions,
+  toEtag,
   type Unconditional,
+  type WatchOptions,
   writeHeaders,
 } from "./options.js";
 import { type Page, type PageOptions, page } from "./pages.js";
@@ -49,6 +60,7 @@ export interface UpdateOptions<T> extends Omit<PutOptions, "context" | "idempote
 const UPDATE: OptionNames<UpdateOptions<unknown>> = {
   signal: true,
   quorum: true,
+  timeoutMs: true,
   w: true,
   expires: true,
   contentType: true,
@@ -67,12 +79,35 @@ export class Table<T = unknown> {
     this.#delivery = delivery;
   }
 
-  /** Reads an item. If the item does not exist, its `exists` is false. */
-  async get(key: Key, options: ReadOptions = {}): Promise<Item<T>> {
+  /** Reads an item. If the item does not exist, its `exists` is false. With `ifNoneMatch`, returns
+   * undefined if the item still has that ETag, after waiting up to `wait` for a change. */
+  get(key: Key, options: WatchOptions): Promise<Item<T> | undefined>;
+  get(key: Key, options?: GetOptions): Promise<Item<T>>;
+  async get(key: Key, options: Partial<WatchOptions> = {}): Promise<Item<T> | undefined> {
+    checkOptionNames(options, GET);
+    const { r, quorum, timeoutMs, stale, siblings, ifNoneMatch, wait, signal } = options;
+    const headers = conditionHeaders(options, 0);
+    if (ifNoneMatch !== undefined) headers["if-none-match"] = toEtag(ifNoneMatch, "ifNoneMatch");
+    const reply = await this.#send(key, {
+      method: "GET",
+      kind: "read",
+      path: query({ r, quorum, timeout_ms: timeoutMs, stale: stale || undefined, siblings, wait }),
+      headers,
+      waitMs: wait === undefined ? 0 : durationMs(wait),
+      signal,
+    });
+    return reply.status === 304 ? undefined : parseItem(reply, this.name, siblings);
+  }
+
+  /** Explains a read: which replicas responded, and how their siblings were merged. */
+  async explain(key: Key, options: ReadOptions = {}): Promise<Record<string, unknown>> {
     checkOptionNames(options, READ);
-    const { r, quorum, signal } = options;
-    const request: Request = { method: "GET", kind: "read", path: query({ r, quorum }), signal };
-    return parseItem(await this.#send(key, request), this.name);
+    const { r, quorum, timeoutMs, signal } = options;
+    const path =
+      itemPath(this.name, key) + query({ explain: true, r, quorum, timeout_ms: timeoutMs });
+    const reply = await this.#delivery.send({ method: "GET", path, signal });
+    if (reply.status !== 200) throw errorFromReply(reply, this.name);
+    return { ...jsonBody(reply) };
   }
 
   /** Writes a value and returns the causal context for the next write. Without a `context`, the
@@ -85,24 +120,35 @@ export class Table<T = unknown> {
   put(key: Key, value: T, options?: PutOptions & Unconditional): Promise<string>;
   put(key: Key, value: T, options: PutOptions & Conditions): Promise<Written>;
   async put(key: Key, value: T, options: PutOptions & Conditions = {}): Promise<string | Written> {
+    const reply = await this.#put(key, value, options);
+    return writeReturnValue(options, parseWriteResult(reply, this.name));
+  }
+
+  /** Writes like `put`, and returns the item merged with any concurrent writes. */
+  async putAndGet(key: Key, value: T, options: PutOptions & Conditions = {}): Promise<Item<T>> {
+    return parseItem(await this.#put(key, value, options, "return=representation"), this.name);
+  }
+
+  #put(key: Key, value: T, options: PutOptions & Conditions, prefer?: string): Promise<Reply> {
     checkOptionNames(options, { ...PUT, ...CONDITIONS });
-    const { expires, w, quorum, signal } = options;
+    const { expires, w, quorum, timeoutMs, signal } = options;
     if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
     const { body, contentType } = encode(value, options.contentType);
     const request: Request = {
       method: "PUT",
       kind: "write",
-      path: query({ expires: formatExpiry(expires), w, quorum }),
+      path: query({ expires: formatExpiry(expires), w, quorum, timeout_ms: timeoutMs }),
       headers: {
         ...writeHeaders(options),
         ...conditionHeaders(options, body.length),
+        ...(prefer && { prefer }),
         "content-type": contentType,
       },
       hasGeneratedKey: options.idempotencyKey === undefined,
       body,
       signal,
     };
-    return writeReturnValue(options, parseWriteResult(await this.#send(key, request), this.name));
+    return this.#send(key, request);
   }
 
   /** Deletes the siblings that `context` covers, or the current item if no context is given.
@@ -115,14 +161,14 @@ export class Table<T = unknown> {
   ): Promise<string | Written> {
     const { ifAbsent: _, ...conditions } = CONDITIONS;
     checkOptionNames(options, { ...DELETE, ...conditions });
-    const { context, w, quorum, signal } = options;
+    const { context, w, quorum, timeoutMs, signal } = options;
     // An empty context covers no writes. Omitting it would delete unread values.
     if (contextToken(context) === "")
       return writeReturnValue(options, { context: "", etag: "", version: undefined });
     const request: Request = {
       method: "DELETE",
       kind: "write",
-      path: query({ w, quorum }),
+      path: query({ w, quorum, timeout_ms: timeoutMs }),
       headers: { ...writeHeaders(options), ...conditionHeaders(options, 0) },
       hasGeneratedKey: options.idempotencyKey === undefined,
       signal,
@@ -150,9 +196,9 @@ export class Table<T = unknown> {
       throw new TypeError("`change` must be a function; use put() to write a value");
     }
     const { fold, ...putOptions } = options;
-    const { quorum, signal } = putOptions;
+    const { quorum, timeoutMs, signal } = putOptions;
     for (let tries = 1; ; tries++) {
-      const item = await this.get(key, { quorum, signal });
+      const item = await this.get(key, { quorum, timeoutMs, signal });
       const skipMerge = item.versions.length < 2 || fold === undefined;
       const value = await change(skipMerge ? item.value : await fold([...item.versions]));
       const expires = putOptions.expires ?? preservedExpiry(item);
@@ -172,17 +218,32 @@ export class Table<T = unknown> {
     }
   }
 
-  /** Applies a data type operation and returns the updated item. */
-  async operate(key: Key, operation: unknown, options: OperateOptions = {}): Promise<Item<T>> {
-    checkOptionNames(options, OPERATE);
-    const { expires, w, quorum, signal } = options;
+  /** Applies a data type operation and returns the updated item. The item has no value if
+   * `minimal` is set or the access key lacks read permission.
+   * @throws PreconditionFailed if a condition does not hold. */
+  async operate(
+    key: Key,
+    operation: unknown,
+    options: ConditionalOperateOptions & { minimal?: boolean | undefined } = {},
+  ): Promise<Item<T>> {
+    checkOptionNames(options, { ...OPERATE, minimal: true });
+    const { body, contentType } =
+      operation instanceof Uint8Array
+        ? encode(operation, undefined)
+        : { body: toJson(operation), contentType: JSON_TYPE };
+    const { expires, w, quorum, timeoutMs, signal } = options;
     const request: Request = {
       method: "POST",
       kind: "operate",
-      path: `/operations${query({ expires: formatExpiry(expires), w, quorum })}`,
-      headers: { ...writeHeaders(options), "content-type": JSON_TYPE },
+      path: `/operations${query({ expires: formatExpiry(expires), w, quorum, timeout_ms: timeoutMs })}`,
+      headers: {
+        ...writeHeaders(options),
+        ...conditionHeaders(options, 0),
+        ...(options.minimal && { prefer: "return=minimal" }),
+        "content-type": contentType,
+      },
       hasGeneratedKey: options.idempotencyKey === undefined,
-      body: toJson(operation),
+      body,
       signal,
     };
     return parseItem(await this.#send(key, request), this.name);
@@ -200,16 +261,43 @@ export class Table<T = unknown> {
     return page(this.#delivery, this.name, partition, options);
   }
 
+  /** Iterates over the items that have `value` in a secondary index, ordered by its sort field.
+   * Values are typed: "42" does not match 42. A global index is eventually consistent. A local
+   * index needs `partitionKey`. If it has a single field, `value` is optional. */
+  query(
+    index: string,
+    value?: IndexValue,
+    options: QueryOptions = {},
+  ): AsyncGenerator<Entry<T>, void, undefined> {
+    return queryIndex(this.#delivery, this.name, index, value, options);
+  }
+
+  /** Returns one page of a `query`. `cursor` is the `next` of the previous page. */
+  queryPage(index: string, value?: IndexValue, options: QueryPageOptions = {}): Promise<Page<T>> {
+    return queryPage(this.#delivery, this.name, index, value, options);
+  }
+
   /** Iterates over the current state of the items that changed after a cursor, or from now on. To
    * synchronize a copy of the table, get a `cursor()`, scan the table, then resume from the
    * cursor. */
   changes(options: ChangesOptions = {}): AsyncGenerator<Change<T>, void, undefined> {
-    return changes(this.#delivery, this.name, options);
+    return changes(this.#delivery, this.name, options, Change<T>);
   }
 
   /** Returns the current position of the change feed, for `changes()`. */
   cursor(options: Pick<ChangesOptions, "signal"> = {}): Promise<string> {
     return readCursor(this.#delivery, this.name, options.signal);
+  }
+
+  /** Iterates over every change to a strict table with `history`, in order for each item. The
+   * options are those of `changes`, but their cursors are not interchangeable. */
+  history(options: ChangesOptions = {}): AsyncGenerator<HistoryRecord<T>, void, undefined> {
+    return changes(this.#delivery, this.name, options, HistoryRecord<T>, true);
+  }
+
+  /** Returns the current position of the history, for `history()`. */
+  historyCursor(options: Pick<ChangesOptions, "signal"> = {}): Promise<string> {
+    return readCursor(this.#delivery, this.name, options.signal, true);
   }
 
   /** Sends a single-item request. `request.path` is appended to the item's path. */

@@ -4,15 +4,33 @@
 // request, with the reads as preconditions, so nothing is applied if an item has changed since it
 // was read.
 
-import { keyFields, valueFields } from "./batch.js";
+import {
+  argumentsOf,
+  type BatchOptions,
+  isNoOp,
+  keyFields,
+  parseResult,
+  type RequestResult,
+  requestFields,
+  type TransactionRequest,
+} from "./batch.js";
+import { toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
-import { OperationRefused, PreconditionFailed, Refused } from "./errors.js";
+import { PreconditionFailed, Refused } from "./errors.js";
 import type { Item } from "./items.js";
-import type { Key } from "./keys.js";
-import { type CallOptions, type Ends, formatExpiry, newIdempotencyKey } from "./options.js";
-import { errorFromReply, jsonBody, type Problem, type Reply } from "./replies.js";
+import { elements, members } from "./json.js";
+import { type Key, query } from "./keys.js";
+import {
+  type CallOptions,
+  checkOptionNames,
+  type Ends,
+  type WriteOptions,
+  writeHeaders,
+} from "./options.js";
+import { errorFromReply, jsonBody, type Reply } from "./replies.js";
 import { Table } from "./table.js";
 import { JSON_TYPE, toJson } from "./values.js";
+import type { Written } from "./written.js";
 
 /** Maximum number of times that a transaction function runs. */
 const MAX_RUNS = 5;
@@ -30,12 +48,31 @@ export interface PutInTransaction {
   ifAbsent?: boolean | undefined;
 }
 
+export type AtomicBatchOptions = BatchOptions & Pick<WriteOptions, "idempotencyKey">;
+
+/** The result of a request in a transaction that committed. */
+export type TransactionResult<R> = R extends { get: object } | { operate: object }
+  ? Item<unknown>
+  : Written;
+
+export type TransactionResults<R> = { -readonly [At in keyof R]: TransactionResult<R[At]> };
+
+/** The result of a write in a transaction. Reading `result` before the commit throws. */
+export interface PendingResult<T> {
+  readonly result: T;
+}
+
+/** One request of a transaction, with its JSON fields and, after the commit, its result. */
+interface CommitEntry extends ReturnType<typeof requestFields> {
+  request: TransactionRequest;
+  result?: RequestResult;
+}
+
 interface ItemAccess {
   table: string;
-  address: object;
+  key: Key;
   read?: Item<unknown>;
-  verb?: "put" | "delete" | "operation";
-  fields?: object;
+  write?: CommitEntry;
 }
 
 /** The handle that `transact` passes to the transaction function. */
@@ -53,7 +90,7 @@ export class Transaction {
   /** Reads an item. If the item does not exist, its `value` is undefined. */
   async get<T = unknown>(table: string, key: Key): Promise<Item<T>> {
     const access = this.#access(table, key);
-    if (access.verb)
+    if (access.write)
       throw new TypeError("cannot read an item after it was written in this transaction");
     if (!access.read) {
       const item = await new Table(this.#delivery, table).get(key, { signal: this.#signal });
@@ -69,97 +106,133 @@ export class Transaction {
 
   /** Writes a value on commit. */
   put(table: string, key: Key, value: unknown, options: PutInTransaction = {}): void {
-    this.#write(table, key, "put", {
-      ...valueFields(value, options.contentType),
-      expires: formatExpiry(options.expires),
-      if_none_match: options.ifAbsent ? "*" : undefined,
-    });
+    const { expires, contentType } = options;
+    const ifAbsent = options.ifAbsent || undefined;
+    this.write({ put: { table, key, value, expires, contentType, ifAbsent } });
   }
 
   /** Deletes an item on commit. */
   delete(table: string, key: Key): void {
-    this.#write(table, key, "delete", {});
+    this.write({ delete: { table, key } });
   }
 
   /** Applies a data type operation on commit. If the item's state does not allow it, the
-   * transaction aborts and `transact` throws `OperationRefused`. */
+   * transaction aborts and `transact` throws `OperationRefused`. Use `write` to set a condition or
+   * get the result. */
   operate(table: string, key: Key, operation: unknown): void {
-    this.#write(table, key, "operation", { body: operation });
+    this.write({ operate: { table, key, operation } });
+  }
+
+  /** Executes a request on commit, with its conditions and TTL. Return the `PendingResult` from the
+   * transaction function to read the result after the commit. */
+  write<R extends Exclude<TransactionRequest, { get: object }>>(
+    request: R,
+  ): PendingResult<TransactionResult<R>> {
+    const entry = toEntry(request);
+    const { table, key } = argumentsOf(request);
+    const access = this.#access(table, key);
+    if (access.write) throw new TypeError("cannot write an item twice in one transaction");
+    access.write = entry;
+    return {
+      get result() {
+        if (entry.result) return entry.result as TransactionResult<R>;
+        throw new TypeError("this write has not committed: read `result` after transact()");
+      },
+    };
   }
 
   #access(table: string, key: Key): ItemAccess {
-    const address = keyFields({ table, key });
-    const name = toJson(address);
-    const access = this.#accesses.get(name) ?? { table, address };
+    const name = toJson(keyFields({ table, key }));
+    const access = this.#accesses.get(name) ?? { table, key };
     this.#accesses.set(name, access);
     return access;
-  }
-
-  #write(table: string, key: Key, verb: NonNullable<ItemAccess["verb"]>, fields: object): void {
-    const access = this.#access(table, key);
-    if (access.verb) throw new TypeError("cannot write an item twice in one transaction");
-    Object.assign(access, { verb, fields });
   }
 
   /** Commits the transaction. Returns false after a conflict if the caller should retry. `runs` is
    * the number of attempts so far.
    * @internal */
   async commit(runs: number): Promise<boolean> {
-    const accesses = [...this.#accesses.values()];
+    const all = [...this.#accesses.values()];
+    // An unmet condition is final only if the reads are still current, so validate them alone.
+    const unmet = all.map(unmetCondition).find(Boolean);
+    const accesses = all.filter(({ read, write }) => read || (write && !unmet));
     if (accesses.length === 0) return true;
-    const reply = await this.#delivery.send({
-      method: "POST",
-      path: "/v1/transaction",
-      headers: { "content-type": JSON_TYPE, "idempotency-key": newIdempotencyKey() },
-      hasGeneratedKey: true,
-      body: toJson({ requests: accesses.map(request) }),
-      signal: this.#signal,
+    const entries = accesses.map(({ table, key, read, write }) => {
+      const entry = write && !unmet ? write : toEntry({ check: { table, key } });
+      if (read)
+        Object.assign(entry.fields, read.exists ? { if_match: read.etag } : { if_none_match: "*" });
+      return entry;
     });
-    if (reply.status === 200) return true;
-    const cause = abortCause(reply, accesses);
-    const isRetryable = !cause || (cause.error.status === 412 && cause.access.read !== undefined);
-    if (!isRetryable || runs >= MAX_RUNS) throw cause?.error ?? errorFromReply(reply);
+    const { reply, errors } = await send(this.#delivery, entries, { signal: this.#signal });
+    if (reply.status === 200) {
+      if (unmet) throw unmet;
+      return true;
+    }
+    // A stale read takes precedence, because it may have caused the other rejections.
+    const conflict = errors.find((error, index) => error?.status === 412 && accesses[index]?.read);
+    const cause = conflict ?? errors.find(Boolean);
+    if ((cause && !conflict) || runs >= MAX_RUNS) throw cause ?? errorFromReply(reply);
     await pause(Math.random() * RETRY_BACKOFF_MS * runs, this.#signal);
     return false;
   }
 }
 
-/** Builds the commit request for one item, with a precondition if the item was read. */
-function request({ address, read, verb, fields }: ItemAccess): object {
-  const condition = read?.exists ? { if_match: read.etag } : read && { if_none_match: "*" };
-  return { [verb ?? "check"]: { ...address, ...omitUndefined(fields ?? {}), ...condition } };
+function toEntry(request: TransactionRequest): CommitEntry {
+  if (isNoOp(request))
+    throw new TypeError("a delete in a transaction has an empty context: pass that of a read");
+  return { request, ...requestFields(request) };
 }
 
-function omitUndefined(fields: object): object {
-  return Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== undefined));
+/** Returns the error for a write whose condition is false for the item read, if any. */
+function unmetCondition({ table, read, write }: ItemAccess): PreconditionFailed | undefined {
+  if (!read || !write) return undefined;
+  const { if_match: etag, if_none_match: mustBeAbsent } = write.fields;
+  const matches = !etag || etag === "*" || String(etag).includes(read.etag);
+  if (read.exists ? matches && !mustBeAbsent : !etag) return undefined;
+  const detail = "an item that the transaction read does not meet its write's condition";
+  const error = new PreconditionFailed(412, "precondition_failed", detail, false, table);
+  return Object.assign(error, { etag: read.etag, version: read.version, item: read });
 }
 
-/** Returns the error and item that aborted the transaction, or undefined if it was transient. */
-function abortCause(
-  reply: Reply,
-  accesses: readonly ItemAccess[],
-): { error: Refused; access: ItemAccess } | undefined {
-  const body = jsonBody(reply) as Problem & { answers?: (Problem & CurrentVersion)[] };
-  if (body.code !== "transaction_refused") throw errorFromReply(reply);
-  for (const [index, result] of (body.answers ?? []).entries()) {
-    const { status = 0, code = "", detail = "" } = result;
-    const access = accesses[index];
-    if (!access || status < 400 || [FAILED_DEPENDENCY, 404, 503].includes(status)) continue;
-    if (code !== "precondition_failed") {
-      const ErrorType = code === "operation_refused" ? OperationRefused : Refused;
-      return { error: new ErrorType(status, code, detail, false, access.table), access };
-    }
-    const error = new PreconditionFailed(status, code, detail, false, access.table);
-    error.etag = result.etag ?? "";
-    error.version = result.version;
-    return { error, access };
-  }
-  return undefined;
+/** Sends a transaction, and stores the results in `entries` if it commits. `errors` has the
+ * rejection of each entry that aborted the transaction. A transient abort has none. */
+async function send(
+  delivery: Delivery,
+  entries: readonly CommitEntry[],
+  options: AtomicBatchOptions,
+): Promise<{ reply: Reply; errors: (Refused | undefined)[] }> {
+  const reply = await delivery.send({
+    method: "POST",
+    path: `/v1/transaction${query({ timeout_ms: options.timeoutMs })}`,
+    headers: { "content-type": JSON_TYPE, ...writeHeaders(options) },
+    hasGeneratedKey: options.idempotencyKey === undefined,
+    body: toJson({ requests: entries.map(({ verb, fields }) => ({ [verb]: fields })) }),
+    signal: options.signal,
+  });
+  if (!("answers" in jsonBody(reply))) throw errorFromReply(reply);
+  const texts = elements(members(toText(reply.body)).get("answers") ?? "[]");
+  const errors = entries.map((entry, index) => {
+    const result = parseResult(entry.request, texts[index] ?? "{}");
+    if (reply.status === 200) entry.result = result;
+    const isCause =
+      result instanceof Refused && ![FAILED_DEPENDENCY, 404, 503].includes(result.status);
+    return isCause ? result : undefined;
+  });
+  return { reply, errors };
 }
 
-interface CurrentVersion {
-  etag?: string;
-  version?: number;
+/** Executes the requests as one transaction and returns their results. */
+export async function atomicBatch(
+  delivery: Delivery,
+  requests: readonly TransactionRequest[],
+  options: AtomicBatchOptions,
+): Promise<unknown> {
+  checkOptionNames(options, { signal: true, timeoutMs: true, idempotencyKey: true });
+  if (requests.length === 0) return [];
+  const entries = requests.map(toEntry);
+  const { reply, errors } = await send(delivery, entries, options);
+  if (reply.status !== 200) throw errors.find(Boolean) ?? errorFromReply(reply);
+  return entries.map(({ result }) => result);
 }
 
 export async function transact<T>(

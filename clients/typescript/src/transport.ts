@@ -9,7 +9,7 @@ import { jsonBody, mayBeStored, type Reply } from "./replies.js";
 export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
 
 export interface Message {
-  method: "GET" | "PUT" | "POST" | "DELETE";
+  method: "GET" | "PUT" | "PATCH" | "POST" | "DELETE";
   path: string;
   headers: Headers;
   body?: string | Uint8Array | undefined;

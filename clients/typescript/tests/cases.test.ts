@@ -5,8 +5,10 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
 
 import {
+  type Ask,
   Client,
   type Item,
   type Key,
@@ -15,7 +17,7 @@ import {
   Refused,
   type Written,
 } from "../src/index.js";
-import { type Cluster, startCluster, tables } from "./cluster.js";
+import { type Cluster, eventually, startCluster, tables } from "./cluster.js";
 
 type Bytes = string | { base64: string };
 
@@ -42,6 +44,14 @@ interface Call {
   reverse?: boolean;
   puts?: number;
   gets?: string[];
+  return_item?: true;
+  index?: string;
+  value?: string | number | boolean;
+  method?: "GET" | "POST" | "DELETE";
+  path?: string;
+  via?: "batch" | "atomic_batch" | "transact";
+  reads?: Call[];
+  requests?: Record<string, Call>[];
 }
 
 interface Expectation {
@@ -63,7 +73,21 @@ interface Expectation {
 }
 
 type Verb =
-  "get" | "put" | "delete" | "update" | "operate" | "count" | "list" | "batch" | "changes";
+  | "get"
+  | "put"
+  | "delete"
+  | "update"
+  | "operate"
+  | "count"
+  | "list"
+  | "batch"
+  | "changes"
+  | "explain"
+  | "query"
+  | "history"
+  | "send"
+  | "tables"
+  | "request";
 
 type Step = { [verb in Verb]?: Call } & {
   kill?: string;
@@ -74,6 +98,7 @@ type Step = { [verb in Verb]?: Call } & {
   times?: number;
   done?: number;
   within?: number;
+  eventually?: true;
   gives?: Expectation;
   fails?: string;
 };
@@ -89,8 +114,12 @@ const { tables: definitions, cases } = JSON.parse(readFileSync(casesUrl, "utf8")
 let cluster: Cluster;
 let client: Client;
 const cursors = new Map<string, string>();
-/** ETags and versions saved by `keep`, by name. */
-const saved = new Map<string, Pick<Written, "etag" | "version">>();
+/** Results saved by `keep`, by name. */
+const saved = new Map<string, Written | Item<unknown>>();
+/** Arguments of an action that are not options of the client. */
+const POSITIONAL = "table key sort json text base64 operation keep return_item index value".split(
+  " ",
+);
 
 before(async () => {
   cluster = await startCluster(3, tables(definitions));
@@ -102,6 +131,12 @@ for (const { name, steps } of cases) {
   test(name, async () => {
     for (const step of steps) {
       const label = JSON.stringify(step);
+      if (step.eventually) {
+        await eventually(label, async () =>
+          isDeepStrictEqual(await run(step, ""), expected(step.gives ?? {})),
+        );
+        continue;
+      }
       const times = step.times ?? 1;
       const runs = Array.from({ length: times }, (_, index) =>
         run(step, times > 1 ? `${index}` : ""),
@@ -206,7 +241,10 @@ function checkVersion(
   { etag, version }: Pick<Written, "etag" | "version">,
   gives: Expectation,
 ): void {
-  if (gives.is) assert.deepEqual({ etag, version }, saved.get(gives.is));
+  if (gives.is) {
+    const other = saved.get(gives.is);
+    assert.deepEqual([etag, version], [other?.etag, other?.version]);
+  }
   if (gives.after) {
     const before = saved.get(gives.after);
     assert.ok((version ?? 0) > (before?.version ?? 0));
@@ -220,8 +258,7 @@ function keep<W extends Item<unknown> | Written>(
   { keep }: Call,
   gives: Expectation = {},
 ): W {
-  const { etag, version } = outcome;
-  if (keep) saved.set(keep, { etag, version });
+  if (keep) saved.set(keep, outcome);
   checkVersion(outcome, gives);
   return outcome;
 }
@@ -239,32 +276,36 @@ async function run(step: Step, suffix: string): Promise<unknown> {
   const { expires } = call;
   switch (verb) {
     case "get": {
-      const { versions, expires } = keep(await table.get(keyIn(call)), call, step.gives);
+      const item = await table.get(keyIn(call), { ifNoneMatch: undefined, ...optionsIn(call) });
+      if (!item) return "unchanged";
+      const { versions, expires } = keep(item, call, step.gives);
       if (step.gives?.expires !== undefined) return expires?.getTime();
       return actual(versions, step.gives);
     }
     case "put": {
-      const options = {
-        expires,
-        idempotencyKey: call.idempotency_key,
-        ifAbsent: call.if_absent,
-        ifMatch: call.if_match && saved.get(call.if_match)?.etag,
-        version: true,
-      } as const;
-      return keep(await table.put(keyIn(call), valueIn(call), options), call, step.gives);
+      const options = { ...optionsIn(call), version: true } as const;
+      if (call.return_item)
+        return actual(
+          (await table.putAndGet(keyIn(call), valueIn(call), options)).versions,
+          step.gives,
+        );
+      const { warning = "" } = keep(
+        await table.put(keyIn(call), valueIn(call), options),
+        call,
+        step.gives,
+      );
+      return warning.split(":")[0];
     }
     case "delete":
-      return table.delete(keyIn(call), {
-        ifMatch: call.if_match && saved.get(call.if_match)?.etag,
-      });
+      return table.delete(keyIn(call), optionsIn(call));
     case "update":
       return lists.update(keyIn(call), (value = []) => union([value, [call.add + suffix]]), {
         fold: union,
         expires,
       });
     case "operate": {
-      const options = { expires, idempotencyKey: call.idempotency_key };
-      return (await table.operate(keyIn(call), call.operation, options)).value;
+      const item = await table.operate(keyIn(call), call.operation, optionsIn(call));
+      return keep(item, call, step.gives).value;
     }
     case "count": {
       const counter = client.counter(call.table);
@@ -272,6 +313,18 @@ async function run(step: Step, suffix: string): Promise<unknown> {
       if (set === undefined) return counter.add(keyIn(call), Number(add));
       return counter.set(keyIn(call), set, { min });
     }
+    case "explain":
+      return (await table.explain(keyIn(call))).status;
+    case "tables":
+      return (await client.tables())[call.table]?.reconciler;
+    case "request":
+      return (await client.request(call.method ?? "GET", call.path ?? "", { body: call.json }))
+        .status;
+    case "history":
+      return history(call);
+    case "send":
+      return (await send(call)).map(summarize);
+    case "query":
     case "list":
       return list(call, step.gives);
     case "batch":
@@ -288,11 +341,16 @@ function actual(versions: readonly unknown[], gives: Expectation = {}): unknown 
 }
 
 async function list(call: Call, gives: Expectation = {}): Promise<unknown> {
-  const { page, prefix, start, end, reverse } = call;
+  const table = client.table(call.table);
   const partition = call.key === undefined ? undefined : bytes(call.key);
-  const entries = client.table(call.table).list(partition, { page, prefix, start, end, reverse });
+  const entries = call.index
+    ? table.query(call.index, call.value, optionsIn(call))
+    : table.list(partition, optionsIn(call));
   const keys: unknown[] = [];
-  for await (const { sortKey } of entries) keys.push(sortKey);
+  for await (const { sortKey, exists } of entries) {
+    assert.equal(exists, !("keys_only" in call));
+    keys.push(sortKey);
+  }
   return gives.count === undefined ? keys : keys.length;
 }
 
@@ -308,6 +366,58 @@ async function batch({ table, puts, gets = [] }: Call): Promise<unknown> {
   }));
   const responses = await client.batch(requests);
   return responses.filter((response) => !(response instanceof Refused)).length;
+}
+
+/** Returns an action's options in camel case, with the saved results that they name. */
+function optionsIn(call: Call): object {
+  const options = Object.entries(call).filter(([name]) => !POSITIONAL.includes(name));
+  return Object.fromEntries(
+    options.map(([name, value]) => [
+      name.replace(/_(.)/g, (_, letter) => letter.toUpperCase()),
+      name === "context"
+        ? saved.get(value)
+        : name.endsWith("_match")
+          ? saved.get(value)?.etag
+          : value,
+    ]),
+  );
+}
+
+async function send({ via, reads = [], requests = [], idempotency_key }: Call) {
+  const parsed = requests.flatMap(Object.entries).map(([verb, call]) => ({
+    [verb]: {
+      table: call.table,
+      key: keyIn(call),
+      ...optionsIn(call),
+      ...(verb === "put" && { value: valueIn(call), version: true }),
+      ...(verb === "operate" && { operation: call.operation }),
+    },
+  })) as Exclude<Ask, { get: object }>[];
+  if (via === "batch") return client.batch(parsed);
+  if (via === "atomic_batch")
+    return client.atomicBatch(parsed, { idempotencyKey: idempotency_key });
+  const writes = await client.transact(async (transaction) => {
+    for (const read of reads) await transaction.get(read.table, keyIn(read));
+    return parsed.map((request) => transaction.write(request));
+  });
+  return writes.map(({ result }) => result);
+}
+
+/** Converts the result of one request to an element of `results`. */
+function summarize(result: string | Item<unknown> | Written | Refused): unknown {
+  if (typeof result === "string") return "written";
+  if (result instanceof Refused) return result.code;
+  return "value" in result ? (result.value ?? null) : (result.warning?.split(":")[0] ?? "written");
+}
+
+async function history(call: Call): Promise<unknown> {
+  const table = client.table(call.table);
+  const records: unknown[] = [];
+  for await (const record of table.history({ cursor: "start", page: call.page })) {
+    records.push([record.old?.value ?? null, record.value ?? null, Boolean(record.transaction)]);
+  }
+  assert.ok((await table.history({ cursor: await table.historyCursor() }).next()).done);
+  return records;
 }
 
 async function changes(name: string, gives: Expectation = {}): Promise<unknown> {
@@ -327,6 +437,7 @@ async function changes(name: string, gives: Expectation = {}): Promise<unknown> 
 }
 
 function expected(gives: Expectation): unknown {
+  if ("unchanged" in gives) return "unchanged";
   if (gives.absent) return undefined;
   if (gives.expires !== undefined) return gives.expires ? Date.parse(gives.expires) : undefined;
   if (gives.base64 !== undefined) return new Uint8Array(Buffer.from(gives.base64, "base64"));

@@ -151,12 +151,18 @@ function isHealthy({ members, under_replicated, strict }: ClusterStatus, count: 
 export function tables(definitions: Record<string, Record<string, unknown>>): string {
   return Object.entries(definitions)
     .map(([name, settings]) => {
-      const lines = Object.entries(settings).map(
-        ([key, value]) => `${key} = ${JSON.stringify(value)}`,
-      );
+      const lines = Object.entries(settings).map(([key, value]) => `${key} = ${toToml(value)}`);
       return [`[tables.${name}]`, ...lines, ""].join("\n");
     })
     .join("\n");
+}
+
+/** Formats a setting. Only objects have a different syntax in TOML and JSON. */
+function toToml(value: unknown): string {
+  if (typeof value !== "object" || value === null || Array.isArray(value))
+    return JSON.stringify(value);
+  const fields = Object.entries(value).map(([key, field]) => `${key} = ${toToml(field)}`);
+  return `{${fields.join(", ")}}`;
 }
 
 /** Polls until `condition` holds, retrying after errors. */

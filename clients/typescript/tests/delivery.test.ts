@@ -286,7 +286,10 @@ test("unknown options are rejected", async () => {
     await assert.rejects(call, /unknown option "expire"; this call takes expires, /);
   }
   const others = { contexts: "c", waits: "30s", timeout: 1 };
-  await assert.rejects(table.get("k", others), /"contexts".*takes signal, quorum, r$/);
+  await assert.rejects(
+    table.get("k", others),
+    /"contexts".*takes signal, quorum, timeoutMs, r, stale, siblings, ifMatch, ifNoneMatch, wait$/,
+  );
   await assert.rejects(table.delete("k", others), /takes context, /);
   await assert.rejects(table.changes({ waits: "30s" } as object).next(), /takes wait, /);
   assert.throws(() => new Client("http://a", { timeout: 1 } as object), /takes timeoutMs, /);
@@ -461,4 +464,20 @@ test("conditional writes send precondition headers", async () => {
   await assert.rejects(table.put("k", 1, { ifMatch: "" }), /`ifAbsent: true` to create one/);
   await assert.rejects(table.put("k", 1, { ifMatch: tag, ifAbsent: true }), /mutually exclusive/);
   assert.equal(sent.length, 3);
+});
+
+test("an index warning is logged once and keeps the attempt headers", async (context) => {
+  const warn = context.mock.method(console, "warn", () => {});
+  const headers = { "kinfold-warning": "not_indexed: not JSON", "kinfold-context": "c" };
+  const { table, sent } = mockClient(() => new Response(null, { status: 204, headers }));
+  for (let count = 0; count < 9; count++) await table.put("k", 1);
+  assert.ok(sent.every(({ headers }) => headers.has("kinfold-attempt")));
+  assert.equal(warn.mock.callCount(), 1);
+});
+
+test("a raw write is validated and sent once", async () => {
+  const { client, sent } = mockClient(() => problem(504, "quorum_unmet"));
+  await assert.rejects(client.request("POST", "x"), /invalid path/);
+  assert.equal((await client.request("POST", "/x", { body: {} })).status, 504);
+  assert.equal(sent.length, 1);
 });

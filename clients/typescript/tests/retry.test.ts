@@ -132,7 +132,7 @@ for (const [status, kind] of [
   test(`a ${status} response to a superseded attempt is ignored (${kind})`, () => {
     const plan = (...responses: readonly [number, number][]) => {
       const { nodes, clock } = virtualNodes("a", "b");
-      const plan = new RetryPlan(nodes, { ...PUT, kind, hasGeneratedKey: true });
+      const plan = new RetryPlan(nodes, { ...PUT, kind, hasGeneratedKey: true, hasKey: true });
       plan.next();
       // The first node hangs and does not respond to liveness probes either.
       for (let sends = 1; sends < 2; ) {

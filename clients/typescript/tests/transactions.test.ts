@@ -75,3 +75,14 @@ test("a permanent failure is not retried", async () => {
   );
   assert.equal(taken.sent.length, 1);
 });
+
+test("an insert of an item read as present fails once the reads are validated", async () => {
+  const { client, sent } = mockClient(aborted(CHANGED));
+  const insert = async (t: Transaction) => {
+    await t.get("t", "a");
+    t.put("t", "a", 1, { ifAbsent: true });
+  };
+  await assert.rejects(client.transact(insert), PreconditionFailed);
+  const requests = [{ check: { table: "t", partition_key_base64: "YQ==", if_match: '"7"' } }];
+  assert.deepEqual(sent, [{ requests }, { requests }]);
+});

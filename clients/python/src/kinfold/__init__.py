@@ -3,7 +3,7 @@
 from .async_client import AsyncClient
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
-from .batch import Answer, Ask, Delete, Get, Operate, Put
+from .batch import Answer, Ask, Check, Delete, Get, Operate, Put
 from .client import Client
 from .datatypes import Cart, Counter, Map, Set
 from .errors import (
@@ -16,11 +16,12 @@ from .errors import (
     Refused,
     Unavailable,
 )
-from .items import Change, Entry, Item, Written
+from .items import Change, Entry, HistoryRecord, Item, Written
 from .keys import Key
 from .paging import Page
+from .raw import Response
 from .table import Table
-from .transactions import AsyncTransaction, Transaction
+from .transactions import AsyncTransaction, PendingResult, Transaction
 
 __all__ = [
     "Answer",
@@ -34,12 +35,14 @@ __all__ = [
     "AsyncTransaction",
     "Cart",
     "Change",
+    "Check",
     "Client",
     "Conflict",
     "Counter",
     "Delete",
     "Entry",
     "Get",
+    "HistoryRecord",
     "Item",
     "Key",
     "KinfoldError",
@@ -49,9 +52,11 @@ __all__ = [
     "OutcomeForgotten",
     "OutcomeUnknown",
     "Page",
+    "PendingResult",
     "PreconditionFailed",
     "Put",
     "Refused",
+    "Response",
     "Set",
     "Table",
     "Transaction",

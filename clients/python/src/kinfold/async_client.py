@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import Any
 
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
-from .batch import Answer, Ask, batch
+from .batch import Answer, Ask, Check, batch
 from .definitions import drop_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
 from .errors import Closed
+from .items import Item, Written
 from .messages import Outcome, Pause, Send, Spawn, Steps, T
+from .raw import Response, send_raw
 from .streams import LoopPools, RequestGroup
 from .targets import targets
-from .transactions import MAX_RUNS, AsyncTransaction, AsyncWork, commit
+from .transactions import MAX_RUNS, AsyncTransaction, AsyncWork, atomic_batch, commit
 
 
 class AsyncClient:
@@ -66,17 +68,17 @@ class AsyncClient:
         """See `Client.tables`."""
         return await self._run(read_tables(self._delivery))
 
-    async def make_table(self, name: str, **settings: Any) -> None:
+    async def make_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
         """See `Client.make_table`."""
-        await self._run(make_table(self._delivery, name, settings))
+        await self._run(make_table(self._delivery, name, settings, confirm))
 
     async def drop_table(self, name: str) -> None:
         """See `Client.drop_table`."""
         await self._run(drop_table(self._delivery, name))
 
-    async def batch(self, asks: Iterable[Ask]) -> list[Answer]:
+    async def batch(self, asks: Iterable[Ask], *, timeout_ms: int | None = None) -> list[Answer]:
         """See `Client.batch`."""
-        return await self._run(batch(self._delivery, asks))
+        return await self._run(batch(self._delivery, asks, timeout_ms))
 
     async def transact(self, work: AsyncWork[T]) -> T:
         """See `Client.transact`. `work` is a coroutine function, and awaits `t.get`."""
@@ -86,6 +88,22 @@ class AsyncClient:
             if await self._run(commit(self._delivery, transaction, runs)):
                 break
         return result
+
+    async def atomic_batch(
+        self,
+        requests: Iterable[Ask | Check],
+        *,
+        idempotency_key: str | None = None,
+        timeout_ms: int | None = None,
+    ) -> list[Item | Written]:
+        """See `Client.atomic_batch`."""
+        return await self._run(atomic_batch(self._delivery, requests, idempotency_key, timeout_ms))
+
+    async def request(
+        self, method: str, path: str, body: Any = None, *, headers: Mapping[str, str] | None = None
+    ) -> Response:
+        """See `Client.request`."""
+        return await self._run(send_raw(self._delivery, method, path, body, headers))
 
     async def close(self) -> None:
         """Closes the connections of this process."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from .calls import Change as ChangeValue
 from .calls import Fold, TableCalls
 from .delivery import Delivery
-from .items import Change, Entry, Item, Written
+from .items import Change, Entry, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
 from .options import (
@@ -17,11 +17,13 @@ from .options import (
     OperateOptions,
     PageOptions,
     PutOptions,
+    QueryOptions,
+    QuorumOptions,
     ReadOptions,
     UpdateOptions,
 )
-from .pages import ChangePages, ListPages
-from .paging import Page, page
+from .pages import ChangePages, IndexPages, ListPages
+from .paging import Page, index_page, page
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -40,13 +42,39 @@ class AsyncTable:
         self._name = name
         self._calls = TableCalls(delivery, name)
 
-    async def get(self, key: Key, **options: Unpack[ReadOptions]) -> Item:
-        """Reads an item: see `Table.get`."""
-        return await self._run(self._calls.get(key, **options))
+    @overload
+    async def get(self, key: Key, **options: Unpack[ReadOptions]) -> Item: ...
+    @overload
+    async def get(
+        self,
+        key: Key,
+        *,
+        if_none_match: str | Item | None,
+        wait: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> Item | None: ...
+    async def get(
+        self,
+        key: Key,
+        *,
+        if_none_match: str | Item | None = None,
+        wait: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> Item | None:
+        """See `Table.get`."""
+        return await self._run(self._calls.get_if_changed(key, if_none_match, wait, **options))
+
+    async def explain(self, key: Key, **options: Unpack[QuorumOptions]) -> dict[str, Any]:
+        """See `Table.explain`."""
+        return await self._run(self._calls.explain(key, **options))
 
     async def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
         """Writes a value: see `Table.put`."""
         return await self._run(self._calls.put(key, value, **options))
+
+    async def put_and_get(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Item:
+        """See `Table.put_and_get`."""
+        return await self._run(self._calls.put_and_get(key, value, **options))
 
     async def delete(self, key: Key, **options: Unpack[MatchOptions]) -> Written:
         """Deletes an item: see `Table.delete`."""
@@ -64,9 +92,11 @@ class AsyncTable:
         functions."""
         return await self._run(self._calls.update(key, change, fold, **options))
 
-    async def operate(self, key: Key, operation: Any, **options: Unpack[OperateOptions]) -> Item:
+    async def operate(
+        self, key: Key, operation: Any, *, minimal: bool = False, **options: Unpack[OperateOptions]
+    ) -> Item:
         """Applies an operation to an item of a data type: see `Table.operate`."""
-        return await self._run(self._calls.operate(key, operation, **options))
+        return await self._run(self._calls.operate(key, operation, minimal=minimal, **options))
 
     async def list(
         self, partition_key: Part | None = None, **options: Unpack[ListOptions]
@@ -81,11 +111,33 @@ class AsyncTable:
         """Returns one page of a scan: see `Table.page`."""
         return await self._run(page(self._delivery, self._name, partition_key, **options))
 
+    async def query(
+        self, index: str, value: Any = None, *, page: int = 100, **options: Unpack[QueryOptions]
+    ) -> AsyncIterator[Entry]:
+        """See `Table.query`."""
+        pages = IndexPages(self._delivery, self._name, index, value, **options)
+        while pages.more:
+            for entry in await self._run(pages.next(page)):
+                yield entry
+
+    async def query_page(
+        self,
+        index: str,
+        value: Any = None,
+        *,
+        size: int = 100,
+        cursor: str | None = None,
+        **options: Unpack[QueryOptions],
+    ) -> Page:
+        """See `Table.query_page`."""
+        pages = IndexPages(self._delivery, self._name, index, value, cursor, **options)
+        return await self._run(index_page(pages, size))
+
     async def changes(
-        self, cursor: str | None = None, *, wait: str | None = "30s"
+        self, cursor: str | None = None, *, wait: str | None = "30s", page: int | None = None
     ) -> AsyncIterator[Change]:
         """Iterates over the change feed: see `Table.changes`."""
-        pages = ChangePages(self._delivery, self._name, cursor, wait)
+        pages = ChangePages(self._delivery, self._name, cursor, wait, page)
         while pages.more:
             for change in await self._run(pages.next()):
                 yield change
@@ -94,4 +146,19 @@ class AsyncTable:
         """Returns the current position of the change feed: see `Table.cursor`."""
         pages = ChangePages(self._delivery, self._name)
         await self._run(pages.next())
+        return pages.cursor or ""
+
+    async def history(
+        self, cursor: str | None = None, *, wait: str | None = "30s", page: int | None = None
+    ) -> AsyncIterator[HistoryRecord]:
+        """See `Table.history`."""
+        pages = ChangePages(self._delivery, self._name, cursor, wait, page)
+        while pages.more:
+            for record in await self._run(pages.next_records()):
+                yield record
+
+    async def history_cursor(self) -> str:
+        """See `Table.history_cursor`."""
+        pages = ChangePages(self._delivery, self._name)
+        await self._run(pages.next_records())
         return pages.cursor or ""

@@ -7,16 +7,26 @@ idempotency key so that retries are deduplicated.
 from __future__ import annotations
 
 import base64
+import dataclasses
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .calls import TableCalls, context_token, new_idempotency_key
+from .calls import TableCalls, context_token, new_idempotency_key, precondition_headers
 from .delivery import MAX_ATTEMPTS, RETRYABLE_STATUSES, Delivery
-from .errors import Refused, error_from_reply, is_absent, json_body, may_have_stored
-from .items import Item, item_fields
-from .keys import Key, parts
+from .errors import (
+    ERRORS_BY_CODE,
+    PreconditionFailed,
+    Refused,
+    error_from_reply,
+    is_absent,
+    json_body,
+    may_have_stored,
+)
+from .items import Item, Written, item_fields
+from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps
+from .options import Quorum
 from .times import Expiry, format_expiry
 from .values import JSON, encode, is_json, to_json
 
@@ -34,11 +44,14 @@ class Get:
 
     table: str
     key: Key
+    r: Quorum | None = None
+    quorum: str | None = None
 
 
 @dataclass(frozen=True)
 class Put:
-    """Writes a value. The result is the new causal context."""
+    """Writes a value. The result is the new causal context. It is a `Written` if the table is
+    strict or there is a warning."""
 
     table: str
     key: Key
@@ -47,6 +60,10 @@ class Put:
     expires: Expiry | None = None
     content_type: str | None = None
     idempotency_key: str | None = None
+    if_match: str | Item | None = None
+    if_absent: bool = False
+    w: Quorum | None = None
+    quorum: str | None = None
 
 
 @dataclass(frozen=True)
@@ -57,6 +74,9 @@ class Delete:
     key: Key
     context: str | Item | None = None
     idempotency_key: str | None = None
+    if_match: str | Item | None = None
+    w: Quorum | None = None
+    quorum: str | None = None
 
 
 @dataclass(frozen=True)
@@ -68,13 +88,29 @@ class Operate:
     operation: Any
     expires: Expiry | None = None
     idempotency_key: str | None = None
+    if_match: str | Item | None = None
+    if_absent: bool = False
+    w: Quorum | None = None
+    quorum: str | None = None
+
+
+@dataclass(frozen=True)
+class Check:
+    """Checks a condition without writing the item. Valid only in a transaction."""
+
+    table: str
+    key: Key
+    if_match: str | Item | None = None
+    if_absent: bool = False
 
 
 Ask = Get | Put | Delete | Operate
 Answer = Item | str | Refused
 
 
-def batch(delivery: Delivery, requests: Iterable[Ask]) -> Steps[list[Answer]]:
+def batch(
+    delivery: Delivery, requests: Iterable[Ask], timeout_ms: int | None = None
+) -> Steps[list[Answer]]:
     """Sends any number of requests, split into batches within the server's limits."""
     if not isinstance(requests, Iterable):
         raise TypeError(f"batch() expects a list of requests, such as [{requests!r}]")
@@ -82,7 +118,7 @@ def batch(delivery: Delivery, requests: Iterable[Ask]) -> Steps[list[Answer]]:
     encoded = [encode_request(request) for request in requests]
     responses: dict[int, Answer] = {}
     uncertain: set[int] = set()
-    pending = [index for index, request in enumerate(requests) if not _is_noop(request)]
+    pending = [index for index, request in enumerate(requests) if not is_noop(request)]
     for tries in range(MAX_ATTEMPTS):
         if tries:
             yield Pause(RETRY_DELAY)
@@ -95,7 +131,7 @@ def batch(delivery: Delivery, requests: Iterable[Ask]) -> Steps[list[Answer]]:
                 continue
             count = batch_size([len(encoded[index]) for index in pending[:MAX_REQUESTS]])
             chunk, pending = pending[:count], pending[count:]
-            reply = yield from _send(delivery, [encoded[index] for index in chunk])
+            reply = yield from _send(delivery, [encoded[index] for index in chunk], timeout_ms)
             # After a partial failure, the error response also contains the per-request results.
             results: list[dict[str, Any]] | None = json_body(reply).get("answers")
             if results is None:
@@ -118,36 +154,34 @@ def batch(delivery: Delivery, requests: Iterable[Ask]) -> Steps[list[Answer]]:
                     uncertain.add(index)
                 if status in RETRYABLE_STATUSES:
                     retries.append(index)
-                responses[index] = _parse_result(request, result, index in uncertain)
+                responses[index] = parse_result(request, result, index in uncertain)
         pending = retries
         if not pending:
             break
-    return [responses.get(index, "") for index in range(len(requests))]
+    return [_simplify(responses.get(index, "")) for index in range(len(requests))]
+
+
+def _simplify(result: Answer) -> Answer:
+    """Converts a `Written` that holds only a context to a plain string, for compatibility."""
+    if isinstance(result, Written) and result.version is None and not result.warning:
+        return str(result)
+    return result
 
 
 def _send_individually(delivery: Delivery, request: Ask) -> Steps[Answer]:
     """Sends a request outside the batch, and returns its result or rejection."""
     calls = TableCalls(delivery, request.table)
+    # The fields of a request are named like the parameters of its single-item call.
+    names = (field.name for field in dataclasses.fields(request) if field.name != "table")
+    arguments = {name: getattr(request, name) for name in names}
     try:
         if isinstance(request, Get):
-            return (yield from calls.get(request.key))
+            return (yield from calls.get(**arguments))
         if isinstance(request, Delete):
-            return str((yield from calls.delete(request.key, request.context)))
-        idempotency_key = request.idempotency_key
+            return (yield from calls.delete(**arguments))
         if isinstance(request, Operate):
-            steps = calls.operate(
-                request.key, request.operation, request.expires, idempotency_key=idempotency_key
-            )
-            return (yield from steps)
-        written = yield from calls.put(
-            request.key,
-            request.value,
-            request.context,
-            request.expires,
-            content_type=request.content_type,
-            idempotency_key=idempotency_key,
-        )
-        return str(written)
+            return (yield from calls.operate(**arguments))
+        return (yield from calls.put(**arguments))
     except Refused as error:
         return error
 
@@ -213,22 +247,38 @@ def encode_request(request: Ask) -> bytes:
         raise TypeError(
             f"invalid request {request!r}: a batch accepts Get, Put, Delete and Operate"
         )
+    verb, fields = request_fields(request)
+    if not isinstance(request, Get):
+        fields.setdefault("idempotency_key", new_idempotency_key())
+    return to_json({verb: fields})
+
+
+def request_fields(request: Ask | Check) -> tuple[str, dict[str, Any]]:
+    """Returns the verb and the JSON fields of a request in a batch or transaction."""
     partition, sort = parts(request.key)
     fields: dict[str, Any] = {"table": request.table, "partition_key_base64": to_base64(partition)}
     if sort is not None:
         fields["sort_key_base64"] = to_base64(sort)
+    for name in ("r", "w", "quorum"):
+        if (option := getattr(request, name, None)) is not None:
+            fields[name] = option
     if isinstance(request, Get):
-        return to_json({"get": fields})
-    fields["idempotency_key"] = request.idempotency_key or new_idempotency_key()
+        return "get", fields
+    headers = precondition_headers(request.if_match, getattr(request, "if_absent", False))
+    fields |= {name.replace("-", "_"): etag for name, etag in headers.items() if name != "prefer"}
+    if isinstance(request, Check):
+        return "check", fields
+    if request.idempotency_key:
+        fields["idempotency_key"] = request.idempotency_key
     if not isinstance(request, Operate) and (context := context_token(request.context)):
         fields["context"] = context
     if isinstance(request, Delete):
-        return to_json({"delete": fields})
+        return "delete", fields
     if request.expires is not None:
         fields["expires"] = format_expiry(request.expires)
     if isinstance(request, Operate):
-        return to_json({"operation": fields | {"body": request.operation}})
-    return to_json({"put": fields | value_fields(request.value, request.content_type)})
+        return "operation", fields | {"body": request.operation}
+    return "put", fields | value_fields(request.value, request.content_type)
 
 
 def value_fields(value: object, content_type: str | None) -> dict[str, Any]:
@@ -245,14 +295,18 @@ def to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def _is_noop(request: Ask) -> bool:
+def is_noop(request: Ask | Check) -> bool:
     """Returns whether the request is a delete with an empty context. See `TableCalls.delete`."""
     return isinstance(request, Delete) and context_token(request.context) == ""
 
 
-def _send(delivery: Delivery, encoded: list[bytes]) -> Steps[Reply]:
+def _send(delivery: Delivery, encoded: list[bytes], timeout_ms: int | None) -> Steps[Reply]:
     body = b'{"requests":[' + b",".join(encoded) + b"]}"
-    return delivery.send(Request("POST", "/v1/batch", {"content-type": JSON}, body))
+    return delivery.send(
+        Request(
+            "POST", with_query("/v1/batch", timeout_ms=timeout_ms), {"content-type": JSON}, body
+        )
+    )
 
 
 def _batch_error(reply: Reply, indexes: Sequence[int]) -> Refused:
@@ -267,13 +321,18 @@ def _batch_error(reply: Reply, indexes: Sequence[int]) -> Refused:
     return Refused(error.status, error.code, detail, error.table, may_be_stored)
 
 
-def _parse_result(request: Ask, result: dict[str, Any], uncertain: bool) -> Answer:
+def parse_result(
+    request: Ask | Check, result: dict[str, Any], uncertain: bool = False
+) -> Item | Written | Refused:
+    """Parses a request's entry in the response to a batch or transaction."""
     status, code = result["status"], result.get("code", "")
     if status > 300 and not is_absent(status, code):
-        detail = result.get("detail", "")
-        return Refused(status, code, detail, request.table, uncertain)
-    return (
-        Item(**item_fields(result))
-        if isinstance(request, (Get, Operate))
-        else result.get("context", "")
-    )
+        error_type, may_be_stored = ERRORS_BY_CODE.get(code, (Refused, uncertain))
+        error = error_type(status, code, result.get("detail", ""), request.table, may_be_stored)
+        if isinstance(error, PreconditionFailed):
+            error.etag, error.version = result.get("etag", ""), result.get("version")
+        return error
+    item = Item(**item_fields(result))
+    if isinstance(request, (Get, Operate)):
+        return item
+    return Written(item.context, item.etag, item.version, item.warning)

@@ -12,9 +12,9 @@ from .delivery import Delivery
 from .errors import SORT_KEY_HINT, PreconditionFailed, Refused, error_from_reply, json_body
 from .items import Item, Written, parse_item, parse_write_result
 from .keys import Key, item_path, parts, with_query
-from .messages import Pause, Reply, Request, RequestKind, Steps
+from .messages import Pause, Reply, Request, RequestKind, Steps, check_headers
 from .options import Quorum
-from .times import Expiry, format_expiry
+from .times import Expiry, format_expiry, seconds
 from .values import JSON, encode, to_json
 
 MAX_UPDATE_ATTEMPTS = 10
@@ -51,13 +51,65 @@ class TableCalls:
         self._delivery = delivery
         self._table = table
 
-    def get(self, key: Key, r: Quorum | None = None, quorum: str | None = None) -> Steps[Item]:
-        return parse_item((yield from self._send("GET", key, {"r": r, "quorum": quorum})))
+    def get(self, key: Key, **options: Any) -> Steps[Item]:
+        reply = yield from self._read(key, {}, None, **options)
+        return parse_item(reply, options.get("siblings", False))
 
-    def put(
+    def get_if_changed(
+        self, key: Key, if_none_match: str | Item | None, wait: str | None, **options: Any
+    ) -> Steps[Item | None]:
+        """Reads an item, or returns None if it still has the ETag `if_none_match`."""
+        headers = (
+            {}
+            if if_none_match is None
+            else {"if-none-match": to_etag(if_none_match, "if_none_match")}
+        )
+        reply = yield from self._read(key, headers, wait, **options)
+        return None if reply.status == 304 else parse_item(reply, options.get("siblings", False))
+
+    def _read(
+        self,
+        key: Key,
+        headers: dict[str, str],
+        wait: str | None,
+        /,
+        r: Quorum | None = None,
+        quorum: str | None = None,
+        timeout_ms: int | None = None,
+        stale: bool = False,
+        siblings: bool = False,
+        if_match: str | Item | None = None,
+    ) -> Steps[Reply]:
+        query = {
+            "r": r,
+            "quorum": quorum,
+            "timeout_ms": timeout_ms,
+            "wait": wait,
+            "stale": stale or None,
+            "siblings": siblings or None,
+        }
+        headers = headers | precondition_headers(if_match)
+        return self._send("GET", key, query, headers, wait=seconds(wait) if wait else 0.0)
+
+    def explain(self, key: Key, **options: Any) -> Steps[dict[str, Any]]:
+        path = with_query(item_path(self._table, key), explain=True, **options)
+        reply = yield from self._delivery.send(Request("GET", path, table=self._table))
+        if reply.status != 200:
+            raise error_from_reply(reply)
+        return dict(json_body(reply))
+
+    def put(self, key: Key, value: object, **options: Any) -> Steps[Written]:
+        return parse_write_result((yield from self._put(key, value, False, **options)))
+
+    def put_and_get(self, key: Key, value: object, **options: Any) -> Steps[Item]:
+        return parse_item((yield from self._put(key, value, True, **options)))
+
+    def _put(
         self,
         key: Key,
         value: object,
+        return_item: bool,
+        /,
         context: str | Item | None = None,
         expires: Expiry | None = None,
         w: Quorum | None = None,
@@ -66,17 +118,23 @@ class TableCalls:
         idempotency_key: str | None = None,
         if_match: str | Item | None = None,
         if_absent: bool = False,
-    ) -> Steps[Written]:
+        timeout_ms: int | None = None,
+    ) -> Steps[Reply]:
         body, content_type = encode(value, content_type)
         headers = {"content-type": content_type} | write_headers(
             idempotency_key, context_token(context)
         )
         headers |= precondition_headers(if_match, if_absent, len(body))
-        query = {"expires": format_expiry(expires), "w": w, "quorum": quorum}
+        if return_item:
+            headers["prefer"] = "return=representation"
+        query = {
+            "expires": format_expiry(expires),
+            "w": w,
+            "quorum": quorum,
+            "timeout_ms": timeout_ms,
+        }
         has_generated_key = idempotency_key is None
-        return parse_write_result(
-            (yield from self._send("PUT", key, query, headers, body, "", has_generated_key))
-        )
+        return self._send("PUT", key, query, headers, body, "", has_generated_key)
 
     def delete(
         self,
@@ -86,13 +144,14 @@ class TableCalls:
         quorum: str | None = None,
         idempotency_key: str | None = None,
         if_match: str | Item | None = None,
+        timeout_ms: int | None = None,
     ) -> Steps[Written]:
         token = context_token(context)
         if token == "":
             # An empty context covers no writes. Omitting it would delete unread values.
             return Written()
         headers = write_headers(idempotency_key, token) | precondition_headers(if_match)
-        query = {"w": w, "quorum": quorum}
+        query = {"w": w, "quorum": quorum, "timeout_ms": timeout_ms}
         has_generated_key = idempotency_key is None
         return parse_write_result(
             (
@@ -110,10 +169,27 @@ class TableCalls:
         w: Quorum | None = None,
         quorum: str | None = None,
         idempotency_key: str | None = None,
+        timeout_ms: int | None = None,
+        context: str | Item | None = None,
+        if_match: str | Item | None = None,
+        if_absent: bool = False,
+        minimal: bool = False,
     ) -> Steps[Item]:
-        headers = {"content-type": JSON} | write_headers(idempotency_key)
-        query = {"expires": format_expiry(expires), "w": w, "quorum": quorum}
-        body, suffix, has_generated_key = to_json(operation), "/operations", idempotency_key is None
+        headers = {"content-type": JSON} | write_headers(idempotency_key, context_token(context))
+        headers |= precondition_headers(if_match, if_absent)
+        if minimal:
+            headers["prefer"] = "return=minimal"
+        query = {
+            "expires": format_expiry(expires),
+            "w": w,
+            "quorum": quorum,
+            "timeout_ms": timeout_ms,
+        }
+        if isinstance(operation, bytes):
+            body, headers["content-type"] = encode(operation, None)
+        else:
+            body = to_json(operation)
+        suffix, has_generated_key = "/operations", idempotency_key is None
         return parse_item(
             (yield from self._send("POST", key, query, headers, body, suffix, has_generated_key))
         )
@@ -147,7 +223,7 @@ class TableCalls:
             try:
                 expiry = preserved_expiry(item) if expires is None else expires
                 yield from self.put(
-                    key, value, item.context, expires=expiry, w=w, content_type=content_type
+                    key, value, context=item.context, expires=expiry, w=w, content_type=content_type
                 )
                 return value
             except Refused as error:
@@ -171,13 +247,10 @@ class TableCalls:
         body: bytes = b"",
         suffix: str = "",
         has_generated_key: bool = False,
+        wait: float = 0.0,
     ) -> Steps[Reply]:
         path = with_query(item_path(self._table, key) + suffix, **query)
-        for name, value in (headers or {}).items():
-            if not isinstance(value, str):
-                raise TypeError(f"{name} must be a string, got {value!r}")
-            if not (value.isascii() and value.isprintable()):
-                raise ValueError(f"{name} must contain only printable ASCII, got {value!r}")
+        check_headers(headers or {})
         kind = KIND_BY_METHOD[method]
         request = Request(
             method,
@@ -187,6 +260,7 @@ class TableCalls:
             self._table,
             parts(key)[0],
             kind,
+            wait,
             has_generated_key=has_generated_key,
         )
         reply = yield from self._delivery.send(request)
@@ -231,13 +305,16 @@ def precondition_headers(
     prefer = {"prefer": "return=representation"} if size <= MAX_ECHO_BYTES else {}
     if if_absent:
         return {"if-none-match": "*"} | prefer
-    etag = if_match.etag if isinstance(if_match, (Item, Written)) else if_match
+    return {"if-match": to_etag(if_match, "if_match")} | prefer
+
+
+def to_etag(source: object, option: str) -> str:
+    """Extracts the ETag from the value of an option: a string, an `Item` or a write result."""
+    etag = source.etag if isinstance(source, (Item, Written)) else source
     if not isinstance(etag, str) or not etag:
-        raise ValueError(
-            f"invalid if_match {if_match!r}: pass the `.etag` of an existing item, or use "
-            "if_absent=True to create one"
-        )
-    return {"if-match": etag} | prefer
+        hint = ", or use if_absent=True to create one" if option == "if_match" else ""
+        raise ValueError(f"invalid {option} {source!r}: pass the `.etag` of an existing item{hint}")
+    return etag
 
 
 def context_token(context: object) -> str | None:

@@ -5,22 +5,24 @@ from __future__ import annotations
 import threading
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
-from .batch import Answer, Ask, batch
+from .batch import Answer, Ask, Check, batch
 from .datatypes import Cart, Counter, Map, Set
 from .definitions import drop_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
 from .errors import Closed
+from .items import Item, Written
 from .messages import Outcome, Pause, Send, Spawn, Steps, T
+from .raw import Response, send_raw
 from .sockets import ConnectionPool, RequestGroup
 from .table import Table
 from .targets import targets
-from .transactions import MAX_RUNS, Transaction, Work, commit
+from .transactions import MAX_RUNS, Transaction, Work, atomic_batch, commit
 
 
 class Client:
@@ -76,16 +78,17 @@ class Client:
         """Returns the settings of all tables, by name."""
         return self._run(read_tables(self._delivery))
 
-    def make_table(self, name: str, **settings: Any) -> None:
+    def make_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
         """Creates a table, or updates an existing table's settings and keeps its items.
 
         Example settings: `reconciler="lww"`, `sort_keys=True`, `expire_after="30m"`. See
-        docs/config.md for the full list. Omitted settings are reset.
+        docs/config.md for the full list. Omitted settings are reset. `confirm=True` accepts a
+        change that would fail with `needs_confirm`.
 
         With `json_schema={"required": ["id"]}` or `validator="name"`, an invalid write raises
         `Refused` with the code `value_refused`.
         """
-        self._run(make_table(self._delivery, name, settings))
+        self._run(make_table(self._delivery, name, settings, confirm))
 
     def drop_table(self, name: str) -> None:
         """Drops a table and all its items. Succeeds if the table does not exist.
@@ -94,20 +97,21 @@ class Client:
         """
         self._run(drop_table(self._delivery, name))
 
-    def batch(self, asks: Iterable[Ask]) -> list[Answer]:
+    def batch(self, asks: Iterable[Ask], *, timeout_ms: int | None = None) -> list[Answer]:
         """Sends any number of requests for distinct items and returns their results in order.
 
         A batch is not atomic: the result of a failed request is a `Refused`. If the server rejects
         the batch itself, `Refused` is raised, and earlier chunks may have been applied.
         """
-        return self._run(batch(self._delivery, asks))
+        return self._run(batch(self._delivery, asks, timeout_ms))
 
     def transact(self, work: Work[T]) -> T:
         """Runs `work` as an atomic transaction on strict tables and returns its result.
 
         `work(t)` reads with `t.get` and writes with `t.put`, `t.delete` and `t.operate`. The
         transaction commits only if the items it read are unchanged. Otherwise `work` runs again, up
-        to five times in total, so it should have no side effects.
+        to five times in total, so it should have no side effects. To get a write's result, return
+        the `PendingResult` of `t.write`.
 
         Raises `PreconditionFailed` if every attempt conflicts or an `if_absent` item exists, and
         `OperationRefused` if an item's state does not allow an operation.
@@ -118,6 +122,30 @@ class Client:
             if self._run(commit(self._delivery, transaction, runs)):
                 break
         return result
+
+    def atomic_batch(
+        self,
+        requests: Iterable[Ask | Check],
+        *,
+        idempotency_key: str | None = None,
+        timeout_ms: int | None = None,
+    ) -> list[Item | Written]:
+        """Executes up to 100 requests on strict tables as one transaction, and returns their
+        results in order. Either all are `Get`s, which read a consistent snapshot, or none is.
+
+        If a request is rejected, nothing is applied and that request's error is raised.
+        """
+        return self._run(atomic_batch(self._delivery, requests, idempotency_key, timeout_ms))
+
+    def request(
+        self, method: str, path: str, body: Any = None, *, headers: Mapping[str, str] | None = None
+    ) -> Response:
+        """Sends any HTTP API request and returns the response, whatever its status. `path` is
+        percent-encoded and includes the query string. `body` is encoded like an item's value.
+
+        Only a GET is retried. Other requests fail over only if they were not sent.
+        """
+        return self._run(send_raw(self._delivery, method, path, body, headers))
 
     def close(self) -> None:
         """Closes the connections of this process."""

@@ -21,10 +21,13 @@ def read_tables(delivery: Delivery) -> Steps[dict[str, dict[str, Any]]]:
     return {table.pop("name"): table for table in body["tables"]}
 
 
-def make_table(delivery: Delivery, table: str, settings: Mapping[str, Any]) -> Steps[None]:
+def make_table(
+    delivery: Delivery, table: str, settings: Mapping[str, Any], confirm: bool = False
+) -> Steps[None]:
     headers = {"content-type": JSON}
     body = to_json(settings)
-    request = Request("PUT", table_path(table), headers, body, table, kind=RequestKind.TABLE)
+    path = with_query(table_path(table), confirm=table if confirm else None)
+    request = Request("PUT", path, headers, body, table, kind=RequestKind.TABLE)
     reply = yield from delivery.send(request)
     if reply.status not in (200, 201):
         raise error_from_reply(reply)

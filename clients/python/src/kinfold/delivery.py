@@ -1,6 +1,6 @@
 """Retries, failover and request hedging.
 
-Every `Request` is safe to retry. All clients follow the policy described in docs/clients.md.
+All clients follow the policy described in docs/clients.md.
 """
 
 from __future__ import annotations
@@ -98,6 +98,7 @@ class _Call:
         "_deadline",
         "_hedges",
         "_in_flight",
+        "_max_attempts",
         "_may_be_stored",
         "_nodes",
         "_overload_count",
@@ -139,6 +140,7 @@ class _Call:
         """Whether the request reached a node in this round. If not, the round counts as one
         attempt."""
         self._tries = 0
+        self._max_attempts = MAX_ATTEMPTS if request.is_idempotent else 1
         self._hedges = 0
         self._overload_count = 0
         self._backoff = INITIAL_BACKOFF
@@ -155,7 +157,7 @@ class _Call:
             if self._current and now >= self._wake_at:
                 self._on_slow_response(self._current, step, now)
             if not self._current:
-                if self._tries >= MAX_ATTEMPTS:
+                if self._tries >= self._max_attempts:
                     break
                 if now >= self._wake_at:
                     self._start(step, now)
@@ -228,10 +230,12 @@ class _Call:
         # A hung node has received the request and may still process it.
         self._round_delivered = True
         self._reasons[endpoint.url] = "timed out"
-        if waited >= self._timeout or (is_hung and self._tries < MAX_ATTEMPTS):
+        if waited >= self._timeout or (is_hung and self._tries < self._max_attempts):
             self._fail_over(now)
         elif (
-            self._untried and self._tries < MAX_ATTEMPTS and self._nodes.hedge_budget.try_withdraw()
+            self._untried
+            and self._tries < self._max_attempts
+            and self._nodes.hedge_budget.try_withdraw()
         ):
             self._hedges += 1
             self._fail_over(now)
@@ -298,7 +302,7 @@ class _Call:
     def _is_superseded(self, attempt: _Attempt) -> bool:
         """Returns whether a single-item write or a transaction was retried after this attempt."""
         is_item_write = self._request.kind in (RequestKind.WRITE, RequestKind.OPERATE)
-        if not (is_item_write or self._request.has_generated_key):
+        if not (is_item_write or "idempotency-key" in self._request.headers):
             return False
         later = itertools.takewhile(lambda other: other is not attempt, reversed(self._attempts))
         return any(other.was_sent and not other.is_probe for other in later)

@@ -126,7 +126,7 @@ def json_body(reply: Reply) -> Mapping[str, Any]:
     if has_decimals:
         single = [body["item"]] if "item" in body else []
         for item in [*body.get("items", []), *body.get("answers", []), *single]:
-            for version in [item, *item.get("conflict", [])]:
+            for version in [item, item.get("old", {}), *item.get("conflict", [])]:
                 if "value" in version and DECIMAL not in version.get("content_type", ""):
                     version["value"] = with_floats(version["value"])
     return body

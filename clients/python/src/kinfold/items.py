@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from .errors import Conflict, PreconditionFailed, error_from_reply, is_absent, json_body
+from .errors import Conflict, PreconditionFailed, Refused, error_from_reply, is_absent, json_body
 from .keys import Key, Part
-from .messages import Reply
+from .messages import Reply, index_warning
 from .times import parse_timestamp
 from .values import decode, is_json
 
@@ -33,6 +33,8 @@ class Item:
     content_type: str = ""
     reason: str = field(default="", repr=False)
     """The reason why the reconciler failed to merge the siblings, if any."""
+    warning: str = field(default="", repr=False)
+    """Starts with `not_indexed` if the write stored a value that the table's indexes omit."""
 
     @property
     def exists(self) -> bool:
@@ -58,10 +60,14 @@ class Written(str):
     version: int | None
     """The item version (strict tables only). Increases with every write, so it can serve as a
     fencing token."""
+    warning: str = ""
+    """Starts with `not_indexed` if the write stored a value that the table's indexes omit."""
 
-    def __new__(cls, context: str = "", etag: str = "", version: int | None = None) -> Written:
+    def __new__(
+        cls, context: str = "", etag: str = "", version: int | None = None, warning: str = ""
+    ) -> Written:
         written = super().__new__(cls, context)
-        written.etag, written.version = etag, version
+        written.etag, written.version, written.warning = etag, version, warning
         return written
 
 
@@ -92,13 +98,23 @@ class Change(Entry):
     redelivered after resuming."""
 
 
-def parse_item(reply: Reply) -> Item:
-    """Parses the response to a GET or an operation."""
+@dataclass(frozen=True, kw_only=True)
+class HistoryRecord(Change):
+    """One change in the history of a strict table. Holds the item's state after the change."""
+
+    old: Item | None
+    """The item before the change, or None if it did not exist."""
+    transaction: str | None
+    """An id shared by all changes of one transaction, or None for a single write."""
+
+
+def parse_item(reply: Reply, unmerged: bool = False) -> Item:
+    """Parses the response to a GET or an operation. `unmerged` is for `siblings=true`."""
     headers = reply.headers
     content_type = headers.get("content-type", "")
-    if reply.status == 200:
+    if reply.status == 200 and not unmerged:
         versions = [decode(reply.body, content_type)]
-    elif reply.status == 300:
+    elif reply.status in (200, 300):
         siblings = json.loads(reply.body)["siblings"]
         # A sibling without a value is a tombstone, which loses to concurrent writes.
         versions = [
@@ -107,10 +123,10 @@ def parse_item(reply: Reply) -> Item:
             if sibling["value"] is not None
         ]
         content_type = ""
-    elif is_absent(reply.status, json_body(reply).get("code")):
+    elif reply.status == 204 or is_absent(reply.status, json_body(reply).get("code")):
         versions, content_type = [], ""
     else:
-        raise error_from_reply(reply)
+        raise _item_error(reply)
     return Item(
         versions=versions,
         context=headers.get("kinfold-context", ""),
@@ -119,6 +135,7 @@ def parse_item(reply: Reply) -> Item:
         version=parse_version(reply),
         content_type=content_type,
         reason=headers.get("kinfold-reconcile-error", ""),
+        warning=index_warning(headers),
     )
 
 
@@ -133,18 +150,24 @@ def parse_write_result(reply: Reply) -> Written:
     headers = reply.headers
     context = headers.get("kinfold-context", "")
     if reply.status < 300:
-        return Written(context, headers.get("etag", ""), parse_version(reply))
-    fields = json_body(reply)
-    if is_absent(reply.status, fields.get("code")):
+        return Written(
+            context, headers.get("etag", ""), parse_version(reply), index_warning(headers)
+        )
+    if is_absent(reply.status, json_body(reply).get("code")):
         return Written(context)
-    error = error_from_reply(reply)
+    raise _item_error(reply)
+
+
+def _item_error(reply: Reply) -> Refused:
+    """Builds the exception for a response, with the current item if a precondition failed."""
+    error, fields, headers = error_from_reply(reply), json_body(reply), reply.headers
     if isinstance(error, PreconditionFailed):
         error.etag, error.version = headers.get("etag", ""), parse_version(reply)
         if "item" in fields:
             error.item = Item(**item_fields(fields["item"]))
         elif not error.etag:
-            error.item = Item(versions=[], context=context)
-    raise error
+            error.item = Item(versions=[], context=headers.get("kinfold-context", ""))
+    return error
 
 
 def item_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -162,6 +185,7 @@ def item_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
         "version": fields.get("version"),
         "content_type": fields.get("content_type", ""),
         "reason": fields.get("reason", ""),
+        "warning": fields.get("warning", ""),
     }
 
 

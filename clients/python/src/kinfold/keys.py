@@ -54,10 +54,12 @@ def item_path(table: str, key: Key) -> str:
 
 def with_query(path: str, **parameters: object) -> str:
     """Appends a query string, omitting parameters that are None."""
-    encoded = {
-        name: value if isinstance(value, bytes) else str(value).encode()
-        for name, value in parameters.items()
-        if value is not None
-    }
+    encoded = {name: _query_value(value) for name, value in parameters.items() if value is not None}
     query = "&".join(f"{name}={segment(value)}" for name, value in encoded.items())
     return f"{path}?{query}" if query else path
+
+
+def _query_value(value: object) -> bytes:
+    if value is True:
+        return b"true"
+    return value if isinstance(value, bytes) else str(value).encode()

@@ -31,8 +31,8 @@ class RequestKind(IntEnum):
 
 @dataclass(slots=True)
 class Request:
-    """An HTTP request for any endpoint. It is always safe to retry, because it either reads or
-    carries an idempotency key for each write."""
+    """An HTTP request for any endpoint. Unless `is_idempotent` is false, it is safe to retry,
+    because it either reads or carries an idempotency key for each write."""
 
     method: str
     path: str
@@ -47,10 +47,27 @@ class Request:
     """Long-poll duration in seconds."""
     has_generated_key: bool = False
     """Whether the idempotency key was generated for this call, so no earlier call has sent it."""
+    is_idempotent: bool = True
+    """Whether the request may be sent again after a node may have received it."""
 
     @property
     def is_write(self) -> bool:
         return self.method != "GET"
+
+
+def check_headers(headers: Mapping[str, str]) -> None:
+    """Rejects header values that cannot be sent safely."""
+    for name, value in headers.items():
+        if not isinstance(value, str):
+            raise TypeError(f"{name} must be a string, got {value!r}")
+        if not (value.isascii() and value.isprintable()):
+            raise ValueError(f"{name} must contain only printable ASCII, got {value!r}")
+
+
+def index_warning(headers: Mapping[str, str]) -> str:
+    """Returns a response's `not_indexed` warning, or "" if it has none."""
+    warning = headers.get("kinfold-warning", "")
+    return warning if warning.startswith("not_indexed") else ""
 
 
 @dataclass(slots=True)

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import itertools
 import json
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 
 from .cluster_time import ClusterTime
 from .hedging import HedgeBudget, LatencyEstimator
-from .messages import Reply, Request, RequestKind, Send, Steps, TransportFailure
+from .messages import Reply, Request, RequestKind, Send, Steps, TransportFailure, index_warning
 from .ring import Ring
 
 REFRESH_INTERVAL = 60.0
@@ -64,6 +65,7 @@ class Nodes:
     ) -> None:
         self.endpoints = [Endpoint(url) for url in urls]
         self.clock = clock
+        self._has_logged_warning = False
         self._time = ClusterTime(clock, wall)
         self.hedge_budget = HedgeBudget()
         self._last_response_at = 0.0
@@ -100,7 +102,12 @@ class Nodes:
         """Updates the clock estimate and legacy status from response headers."""
         if date := headers.get("date"):
             self._time.observe(endpoint.url, date)
-        if "kinfold-warning" in headers:
+        if warning := index_warning(headers):
+            # Logging every such write could flood the log.
+            if not self._has_logged_warning:
+                self._has_logged_warning = True
+                logging.getLogger("kinfold").warning("%s", warning)
+        elif "kinfold-warning" in headers:
             endpoint.legacy_until = self.clock() + LEGACY_NODE_TTL
 
     def time_at(self, instant: float) -> str | None:

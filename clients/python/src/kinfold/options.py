@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from .times import Expiry
 
@@ -14,14 +14,28 @@ Quorum = int | str
 """A replica count: a number, "quorum" or "all"."""
 
 
-class ReadOptions(TypedDict, total=False):
+class CallOptions(TypedDict, total=False):
+    timeout_ms: int | None
+    """How long the node waits for replicas. Keep it below the client's `timeout`."""
+
+
+class QuorumOptions(CallOptions, total=False):
     r: Quorum
     """Read quorum: the number of replicas that must respond."""
     quorum: str
     """With "strict", only primaries count toward the quorum; "sloppy" also counts fallbacks."""
 
 
-class WriteOptions(TypedDict, total=False):
+class ReadOptions(QuorumOptions, total=False):
+    stale: bool
+    """Reads only the nearest replica, which may be stale. Strict tables only."""
+    siblings: bool
+    """Returns the siblings in `.versions` without merging them. Eventual tables only."""
+    if_match: str | Item | None
+    """Raises `PreconditionFailed` if the item has another ETag. Strict tables only."""
+
+
+class WriteOptions(CallOptions, total=False):
     w: Quorum
     """Write quorum: the number of replicas that must store the write."""
     quorum: str
@@ -41,26 +55,52 @@ class MatchOptions(DeleteOptions, total=False):
     """Requires the item to have this ETag; "*" matches any item. Strict tables only."""
 
 
-class OperateOptions(WriteOptions, total=False):
+class OperateOptions(MatchOptions, total=False):
     expires: Expiry | None
     """TTL or expiry time: "30d", "never", a timedelta or a datetime."""
-
-
-class PutOptions(MatchOptions, OperateOptions, total=False):
     if_absent: bool
     """Requires that the item does not exist. Strict tables only."""
+
+
+class PutOptions(OperateOptions, total=False):
     content_type: str | None
     """The media type of a string or bytes value, returned to readers."""
 
 
-class Bounds(TypedDict, total=False):
-    """Sort key bounds of a range query."""
+class ScanOptions(CallOptions, total=False):
+    keys_only: bool
+    """Omits the values, so that each entry's `.versions` is empty."""
+    background: bool
+    """Gives other requests priority, for exports."""
+
+
+class Bounds(ScanOptions, QuorumOptions, total=False):
+    """Sort key bounds and read options of a range query or scan."""
 
     prefix: Part | None
     """Returns only sort keys with this prefix."""
     start: Part | None
     """Inclusive lower bound."""
     end: Part | None
+    """Exclusive upper bound."""
+    reverse: bool
+    """Returns items in descending order."""
+    siblings: bool
+    """Returns siblings without merging them. Eventual tables only."""
+    segment: str | None
+    """One part of a parallel table scan: "2/8" is the second of eight."""
+
+
+class QueryOptions(ScanOptions, total=False):
+    """Options of an index query. The bounds are JSON values of the index's sort field."""
+
+    partition_key: Part | None
+    """Required for a local index."""
+    prefix: Any
+    """Returns only strings with this prefix."""
+    start: Any
+    """Inclusive lower bound."""
+    end: Any
     """Exclusive upper bound."""
     reverse: bool
     """Returns items in descending order."""

@@ -11,7 +11,7 @@ from .delivery import Delivery
 from .items import Entry
 from .keys import Part, part
 from .messages import Steps
-from .pages import ListPages
+from .pages import IndexPages, ListPages
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -30,7 +30,7 @@ class Page:
     next: str | None = field(repr=False)
     """Cursor of the next page, if there is one."""
     previous: str | None = field(repr=False)
-    """Cursor of the previous page, if there is one. Full table scans cannot page backward."""
+    """Cursor of the previous page, if there is one. Only range queries can page backward."""
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(self.entries)
@@ -55,10 +55,7 @@ def page(
             bounds["end"] = key if is_backward else key + b"\0"
     bounds["reverse"] = reverse is not is_backward
     pages = ListPages(delivery, table, partition_key, **bounds, page=size, cursor=server_cursor)
-    entries: list[Entry] = []
-    # The server may return a short or empty page before the end, such as after many deletes.
-    while pages.more and len(entries) < size:
-        entries += yield from pages.next(size - len(entries))
+    entries = yield from _fill_page(pages, size)
     previous = None
     if entries and partition_key is not None and (pages.more if is_backward else cursor):
         first = entries[-1 if is_backward else 0].sort_key
@@ -66,6 +63,20 @@ def page(
     if is_backward:
         return Page(entries[::-1], _encode_cursor(FROM, key), previous)
     return Page(entries, _encode_cursor(mode, key, pages.cursor) if pages.more else None, previous)
+
+
+def index_page(pages: IndexPages, size: int) -> Steps[Page]:
+    """Fetches one page of an index query."""
+    entries = yield from _fill_page(pages, size)
+    return Page(entries, pages.cursor, None)
+
+
+def _fill_page(pages: ListPages | IndexPages, size: int) -> Steps[list[Entry]]:
+    entries: list[Entry] = []
+    # The server may return a short or empty page before the end, such as after many deletes.
+    while pages.more and len(entries) < size:
+        entries += yield from pages.next(size - len(entries))
+    return entries
 
 
 def _encode_cursor(mode: str, key: bytes, server_cursor: str | None = None) -> str:

@@ -106,7 +106,9 @@ class InFlightRequest:
             self._socket = None
 
     def _run(self) -> IoSteps:
-        self._socket = self._connections.acquire(self._endpoint)
+        # A pooled connection may be closed already, and the request would have to be resent.
+        if self._step.request.is_idempotent:
+            self._socket = self._connections.acquire(self._endpoint)
         if self._socket:
             response = parser()
             try:

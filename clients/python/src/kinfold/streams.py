@@ -166,7 +166,10 @@ class InFlightRequest:
         self._step = step
         self._was_sent = False
         self._connecting: asyncio.Task[None] | None = None
-        self._connection = group.connections.acquire(step.endpoint)
+        # A pooled connection may be closed already, and the request would have to be resent.
+        self._connection = (
+            group.connections.acquire(step.endpoint) if step.request.is_idempotent else None
+        )
         self._is_reused = self._connection is not None
         if self._connection:
             self._send()

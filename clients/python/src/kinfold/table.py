@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from .calls import Change as ChangeValue
 from .calls import Fold, TableCalls
 from .delivery import Delivery
-from .items import Change, Entry, Item, Written
+from .items import Change, Entry, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
 from .options import (
@@ -17,11 +17,13 @@ from .options import (
     OperateOptions,
     PageOptions,
     PutOptions,
+    QueryOptions,
+    QuorumOptions,
     ReadOptions,
     UpdateOptions,
 )
-from .pages import ChangePages, ListPages
-from .paging import Page, page
+from .pages import ChangePages, IndexPages, ListPages
+from .paging import Page, index_page, page
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -41,12 +43,37 @@ class Table:
         self._name = name
         self._calls = TableCalls(delivery, name)
 
-    def get(self, key: Key, **options: Unpack[ReadOptions]) -> Item:
+    @overload
+    def get(self, key: Key, **options: Unpack[ReadOptions]) -> Item: ...
+    @overload
+    def get(
+        self,
+        key: Key,
+        *,
+        if_none_match: str | Item | None,
+        wait: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> Item | None: ...
+    def get(
+        self,
+        key: Key,
+        *,
+        if_none_match: str | Item | None = None,
+        wait: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> Item | None:
         """Reads an item. If the item does not exist, its `value` is None.
 
-        Options: `r`, `quorum`.
+        With `if_none_match`, returns None if the item still has that ETag. In a strict table,
+        `wait` (such as "30s", up to one minute) first waits for the item to change.
+
+        Options: `r`, `quorum`, `stale`, `siblings`, `if_match`, `timeout_ms`.
         """
-        return self._run(self._calls.get(key, **options))
+        return self._run(self._calls.get_if_changed(key, if_none_match, wait, **options))
+
+    def explain(self, key: Key, **options: Unpack[QuorumOptions]) -> dict[str, Any]:
+        """Explains a read: which replicas responded, and how their siblings were merged."""
+        return self._run(self._calls.explain(key, **options))
 
     def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
         """Writes a string, bytes or a JSON-serializable value. Returns the causal context for the
@@ -63,6 +90,10 @@ class Table:
         `if_match`, `if_absent`, `w`, `quorum`, `idempotency_key`.
         """
         return self._run(self._calls.put(key, value, **options))
+
+    def put_and_get(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Item:
+        """Writes like `put`, and returns the item merged with any concurrent writes."""
+        return self._run(self._calls.put_and_get(key, value, **options))
 
     def delete(self, key: Key, **options: Unpack[MatchOptions]) -> Written:
         """Deletes the siblings that `context` covers, or the current item if no context is given.
@@ -98,12 +129,18 @@ class Table:
         """
         return self._run(self._calls.update(key, change, fold, **options))
 
-    def operate(self, key: Key, operation: Any, **options: Unpack[OperateOptions]) -> Item:
+    def operate(
+        self, key: Key, operation: Any, *, minimal: bool = False, **options: Unpack[OperateOptions]
+    ) -> Item:
         """Applies a data type operation, such as `{"add": 1}`, and returns the updated item.
 
-        Options: `expires`, `w`, `quorum`, `idempotency_key`.
+        The result has no value if `minimal` is set or the access key lacks read permission. In a
+        text or list, positions refer to the version that `context` covers.
+
+        Options: `if_match` and `if_absent` (see `put`), `context`, `expires`, `w`, `quorum`,
+        `idempotency_key`.
         """
-        return self._run(self._calls.operate(key, operation, **options))
+        return self._run(self._calls.operate(key, operation, minimal=minimal, **options))
 
     def list(
         self, partition_key: Part | None = None, **options: Unpack[ListOptions]
@@ -112,7 +149,8 @@ class Table:
         partition key, scans the whole table in unspecified order.
 
         Options: `prefix`, `start` (inclusive) and `end` (exclusive) restrict the sort keys,
-        `reverse` inverts the order, and `page` sets the items per request (up to 1,000).
+        `reverse` inverts the order, and `page` sets the items per request (up to 1,000). Also
+        `keys_only`, `siblings`, `segment`, `background`, `r`, `quorum` and `timeout_ms`.
         """
         pages = ListPages(self._delivery, self._name, partition_key, **options)
         while pages.more:
@@ -126,7 +164,37 @@ class Table:
         """
         return self._run(page(self._delivery, self._name, partition_key, **options))
 
-    def changes(self, cursor: str | None = None, *, wait: str | None = "30s") -> Iterator[Change]:
+    def query(
+        self, index: str, value: Any = None, *, page: int = 100, **options: Unpack[QueryOptions]
+    ) -> Iterator[Entry]:
+        """Iterates over the items that have `value` in a secondary index, ordered by its sort
+        field. Values are typed: "42" does not match 42. A global index is eventually consistent.
+
+        A local index needs `partition_key`. If it has a single field, `value` is optional.
+
+        Options: `prefix`, `start` (inclusive) and `end` (exclusive) restrict the sort field. Also
+        `reverse`, `keys_only`, `background`, `timeout_ms` and `page` (items per request).
+        """
+        pages = IndexPages(self._delivery, self._name, index, value, **options)
+        while pages.more:
+            yield from self._run(pages.next(page))
+
+    def query_page(
+        self,
+        index: str,
+        value: Any = None,
+        *,
+        size: int = 100,
+        cursor: str | None = None,
+        **options: Unpack[QueryOptions],
+    ) -> Page:
+        """Returns one page of a `query`. `cursor` is the `.next` of the previous page."""
+        pages = IndexPages(self._delivery, self._name, index, value, cursor, **options)
+        return self._run(index_page(pages, size))
+
+    def changes(
+        self, cursor: str | None = None, *, wait: str | None = "30s", page: int | None = None
+    ) -> Iterator[Change]:
         """Iterates over the current state of the items that changed since `cursor`. The table must
         have its change feed enabled.
 
@@ -134,9 +202,9 @@ class Table:
         oldest retained change.
 
         `wait` is the long-poll duration, up to one minute. Iteration continues indefinitely unless
-        `wait` is None, in which case it stops once it has caught up.
+        `wait` is None, in which case it stops once it has caught up. `page` is the page size.
         """
-        pages = ChangePages(self._delivery, self._name, cursor, wait)
+        pages = ChangePages(self._delivery, self._name, cursor, wait, page)
         while pages.more:
             yield from self._run(pages.next())
 
@@ -145,4 +213,19 @@ class Table:
         a cursor, scan the table, then pass the cursor to `changes`."""
         pages = ChangePages(self._delivery, self._name)
         self._run(pages.next())
+        return pages.cursor or ""
+
+    def history(
+        self, cursor: str | None = None, *, wait: str | None = "30s", page: int | None = None
+    ) -> Iterator[HistoryRecord]:
+        """Iterates over every change to a strict table with `history`, in order for each item. The
+        arguments are those of `changes`, but their cursors are not interchangeable."""
+        pages = ChangePages(self._delivery, self._name, cursor, wait, page)
+        while pages.more:
+            yield from self._run(pages.next_records())
+
+    def history_cursor(self) -> str:
+        """Returns the current position of the history, for `history`."""
+        pages = ChangePages(self._delivery, self._name)
+        self._run(pages.next_records())
         return pages.cursor or ""

@@ -7,17 +7,17 @@ with the reads as preconditions, so nothing is applied if an item has changed si
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Generic, Protocol, overload
 
-from .batch import to_base64, value_fields
-from .calls import TableCalls, new_idempotency_key
+from .batch import Ask, Check, Delete, Operate, Put, is_noop, parse_result, request_fields
+from .calls import TableCalls, write_headers
 from .delivery import Delivery
-from .errors import ERRORS_BY_CODE, PreconditionFailed, Refused, error_from_reply, json_body
-from .items import Item
-from .keys import Key, parts
-from .messages import Pause, Reply, Request, RequestKind, Steps, T
-from .times import Expiry, format_expiry
+from .errors import PreconditionFailed, Refused, error_from_reply, json_body
+from .items import Item, Written
+from .keys import Key, parts, with_query
+from .messages import Pause, Reply, Request, Steps, T, check_headers
+from .times import Expiry
 from .values import JSON, to_json
 
 MAX_RUNS = 5
@@ -43,12 +43,45 @@ class AsyncRun(Protocol):
     def __call__(self, steps: Steps[T], /) -> Awaitable[T]: ...
 
 
+class PendingResult(Generic[T]):
+    """The result of a write in a transaction, which is available after the commit."""
+
+    def __init__(self) -> None:
+        self._result: T | None = None
+
+    @property
+    def result(self) -> T:
+        """The updated `Item` for an operation, and otherwise a `Written`."""
+        if self._result is None:
+            raise RuntimeError("this write has not committed: read `.result` after transact()")
+        return self._result
+
+
+class _Entry:
+    """One request of a transaction, with its JSON fields and its result."""
+
+    def __init__(self, request: Ask | Check) -> None:
+        if is_noop(request):
+            raise ValueError("a delete in a transaction has an empty context: pass that of a read")
+        self.request = request
+        self.item_id = to_item_id(request.table, request.key)
+        self.verb, self.fields = request_fields(request)
+        self.pending: PendingResult[Any] = PendingResult()
+
+    def accepts(self, item: Item) -> bool:
+        """Returns whether the item meets the request's condition."""
+        if not item.exists:
+            return "if_match" not in self.fields
+        etag = self.fields.get("if_match", "*")
+        return "if_none_match" not in self.fields and (etag == "*" or item.etag in etag)
+
+
 class TransactionBuffer:
     """A transaction's read set and buffered writes."""
 
     def __init__(self) -> None:
         self._reads: dict[ItemId, Item] = {}
-        self._writes: dict[ItemId, tuple[str, dict[str, Any]]] = {}
+        self._writes: dict[ItemId, _Entry] = {}
 
     def put(
         self,
@@ -62,32 +95,34 @@ class TransactionBuffer:
     ) -> None:
         """Writes a value on commit. With `if_absent=True`, `transact` raises `PreconditionFailed`
         if the item exists."""
-        fields = value_fields(value, content_type)
-        if expires is not None:
-            fields["expires"] = format_expiry(expires)
-        if if_absent:
-            fields["if_none_match"] = "*"
-        self._write("put", table, key, fields)
+        self.write(Put(table, key, value, None, expires, content_type, if_absent=if_absent))
 
     def delete(self, table: str, key: Key) -> None:
         """Deletes an item on commit."""
-        self._write("delete", table, key, {})
+        self.write(Delete(table, key))
 
     def operate(
         self, table: str, key: Key, operation: Any, *, expires: Expiry | None = None
     ) -> None:
         """Applies a data type operation, such as `{"add": -1}`, on commit. If the item's state does
-        not allow it, the transaction aborts and `transact` raises `OperationRefused`."""
-        fields = {"body": operation}
-        if expires is not None:
-            fields["expires"] = format_expiry(expires)
-        self._write("operation", table, key, fields)
+        not allow it, the transaction aborts and `transact` raises `OperationRefused`.
+        Use `write(Operate(…))` to set a condition or get the result."""
+        self.write(Operate(table, key, operation, expires))
 
-    def _write(self, verb: str, table: str, key: Key, fields: dict[str, Any]) -> None:
-        item_id = to_item_id(table, key)
-        if item_id in self._writes:
-            raise ValueError(f"cannot write {key!r} in {table!r} twice in one transaction")
-        self._writes[item_id] = (verb, fields)
+    @overload
+    def write(self, request: Operate) -> PendingResult[Item]: ...
+    @overload
+    def write(self, request: Put | Delete | Check) -> PendingResult[Written]: ...
+    def write(self, request: Put | Delete | Operate | Check) -> PendingResult[Any]:
+        """Executes a request on commit, with its conditions and TTL. Return the `PendingResult`
+        from the transaction function to read the result after the commit."""
+        entry = _Entry(request)
+        if entry.item_id in self._writes:
+            raise ValueError(
+                f"cannot write {request.key!r} in {request.table!r} twice in one transaction"
+            )
+        self._writes[entry.item_id] = entry
+        return entry.pending
 
     def _cached_read(self, table: str, key: Key) -> Item | None:
         """Returns an earlier read of the item, if any. The commit validates that read."""
@@ -105,22 +140,25 @@ class TransactionBuffer:
         self._reads[to_item_id(table, key)] = item
         return item
 
-    def _requests(self) -> list[tuple[ItemId, str, dict[str, Any]]]:
-        """Returns the commit's requests, with a precondition for each item that was read."""
-        requests = []
-        for item_id in dict.fromkeys([*self._reads, *self._writes]):
+    def _unmet_condition(self) -> PreconditionFailed | None:
+        """Returns the error for a write whose condition is false for the item read, if any."""
+        for item_id, item in self._reads.items():
+            if item_id in self._writes and not self._writes[item_id].accepts(item):
+                detail = "an item that the transaction read does not meet its write's condition"
+                error = PreconditionFailed(412, "precondition_failed", detail, item_id[0])
+                error.etag, error.version, error.item = item.etag, item.version, item
+                return error
+        return None
+
+    def _entries(self, writes: dict[ItemId, _Entry]) -> list[_Entry]:
+        """Returns the commit's requests: `writes`, with a precondition for each item read."""
+        entries = {}
+        for item_id, item in self._reads.items():
             table, partition, sort = item_id
-            fields: dict[str, Any] = {"table": table, "partition_key_base64": to_base64(partition)}
-            if sort is not None:
-                fields["sort_key_base64"] = to_base64(sort)
-            item = self._reads.get(item_id)
-            if item and item.exists:
-                fields["if_match"] = item.etag
-            elif item:
-                fields["if_none_match"] = "*"
-            verb, write_fields = self._writes.get(item_id, ("check", {}))
-            requests.append((item_id, verb, fields | write_fields))
-        return requests
+            key = partition if sort is None else (partition, sort)
+            entry = entries[item_id] = writes.get(item_id) or _Entry(Check(table, key))
+            entry.fields |= {"if_match": item.etag} if item.exists else {"if_none_match": "*"}
+        return list((entries | writes).values())
 
 
 class Transaction(TransactionBuffer):
@@ -164,38 +202,65 @@ AsyncWork = Callable[[AsyncTransaction], Awaitable[T]]
 def commit(delivery: Delivery, buffer: TransactionBuffer, runs: int) -> Steps[bool]:
     """Commits the transaction. Returns false after a conflict if the caller should retry. `runs` is
     the number of attempts so far."""
-    requests = buffer._requests()
-    if not requests:
+    # An unmet condition is final only if the reads are still current, so validate them alone.
+    unmet_condition = buffer._unmet_condition()
+    entries = buffer._entries({} if unmet_condition else buffer._writes)
+    if not entries:
         return True
-    body = to_json({"requests": [{verb: fields} for _, verb, fields in requests]})
-    headers = {"content-type": JSON, "idempotency-key": new_idempotency_key()}
-    request = Request(
-        "POST", "/v1/transaction", headers, body, kind=RequestKind.MANY, has_generated_key=True
-    )
-    reply = yield from delivery.send(request)
+    reply, errors = yield from _send(delivery, entries)
     if reply.status == 200:
+        if unmet_condition:
+            raise unmet_condition
         return True
-    error = _abort_cause(reply, [item_id for item_id, _, _ in requests])
-    reads = buffer._reads
-    is_retryable = error is None or (error[1] in reads and error[0].status == 412)
-    if is_retryable and runs < MAX_RUNS:
+    # A stale read takes precedence, because it may have caused the other rejections.
+    conflicts = [
+        error
+        for item_id, error in errors.items()
+        if error.status == 412 and item_id in buffer._reads
+    ]
+    if (conflicts or not errors) and runs < MAX_RUNS:
         yield Pause(random.random() * RETRY_BACKOFF * runs)
         return False
-    raise error[0] if error else error_from_reply(reply)
+    raise next(iter(conflicts or errors.values()), error_from_reply(reply))
 
 
-def _abort_cause(reply: Reply, item_ids: list[ItemId]) -> tuple[Refused, ItemId] | None:
-    """Returns the error and item that aborted the transaction, or None for a transient failure."""
-    body = json_body(reply)
-    if body.get("code") != "transaction_refused":
+def atomic_batch(
+    delivery: Delivery,
+    requests: Iterable[Ask | Check],
+    idempotency_key: str | None,
+    timeout_ms: int | None,
+) -> Steps[list[Item | Written]]:
+    """Executes the requests as one transaction and returns their results."""
+    entries = [_Entry(request) for request in requests]
+    if entries:
+        reply, errors = yield from _send(delivery, entries, idempotency_key, timeout_ms)
+        if reply.status != 200:
+            raise next(iter(errors.values()), error_from_reply(reply))
+    return [entry.pending.result for entry in entries]
+
+
+def _send(
+    delivery: Delivery,
+    entries: Sequence[_Entry],
+    idempotency_key: str | None = None,
+    timeout_ms: int | None = None,
+) -> Steps[tuple[Reply, dict[ItemId, Refused]]]:
+    """Sends a transaction, and stores the results in `entries` if it commits. Returns the response
+    and the rejections that aborted the transaction. A transient abort has none."""
+    body = to_json({"requests": [{entry.verb: entry.fields} for entry in entries]})
+    headers = {"content-type": JSON} | write_headers(idempotency_key)
+    check_headers(headers)
+    path = with_query("/v1/transaction", timeout_ms=timeout_ms)
+    request = Request("POST", path, headers, body, has_generated_key=idempotency_key is None)
+    reply = yield from delivery.send(request)
+    response = json_body(reply)
+    if "answers" not in response:
         raise error_from_reply(reply)
-    for item_id, response in zip(item_ids, body["answers"], strict=True):
-        status, code = response["status"], response.get("code", "")
-        if status < 400 or status in (FAILED_DEPENDENCY, 404, 503):
-            continue
-        kind, _ = ERRORS_BY_CODE.get(code, (Refused, False))
-        error = kind(status, code, response.get("detail", ""), item_id[0])
-        if isinstance(error, PreconditionFailed):
-            error.etag, error.version = response.get("etag", ""), response.get("version")
-        return error, item_id
-    return None
+    errors = {}
+    for entry, fields in zip(entries, response["answers"], strict=False):
+        result = parse_result(entry.request, fields)
+        if reply.status == 200:
+            entry.pending._result = result
+        elif isinstance(result, Refused) and result.status not in (FAILED_DEPENDENCY, 404, 503):
+            errors[entry.item_id] = result
+    return reply, errors
