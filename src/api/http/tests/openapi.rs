@@ -103,3 +103,25 @@ async fn value_schemas_allow_any_content_type() {
         }
     }
 }
+
+#[test]
+fn binary_bodies_are_declared_with_a_concrete_media_type() {
+    let bytes = json!({"type": "string", "format": "binary"});
+    for (path, methods) in document()["paths"].as_object().expect("paths") {
+        for operation in methods.as_object().expect("methods").values() {
+            for body in [&operation["requestBody"], &operation["responses"]["200"]] {
+                let content = &body["content"];
+                // Client generators skip the media range `*/*`.
+                if content["*/*"]["schema"] == bytes {
+                    assert_eq!(content["application/octet-stream"]["schema"], bytes, "{path}");
+                }
+                for media_type in ["application/wasm", "application/vnd.kinfold.copies"] {
+                    assert!(
+                        content.get(media_type).is_none_or(|media| media["schema"] == bytes),
+                        "{path}"
+                    );
+                }
+            }
+        }
+    }
+}
