@@ -2,6 +2,7 @@
 
 mod active;
 mod link;
+mod standby;
 
 use hyper::Method;
 use serde_json::{Value, json};

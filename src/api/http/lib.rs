@@ -146,6 +146,7 @@ impl Endpoint {
         Self::REPLICATION,
         Self::PROMOTE,
         Self::REPLICATION_SOURCE,
+        Self::STANDBY_SOURCE,
         Self::REPLICATION_ITEMS,
         Self::ACCESS_KEYS,
         Self::ACCESS_KEY,

@@ -263,6 +263,7 @@ async fn create_or_update(
     let explicit_keys: Vec<String> = body.keys().cloned().collect();
     let _guard = lock_table_changes(node, timeout_ms).await?;
     let existing_table = node.tables().get(name.as_str()).cloned();
+    preserve_standby(existing_table.as_deref(), &mut body)?;
     if let (&Method::PUT, Some(table)) = (&request.parts.method, &existing_table) {
         preserve_safeguards(&table.definition, &mut body);
     }
@@ -339,6 +340,25 @@ fn preserve_safeguards(current: &TableDefinition, body: &mut Map<String, Value>)
             body.insert(key.to_owned(), value);
         }
     }
+}
+
+/// Keeps the `standby` setting, which only a replication may change. A definition that was taken
+/// from a standby, for example by a backup, describes an ordinary writable table.
+fn preserve_standby(table: Option<&Table>, body: &mut Map<String, Value>) -> Result<(), Problem> {
+    let Some(replication) = table.and_then(|table| table.definition.standby.as_deref()) else {
+        if body.remove("standby").is_some_and(|name| name.is_string()) {
+            body.remove("read_only");
+        }
+        return Ok(());
+    };
+    if *body.entry("standby").or_insert(json!(replication)) != json!(replication)
+        || body.get("restoring").is_some_and(Value::is_string)
+    {
+        return Err(invalid_table(format_args!(
+            "standby: the table is a standby until `kinfold replication promote {replication}`"
+        )));
+    }
+    Ok(())
 }
 
 /// Removes the replication factor `n` from a strict table's definition if `n` equals the cluster's

@@ -20,6 +20,7 @@ use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
+use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::groups::{
     Effect as GroupEffect, Event, GroupMetrics, Message as GroupMessage, RaftGroups, Topology,
     UnderReplicated,
@@ -139,7 +140,11 @@ impl StrictTables {
         known_tables.extend(io.cluster.membership.catalog().dropped_table_ids());
         known_tables
             .extend(SYSTEM_TABLES.map(|(name, generation)| TableId::from_name(name, generation)));
+        // A standby stores its redo log in its hidden table.
+        known_tables.extend(tables.clone().map(|table| hidden_table_id(table.id)));
         self.deliver_event(io, Event::SetKnownTables(known_tables));
+        let standbys = tables.clone().filter(|table| table.definition.standby.is_some());
+        self.deliver_event(io, Event::SetStandbyTables(standbys.map(|table| table.id).collect()));
         let table_derivations =
             tables.filter_map(|table| derivations::for_table(table).map(Arc::new));
         let table_derivations: Vec<_> = table_derivations.collect();

@@ -25,6 +25,7 @@
 //! | [`transactions`] | atomic transactions across groups |
 //! | [`validation`] | validation of writes by a schema or a module |
 //! | [`derived`] | table histories and secondary indexes |
+//! | [`standby`] | replication to a standby in another cluster |
 //! | [`groups`] | multi-Raft: all groups of a node, driven by client requests and peer messages |
 //! | [`well_formed`] | validation of peer messages, and matching of responses to requests |
 //! | [`in_memory`] | rows, scans and change records for in-memory stores |
@@ -50,6 +51,7 @@ pub mod linearizability;
 mod migration;
 pub mod raft;
 pub mod request;
+pub mod standby;
 pub mod storage;
 #[cfg(test)]
 mod tests;

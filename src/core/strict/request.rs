@@ -8,6 +8,7 @@ use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use crate::derived::{IndexTask, KeyPrefix};
+use crate::standby::batch::GroupBatch;
 use crate::storage::DISK_FULL_MESSAGE;
 use crate::transactions::{Transaction, TransactionRecord, TransactionStep, intent};
 
@@ -118,6 +119,9 @@ pub enum RequestKind {
     Migrate {
         module_digest: [u8; 32],
     },
+    /// Sent by a standby's worker: applies changes from another cluster. The request's key only
+    /// identifies the table. Requires format version 6 on all nodes.
+    Replicate(Box<GroupBatch>),
 }
 
 impl RequestKind {

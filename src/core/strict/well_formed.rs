@@ -86,6 +86,7 @@ impl Response {
             | RequestKind::Restore { .. }
             | RequestKind::Check { .. }
             | RequestKind::DropTable
+            | RequestKind::Replicate(_)
             | RequestKind::Migrate { .. }
             | RequestKind::DynamoDbWrite(_) => is_write_response,
             RequestKind::Scan(_) => matches!(self, Response::ScanPage(_)),

@@ -39,6 +39,7 @@ mod recovery;
 mod replication;
 mod replication_support;
 mod requests;
+mod standby;
 mod strict;
 mod strict_scans;
 pub mod table_names;

@@ -77,7 +77,7 @@ impl MigrationProgress {
 /// The state of a table's latest migration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MigrationStatus {
-    /// The table is being restored, or some nodes run a release without migrations.
+    /// The table is a standby or being restored, or some nodes run a release without migrations.
     Waiting,
     Running(MigrationProgress),
     Done(MigrationProgress),
@@ -310,7 +310,9 @@ impl Node {
     }
 
     fn can_migrate(&self, table: &Table) -> bool {
-        table.definition.restoring.is_none() && self.all_members_support(MIGRATION_FORMAT_VERSION)
+        table.definition.restoring.is_none()
+            && table.definition.standby.is_none()
+            && self.all_members_support(MIGRATION_FORMAT_VERSION)
     }
 
     /// Returns the latest migration of each strict table whose module may have changed, by table

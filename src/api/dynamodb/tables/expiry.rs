@@ -103,7 +103,9 @@ pub async fn run_ttl_backfill(node: Weak<Node>) {
         let tables = node.tables();
         let tables = tables.values().filter_map(DynamoTable::from_table);
         let has_changed = |table: &DynamoTable| {
-            table.schema.expiry_changed_us > 0 && table.definition.restoring.is_none()
+            table.schema.expiry_changed_us > 0
+                && table.definition.restoring.is_none()
+                && table.definition.standby.is_none()
         };
         let tables: Vec<DynamoTable> = tables.filter(has_changed).collect();
         let mut previous_passes = std::mem::take(&mut passes);

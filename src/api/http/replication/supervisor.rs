@@ -45,8 +45,8 @@ async fn attempt(
 ) -> Result<(), WorkerError> {
     let is_standby = worker.tables[0].local.definition.is_strict();
     if is_standby {
-        // The checkpoint provides the lag even if the source is unreachable.
-        worker.load_checkpoint().await?;
+        // This also loads the checkpoint, which provides the lag if the source is unreachable.
+        standby::resume_promotion(worker).await?;
     } else {
         active::check_lag(worker).await?;
     }

@@ -9,9 +9,15 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
-use kinfold_strict::request::{Condition, Item, RequestKind, Response, WriteOutcome};
+use kinfold_strict::evaluate::MAX_VERSION_LEAD_US;
+use kinfold_strict::request::{Condition, Item, RequestKind, Response, Version, WriteOutcome};
+use kinfold_strict::standby::STANDBY_FORMAT_VERSION;
+use kinfold_strict::standby::batch::GroupBatch;
 
 use crate::problem::{ErrorCode, Problem};
+
+/// How far a restored version may be ahead of the clock: the result of 1,024 promotions.
+const MAX_PROMOTED_LEAD_US: u64 = 1 << 50;
 
 /// Restores `items`, whose keys do not include a table id.
 pub async fn restore(
@@ -43,7 +49,16 @@ pub async fn restore(
             timeout_ms,
         });
     }
-    for response in node.execute_strict_batch(requests).await {
+    let promoted_version = promoted_version(node, &requests);
+    let mut responses = node.execute_strict_batch(requests.clone()).await;
+    if let Some(min_version) = promoted_version
+        && responses.iter().any(|response| matches!(response, Response::Rejected(_)))
+    {
+        // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
+        node.broadcast_batch(table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
+        responses = node.execute_strict_batch(requests).await;
+    }
+    for response in responses {
         match response {
             Response::Written {
                 outcome: WriteOutcome::Done { .. } | WriteOutcome::NotFound,
@@ -58,6 +73,18 @@ pub async fn restore(
         }
     }
     Ok(())
+}
+
+/// Returns the highest version to restore if it is too far ahead of the clock for a group to accept
+/// it, as in the backup of a cluster that has promoted a standby.
+fn promoted_version(node: &Node, requests: &[StrictItemRequest]) -> Option<Version> {
+    let versions = requests.iter().filter_map(|request| match &request.kind {
+        RequestKind::Restore { item, keeps_version: true } => Some(item.version),
+        _ => None,
+    });
+    let lead_us = versions.clone().max()?.0.saturating_sub(node.cluster_time_us());
+    let is_promoted = (MAX_VERSION_LEAD_US..MAX_PROMOTED_LEAD_US).contains(&lead_us);
+    versions.max().filter(|_| is_promoted && node.all_members_support(STANDBY_FORMAT_VERSION))
 }
 
 /// Builds the request that restores the sibling set `set` as an item of a strict table. The item

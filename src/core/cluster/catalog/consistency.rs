@@ -71,8 +71,15 @@ impl TableDefinition {
             return match (self.history.is_some(), self.indexes.is_empty()) {
                 (true, _) => reject("history", STRICT_ONLY_MESSAGE),
                 (_, false) => reject("indexes", STRICT_ONLY_MESSAGE),
+                _ if self.standby.is_some() => reject("standby", STRICT_ONLY_MESSAGE),
                 _ => Ok(()),
             };
+        }
+        if self.standby.is_some() && !self.read_only {
+            return reject(
+                "read_only",
+                "a standby is read-only until `kinfold replication promote`",
+            );
         }
         let defaults = TableDefinition::default();
         // Accept `quorum = "strict"`, which is redundant for a strict table.
@@ -112,6 +119,7 @@ impl TableDefinition {
                 json_schema: self.json_schema,
                 validator: self.validator,
                 read_only: self.read_only,
+                standby: self.standby,
                 ..TableDefinition::default()
             },
         }

@@ -115,6 +115,9 @@ pub struct TableDefinition {
     /// Whether both APIs reject client writes. Replication and restores can still store items.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// Name of the replication that fills this strict table from another cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Arc<str>>,
     /// A placeholder setting that simulates the next release in tests.
     #[cfg(feature = "next-release")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -150,6 +153,7 @@ impl Default for TableDefinition {
             json_schema: None,
             validator: None,
             read_only: false,
+            standby: None,
             #[cfg(feature = "next-release")]
             next_release: None,
         }
@@ -370,6 +374,12 @@ pub const SETTINGS: &[SettingInfo] = &[
         min_version: 6,
         kind: SettingType::Flag,
         help: "Whether client writes and deletes are rejected, in both APIs",
+    },
+    SettingInfo {
+        name: "standby",
+        min_version: 6,
+        kind: SettingType::Text,
+        help: "Name of the replication whose standby this table is; only that replication changes it",
     },
     #[cfg(feature = "next-release")]
     SettingInfo {

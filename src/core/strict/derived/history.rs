@@ -4,7 +4,7 @@
 //! current retention period, and updates the group's [`TrimState`] in the same log entry.
 
 use bytes::Bytes;
-use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use serde::{Deserialize, Serialize};
 
 use super::{KeyPrefix, hidden_table_id};
@@ -30,6 +30,16 @@ pub struct HistoryRecord {
     pub new: ItemAfterChange,
     /// The id of the transaction that made the change, if any.
     pub transaction: Option<StrictRequestId>,
+}
+
+/// The fields of a history record that only a standby needs. They follow the record in its row,
+/// where kinfold 0.3 ignores them, and are omitted if both are `None`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RecordTrailer {
+    /// The data type's internal state after the change.
+    pub new_state: Option<Bytes>,
+    /// The location of the transaction record, if the change resolved a write intent.
+    pub record_partition: Option<Partition>,
 }
 
 /// Describes which records one Raft group has removed from a history.
@@ -113,8 +123,19 @@ impl HistoryRecord {
         }
     }
 
-    pub(super) fn encode(&self) -> Bytes {
-        let bytes = postcard::to_stdvec(self).expect("a record encodes into memory");
-        bytes.into()
+    pub(crate) fn decode_with_trailer(value: &[u8]) -> Option<(Self, RecordTrailer)> {
+        match postcard::take_from_bytes(value).ok()? {
+            (record, []) => Some((record, RecordTrailer::default())),
+            (record, rest) => Some((record, postcard::from_bytes(rest).ok()?)),
+        }
+    }
+
+    pub(crate) fn encode(&self, trailer: &RecordTrailer) -> Bytes {
+        let bytes = if *trailer == RecordTrailer::default() {
+            postcard::to_stdvec(self)
+        } else {
+            postcard::to_stdvec(&(self, trailer))
+        };
+        bytes.expect("a record encodes into memory").into()
     }
 }

@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use self::history::HistoryDefinition;
 use self::index::SecondaryIndex;
 use self::outbox::OutboxRecord;
+use crate::standby::batch::{REDO_LOG_PREFIX, WATERMARK_PREFIX};
 
 /// The definitions of the history and the secondary indexes that are derived from a table's writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -79,7 +80,10 @@ impl Derivation {
             .iter()
             .flat_map(|history| [history.key_prefix, history.key_prefix.trim_state_prefix()]);
         let index_prefixes = self.indexes.iter().map(|index| index.key_prefix);
-        let used_prefixes: BTreeSet<KeyPrefix> = history_prefixes.chain(index_prefixes).collect();
+        let used_prefixes: BTreeSet<KeyPrefix> = history_prefixes
+            .chain(index_prefixes)
+            .chain([REDO_LOG_PREFIX, WATERMARK_PREFIX])
+            .collect();
         let range_between = |range_start: Option<&[u8]>, range_end: Option<&[u8]>| {
             KeyRange::for_partition_keys(hidden_table_id(self.table), &[], range_start, range_end)
         };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 
 use super::field::MAX_FIELD_BYTES;
-use super::history::HistoryRecord;
+use super::history::{HistoryRecord, RecordTrailer};
 use super::index::SecondaryIndex;
 use super::outbox::{self, OutboxRecord};
 use super::{Derivation, IndexTask};
@@ -170,8 +170,12 @@ impl DerivedRows {
                 },
                 transaction: intent.as_ref().map(|row| row.txn.request_id).or(source.transaction),
             };
+            let trailer = RecordTrailer {
+                new_state: new_value.and_then(|item| item.state.clone()),
+                record_partition: intent.as_ref().map(|row| row.txn.record_partition),
+            };
             let history_put = Change::Put {
-                value: record.encode(),
+                value: record.encode(&trailer),
                 content_type: ROW_CONTENT_TYPE.into(),
                 expires_at_us: Some(self.now_us.saturating_add(history.retention_us)),
                 state: None,

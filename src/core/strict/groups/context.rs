@@ -52,6 +52,9 @@ pub(super) fn size_bytes(request: &Request) -> usize {
         | request::RequestKind::DynamoDbWrite(payload_bytes) => payload_bytes.len(),
         request::RequestKind::ApplyOperation { operation, .. } => operation.len(),
         request::RequestKind::Restore { item, .. } => item.value.len(),
+        request::RequestKind::Replicate(batch) => {
+            batch.changes.iter().map(|change| change.size_bytes()).sum()
+        }
         // Range reads are charged for the maximum size of their response.
         request::RequestKind::Scan(scan) => scan.max_bytes as usize,
         request::RequestKind::IndexTask(task) => task.size_bytes(),

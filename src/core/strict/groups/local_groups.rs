@@ -46,6 +46,12 @@ impl LocalGroups {
         self.running.contains_key(&partition) || self.dormant.contains_key(&partition)
     }
 
+    /// Returns the highest offset between log indexes and item versions among the groups, or 0.
+    pub fn highest_version_offset(&self) -> u64 {
+        let running = self.running.values().map(|group| group.core.state.version_offset);
+        running.chain(self.dormant.values().map(|group| group.version_offset)).max().unwrap_or(0)
+    }
+
     /// Runs `callback` on a partition's group. Returns false if this node is not a member.
     pub fn with_group(
         &mut self,

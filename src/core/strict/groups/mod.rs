@@ -134,6 +134,8 @@ pub enum Event {
     SetDerivations(Vec<Arc<Derivation>>),
     /// The schemas of all DynamoDB tables, sent whenever the catalog changes.
     SetSchemas(BTreeMap<TableId, Arc<Schema>>),
+    /// The standby tables, sent whenever the catalog changes.
+    SetStandbyTables(BTreeSet<TableId>),
     /// The rules of all tables that validate writes, sent whenever the catalog changes.
     SetWriteRules(BTreeMap<TableId, Arc<dyn WriteRules>>),
     /// The existing, dropped and system tables, sent whenever the catalog changes. Writes to other
@@ -274,7 +276,8 @@ impl RaftGroups {
             }
             Event::SetWriteRules(rules) => self.ctx.write_rules = rules,
             Event::SetKnownTables(tables) => self.ctx.known_tables = Some(tables),
-            Event::SetSchemas(schemas) => self.ctx.ttl_settings.0 = schemas,
+            Event::SetSchemas(schemas) => self.ctx.ttl_settings.schemas = schemas,
+            Event::SetStandbyTables(tables) => self.ctx.ttl_settings.standby_tables = tables,
             Event::CheckStatus => self.with_status(StatusChecks::start),
             Event::CheckReadiness => self.with_status(StatusChecks::start_for_readiness),
             Event::Recover { lost_nodes } => self.on_recover(lost_nodes),

@@ -11,7 +11,7 @@
 //! A DynamoDB item expires only if the table's current TTL setting confirms the stored expiry time.
 //! Disabling TTL therefore takes effect before the stored times have been updated.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kinfold_attributes::json;
@@ -36,20 +36,29 @@ const SWEEP_RETRY_MS: u64 = 400;
 /// How many expired items a node fetches at a time: a few tens of milliseconds of store reads.
 const EXPIRY_BATCH_SIZE: usize = 1_000;
 
-/// The TTL settings of the DynamoDB tables, as part of their schemas in this node's catalog.
+/// The settings in this node's catalog that decide whether an item may expire.
 #[derive(Debug, Default)]
-pub(crate) struct TtlSettings(pub BTreeMap<TableId, Arc<Schema>>);
+pub(crate) struct TtlSettings {
+    /// The schemas of the DynamoDB tables.
+    pub schemas: BTreeMap<TableId, Arc<Schema>>,
+    /// The tables that apply their source's expirations, and make none themselves.
+    pub standby_tables: BTreeSet<TableId>,
+}
 
 impl TtlSettings {
-    /// Returns true for a DynamoDB table without a TTL attribute.
+    /// Returns true for a standby, and for a DynamoDB table without a TTL attribute.
     fn is_disabled(&self, table: TableId) -> bool {
-        self.0.get(&table).is_some_and(|schema| schema.shape.expires_by.is_none())
+        self.standby_tables.contains(&table)
+            || self.schemas.get(&table).is_some_and(|schema| schema.shape.expires_by.is_none())
     }
 
     /// Returns false for a DynamoDB item that has not expired under the current TTL setting, or
-    /// that was read without its value.
+    /// that was read without its value. Always returns false for a standby.
     pub fn confirms_expiry(&self, table: TableId, item: &Item, now_us: u64) -> bool {
-        self.0.get(&table).is_none_or(|schema| {
+        if self.is_disabled(table) {
+            return false;
+        }
+        self.schemas.get(&table).is_none_or(|schema| {
             json::parse_item(&item.value)
                 .ok()
                 .and_then(|attributes| schema.shape.expiry_time_us(&attributes, item.written_us))

@@ -11,6 +11,7 @@
 //! | `history_reads`, `history_trim` | reading a history, and removing its old records |
 //! | `coordinators` | transaction coordinators |
 //! | `single_group` | transactions within one group |
+//! | `standby` | batches of changes from another cluster |
 //! | `intents` | handling of write intents on the leader |
 //!
 //! `group/features.rs` connects features to the group where a step needs more than its `GroupCore`.
@@ -27,3 +28,4 @@ pub(super) mod intents;
 pub(super) mod outbox;
 pub(super) mod scrub;
 pub(super) mod single_group;
+mod standby;

@@ -10,11 +10,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
 use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::features::standby;
 use crate::groups::group_core::GroupCore;
 use crate::groups::requests::proposer::{Proposer, adds_value};
 use crate::groups::requests::response_queue::PendingResponse;
@@ -64,6 +66,26 @@ fn transaction_of(pending_request: &PendingRequest) -> Option<&Transaction> {
     }
 }
 
+/// Returns the keys of the rows that a request needs, each with the id of its deduplication record.
+fn rows_to_read(request: &Request) -> Vec<(ItemKey, Option<StrictRequestId>)> {
+    match &request.kind {
+        RequestKind::Transact(transaction) => {
+            let txn = TransactionAttempt::from_request(request);
+            let items = transaction.parts.iter().enumerate();
+            let items = items
+                .map(|(position, part)| (part.key.clone(), Some(txn.intent_request_id(position))));
+            // Also read the transaction record, which may hold the outcome of another attempt with
+            // the same idempotency key.
+            let txn_record = (txn.digest != 0).then(|| (txn.record_key(), Some(txn.request_id)));
+            items.chain(txn_record).collect()
+        }
+        RequestKind::Replicate(batch) => {
+            standby::keys_to_read(request.key.table(), batch).map(|key| (key, None)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// A leader's single-group transactions in progress.
 #[derive(Debug, Default)]
 pub(crate) struct SingleGroupTransactions {
@@ -72,29 +94,18 @@ pub(crate) struct SingleGroupTransactions {
 }
 
 impl SingleGroupTransactions {
-    /// Starts the store reads for all items of a single-group transaction.
+    /// Starts the store reads for all items of a single-group transaction or a replicated batch.
     pub fn start(
         &mut self,
         core: &mut GroupCore,
         ctx: &mut GroupContext,
         pending_request: PendingRequest,
     ) {
-        let Some(transaction) = transaction_of(&pending_request) else {
-            return;
-        };
-        let txn = TransactionAttempt::from_request(&pending_request.request);
-        let items = transaction.parts.iter().enumerate();
-        let items =
-            items.map(|(position, part)| (part.key.clone(), txn.intent_request_id(position)));
-        // Also read the transaction record, which may hold the outcome of another attempt with the
-        // same idempotency key.
-        let txn_record = (txn.digest != 0).then(|| (txn.record_key(), txn.request_id));
-        let items: Vec<_> = items.chain(txn_record).collect();
+        let items = rows_to_read(&pending_request.request);
         let first_job_id = ctx.last_job_id() + 1;
         let mut read_job_ids = Vec::with_capacity(items.len());
         for (position, (key, request_id)) in items.into_iter().enumerate() {
-            let read =
-                StrictStoreRequest::Read { group: core.id, key, request_id: Some(request_id) };
+            let read = StrictStoreRequest::Read { group: core.id, key, request_id };
             let job =
                 Job::ReadTransactionPart { group: core.id, transaction_id: first_job_id, position };
             let job = ctx.submit_to_store(read, job);
@@ -171,6 +182,10 @@ fn evaluate_and_propose(
         .filter(|_| !pending_request.request.kind.is_read());
     if let Some(error) = transaction_reads.error.or(commit_error) {
         return reject(ctx, &pending_request, error.into());
+    }
+    if let RequestKind::Replicate(batch) = &Arc::clone(&pending_request.request).kind {
+        let stored_rows = transaction_reads.stored_rows;
+        return standby::apply_batch(proposer, ctx, pending_request, batch, stored_rows);
     }
     let Some(transaction) = transaction_of(&pending_request) else {
         return;

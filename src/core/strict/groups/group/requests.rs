@@ -75,7 +75,7 @@ impl RaftGroup {
             RequestKind::TransactionStep(step) if **step == TransactionStep::Read => {
                 return self.start_read(ctx, pending);
             }
-            RequestKind::Transact(_) => {
+            RequestKind::Transact(_) | RequestKind::Replicate(_) => {
                 return self.transactions.start(&mut self.core, ctx, pending);
             }
             RequestKind::Scan(range_scan) => {

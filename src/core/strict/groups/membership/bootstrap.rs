@@ -199,6 +199,9 @@ pub(crate) struct BootstrapEnv {
     pub now_ms: u64,
     /// A random bootstrap id, used if this node makes a new proposal.
     pub proposal_id: u64,
+    /// The highest version offset of the local replicas. The promotion of a standby raises the
+    /// offsets of all groups far above the time.
+    pub highest_version_offset: u64,
     /// The state of the local replicas, if the message [requests
     /// it](BootstrapMessage::requests_reports).
     pub reports: Vec<ReplicaReport>,

@@ -106,6 +106,7 @@ impl RaftGroups {
                 now_us: self.ctx.cluster_time_us,
                 now_ms: self.ctx.now_ms(),
                 proposal_id: (self.ctx.rng)().max(1),
+                highest_version_offset: self.groups.highest_version_offset(),
                 reports: if wants_reports {
                     status::replica_reports(&self.groups, &self.recovery, self.ctx.now_ms())
                 } else {

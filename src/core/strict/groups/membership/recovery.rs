@@ -40,8 +40,8 @@ const RESET_INDEX_GAP: Index = 1 << 20;
 /// How many item versions a forced reconfiguration skips, so that versions assigned by the lost
 /// members are not reused. The gap exceeds what a group writes in days.
 ///
-/// Matters only if clocks were wrong: otherwise the current time plus [`MAX_VERSION_LEAD_US`]
-/// already exceeds all item versions.
+/// Matters only if clocks were wrong or a standby was promoted: otherwise the current time plus
+/// [`MAX_VERSION_LEAD_US`] already exceeds all item versions.
 const RESET_VERSION_GAP: u64 = 1 << 36;
 /// The delay before a failed store request is retried, in milliseconds.
 const STORE_RETRY_MS: u64 = 1_000;
@@ -128,8 +128,9 @@ impl BootstrapDecision {
         let version_offset = if is_planted(PlantedBug::RecoveryReusesVersions) {
             self.version_offset - RESET_INDEX_GAP
         } else {
+            let highest_offset = self.version_offset.max(env.highest_version_offset);
             (env.now_us + MAX_VERSION_LEAD_US)
-                .max(self.version_offset + highest_log_start + RESET_VERSION_GAP)
+                .max(highest_offset + highest_log_start + RESET_VERSION_GAP)
         };
         let members: Vec<Member> = promises.keys().copied().collect();
         let position = |reset: &GroupReset| members.binary_search(&reset.sole_voter).ok();

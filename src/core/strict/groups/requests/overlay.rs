@@ -59,6 +59,11 @@ impl WriteOverlay {
 
     /// Sets the offset between log indexes and item versions for the entries from `index` on.
     pub fn set_version_offset(&mut self, index: Index, offset: u64) {
+        // A leader sets the offset when it proposes the entry. At the commit, the offsets of its
+        // later proposals must stay.
+        if self.version_offsets.contains(&(index, offset)) {
+            return;
+        }
         self.version_offsets.retain(|(from, _)| *from < index);
         self.version_offsets.push((index, offset));
     }

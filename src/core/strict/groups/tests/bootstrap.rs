@@ -71,7 +71,7 @@ fn replica_report(node: usize, nodes: &[usize]) -> ReplicaReport {
 }
 
 fn bootstrap_env(now_us: u64, proposal_id: u64, reports: Vec<ReplicaReport>) -> BootstrapEnv {
-    BootstrapEnv { now_us, now_ms: 0, proposal_id, reports }
+    BootstrapEnv { now_us, now_ms: 0, proposal_id, highest_version_offset: 0, reports }
 }
 
 enum Action {

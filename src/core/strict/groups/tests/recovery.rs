@@ -18,7 +18,7 @@ use crate::tests::{assert_bug_detected, seeded_tests};
 
 /// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does
 /// not finish within 20 seconds.
-fn force_reconfiguration(
+pub(super) fn force_reconfiguration(
     cluster: &mut TestCluster,
     node: usize,
     lost_node_indexes: &[usize],
@@ -31,7 +31,7 @@ fn force_reconfiguration(
     })
 }
 
-fn item_version(response: &Response) -> u64 {
+pub(super) fn item_version(response: &Response) -> u64 {
     match response {
         Response::Item(Some(item)) => item.version.0,
         Response::Written { outcome: WriteOutcome::Done { version: item_version }, .. } => {

@@ -12,6 +12,7 @@ use crate::request::{
     ItemAfterChange, RangeScan, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind,
     Response, ScanProjection, StrictRequestId, Version, WriteOutcome,
 };
+use crate::standby::batch::GroupBatch;
 use crate::transactions::{self, StatusRequester, Transaction, TransactionStep};
 
 pub(super) const TABLE: TableId = TableId(0x0102_0304_0506_0708);
@@ -104,6 +105,12 @@ fn request_kinds() -> Vec<RequestKind> {
         RequestKind::IndexTask(Box::new(index_tasks().remove(0))),
         RequestKind::DynamoDbWrite(Bytes::from_static(b"edit")),
         RequestKind::Migrate { module_digest: [7; 32] },
+        RequestKind::Replicate(Box::new(GroupBatch {
+            standby_id: 1,
+            sequence: 2,
+            min_version: Version(3),
+            changes: Vec::new(),
+        })),
     ]
 }
 

@@ -1,0 +1,255 @@
+//! Drives a [`Follower`] for one epoch. Each round pulls from the source while the results of the
+//! previous round are stored and applied.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use kinfold_strict::standby::batch::BatchId;
+use kinfold_strict::standby::checkpoint::Checkpoint;
+use kinfold_strict::standby::follower::{Batches, Follower};
+use kinfold_strict::standby::messages::{PullRequest, PullResponse};
+use serde::Serialize;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use crate::replication::definition;
+use crate::replication::source::SourceError;
+use crate::replication::worker::{ReplicatedTable, Worker, WorkerError};
+
+/// Minimum interval between rounds that are caught up. Each one reads every Raft group's version.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval after a round without changes.
+const IDLE_INTERVAL: Duration = Duration::from_millis(400);
+/// Interval at which the time of an unchanged cut is stored, so that it is under five seconds old.
+const CUT_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a round applies a backlog before it continues, so that new cuts are still recorded.
+const MAX_APPLY_TIME: Duration = Duration::from_secs(1);
+/// Number of tables that are pulled or written at the same time. The source admits only a few
+/// background requests.
+const MAX_CONCURRENT_TABLES: usize = 8;
+
+fn encode(value: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(value).expect("the value encodes into memory").into()
+}
+
+/// Loads the checkpoint. Fails with `Fenced` if the worker's list of tables is out of date.
+pub async fn load_checkpoint(worker: &Worker) -> Result<Checkpoint, WorkerError> {
+    let mut checkpoint: Checkpoint = match worker.load_checkpoint().await? {
+        None => Checkpoint::default(),
+        Some(bytes) => postcard::from_bytes(&bytes).map_err(|error| {
+            WorkerError::Retry(format!("failed to decode the checkpoint: {error}"))
+        })?,
+    };
+    let (definitions, _) = worker.replicator.load(&worker.node).await?;
+    let entries =
+        || definition::entries(&definitions).filter(|entry| !entry.is_dropped(&worker.node));
+    let ids: Vec<u64> = entries().map(|entry| entry.id).collect();
+    checkpoint.retain_tables(&ids);
+    let omits_table = entries()
+        .filter(|entry| entry.failure.is_none() || checkpoint.is_promoted())
+        .any(|entry| checkpoint.tables.contains_key(&entry.id) && table(worker, entry.id).is_err());
+    if omits_table || worker.tables.iter().any(|table| !ids.contains(&table.id)) {
+        return Err(WorkerError::Fenced);
+    }
+    Ok(checkpoint)
+}
+
+/// Replaces the checkpoint that the worker last loaded or saved.
+pub async fn save_checkpoint(worker: &Worker, checkpoint: &Checkpoint) -> Result<(), WorkerError> {
+    worker.save_checkpoint(encode(checkpoint)).await.map(drop)
+}
+
+fn table(worker: &Worker, standby_id: u64) -> Result<ReplicatedTable, WorkerError> {
+    worker.tables.iter().find(|table| table.id == standby_id).cloned().ok_or(WorkerError::Fenced)
+}
+
+/// Runs tasks concurrently, and returns their results in any order. Stops at the first error.
+async fn run_all<T: Send + 'static>(
+    mut tasks: Vec<impl Future<Output = Result<T, WorkerError>> + Send + 'static>,
+) -> Result<Vec<T>, WorkerError> {
+    let (mut running, mut results) = (JoinSet::new(), Vec::new());
+    loop {
+        while running.len() < MAX_CONCURRENT_TABLES
+            && let Some(task) = tasks.pop()
+        {
+            running.spawn(task);
+        }
+        let Some(result) = running.join_next().await else { return Ok(results) };
+        results.push(result.map_err(|error| WorkerError::Retry(error.to_string()))??);
+    }
+}
+
+async fn pull(
+    worker: Worker,
+    id: u64,
+    request: PullRequest,
+) -> Result<(u64, PullResponse), WorkerError> {
+    let (table, headers) = (table(&worker, id)?, [("content-type", "application/octet-stream")]);
+    let response = worker.request_with(
+        &table,
+        Method::POST,
+        "/replication/history",
+        &headers,
+        encode(&request),
+    );
+    let response = match response.await {
+        Err(error) if error.code() == "cursor_expired" => {
+            return Err(WorkerError::Failed(format!(
+                "the source's history of {} has a gap, because it was disabled or the standby \
+                 lagged by more than its retention; either drop the standby table and add the \
+                 replication again, or promote it by force (unreplicated writes are lost)",
+                table.local.name
+            )));
+        }
+        response => response?,
+    };
+    let response = postcard::from_bytes(response.body()).map_err(|error| {
+        SourceError::Invalid(format!("failed to decode history records: {error}"))
+    })?;
+    Ok((id, response))
+}
+
+async fn store_batch(worker: Worker, id: BatchId, bytes: Bytes) -> Result<(), WorkerError> {
+    Ok(worker.node.store_redo_batch(&table(&worker, id.standby_id)?.local, id, bytes).await?)
+}
+
+async fn apply_batch(worker: Worker, id: BatchId) -> Result<BatchId, WorkerError> {
+    let table = table(&worker, id.standby_id)?.local;
+    let bytes = worker.node.load_redo_batch(&table, id).await?;
+    let changes = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).ok_or_else(|| {
+        WorkerError::Retry(format!(
+            "batch {} is missing from the redo log of {}; if this persists, drop the table and add \
+             the replication again",
+            id.sequence, table.name
+        ))
+    })?;
+    worker.node.apply_redo_batch(&table, id, changes).await?;
+    Ok(id)
+}
+
+async fn trim_batches(worker: Worker, id: u64, applied: u64) -> Result<(), WorkerError> {
+    Ok(worker.node.trim_redo_log(&table(&worker, id)?.local, id, applied + 1).await?)
+}
+
+/// A follower with its pending I/O. After an error other than `Source`, it must be discarded.
+pub struct Session<'w> {
+    worker: &'w Worker,
+    pub follower: Follower,
+    /// True if all source tables were read-only in the last round.
+    pub is_source_read_only: bool,
+    unsaved_batches: Batches,
+    saved: Checkpoint,
+    saved_at: Instant,
+    /// The last batch of each table that was deleted from its redo log.
+    trimmed: BTreeMap<u64, u64>,
+    next_round_at: Instant,
+}
+
+impl<'w> Session<'w> {
+    /// Takes over from the checkpoint that `worker` has loaded, which fences all other sessions.
+    pub async fn start(worker: &'w Worker, checkpoint: Checkpoint) -> Result<Self, WorkerError> {
+        let ids: Vec<u64> = worker.tables.iter().map(|table| table.id).collect();
+        let mut session = Session {
+            worker,
+            follower: Follower::new(checkpoint, &ids),
+            is_source_read_only: false,
+            unsaved_batches: Batches::new(),
+            saved: Checkpoint::default(),
+            saved_at: Instant::now(),
+            trimmed: BTreeMap::new(),
+            next_round_at: Instant::now(),
+        };
+        session.save().await?;
+        Ok(session)
+    }
+
+    /// Stores the new batches, and then the checkpoint.
+    pub async fn save(&mut self) -> Result<(), WorkerError> {
+        let batches = take(&mut self.unsaved_batches).into_iter();
+        let stores: Vec<_> = batches
+            .map(|(id, changes)| store_batch(self.worker.clone(), id, encode(&changes)))
+            .collect();
+        run_all(stores).await?;
+        let checkpoint = self.follower.checkpoint(self.worker.now_us());
+        save_checkpoint(self.worker, &checkpoint).await?;
+        (self.saved, self.saved_at) = (checkpoint, Instant::now());
+        Ok(())
+    }
+
+    /// Pulls the next changes of all tables, and meanwhile applies earlier ones.
+    pub async fn run_round(&mut self) -> Result<(), WorkerError> {
+        let (worker, start_at) = (self.worker, self.next_round_at.max(Instant::now()));
+        let requests = self.follower.requests().into_iter();
+        let pulls: Vec<_> =
+            requests.map(|(id, request)| pull(worker.clone(), id, request)).collect();
+        let pulls = async {
+            sleep_until(start_at).await;
+            Ok((worker.now_us(), run_all(pulls).await))
+        };
+        let ((sent_us, responses), ()) = tokio::try_join!(pulls, self.flush())?;
+        let responses = BTreeMap::from_iter(responses?);
+        self.is_source_read_only = responses.values().all(|response| response.is_read_only);
+        let is_caught_up = responses.values().all(|response| response.is_caught_up);
+        self.unsaved_batches = self.follower.on_responses(sent_us, responses);
+        self.next_round_at = if !is_caught_up || self.follower.is_scanning() {
+            start_at
+        } else if self.follower.is_idle() {
+            start_at + IDLE_INTERVAL
+        } else {
+            start_at + BUSY_INTERVAL
+        };
+        Ok(())
+    }
+
+    /// Applies all batches up to the last cut. Does not need the source.
+    pub async fn apply_all(&mut self) -> Result<(), WorkerError> {
+        while !self.follower.state().next_batches().is_empty() {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the progress, applies committed batches, and deletes those that were applied before.
+    async fn flush(&mut self) -> Result<(), WorkerError> {
+        if self.follower.state().has_progressed_since(&self.saved)
+            || self.saved_at.elapsed() >= CUT_REFRESH_INTERVAL
+        {
+            self.save().await?;
+        }
+        let mut trims = Vec::new();
+        for (id, progress) in &self.follower.state().tables {
+            if self.trimmed.insert(*id, progress.applied) != Some(progress.applied) {
+                trims.push(trim_batches(self.worker.clone(), *id, progress.applied));
+            }
+        }
+        tokio::try_join!(self.apply_batches(), run_all(trims)).map(drop)
+    }
+
+    async fn apply_batches(&mut self) -> Result<(), WorkerError> {
+        let started_at = Instant::now();
+        loop {
+            self.report();
+            let batches = self.follower.state().next_batches();
+            if batches.is_empty() || started_at.elapsed() >= MAX_APPLY_TIME {
+                return Ok(());
+            }
+            let writes: Vec<_> =
+                batches.into_iter().map(|id| apply_batch(self.worker.clone(), id)).collect();
+            for id in run_all(writes).await? {
+                self.follower.on_applied(id);
+            }
+        }
+    }
+
+    fn report(&self) {
+        for ReplicatedTable { id, local, .. } in &self.worker.tables {
+            match self.follower.state().tables.get(id).and_then(|table| table.applied_until_us) {
+                Some(until_us) => self.worker.report_following(&local.name, until_us),
+                None => self.worker.report_copying(&local.name),
+            }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Tests how Raft groups apply replicated batches.
+
+use super::clients::key;
+use super::outages::{call_node, is_success, put, three_node_cluster};
+use super::recovery::{force_reconfiguration, item_version};
+use super::test_cluster::{START_TIME_US, TestCluster};
+use crate::groups::Event;
+use crate::groups::requests::overlay::WriteOverlay;
+use crate::request::{Item, ItemAfterChange, RequestKind, Response, Version};
+use crate::standby::batch::{GroupBatch, ItemChange};
+
+fn send(cluster: &mut TestCluster, batch: GroupBatch) -> Response {
+    assert!(is_success(&call_node(cluster, 1, &RequestKind::Replicate(Box::new(batch)), 1_000)));
+    call_node(cluster, 2, &RequestKind::Get, 1_000)
+}
+
+#[test]
+fn standby_expires_nothing_and_ignores_stale_batches() {
+    let mut cluster = three_node_cluster();
+    (0..3).for_each(|node| cluster.step(node, Event::SetStandbyTables([key(0).table()].into())));
+    let item = Item {
+        version: Version(5),
+        expires_at_us: Some(1),
+        written_us: 1,
+        state: None,
+        ..crate::tests::pins::item()
+    };
+    let batch =
+        |sequence, change| GroupBatch { sequence, changes: vec![change], ..GroupBatch::default() };
+    let insert = |sequence| batch(sequence, ItemChange::copy_of(key(0), item.clone()));
+    assert_eq!(send(&mut cluster, insert(1)), Response::Item(Some(item.clone())));
+    let expiry = ItemChange { key: key(0), version: Version(6), new: ItemAfterChange::Expired };
+    for batch in [batch(2, expiry), insert(1), GroupBatch::seal(0, Version(7)), insert(3)] {
+        assert_eq!(send(&mut cluster, batch), Response::Item(None));
+    }
+}
+
+#[test]
+fn versions_stay_above_a_promotion_after_forced_reconfiguration() {
+    let (mut cluster, promoted) = (three_node_cluster(), Version(START_TIME_US + (1 << 40)));
+    send(&mut cluster, GroupBatch::seal(0, promoted));
+    let first = item_version(&call_node(&mut cluster, 1, &put("first"), 1_000));
+    cluster.run_until(cluster.now_ms + 1_000);
+    cluster.crash(0);
+    cluster.crash(2);
+    cluster.run_until(cluster.now_ms + 2_000);
+    force_reconfiguration(&mut cluster, 1, &[0, 2]).expect("the group recovers");
+    let second = item_version(&call_node(&mut cluster, 1, &put("second"), 1_000));
+    assert!(promoted.0 < first && first < second, "{first}, {second}");
+}
+
+#[test]
+fn commit_of_version_bump_keeps_the_versions_of_later_proposals() {
+    let mut overlay = WriteOverlay::new(0);
+    overlay.set_version_offset(1, 100);
+    overlay.reserve_versions(2, 5);
+    overlay.set_version_offset(1, 100);
+    assert_eq!(overlay.version(3), Version(108));
+}

@@ -1,0 +1,5 @@
+//! Tests of the standby's state machine and formats.
+
+mod model;
+mod pins;
+mod source;

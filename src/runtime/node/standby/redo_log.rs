@@ -1,0 +1,126 @@
+//! Stores and applies the batches of a standby table's redo log. All operations are idempotent.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::message::Rejection;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::derived::hidden_table_id;
+use kinfold_strict::request::{
+    Condition, ExpiryPolicy, RangeScan, RequestKind, Response, ScanProjection,
+};
+use kinfold_strict::standby::batch::{BatchId, GroupBatch, ItemChange};
+
+use crate::Node;
+use crate::indexes::{background_request, table_request};
+use crate::strict_scans::MAX_PAGE_BYTES;
+
+/// Number of Raft groups written at the same time: a small part of a node's request limit.
+const MAX_CONCURRENT_GROUPS: usize = 512;
+/// Number of batches deleted at the same time. The leader reads each one first.
+const MAX_CONCURRENT_DELETES: u32 = 8;
+
+impl Node {
+    fn redo_log_group(&self, standby_id: u64) -> Partition {
+        self.partition("", &standby_id.to_be_bytes())
+    }
+
+    async fn write_all(&self, mut requests: Vec<StrictItemRequest>) -> Result<(), Rejection> {
+        let written = |response| matches!(response, Response::Written { .. }).then_some(());
+        while !requests.is_empty() {
+            let chunk = requests.split_off(requests.len().saturating_sub(MAX_CONCURRENT_GROUPS));
+            self.request_all(chunk.into_iter(), written).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores an encoded batch in the table's redo log.
+    pub async fn store_redo_batch(
+        &self,
+        table: &Table,
+        id: BatchId,
+        value: Bytes,
+    ) -> Result<(), Rejection> {
+        let put = RequestKind::Put {
+            value,
+            content_type: "application/octet-stream".into(),
+            expiry: ExpiryPolicy::Never,
+            condition: Condition::None,
+        };
+        let group = self.redo_log_group(id.standby_id);
+        self.write_all(vec![background_request(group, id.row_key(table.id), put)]).await
+    }
+
+    /// Reads an encoded batch. Returns `None` if it has been trimmed.
+    pub async fn load_redo_batch(
+        &self,
+        table: &Table,
+        id: BatchId,
+    ) -> Result<Option<Bytes>, Rejection> {
+        let group = self.redo_log_group(id.standby_id);
+        let get = background_request(group, id.row_key(table.id), RequestKind::Get);
+        Ok(self.get_all(vec![get]).await?.pop().flatten().map(|row| row.value))
+    }
+
+    /// Deletes the batches before sequence number `end`, including those of stale workers.
+    pub async fn trim_redo_log(
+        &self,
+        table: &Table,
+        standby_id: u64,
+        end: u64,
+    ) -> Result<(), Rejection> {
+        let group = self.redo_log_group(standby_id);
+        let scan = RequestKind::Scan(RangeScan {
+            range: BatchId::range_before(table.id, standby_id, end),
+            reverse: false,
+            limit: MAX_CONCURRENT_DELETES,
+            max_bytes: MAX_PAGE_BYTES,
+            projection: ScanProjection::Metadata,
+            background: false,
+        });
+        loop {
+            let request = table_request(hidden_table_id(table.id), group, scan.clone());
+            let page = self.scan_all(vec![request]).await?.pop().unwrap_or_default();
+            let deletes = page.items.into_iter().map(|(key, _)| {
+                background_request(group, key, RequestKind::Delete { condition: Condition::None })
+            });
+            self.write_all(deletes.collect()).await?;
+            if page.resume_after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Applies a committed batch, whose keys have the source's table id. All earlier batches must
+    /// have been applied.
+    pub async fn apply_redo_batch(
+        &self,
+        table: &Table,
+        BatchId { standby_id, sequence, .. }: BatchId,
+        changes: Vec<ItemChange>,
+    ) -> Result<(), Rejection> {
+        let mut parts = BTreeMap::new();
+        for change in changes {
+            let (_, partition_key, sort_key) = change.key.parts();
+            let part = parts
+                .entry(self.partition(&table.name, &partition_key))
+                .or_insert_with(|| GroupBatch { standby_id, sequence, ..GroupBatch::default() });
+            part.min_version = part.min_version.max(change.version);
+            let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
+            part.changes.push(ItemChange { key, ..change });
+        }
+        let requests = parts.into_iter().map(|(group, part)| {
+            table_request(table.id, group, RequestKind::Replicate(Box::new(part)))
+        });
+        self.write_all(requests.collect()).await
+    }
+
+    /// Sends a batch without changes to every Raft group, to raise its versions or to seal it.
+    pub async fn broadcast_batch(&self, table: &Table, batch: GroupBatch) -> Result<(), Rejection> {
+        let (kind, groups) = (RequestKind::Replicate(Box::new(batch)), self.all_groups());
+        let requests = groups.into_iter().map(|group| table_request(table.id, group, kind.clone()));
+        self.write_all(requests.collect()).await
+    }
+}
