@@ -2,6 +2,8 @@
 
 mod active;
 mod link;
+mod resource;
+mod security;
 mod standby;
 
 use hyper::Method;

@@ -142,6 +142,14 @@ fn assert_validation_settings_rejected(cluster: &Cluster, index: usize) {
         .assert_error(409, "nodes_too_old");
 }
 
+/// Checks that a cluster is neither a destination nor a source while a peer runs 0.3.
+fn assert_replication_rejected(cluster: &Cluster, index: usize) {
+    let http = cluster.client(index);
+    let body = json!({"from": [cluster.nodes[index].endpoint()], "tables": ["accounts"]});
+    http.put("/v1/replications/new", body.to_string()).assert_error(409, "nodes_too_old");
+    http.get("/v1/tables/accounts/replication?format=1").assert_error(409, "nodes_too_old");
+}
+
 /// Wipes and restarts a node, so that it needs a snapshot from every Raft group.
 fn wipe(cluster: &Cluster, index: usize) {
     let node = &cluster.nodes[index];
@@ -187,6 +195,7 @@ fn strict_tables_survive_rolling_upgrade_and_downgrade() {
                 if is_upgrade && index > 0 {
                     assert_multi_attribute_keys_rejected(&cluster, index);
                     assert_validation_settings_rejected(&cluster, index);
+                    assert_replication_rejected(&cluster, index);
                 }
                 if index == 2 {
                     // Wipe this node while both peers still run the other release, so that it must

@@ -26,6 +26,8 @@ mod source_key;
 mod standby;
 mod status;
 mod supervisor;
+#[cfg(test)]
+mod tests;
 mod worker;
 
 use std::collections::BTreeMap;

@@ -230,6 +230,7 @@ impl Replicator {
         reencrypt(&mut reencrypted)?;
         if reencrypted != *cached {
             self.update(node, reencrypt).await?;
+            tracing::info!("re-encrypted the source keys of replications");
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //!
 //! Guarantees: every table is validated before the first one is created. A request that fails later
 //! may leave empty tables and their modules, and can be retried. A table that is already replicated
-//! keeps its progress, unless it has failed.
+//! keeps its progress, unless it is an eventual table that has failed.
 
 use std::sync::Arc;
 

@@ -224,15 +224,6 @@ impl Worker {
         Ok(checkpoint.0)
     }
 
-    /// Loads and rewrites the checkpoint, so that an earlier owner cannot save again. Returns the
-    /// new version, which is a fencing token, and the checkpoint.
-    pub async fn fence(&self) -> Result<(u64, Option<Bytes>), WorkerError> {
-        self.load_checkpoint().await?;
-        let mut checkpoint = self.checkpoint.lock().await;
-        checkpoint.0 = self.write_checkpoint(checkpoint.0, checkpoint.1.clone()).await?;
-        Ok(checkpoint.clone())
-    }
-
     async fn write_checkpoint(
         &self,
         version: u64,

@@ -97,6 +97,7 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
         | "/v1/cluster/recover"
         | "/v1/cluster/members/{node}" => &["operate"],
         _ if is_read => &["observe"],
+        _ if path.starts_with("/v1/replications/") => &["operate"],
         _ => &["define"],
     })
 }
