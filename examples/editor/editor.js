@@ -49,6 +49,12 @@ async function save() {
     // The returned context covers this window's text, but not concurrent edits.
     base = { text, context: await notes.put(name, text, { context: base.context, idempotencyKey }) };
   } catch (error) {
+    if (error.code === "bad_operation") {
+      // Nothing was stored, so the next save may send newer text, or recreate a deleted note.
+      pendingSave = undefined;
+      const { value, context } = await notes.get(name);
+      if (!value) base = { text: "", context };
+    }
     if (error.code !== "stored_before") throw error;
     show(await notes.get(name), text);
   }

@@ -57,11 +57,13 @@ impl DocumentEdit {
     ///
     /// Writes of actors truncated from the item's context count as seen. They predate the oldest
     /// remaining actor's, so the edit is rejected unless the client has seen those. It is also
-    /// rejected if the item is missing a write that the client saw.
+    /// rejected if the item is missing a write that the client saw. That rejection is retryable,
+    /// unless all missing writes predate `purge_horizon_us`: tombstone GC may have purged those.
     pub(crate) fn resolve_base(
         &self,
         item_context: &Context,
         max_actors: usize,
+        purge_horizon_us: u64,
     ) -> Result<EditBase, Rejection> {
         let oldest_entry =
             node_entries(item_context).min_by_key(|(_, counters)| counters.newest_us);
@@ -76,12 +78,22 @@ impl DocumentEdit {
                     .to_owned(),
             ));
         }
-        let is_missing = |(actor, counters): (Actor, &ActorCounters)| {
+        let is_missing = |&(actor, counters): &(Actor, &ActorCounters)| {
             let is_truncated =
                 oldest_entry.is_some_and(|(_, entry)| counters.newest_us <= entry.newest_us);
             item_context.max_counter(actor) < counters.max_counter() && !is_truncated
         };
-        if node_entries(&self.client_context).any(is_missing) {
+        let missing = node_entries(&self.client_context).filter(is_missing);
+        let newest_missing_us = missing.map(|(_, counters)| counters.newest_us).max();
+        if newest_missing_us.is_some_and(|written_at_us| written_at_us < purge_horizon_us) {
+            return Err(Rejection::BadOperation(
+                "the version that the Kinfold-Context names is no longer available, probably \
+                 because the item was deleted or has expired: read the item again, and reapply \
+                 the edit; if the item is absent, PUT your copy without a context"
+                    .to_owned(),
+            ));
+        }
+        if newest_missing_us.is_some() {
             return Err(Rejection::NotReady(
                 "the nodes that responded do not have the version that the Kinfold-Context \
                  names: retry shortly, or read the item again, and reapply the edit"
@@ -190,7 +202,7 @@ mod tests {
         max_actors: usize,
     ) -> Vec<(u64, u64, u64)> {
         let ranges = edit
-            .resolve_base(item_context, max_actors)
+            .resolve_base(item_context, max_actors, 0)
             .expect("the edit is accepted")
             .unseen_writes;
         let to_tuple =
@@ -216,9 +228,19 @@ mod tests {
         let item_context = context(&[(1, &[1, 2])]);
         for client_edit in [edit(&[(1, &[1, 2, 3])]), edit(&[(2, &[1])])] {
             assert!(matches!(
-                client_edit.resolve_base(&item_context, 20),
+                client_edit.resolve_base(&item_context, 20, 0),
                 Err(Rejection::NotReady(_))
             ));
+        }
+    }
+
+    #[test]
+    fn edit_of_purged_version_is_not_retryable() {
+        let client_edit = edit(&[(1, &[1]), (2, &[1])]);
+        for absent_or_recreated in [Context::new(), context(&[(3, &[1])])] {
+            let resolve = |horizon_us| client_edit.resolve_base(&absent_or_recreated, 20, horizon_us);
+            assert!(matches!(resolve(201), Err(Rejection::NotReady(_))));
+            assert!(matches!(resolve(202), Err(Rejection::BadOperation(_))));
         }
     }
 
@@ -230,7 +252,7 @@ mod tests {
         let client_edit = edit(&[(1, &[1]), (2, &[1, 2]), (4, &[8])]);
         assert_eq!(unseen_writes(&client_edit, &item_context, 3), [(3, 1, 1), (4, 9, 9)]);
         for client_edit in [edit(&[(1, &[1]), (2, &[1])]), edit(&[])] {
-            let result = client_edit.resolve_base(&item_context, 3);
+            let result = client_edit.resolve_base(&item_context, 3, 0);
             assert!(matches!(result, Err(Rejection::BadOperation(_))));
         }
     }

@@ -22,6 +22,7 @@ mod epochs;
 mod failure;
 mod limits;
 mod module;
+mod output_limits;
 mod sandbox;
 mod scheduler;
 #[cfg(test)]

@@ -103,9 +103,11 @@ impl ItemCoordinator {
             return self.handle_duplicate_operation(io, id, joined_row.set);
         }
         let max_actors = pending_request.table.definition.max_actors as usize;
+        let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
+        let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
         let edit_base = pending_request
             .document_edit()
-            .map(|edit| edit.resolve_base(joined_row.set.context(), max_actors));
+            .map(|edit| edit.resolve_base(joined_row.set.context(), max_actors, purge_horizon_us));
         let edit_base = match edit_base.transpose() {
             Ok(edit_base) => edit_base,
             Err(rejection) => return self.reject(io, id, rejection),

@@ -19,6 +19,7 @@ use super::*;
 use crate::{ModuleRunner, cancellation};
 
 mod accounts;
+mod sequences;
 mod slow_lane;
 mod strict;
 

@@ -19,6 +19,7 @@ use super::abi::MergeOutcome;
 use super::debug_output::take_debug_output;
 use super::failure::CallError;
 use super::module::LoadedModule;
+use super::output_limits::OutputLimits;
 use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
 use crate::{ModuleCallback, ModuleRunner, cancellation, extra_validation, single_flight};
@@ -351,9 +352,10 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
         Ok(Err(rejection @ CallError::Rejected(_))) => {
             ModuleResponse::Rejected(rejection.to_string())
         }
-        Ok(Err(CallError::OutputTooLarge { limit_bytes }))
+        Ok(Err(CallError::OutputTooLarge { .. }))
             if !is_validation && has_large_input(request) =>
         {
+            let limit_bytes = request.max_output_bytes;
             let message = format!(
                 "the item would have more than {limit_bytes} bytes, the table's limit \
                  (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
@@ -433,7 +435,8 @@ fn execute_request(
     module: &LoadedModule,
     request: &ModuleRequest,
 ) -> Result<ModuleResponse, CallError> {
-    let call_context = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+    let limits = OutputLimits::new(request, module.kind());
+    let call_context = CallContext::new(&request.table, &request.key, limits.call);
     if let ModuleTask::Validate { old, new } = &request.task {
         sandbox.validate(module, &call_context, old.as_deref(), new.as_deref())?;
         return Ok(ModuleResponse::Done { value: None, view: None });
@@ -464,16 +467,17 @@ fn execute_request(
         }
         state => state,
     };
+    let mut previous_state = None;
     if let Some(operation) = &request.operation {
         if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
             return Ok(bad_operation_response(reason.to_owned(), true));
         }
         match sandbox.apply(module, &call_context, state.as_deref(), operation) {
-            Ok(new_state) => state = Some(new_state),
+            Ok(new_state) => previous_state = state.replace(new_state),
             Err(CallError::Rejected(reason)) => {
                 // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
-                    sandbox.render(module, state, request.max_output_bytes)?;
+                    sandbox.render(module, state, limits.call)?;
                 }
                 // Check whether the rejected operation is malformed, unless it is an edit. Only
                 // strict tables use the result, and strict tables do not support edits.
@@ -493,9 +497,23 @@ fn execute_request(
     // Only a data type's state is rendered; deleted items and plain values have no view.
     let view = match &state {
         Some(state) if request.render && module.kind().takes_operations() => {
-            Some(sandbox.render(module, state, request.max_output_bytes)?)
+            Some(sandbox.render(module, state, limits.call)?)
         }
         _ => None,
     };
+    if request.operation.is_some()
+        && let Some(state) = &state
+        && !limits.allows(state, view.as_ref().map_or(&[][..], |view| &view.body[..]))
+    {
+        let shrinks = match (&previous_state, &view) {
+            (Some(previous), Some(view)) => {
+                view.body.len() < sandbox.render(module, previous, limits.call)?.body.len()
+            }
+            _ => false,
+        };
+        if !shrinks {
+            return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });
+        }
+    }
     Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
 }

@@ -1,0 +1,36 @@
+//! The size limits of the states and views that one module request produces.
+//!
+//! Concurrent operations that each fit the table's limit can merge into an item that exceeds it.
+//! Such an item accepts any operation that shrinks its view, so that clients can repair it.
+
+use kinfold_cluster::catalog::ModuleKind;
+use kinfold_protocol::effect::ModuleRequest;
+
+/// The number of bytes by which the state of an editable type may exceed the table's limit. The
+/// state also holds edit history, which clients can neither see nor remove.
+const EDIT_HISTORY_BYTES: u64 = 1 << 20;
+
+/// The limits for one request, in bytes.
+pub(super) struct OutputLimits {
+    /// The limit of each call. It fits the merge of the stored states, as the limit of a read does.
+    pub call: u64,
+    state: u64,
+    view: u64,
+}
+
+impl OutputLimits {
+    pub fn new(request: &ModuleRequest, kind: ModuleKind) -> Self {
+        let view = request.max_output_bytes;
+        let history = if kind == ModuleKind::EditableType { EDIT_HISTORY_BYTES } else { 0 };
+        let state = view.saturating_add(history);
+        let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
+        let stored: u64 = values.map(|value| value.len() as u64).sum();
+        let call = if request.operation.is_some() { state.max(2 * stored) } else { state };
+        OutputLimits { call, state, view }
+    }
+
+    /// Returns whether an operation's result is within the table's limit.
+    pub fn allows(&self, state: &[u8], view: &[u8]) -> bool {
+        state.len() as u64 <= self.state && view.len() as u64 <= self.view
+    }
+}
