@@ -140,7 +140,7 @@ impl JsonValidator for BalanceRule {
                 Some(balance) => Err(format!("the account still holds {balance}")),
             };
         };
-        assert!(!new.trap, "the validator was told to trap");
+        assert!(!new.trap, "the value has `trap` set");
         while std::hint::black_box(new.spin) {}
         if new.balance.ok_or(Self::EXPECTED)? < 0.0 {
             return Err("the balance cannot go below zero".to_owned());

@@ -17,8 +17,9 @@ pub trait Validator {
 
 /// A [`Validator`] for JSON objects, which are parsed as `Self`.
 ///
-/// A write is rejected if the new or the stored value does not parse. Use `Option` for fields that
-/// existing items may lack.
+/// A write is rejected if the new value does not parse. If the stored value does not parse, every
+/// write and delete of that item is rejected. To repair such items, upload a validator with a more
+/// permissive type, such as `Option` for fields that existing items may lack.
 pub trait JsonValidator: DeserializeOwned {
     /// Describes a valid value, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
@@ -39,7 +40,12 @@ impl<V: JsonValidator> Validator for V {
     fn validate(item: &Item, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<(), String> {
         let new = new.map(parse_object).transpose()?;
         let old = old.map(parse_object).transpose();
-        let old = old.map_err(|error| format!("the stored value is invalid: {error}"))?;
+        let old = old.map_err(|error| {
+            format!(
+                "the stored value is invalid (to change or delete it, upload a validator with a \
+                 more permissive type): {error}"
+            )
+        })?;
         V::check(item, old, new)
     }
 }
@@ -72,6 +78,8 @@ mod tests {
         for (old, new) in [(two, one), (one, "[2]"), (one, r#"{"n":2,"n":0}"#), ("{}", two)] {
             assert!(validate::<Increasing>(Some(old), Some(new)).is_err(), "{old} to {new}");
         }
+        let error = validate::<Increasing>(Some("{}"), None).expect_err("`n` is missing");
+        assert!(error.contains("more permissive type"), "{error}");
         check_validator::<Increasing>(&[one, two]);
     }
 }

@@ -1,12 +1,11 @@
-//! Parses and applies client edits: positional operations and full documents.
+//! Parses client edits, and applies positional operations.
 //!
 //! An edit is applied atomically, or rejected with an error that describes the expected input.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::borrow::Cow;
 
 use kinfold_reconciler::json::text;
 
-use crate::diff::{self, Hunk};
 use crate::draft::Draft;
 use crate::run::ElementKind;
 
@@ -82,7 +81,11 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
 
 /// Converts a canonical JSON array to one value per line. Returns `None` if `json` is not an array.
 fn array_to_lines(json: &str) -> Option<String> {
-    let lines = || text::items(json).flat_map(|value| [value, "\n"]).collect();
+    let lines = || {
+        let mut lines = String::with_capacity(json.len());
+        lines.extend(text::items(json).flat_map(|value| [value, "\n"]));
+        lines
+    };
     json.starts_with('[').then(lines)
 }
 
@@ -105,7 +108,7 @@ pub fn apply_steps<'a>(
         }
         match step.to {
             Some(to) => {
-                let deleted = draft.delete(position, step.count);
+                let deleted = draft.cut(position, step.count);
                 draft.reinsert(to, deleted);
             }
             None => draft.replace(position, step.count, &step.content),
@@ -115,56 +118,17 @@ pub fn apply_steps<'a>(
 }
 
 /// Parses a full document into sequence content.
-pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<String, String> {
+pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<Cow<'_, str>, String> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     match (kind, str::from_utf8(body)) {
-        (ElementKind::Char, Ok(text)) => Ok(text.to_owned()),
+        (ElementKind::Char, Ok(text)) => Ok(text.into()),
         (ElementKind::Char, Err(error)) => Err(format!(
             "the text has invalid UTF-8 at byte {}; save it as UTF-8",
             error.valid_up_to()
         )),
         (ElementKind::Value, _) => text::canonical(body)
             .and_then(|json| array_to_lines(&json).ok_or_else(|| "expected an array".to_owned()))
+            .map(Cow::Owned)
             .map_err(|error| format!(r#"a list is a JSON array, like ["milk"]: {error}"#)),
-    }
-}
-
-/// Diffs `new` against the text that the client read, and applies the changes.
-pub fn apply_text_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
-    let (old, count) = (draft.visible_content(), |text| ElementKind::Char.count(text));
-    let (mut position, mut byte) = (0, 0);
-    for hunk in diff::diff_texts(&old, new) {
-        position += count(&new[byte..hunk.new.start]);
-        byte = hunk.new.start;
-        draft.replace(position, count(&old[hunk.old]), &new[hunk.new]);
-    }
-}
-
-/// Diffs `new` against the list that the client read, and applies the changes. A value deleted at
-/// one position and inserted at another is a move.
-pub fn apply_list_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
-    let (old, count) = (draft.visible_content(), |values| ElementKind::Value.count(values));
-    let hunks = diff::diff_lists(&old, new);
-    let mut deleted = BTreeMap::<&str, VecDeque<_>>::new();
-    let (mut position, mut byte) = (0, 0);
-    for Hunk { old: removed, .. } in &hunks {
-        position += count(&old[byte..removed.start]);
-        byte = removed.end;
-        for value in old[removed.clone()].split_inclusive('\n') {
-            let runs = draft.delete(position, 1);
-            deleted.entry(value).or_default().push_back(runs);
-        }
-    }
-    (position, byte) = (0, 0);
-    for Hunk { new: added, .. } in &hunks {
-        position += count(&new[byte..added.start]);
-        byte = added.end;
-        for value in new[added.clone()].split_inclusive('\n') {
-            match deleted.get_mut(value).and_then(VecDeque::pop_front) {
-                Some(runs) => draft.reinsert(position, runs),
-                None => draft.insert(position, value),
-            }
-            position += 1;
-        }
     }
 }

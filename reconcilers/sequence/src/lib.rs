@@ -11,9 +11,11 @@
 //! | --- | --- |
 //! | `run` | runs of adjacent elements, with the edits that inserted and deleted them |
 //! | `state` | encoding, joining and rendering of states |
-//! | `draft` | positional edits relative to the version that a client read |
+//! | `draft` | positional edits relative to the version that a client read, and their deduplication |
 //! | `diff` | diffs between two versions of a document |
-//! | `change` | parsing and applying operations and full documents |
+//! | `change` | parsing edits and applying operations |
+//! | `save` | applying full documents |
+//! | `entry` | the identity and merging of list entries |
 //! | `types` | the two data types |
 //!
 //! The merge laws hold because a state is a grow-only set of elements, each with a grow-only set of
@@ -25,7 +27,9 @@
 mod change;
 mod diff;
 mod draft;
+mod entry;
 mod run;
+mod save;
 mod state;
 #[cfg(test)]
 mod tests;

@@ -135,6 +135,17 @@ impl<'a> Run<'a> {
         self.id_for_pattern(self.is_keystrokes, index)
     }
 
+    /// Returns the edit that inserted the last element.
+    pub fn last_stamp(&self) -> EditStamp {
+        self.id_at(self.len - 1).stamp
+    }
+
+    /// Returns the edit that hides this run if it is a [shadow](crate::draft): a run whose deletion
+    /// is older than its insertion.
+    pub fn shadowed_edit(&self) -> Option<EditStamp> {
+        self.deletion.stamps().first().copied().filter(|edit| edit.time < self.first.stamp.time)
+    }
+
     fn id_for_pattern(&self, is_keystrokes: bool, index: u32) -> ElementId {
         let ElementId { stamp, offset } = self.first;
         match is_keystrokes {

@@ -41,7 +41,7 @@ pub struct StateReader<'a> {
     /// The state's actors, sorted.
     pub actors: Vec<&'a [u8]>,
     /// The number of runs left to read.
-    pub count: usize,
+    count: usize,
     kind: ElementKind,
     content: &'a str,
     runs: Reader<'a>,
@@ -225,6 +225,11 @@ impl<'a> StateWriter<'a> {
             last: EditStamp::default(),
             last_deletion: EditStamp::default(),
         }
+    }
+
+    /// Reserves memory for `bytes` of content.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.content.reserve_exact(bytes);
     }
 
     pub fn push(&mut self, run: Run<'a>) {

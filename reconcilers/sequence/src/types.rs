@@ -6,10 +6,10 @@ use kinfold_reconciler::{
     Change, DataType, Dice, Editable, Event, Item, Outcome, Sibling, Strict, View,
 };
 
-use crate::change;
 use crate::draft::Draft;
 use crate::run::ElementKind;
 use crate::state::{StateReader, join};
+use crate::{change, save};
 
 /// A sequence CRDT of JSON values or characters.
 pub struct Sequence<const IS_LIST: bool>;
@@ -92,20 +92,22 @@ impl<const OF_VALUES: bool> Editable for Sequence<OF_VALUES> {
         event: &Event,
     ) -> Result<Vec<u8>, String> {
         let kind = Self::ELEMENT_KIND;
-        let (document, steps);
-        let draft = Draft::open(state, kind, &event.dot, &change.unseen);
-        let mut draft = draft.map_err(Self::decode_error)?;
+        let open = || Draft::open(state, kind, &event.dot, &change.unseen);
+        let (document, steps, mut draft);
         if change.is_whole {
             document = change::parse_document(&change.body, kind)?;
-            match kind {
-                ElementKind::Char => change::apply_text_diff(&mut draft, &document),
-                ElementKind::Value => change::apply_list_diff(&mut draft, &document),
-            }
+            draft =
+                save::apply_document::<OF_VALUES>(open, &document).map_err(Self::decode_error)?;
         } else {
+            draft = open().map_err(Self::decode_error)?;
             steps = change::parse_steps(&change.body, kind)?;
             change::apply_steps(&mut draft, &steps, kind)?;
         }
-        Ok(draft.finish())
+        Ok(if OF_VALUES {
+            draft.finish_list(change.is_whole)
+        } else {
+            draft.finish_text(change.is_whole)
+        })
     }
 }
 

@@ -238,7 +238,8 @@ mod tests {
     fn edit_of_purged_version_is_not_retryable() {
         let client_edit = edit(&[(1, &[1]), (2, &[1])]);
         for absent_or_recreated in [Context::new(), context(&[(3, &[1])])] {
-            let resolve = |horizon_us| client_edit.resolve_base(&absent_or_recreated, 20, horizon_us);
+            let resolve =
+                |horizon_us| client_edit.resolve_base(&absent_or_recreated, 20, horizon_us);
             assert!(matches!(resolve(201), Err(Rejection::NotReady(_))));
             assert!(matches!(resolve(202), Err(Rejection::BadOperation(_))));
         }

@@ -1,7 +1,9 @@
-//! Example-based tests of `text` and `list`. The `editors` module has the randomized tests.
+//! Example-based tests of `text` and `list`. The submodules have the randomized tests.
 
 mod editors;
+mod list_saves;
 mod model;
+mod text_saves;
 
 use std::collections::BTreeSet;
 
@@ -10,6 +12,7 @@ use kinfold_reconciler::{Change, DataType, Dice, Editable, Span};
 use proptest::prelude::*;
 
 use self::model::WriteId;
+use crate::change::parse_document;
 use crate::draft::Draft;
 use crate::run::ElementKind;
 use crate::{List, Sequence, Text};
@@ -105,6 +108,29 @@ fn merge_concurrent<const IS_LIST: bool>(
     one.edit(&seen, changes[1], are_documents).expect("the edit is valid");
     assert_eq!(one.view(), other.view());
     one.view()
+}
+
+/// Sends the saves of up to three users to one node, and returns the result. Each user reads only
+/// `start`. Asserts that the writes that a user has seen reproduce that user's copy.
+fn save_in_turn<const IS_LIST: bool>(start: &str, saves: &[(usize, &str)]) -> String {
+    let kind = if IS_LIST { ElementKind::Value } else { ElementKind::Char };
+    let (mut node, dot) = (Node::<IS_LIST>::new(1), event(9, 1).dot);
+    node.edit_latest(start, true);
+    let mut users = vec![(node.writes.clone(), start); 3];
+    for &(user, copy) in saves {
+        let mut replica = node.clone();
+        let write = node.edit(&users[user].0, copy, true).expect("the edit is valid");
+        users[user].0.insert(write);
+        users[user].1 = copy;
+        replica.merge_from(&node);
+        assert!(replica.state == node.state, "the new state includes the old one");
+        for (seen, copy) in &users {
+            let draft = Draft::open(node.state.as_deref(), kind, &dot, &node.unseen(seen));
+            let expected = parse_document(copy.as_bytes(), kind).expect("a valid document");
+            assert_eq!(draft.expect("the state is valid").visible_content(), expected);
+        }
+    }
+    node.view()
 }
 
 #[test]

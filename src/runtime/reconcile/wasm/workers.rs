@@ -352,9 +352,7 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
         Ok(Err(rejection @ CallError::Rejected(_))) => {
             ModuleResponse::Rejected(rejection.to_string())
         }
-        Ok(Err(CallError::OutputTooLarge { .. }))
-            if !is_validation && has_large_input(request) =>
-        {
+        Ok(Err(CallError::OutputTooLarge { .. })) if !is_validation && has_large_input(request) => {
             let limit_bytes = request.max_output_bytes;
             let message = format!(
                 "the item would have more than {limit_bytes} bytes, the table's limit \

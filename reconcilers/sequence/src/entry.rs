@@ -1,0 +1,36 @@
+//! The identity and the three-way merge of list entries. An entry is a line of canonical JSON.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use kinfold_reconciler::json::text::{self, Ordered};
+
+/// The maximum number of changed entries per edit that are matched with other entries, to detect
+/// moves and duplicates. Bounds the memory of the lookup tables and of the resulting runs.
+pub const MAX_MATCHED_ENTRIES: usize = 20_000;
+
+/// Returns the `id` field of an entry, or `None` unless it is an object with a non-null `id`.
+pub fn id(entry: &str) -> Option<&str> {
+    if !entry.starts_with('{') {
+        return None;
+    }
+    let (_, id) = text::members(entry.trim_ascii_end()).find(|(name, _)| *name == r#""id""#)?;
+    (id != "null").then_some(id)
+}
+
+/// Applies the top-level fields that differ between the objects `base` and `ours` to `theirs`.
+pub fn merge<'a>(base: &'a str, ours: &'a str, theirs: &'a str) -> Cow<'a, str> {
+    if ours == base || ours == theirs {
+        return theirs.into();
+    }
+    let mut fields = BTreeMap::<_, [Option<&str>; 3]>::new();
+    for (version, entry) in [base, ours, theirs].into_iter().enumerate() {
+        for (name, value) in text::members(entry.trim_ascii_end()) {
+            fields.entry(Ordered(name)).or_default()[version] = Some(value);
+        }
+    }
+    let merged = fields.into_iter().filter_map(|(Ordered(name), [base, ours, theirs])| {
+        Some([name, if ours == base { theirs? } else { ours? }].join(":"))
+    });
+    ["{", &merged.collect::<Vec<_>>().join(","), "}\n"].concat().into()
+}
