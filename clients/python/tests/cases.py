@@ -74,7 +74,7 @@ class CaseRunner:
                 # Clock skew or load can delay expiry, and the change feed reads from one primary,
                 # which may lag.
                 may_lag = verb == "changes" or (verb == "get" and self._has_waited)
-                if not ((may_lag or "eventually" in step) and time.monotonic() < deadline):
+                if not ((may_lag or step.get("eventually")) and time.monotonic() < deadline):
                     raise AssertionError(mismatch)
                 await asyncio.sleep(0.1)
                 result = await action(params)

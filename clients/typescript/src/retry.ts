@@ -45,7 +45,7 @@ export interface RequestProfile {
   isWrite: boolean;
   /** Whether the idempotency key was generated for this call, so no earlier call has sent it. */
   hasGeneratedKey?: boolean;
-  /** Whether the request must not be sent again after a node may have received it. */
+  /** Whether the request must not be retried after a node may have received it. */
   sendOnce?: boolean | undefined;
   /** Whether the request has an idempotency key from any source. */
   hasKey?: boolean;

@@ -48,7 +48,7 @@ class Request:
     has_generated_key: bool = False
     """Whether the idempotency key was generated for this call, so no earlier call has sent it."""
     is_idempotent: bool = True
-    """Whether the request may be sent again after a node may have received it."""
+    """Whether the request may be retried after a node may have received it."""
 
     @property
     def is_write(self) -> bool:
