@@ -13,7 +13,7 @@ use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::explain;
 use super::item::{self, ItemName, QuorumArgs};
-use super::output::{Output, array_field, cell, decode_base64, preview};
+use super::output::{Output, array_field, cell, decode_base64, preview, warn};
 
 const EXAMPLES: &str = "\
 Writes the raw value to standard output. --json prints value (base64), json (if the value is
@@ -119,7 +119,7 @@ fn quote_etag(etag: &str) -> String {
 }
 
 /// Prints the item in a response. Fails if the response is an error or has unmerged siblings.
-pub fn print_item(output: &Output, name: &ItemName, reply: Reply) -> Result<(), CliError> {
+fn print_item(output: &Output, name: &ItemName, reply: Reply) -> Result<(), CliError> {
     if reply.status == StatusCode::MULTIPLE_CHOICES {
         // Do not print siblings to a redirected stdout, where they could be mistaken for the value.
         if output.json || output.terminal {
@@ -128,6 +128,18 @@ pub fn print_item(output: &Output, name: &ItemName, reply: Reply) -> Result<(), 
         return Err(unresolved_siblings_error(name, &reply));
     }
     item::print_value(output, &expect_success(reply)?)
+}
+
+/// Prints the item that a write returned. Unmerged siblings cause only a warning, because a script
+/// would repeat a write that appears to have failed.
+pub fn print_written_item(output: &Output, name: &ItemName, reply: Reply) -> Result<(), CliError> {
+    match print_item(output, name, reply) {
+        Err(conflict @ CliError::UnresolvedSiblings { .. }) => {
+            warn(&format!("the write was stored, but {conflict}"));
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// Builds the error for unmerged siblings, including the command that resolves them.

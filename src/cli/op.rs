@@ -72,5 +72,5 @@ pub async fn run(global_args: &GlobalArgs, args: OpArgs) -> Result<(), CliError>
     let request = args.context.apply_if_exists(args.quorum.apply(request))?;
     let reply = args.write.send(&output, &client, request, args.if_absent).await?;
     args.context.save(&reply)?;
-    get::print_item(&output, &name, reply)
+    get::print_written_item(&output, &name, reply)
 }

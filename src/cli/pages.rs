@@ -73,7 +73,8 @@ pub async fn print(
         return stream_all(output, client, query, args).await;
     }
     let request = args.request(query, args.cursor.as_deref(), args.limit);
-    let reply = expect_success(client.send(request).await?)?;
+    let reply = expect_success(client.send(request).await?)
+        .map_err(|error| error.reworded(&[("Accept: application/x-ndjson", "--all")]))?;
     if output.json {
         // Print the raw JSON, because parsing would lose the precision of large numbers.
         return output.bytes(&reply.body);

@@ -102,7 +102,7 @@ pub async fn run(global_args: &GlobalArgs, mut args: PutArgs) -> Result<(), CliE
     let reply = args.write.send(&output, &client, request, args.if_absent).await?;
     args.context.save(&reply)?;
     if args.return_value && reply.status != StatusCode::NO_CONTENT {
-        return get::print_item(&output, &name, reply);
+        return get::print_written_item(&output, &name, reply);
     }
     item::print_write_result(&output, &reply, &format!("stored {}", name.display()))
 }

@@ -8,8 +8,10 @@ use super::{run_cli, shared_cluster};
 #[test]
 fn conflict_is_reported_and_resolved_with_context_file() {
     let cluster = shared_cluster();
-    run_cli(&cluster, 0, &["put", "raw", "torn", "left"]).assert_exit_code(0);
-    run_cli(&cluster, 1, &["put", "raw", "torn", "right"]).assert_exit_code(0);
+    run_cli(&cluster, 0, &["put", "raw", "torn", "left", "--w", "all"]).assert_exit_code(0);
+    run_cli(&cluster, 1, &["put", "raw", "torn", "right", "--return-value"])
+        .assert_exit_code(0)
+        .assert_stderr_contains("the write was stored, but");
     let file = cluster.dir().join("context");
     let file = file.to_str().unwrap();
     let conflict =

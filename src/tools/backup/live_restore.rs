@@ -107,7 +107,7 @@ pub fn restore_items(
     let data_type_resolver = module.map(resolver).transpose()?;
     let index_warning = |item: &BackupItem| {
         index_warnings::for_value(item.value.as_ref()?.as_bytes(), item.content_type.as_deref()?)
-            .map(|warning| format!("{}/{}: {warning}", plan.target_table, item.name()))
+            .map(|warning| format!("{}: {warning}", item.name()))
     };
     if !target_table.definition.indexes.is_empty()
         && let Some(warning) = items.iter().find_map(index_warning)
