@@ -189,6 +189,10 @@ impl SimulationPlan {
     /// Runs `site_count` linked clusters, without the clients that check a single cluster's scans,
     /// change feed, backups and strict table.
     pub fn with_sites(mut self, site_count: usize) -> Self {
+        // The change feed follows one primary, which may get a state only through anti-entropy.
+        if self.settings.repair == NO_REPAIR {
+            self.settings.repair = SimulationPlan::new(self.tempo, 1).settings.repair;
+        }
         self.settings.site_count = site_count;
         self.settings.mixed_versions = false;
         SimulationPlan {
