@@ -22,8 +22,7 @@ fn promote(http: &HttpClient, name: &str, force: bool) -> Reply {
 }
 
 fn version(reply: &Reply) -> u64 {
-    let etag = reply.headers["etag"].to_str().expect("an ASCII header");
-    etag.trim_matches('"').parse().expect("a version")
+    reply.header("kinfold-version").expect("a version").parse().expect("an integer")
 }
 
 /// Returns the sum of the accounts in each table.
