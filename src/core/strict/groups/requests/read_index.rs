@@ -225,7 +225,11 @@ impl GroupReadIndex {
     ) -> Option<LeadershipAck> {
         let is_usable = |ack: &LeadershipAck| {
             let members = core.raft.members();
-            !ctx.down_nodes.contains(&ack.follower.node) && ack.forms_quorum(ctx.me, members)
+            // An inconclusive probe adds a round trip, which is too slow for a distant follower.
+            let is_nearby = ctx.topology.latency_allowance_ms(ack.follower.node) == 0;
+            is_nearby
+                && !ctx.down_nodes.contains(&ack.follower.node)
+                && ack.forms_quorum(ctx.me, members)
         };
         self.leadership_ack.filter(is_usable)
     }
@@ -334,9 +338,7 @@ pub(crate) fn fail_probes_to(ctx: &mut GroupContext, groups: &mut LocalGroups, n
 /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
 pub(crate) fn time_out_probes(ctx: &mut GroupContext, groups: &mut LocalGroups) {
     let now_ms = ctx.now_ms();
-    let has_timed_out = |peer, sent_ms: u64| {
-        now_ms >= sent_ms + PROBE_TIMEOUT_MS + ctx.topology.latency_allowance_ms(peer)
-    };
+    let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
     let abandoned_reads = ctx.read_index.abandon_probes(has_timed_out);
     finish_batched_reads(ctx, groups, abandoned_reads, 0);
 }
