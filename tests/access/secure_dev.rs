@@ -14,6 +14,7 @@ fn secure_dev_cluster_prints_working_credentials() {
     let mut child = Command::new(KINFOLD_BIN)
         .args(["dev", "--secure", "--port-base", "0", "--json"])
         .env_clear()
+        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
         .current_dir(dir.path())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

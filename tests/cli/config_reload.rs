@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{CommandOutput, cli_command, run_cli};
 use crate::common::{
     Cluster, ClusterConfig, KINFOLD_BIN, LaunchOptions, Node, ResponseExt, cancel_kill_on_exit,
-    item_url, kill_on_exit, report_skipped, signals, wait_for_child, wait_until,
+    item_url, kill_on_exit, module_cache, report_skipped, signals, wait_for_child, wait_until,
 };
 
 fn send_sighup(node: &Node) {
@@ -63,6 +63,7 @@ fn log_level_changes_without_restart() {
     let file = cluster.dir().join(&node.name).join("node.toml");
     let text = fs::read_to_string(&file).expect("its config");
     let log = cluster.dir().join("log");
+    module_cache::copy_to_node(&node.data_dir());
     let mut process = Command::new("setsid")
         .args([KINFOLD_BIN, "serve", "--config"])
         .arg(&file)
@@ -91,6 +92,7 @@ fn node_exits_when_its_terminal_closes() {
     let file = cluster.dir().join(&node.name).join("node.toml");
     let binary = KINFOLD_BIN;
     let command = format!("exec {binary} serve --config {}", file.display());
+    module_cache::copy_to_node(&node.data_dir());
     let terminal = Command::new("script")
         .args(["--quiet", "--return", "--command", &command, "/dev/null"])
         .stdin(Stdio::null())

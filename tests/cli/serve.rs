@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{CommandOutput, cli_command};
 use crate::common::{
     Cluster, ClusterConfig, LaunchOptions, Node, ResponseExt, cancel_kill_on_exit, free_port,
-    item_url, kill_on_exit, signals, wait_for_child, wait_until,
+    item_url, kill_on_exit, module_cache, signals, wait_for_child, wait_until,
 };
 
 /// Runs `kinfold serve` with the given config text and waits for it to exit.
@@ -53,6 +53,7 @@ fn config_errors_name_the_key_and_the_line() {
 #[test]
 fn occupied_port_and_invalid_table_fail_startup() {
     let dir = tempfile::tempdir().unwrap();
+    module_cache::copy_to_node(&dir.path().join("data"));
     let occupied_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let node = |port: u16| {
         let data = dir.path().join("data");
@@ -74,6 +75,7 @@ fn occupied_port_and_invalid_table_fail_startup() {
 /// Starts a node with stderr piped. Returns the process and the read end of the pipe.
 fn start_with_piped_log(node: &Node, dir: &Path) -> (Child, ChildStderr) {
     let config = dir.join(&node.name).join("node.toml");
+    module_cache::copy_to_node(&node.data_dir());
     let arguments = ["serve", "--log", "debug", "--config", config.to_str().unwrap()];
     let mut child = cli_command("http://127.0.0.1:1", &arguments)
         .stderr(Stdio::piped())

@@ -10,7 +10,7 @@
 
 pub mod http;
 mod logs;
-mod module_cache;
+pub mod module_cache;
 mod priority;
 mod reaper;
 mod shared;

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from cluster import BINARY, WAIT_TIMEOUT, free_ports
+from cluster import BINARY, MODULE_CACHE, WAIT_TIMEOUT, free_ports
 
 from helpers import http, kinfold, wait_until
 
@@ -23,6 +23,9 @@ class AuthenticatedNode:
             f'[node]\nname = "a"\nlisten = "{address}"\ndata_dir = "{directory}/data"\n'
             f'[cluster]\npartitions = 4\n[access]\nmode = "enforce"\nsecret_file = "{self.secret}"\n'
         )
+        MODULE_CACHE.mkdir(parents=True, exist_ok=True)
+        (directory / "data").mkdir()
+        (directory / "data/compiled").symlink_to(MODULE_CACHE)
         self.log = directory / "node.log"
         with self.log.open("w") as log:
             command = [BINARY, "serve", "--config", directory / "node.toml"]

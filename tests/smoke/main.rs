@@ -52,6 +52,7 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
         .args(["dev", "--port-base", "0", "--json"])
         .env_clear()
         .env("TMPDIR", dir.path())
+        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
         .stdout(Stdio::piped())
         .spawn()
         .expect("run kinfold");
