@@ -172,7 +172,7 @@ pub(super) async fn check_lag(worker: &Worker) -> Result<(), WorkerError> {
     Ok(load_checkpoint(worker).await?.check_lag(&worker.tables[0].local, worker.now_us())?)
 }
 
-/// Tells this node's tombstone GC how far the sources of all `workers` have applied its deletes.
+/// Reports to this node's tombstone GC how far the sources of all `workers` have applied its deletes.
 pub(super) async fn hold_tombstones(node: &Node, workers: &[Worker]) {
     let mut holds = BTreeMap::new();
     for worker in workers {

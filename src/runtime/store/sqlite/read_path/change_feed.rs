@@ -108,7 +108,8 @@ impl<'r> ChangeFeedReader<'r> {
         };
         let truncated_through = truncated_through.cast_unsigned();
         let cursor = match &self.request.start {
-            ChangeLogStart::Now => return Ok(Some(head_sequence)),
+            // The feed may have been enabled after `head_sequence` was loaded.
+            ChangeLogStart::Now => return Ok(Some(head_sequence.max(truncated_through))),
             ChangeLogStart::Start => return Ok(Some(truncated_through)),
             ChangeLogStart::After(cursor) => cursor,
         };

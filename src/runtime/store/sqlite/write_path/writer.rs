@@ -233,7 +233,8 @@ impl<'c> Writer<'c> {
     fn publish_commit(&self, mut effects: CommitEffects) {
         let last_change_sequence =
             &self.ctx.shared.last_change_sequences[self.ctx.file_index as usize];
-        last_change_sequence.store(effects.last_change_sequence, Ordering::SeqCst);
+        // An ordered read has empty effects, which must not reset the sequence number.
+        last_change_sequence.fetch_max(effects.last_change_sequence, Ordering::SeqCst);
         let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file_index as usize];
         let evicted_key_generation = effects.evicted_key_generation;
         let dedup_table = &self.ctx.shared.dedup_table;

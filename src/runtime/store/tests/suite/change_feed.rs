@@ -88,6 +88,10 @@ pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
     let empty_page =
         read_feed(store, &[0], ChangeLogStart::After(page.position.clone()), 9).expect("kept");
     assert_eq!((page_items(&empty_page), empty_page.done), (vec![], true));
+    // A background read on the writer thread does not move new cursors back.
+    execute(store, StoreRequest::CountPartitionHints { partition: Partition(0) }).expect("counts");
+    let new_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
+    assert_eq!(new_cursor, empty_page.position);
     // Writes replicated from a peer also appear in the change feed, and results are paginated.
     for (name, counter) in [("c", 1), ("d", 2)] {
         let sync = Mutation::Sync { set: peer_delta(counter, "theirs"), max_actors: 20 };

@@ -8,8 +8,8 @@ use crate::expiry::to_expiry_us;
 use crate::settings::{FAST_REPAIR, SimSettings};
 use crate::tables::RAW_TABLE;
 
-/// Tells every node that linked clusters have applied all changes so far, and waits for ten grace
-/// periods. Returns whether the item was purged.
+/// Reports to every node that linked clusters have applied all changes so far, and waits for ten
+/// grace periods. Returns whether the item was purged.
 fn is_purged_after_acknowledgement(sim: &mut Simulation) -> bool {
     let hold = (sim.table_id(RAW_TABLE).expect("table exists"), to_expiry_us(Some(sim.now_ms)));
     for machine in sim.nodes.iter_mut().filter_map(|node| node.machine.as_mut()) {
