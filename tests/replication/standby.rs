@@ -129,6 +129,7 @@ fn dynamodb(http: &HttpClient, operation: &str, body: Value) -> Value {
     let is_stream = ["DescribeStream", "GetShardIterator", "GetRecords"].contains(&operation);
     let service = if is_stream { "DynamoDBStreams" } else { "DynamoDB" };
     let request = Request::post("/v1/dynamodb", body.to_string());
+    let request = with_header(request, "content-type", "application/x-amz-json-1.0");
     http.send(with_header(request, "x-amz-target", &format!("{service}_20120810.{operation}")))
         .json_body()
 }

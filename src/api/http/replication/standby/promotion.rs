@@ -81,6 +81,12 @@ pub async fn resume_promotion(worker: &Worker) -> Result<(), WorkerError> {
 async fn take_over(worker: &Worker, force: bool) -> Result<Session<'_>, Problem> {
     for _ in 0..MAX_TAKEOVER_ATTEMPTS {
         let mut checkpoint = load_checkpoint(worker).await?;
+        // The aborting node could clear `read_only` after this promotion has set it.
+        let is_aborting = matches!(checkpoint.promotion, Some(Promotion::Aborting(_)));
+        if !force && is_aborting && checkpoint.has_active_promotion(worker.now_us()) {
+            let detail = "an earlier promotion is still clearing read_only at the source; retry";
+            return Err(Problem::new(ErrorCode::NotReady, detail));
+        }
         if !checkpoint.is_promoted() {
             if let Some(table) = worker.tables.iter().find(|table| !checkpoint.is_copied(table.id))
             {
@@ -186,9 +192,10 @@ async fn abort(worker: &Worker, epoch: u64) -> Result<(), WorkerError> {
     }
     let blocked = checkpoint.blocked_tables();
     checkpoint.promotion = Some(Promotion::Aborting(blocked.clone()));
-    save_checkpoint(worker, &checkpoint).await?;
     for table in &worker.tables {
         if blocked.contains(&table.id) {
+            checkpoint.saved_us = worker.now_us();
+            save_checkpoint(worker, &checkpoint).await?;
             match patch_source(worker, table, json!({"read_only": false})).await {
                 // The table is gone, or the key has lost its rights. A retry would fail as well.
                 Err(error @ SourceError::Rejected { status: 403 | 409, .. }) => {

@@ -21,8 +21,11 @@ use crate::replication::worker::{ReplicatedTable, Worker, WorkerError};
 
 /// Minimum interval between rounds that are caught up. Each one reads every Raft group's version.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval after a round without changes.
-const IDLE_INTERVAL: Duration = Duration::from_millis(400);
+/// The interval after a round without changes, per table, because each table costs one request.
+const IDLE_INTERVAL_PER_TABLE: Duration = Duration::from_millis(200);
+/// Bounds of that interval, which limit the load on the source and the lag of the next write.
+const MIN_IDLE_INTERVAL: Duration = Duration::from_millis(400);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the time of an unchanged cut is stored, so that it is under five seconds old.
 const CUT_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a round applies a backlog before it continues, so that new cuts are still recorded.
@@ -197,7 +200,8 @@ impl<'w> Session<'w> {
         self.next_round_at = if !is_caught_up || self.follower.is_scanning() {
             start_at
         } else if self.follower.is_idle() {
-            start_at + IDLE_INTERVAL
+            let interval = IDLE_INTERVAL_PER_TABLE * worker.tables.len() as u32;
+            start_at + interval.clamp(MIN_IDLE_INTERVAL, MAX_IDLE_INTERVAL)
         } else {
             start_at + BUSY_INTERVAL
         };
