@@ -123,7 +123,8 @@ fn replication_commands_manage_two_secure_dev_sites() {
 
         // Writes at the destination of a one-way replication are differences.
         succeed(first, "table set notes --n 1 --changes 1h");
-        succeed(second, &format!("replication add site-1 {source} --table notes"));
+        succeed(second, &format!("replication add site-1 {source} --table notes"))
+            .assert_stderr_contains("stopped replicating raw");
         succeed(second, "put notes extra 1");
         let report = run(second, &verify).assert_exit_code(7).json();
         let expected = json!([{"item": "notes/extra", "kind": "only_in_destination"}]);

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::GlobalArgs;
 use super::access::read_key;
 use super::error::CliError;
-use super::output::{Output, array_field, cell};
+use super::output::{Output, array_field, cell, warn};
 
 /// Timeout of slow requests. It exceeds the two waits of a planned promotion, of two minutes each.
 const REQUEST_TIMEOUT_MS: u64 = 300_000;
@@ -121,7 +121,7 @@ async fn execute(
         ReplicationCommand::Add { replication, from, table, credentials } => {
             let (key, ca) = (credentials.key()?, credentials.ca()?);
             let source = ReplicationSource { from, tables: table, key, ca };
-            print_status(output, &client.add_replication(&replication.name, &source).await?)
+            add(client, output, &replication.name, &source).await
         }
         ReplicationCommand::List => print_list(output, &client.replications().await?),
         ReplicationCommand::Status(NameArg { name }) => {
@@ -140,9 +140,31 @@ async fn execute(
         }
         ReplicationCommand::Remove(NameArg { name }) => {
             client.remove_replication(&name).await?;
-            output.report(&format!("removed the replication {name}; its tables keep their data"))
+            if output.json {
+                return output.json(&json!({"removed": name}));
+            }
+            output.line(&format!("removed the replication {name}; its tables keep their data"))
         }
     }
+}
+
+/// Creates or replaces a replication, and warns about each table that it no longer includes.
+async fn add(
+    client: &Client,
+    output: &Output,
+    name: &str,
+    source: &ReplicationSource,
+) -> Result<(), CliError> {
+    let old_tables = match client.replication(name).await {
+        // The replication is new, or the access key may change it but not read it.
+        Err(ClientError::Refused(problem)) if matches!(problem.status, 403 | 404) => Vec::new(),
+        old => old?.tables,
+    };
+    let replication = client.add_replication(name, source).await?;
+    for table in old_tables.iter().filter(|table| !source.tables.contains(&table.name)) {
+        warn(&format!("stopped replicating {}, because --table does not list it", table.name));
+    }
+    print_status(output, &replication)
 }
 
 fn format_lag(lag_ms: u64) -> String {

@@ -1,6 +1,5 @@
 //! `kinfold replication verify`: connects to both clusters and compares the replicated tables.
 
-use std::io::Write;
 use std::time::Duration;
 
 use clap::Args;
@@ -75,13 +74,8 @@ fn source_client(replication: &Replication, args: &VerifyArgs) -> Result<Client,
         }
         None => Access::default(),
     };
-    if let Some(path) = &args.credentials.source_ca {
-        access = access.with_authorities(path)?;
-    } else if let Some(pem) = &replication.ca {
-        let file_error = |source| CliError::File { path: std::env::temp_dir(), source };
-        let mut file = tempfile::NamedTempFile::new().map_err(file_error)?;
-        file.write_all(pem.as_bytes()).map_err(file_error)?;
-        access = access.with_authorities(file.path())?;
+    if let Some(pem) = args.credentials.ca()?.or_else(|| replication.ca.clone()) {
+        access = access.with_authorities_pem(&pem)?;
     }
     let endpoints = args.from.clone().unwrap_or_else(|| replication.from.join(","));
     Ok(Client::with_access(&endpoints, Duration::from_millis(REQUEST_TIMEOUT_MS), &access)?)
