@@ -60,6 +60,12 @@ fn invalid_replications_change_nothing() {
     put_table(east, "no-feed", json!({"n": 1}));
     put_table(east, "no-history", json!({"consistency": "strict"}));
     put_table(east, "full", json!({"consistency": "strict", "history": "1h"}));
+    put_table(
+        east,
+        "typed",
+        json!({"consistency": "strict", "history": "1h", "reconciler": "counter"}),
+    );
+    put_table(west, "typed", json!({"consistency": "strict"}));
     put_table(west, "sorted", json!({"n": 1, "sort_keys": true}));
     put_table(west, "limited", json!({"n": 1, "max_actors": 5}));
     put_table(west, "mixed", json!({"consistency": "strict"}));
@@ -94,6 +100,7 @@ fn invalid_replications_change_nothing() {
         (json!({"tables": ["good", "mixed"]}), "consistency differs"),
         (json!({"tables": ["good", "limited"]}), "max_actors"),
         (json!({"tables": ["good", "full"]}), "must be empty"),
+        (json!({"tables": ["good", "typed"]}), "only one side has a reconciler"),
         (json!({"key": "kf_confidential"}), "key: "),
         (json!({"key": key}), "no secret"),
         (json!({"ca": "confidential"}), "ca: "),
@@ -133,9 +140,9 @@ fn invalid_replications_change_nothing() {
 fn tables_are_created_and_stay_comparable_with_the_source() {
     let (source, destination) = (start_site(1, 4, ""), start_site(1, 8, ""));
     let (east, west, link) = (source.client(0), destination.client(0), Link::to(&source));
-    upload(east, "mine", "lww.wasm");
+    // A validator is transferred like a merge module, and its law check is much faster.
     upload(east, "rules", "test/accounts/validator.wasm");
-    let notes = json!({"n": 1, "changes": "1h", "reconciler": "mine"});
+    let notes = json!({"n": 1, "changes": "1h", "reconciler": "lww"});
     put_table(east, "notes", notes.clone());
     put_table(
         east,

@@ -24,7 +24,7 @@ impl SecureSite {
         site.run("access certificates 127.0.0.1");
         let file = |name| site.0.dir().join(name);
         let toml = format!(
-            "partitions = 4\n[access]\nsecret_file = {:?}\n\
+            "partitions = 4\n[access]\nmode = \"enforce\"\nsecret_file = {:?}\n\
              [tls]\ncertificate = {:?}\nkey = {:?}\nauthorities = {:?}\nrequired = true\n{tables}",
             file("kinfold.secret"),
             file("certificates/127.0.0.1.pem"),
@@ -138,6 +138,9 @@ fn source_key_stays_secret_and_survives_secret_rotation() {
     node.stop();
     let (id, secret) = key["kf_".len()..].split_once('_').expect("an id and a secret");
     assert!([created, status, node.log_text()].iter().all(|text| !text.contains(secret)));
-    assert!(any_file_contains(&node.data_dir(), id.as_bytes()));
-    assert!(!any_file_contains(&node.data_dir(), secret.as_bytes()));
+    let strict_dir = node.data_dir().join("strict");
+    assert!(any_file_contains(&strict_dir, id.as_bytes()));
+    assert!(
+        ![strict_dir, node.data_dir()].iter().any(|dir| any_file_contains(dir, secret.as_bytes()))
+    );
 }

@@ -66,7 +66,8 @@ impl TablePlan {
                 // A table cannot pin a version of its validator.
                 if node.catalog().reconciler(name).is_some_and(|module| module.current != digest) {
                     return Err(invalid(format_args!(
-                        "this cluster has another version of the validator {name}; upload the source's version ({digest}), or create the table first"
+                        "this cluster has another version of the validator {name}; upload the \
+                         source's version ({digest}), or create the table first"
                     )));
                 }
             }
@@ -217,8 +218,15 @@ fn check_existing(table: &Table, description: &TableDescription) -> Result<(), P
     ];
     if let Some((setting, _)) = differences.iter().find(|(_, differs)| *differs) {
         return Err(invalid(format_args!(
-            "{setting} differs from the source and cannot be changed; delete the table here, so that the replication creates it"
+            "{setting} differs from the source and cannot be changed; delete the table here, so \
+             that the replication creates it"
         )));
+    }
+    if local.is_strict() && local.reconciler.is_some() != source.reconciler.is_some() {
+        return Err(invalid(
+            "only one side has a reconciler; delete the table here, so that the replication \
+             creates it",
+        ));
     }
     if local.restoring.is_some() {
         return Err(invalid(
@@ -236,7 +244,8 @@ fn check_existing(table: &Table, description: &TableDescription) -> Result<(), P
 async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Problem> {
     if table.definition.is_strict() && node.may_hold_items(table.id).await {
         return Err(invalid(format_args!(
-            "a strict table must be empty to become a standby, but {} has items or could not be scanned; delete it first",
+            "a strict table must be empty to become a standby, but {} has items or could not be \
+             scanned; delete it first",
             table.name
         )));
     }

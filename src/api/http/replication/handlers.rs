@@ -118,7 +118,8 @@ async fn delete(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
         authorize(request, replication)?;
         if let Some(entry) = replication.standby_tables(&api.node).first() {
             let detail = format!(
-                "the table {} is a standby; run `kinfold replication promote {name}` or delete the standby tables first",
+                "the table {} is a standby; run `kinfold replication promote {name}` or delete \
+                 the standby tables first",
                 entry.name
             );
             return Err(Problem::new(ErrorCode::ReplicationConflict, detail));
@@ -145,7 +146,8 @@ pub async fn promote(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResu
     authorize(request, replication)?;
     let entries = replication.standby_tables(node);
     if entries.is_empty() {
-        let detail = "the replication has no standby tables: they were promoted already, or its tables are eventual and always writable";
+        let detail = "the replication has no standby tables: they were promoted already, or its \
+                      tables are eventual and always writable";
         return Err(Problem::new(ErrorCode::ReplicationConflict, detail));
     }
     let spec = WorkerSpec::new(replicator, node, name, replication, &entries).ok_or_else(|| {

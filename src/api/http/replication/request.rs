@@ -42,7 +42,8 @@ impl ReplicationRequest {
         }
         if from.iter().any(|url| url.contains(['@', '?', '#']) || url.len() > MAX_URL_BYTES) {
             return Err(invalid(format_args!(
-                "from: a URL has at most {MAX_URL_BYTES} bytes, and no credentials, query or fragment"
+                "from: a URL has at most {MAX_URL_BYTES} bytes, and no credentials, query or \
+                 fragment"
             )));
         }
         if !tables.iter().all(|table| table_spec::is_valid_long_name(table)) {
@@ -51,7 +52,8 @@ impl ReplicationRequest {
         // Responses include `ca`, so it must not contain a secret.
         if ca.as_ref().is_some_and(|ca| ca.len() > MAX_CA_BYTES || ca.contains("PRIVATE KEY")) {
             return Err(invalid(format_args!(
-                "ca: expected at most {MAX_CA_BYTES} bytes of PEM certificates, without a private key"
+                "ca: expected at most {MAX_CA_BYTES} bytes of PEM certificates, without a \
+                 private key"
             )));
         }
         let request = ReplicationRequest { from, tables, key, ca };

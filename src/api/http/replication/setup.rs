@@ -152,7 +152,8 @@ async fn describe_tables(
         }
         if description.definition.is_strict() && !description.inbound.is_empty() {
             return Err(invalid(format_args!(
-                "table {table}: the source table is itself a standby; replicate from its primary, or promote it first"
+                "table {table}: the source table is itself a standby; replicate from its \
+                 primary, or promote it first"
             )));
         }
         descriptions.push(description);
@@ -212,13 +213,22 @@ fn check_conflicts(
         for entry in other.tables.iter().filter(|entry| !entry.is_dropped(node)) {
             let is_standby = entry.mode == Mode::Standby;
             let reason = match (other_name == name, new.table(&entry.name)) {
-                (true, None) if is_standby => "promote or delete this standby table before you remove it from the replication".to_owned(),
-                (true, Some(new)) if is_standby && new.id != entry.id => {
-                    "the standby follows a different source table, and a new standby must be empty; delete the table first, or promote it by force".to_owned()
+                (true, None) if is_standby => {
+                    "promote or delete this standby table before you remove it from the replication"
+                        .to_owned()
                 }
-                (false, Some(_)) if is_standby => format!("the table is already a standby in the replication {other_name}"),
+                (true, Some(new)) if is_standby && new.id != entry.id => {
+                    "the standby follows a different source table, and a new standby must be \
+                     empty; delete the table first, or promote it by force"
+                        .to_owned()
+                }
+                (false, Some(_)) if is_standby => {
+                    format!("the table is already a standby in the replication {other_name}")
+                }
                 (false, Some(_)) if other.source_cluster == new.source_cluster => {
-                    format!("the replication {other_name} already replicates the table from this source")
+                    format!(
+                        "the replication {other_name} already replicates the table from this source"
+                    )
                 }
                 _ => continue,
             };

@@ -59,9 +59,11 @@ impl SourceError {
         }
     }
 
-    /// Returns true if another node of the source would reject the request too.
+    /// Returns true if another node of the source would reject the request too. A single node may
+    /// have outdated access keys, so 401 and 403 are not final.
     fn is_final(&self) -> bool {
-        matches!(self, SourceError::Rejected { status: ..500, .. }) && self.code() != OTHER_CLUSTER
+        matches!(self, SourceError::Rejected { status: 400 | 404..500, .. })
+            && self.code() != OTHER_CLUSTER
     }
 }
 

@@ -118,7 +118,8 @@ fn identity_error(table: &ReplicatedTable, code: &str) -> WorkerError {
     let cause = if code == OTHER_CLUSTER {
         "the source URLs now belong to another cluster, whose table is a different table"
     } else {
-        "the table was dropped at the source, and a table that is created again is a different table"
+        "the table was dropped at the source, and a table that is created again is a different \
+         table"
     };
     let remedy = if table.local.definition.is_strict() {
         "promote the standby by force, or delete it and add the replication again"

@@ -132,7 +132,8 @@ impl WorkerSpec {
         });
         let key = replication.key.as_ref().map(|key| {
             replicator.secrets.as_ref().and_then(|secrets| key.decrypt(&secrets.get())).ok_or(
-                "this node's cluster secret cannot decrypt the source key; add the replication again with the key",
+                "this node's cluster secret cannot decrypt the source key; add the replication \
+                 again with the key",
             )
         });
         Some(WorkerSpec {
