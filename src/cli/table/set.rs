@@ -191,6 +191,11 @@ pub async fn run(output: &Output, client: &Client, args: &SetArgs) -> Result<(),
     for warning in output::array_field(&after, "warnings") {
         output::warn(&cell(warning));
     }
+    for node in output::array_field(&after, "unconfirmed").iter().map(cell) {
+        output::warn(&format!(
+            "node {node} has not confirmed the change and may still accept writes; repeat the command to check again"
+        ));
+    }
     Ok(())
 }
 
