@@ -142,11 +142,13 @@ impl TombstoneGc {
                 continue;
             }
             let vote_history = self.votes.history_of(partition, hash);
-            let is_first_vote = vote_history.votes_passed == 0;
-            if (is_first_vote && self.votes.is_full())
-                || (!is_first_vote && now_ms < vote_history.last_vote_ms.saturating_add(grace_ms))
-                || (!is_first_vote && self.is_held(io, leaf.key.table(), vote_history))
-            {
+            let must_wait = if vote_history.votes_passed == 0 {
+                self.votes.is_full()
+            } else {
+                now_ms < vote_history.last_vote_ms.saturating_add(grace_ms)
+                    || self.is_held(io, leaf.key.table(), vote_history)
+            };
+            if must_wait {
                 continue;
             }
             let batch = eligible_tombstones.entry((replication_factor, vote_history)).or_default();

@@ -2,7 +2,7 @@
 
 mod model;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::context::Context;
 use kinfold_causality::id::NodeId;
@@ -83,7 +83,9 @@ impl Cluster {
             _ => self.log.len(),
         };
         let end = self.log.len().min(start + request.limit as usize);
-        let items = self.log[start..end].iter().map(|key| self.page_item(key)).collect();
+        // Like the real feed, return an item that changed twice only once.
+        let keys: BTreeSet<&ItemKey> = self.log[start..end].iter().collect();
+        let items = keys.into_iter().map(|key| self.page_item(key)).collect();
         ChangeFeedPage { items, cursor: cursor(end), has_more: end < self.log.len() }
     }
 
