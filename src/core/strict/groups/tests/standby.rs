@@ -6,7 +6,7 @@ use super::recovery::{force_reconfiguration, item_version};
 use super::test_cluster::{START_TIME_US, TestCluster};
 use crate::groups::Event;
 use crate::groups::requests::overlay::WriteOverlay;
-use crate::request::{Item, ItemAfterChange, RequestKind, Response, Version};
+use crate::request::{Condition, Item, ItemAfterChange, RequestKind, Response, Version};
 use crate::standby::batch::{GroupBatch, ItemChange};
 
 fn send(cluster: &mut TestCluster, batch: GroupBatch) -> Response {
@@ -17,6 +17,8 @@ fn send(cluster: &mut TestCluster, batch: GroupBatch) -> Response {
 #[test]
 fn standby_expires_nothing_and_ignores_stale_batches() {
     let mut cluster = three_node_cluster();
+    let delete = RequestKind::Delete { condition: Condition::None };
+    assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
     (0..3).for_each(|node| cluster.step(node, Event::SetStandbyTables([key(0).table()].into())));
     let item = Item {
         version: Version(5),
