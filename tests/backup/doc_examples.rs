@@ -42,7 +42,7 @@ fn bash_command(dir: &Path, endpoints: &str, script: &str) -> Command {
         std::os::unix::fs::symlink(KINFOLD_BIN, bin.join("kinfold")).expect("a link");
     }
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut bash_command = Command::new("bash");
+    let mut bash_command = super::normal_priority_command("bash");
     bash_command
         .args(["-euo", "pipefail", "-c", script])
         .current_dir(dir)

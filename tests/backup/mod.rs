@@ -60,7 +60,7 @@ impl BackupFixture {
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(KINFOLD_BIN);
+        let mut command = normal_priority_command(KINFOLD_BIN);
         command
             .args(["--endpoint", &self.endpoints, "--json"])
             .args(arguments)
@@ -170,4 +170,15 @@ fn scan_all(cluster: &Cluster, table: &str, query: &str) -> Vec<Value> {
             None => return items,
         }
     }
+}
+
+/// Returns a command whose backups and restores keep normal CPU priority. At their default idle
+/// priority, the nodes of concurrent tests would starve them.
+fn normal_priority_command(program: &str) -> Command {
+    if !cfg!(target_os = "linux") {
+        return Command::new(program);
+    }
+    let mut command = Command::new("chrt");
+    command.args(["--batch", "0", program]);
+    command
 }
