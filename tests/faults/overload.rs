@@ -258,10 +258,11 @@ fn concurrent_reads_of_large_item_use_bounded_memory() {
             for _ in 0..READER_COUNT {
                 scope.spawn(|| {
                     // Retry: a node that was starved of CPU for a second rejects the requests that
-                    // queued up meanwhile.
-                    let response = eventually("the node is ready", || {
+                    // queued up meanwhile. On a busy machine, a read can also time out in the queue.
+                    let response = eventually("the node serves the read", || {
                         let response = cluster.client(0).get(&path);
-                        if response.status == 503 && response.problem().code == "not_ready" {
+                        let is_transient = |code: &str| matches!(code, "not_ready" | "overloaded");
+                        if response.status == 503 && is_transient(&response.problem().code) {
                             return Err(response.text());
                         }
                         Ok(response)
