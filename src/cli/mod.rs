@@ -25,6 +25,7 @@ mod changes;
 mod check;
 mod cluster;
 mod config;
+mod confirm;
 mod copy;
 mod delete;
 mod dev;
@@ -42,8 +43,11 @@ mod local_node;
 mod manual;
 mod op;
 mod output;
+mod pages;
 mod put;
+mod query;
 mod reconciler;
+mod replication;
 mod restore;
 mod serve;
 mod simulate;
@@ -75,8 +79,9 @@ Exit codes:
   0 success   1 failure   2 usage or config error   3 not found
   4 conflict: unresolved siblings   5 temporarily unavailable: retry
   6 unchecked: the law check could not test the module
-  7 a dry run found a difference or a failure
+  7 a dry run or `replication verify` found a difference or a failure
   8 unknown path: the endpoint is not a node, is a proxy, or runs another release
+  9 not modified: the item still matches `get --if-none-match`
   70 a node stopped after an internal error   74 a node stopped because an fsync failed";
 
 /// A distributed key-value store that resolves write conflicts with WebAssembly modules
@@ -216,11 +221,13 @@ enum Command {
     Op(op::OpArgs),
     /// List the items of a table or partition key
     List(Box<list::ListArgs>),
+    /// Query a secondary index
+    Query(Box<query::QueryArgs>),
     /// Send a batch of item requests
     Batch(batch::BatchArgs),
     /// Run a transaction
     Transact(transact::TransactArgs),
-    /// Read or follow a table's change feed
+    /// Read or follow a table's change feed or history
     Changes(changes::ChangesArgs),
     /// Create a backup file, or update one incrementally
     Backup(backup::BackupArgs),
@@ -239,6 +246,9 @@ enum Command {
     /// Inspect the cluster and decommission nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Replicate tables from other clusters
+    #[command(subcommand)]
+    Replication(replication::ReplicationCommand),
     /// Manage access keys, the cluster secret and TLS certificates
     #[command(subcommand)]
     Access(access::AccessCommand),
@@ -315,7 +325,7 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
         // Print warnings about unknown environment variables to stderr. Commands that run a node
         // write them to the node's log instead.
         for warning in env_vars::warnings() {
-            logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
+            output::warn(&warning);
         }
     }
     // Run backup and restore at idle CPU priority and on a multi-threaded runtime, because they do
@@ -350,6 +360,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Delete(args) => delete::run(global_args, args).await,
         Command::Op(args) => op::run(global_args, args).await,
         Command::List(args) => list::run(global_args, *args).await,
+        Command::Query(args) => query::run(global_args, *args).await,
         Command::Batch(args) => batch::run(global_args, args).await,
         Command::Transact(args) => transact::run(global_args, args).await,
         Command::Changes(args) => changes::run(global_args, args).await,
@@ -360,6 +371,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Table(command) => table::run(global_args, command).await,
         Command::Reconciler(command) => reconciler::run(global_args, command).await,
         Command::Cluster(command) => cluster::run(global_args, command).await,
+        Command::Replication(command) => replication::run(global_args, command).await,
         Command::Access(command) => access::run(global_args, command).await,
         Command::Bench(args) => bench::run(global_args, *args).await,
         Command::Simulate(args) => simulate::run(global_args, &args),

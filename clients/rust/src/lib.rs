@@ -20,11 +20,13 @@ mod endpoint;
 mod endpoint_health;
 mod error;
 pub mod headers;
+mod index;
 mod item;
 mod item_json;
 mod lines;
 mod list;
 pub mod path;
+mod replication;
 mod reply;
 mod request;
 mod retry;
@@ -38,24 +40,29 @@ mod wall_clock;
 pub use access::Access;
 pub use batch::{Answer, Ask, fitting};
 pub use call::Call;
-pub use changes::{Change, Changes};
+pub use changes::{Change, Changes, HistoryRecord};
 pub use client::{
     CONNECT_TIMEOUT, Client, DEFAULT_TIMEOUT, MAX_IDLE_CONNECTIONS, MAX_REPLY_BYTES, REUSE_PATIENCE,
 };
 pub use data_types::{Carts, Counters, Maps, Quantities, Sets};
+// The server reuses the connection pool for replication. This is not a stable API.
+#[doc(hidden)]
+pub use endpoint::Endpoint;
 pub use endpoint::servers;
 pub use error::{ClientError, ErrorKind};
 /// HTTP methods, headers and status codes, for raw requests and responses.
 pub use hyper::http;
+pub use index::IndexQuery;
 pub use item::{Context, Found, Item, Sibling, Value};
 /// A node address, for applications that open their own connections. See [`servers`].
 pub use kinfold_net::DialTarget;
 pub use list::{Entries, Entry, Page};
+pub use replication::{ReplicatedTable, Replication, ReplicationSource};
 pub use reply::{Problem, Reply};
 pub use request::Request;
 pub use retry_policy::MAX_TRIES;
 pub use table::{Key, Table};
-pub use transactions::Transaction;
+pub use transactions::{PendingResult, Transaction};
 
 /// Compiles the example in the README.
 #[cfg(doctest)]

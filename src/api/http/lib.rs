@@ -52,6 +52,7 @@ pub mod headers;
 pub mod health;
 pub mod history_records;
 pub mod idempotency;
+pub mod index_warnings;
 mod indexes;
 pub mod item_json;
 pub mod items;
@@ -66,6 +67,7 @@ pub mod path;
 pub mod problem;
 pub mod query;
 pub mod reconcilers;
+pub mod replication;
 mod request_ids;
 pub mod response_body;
 pub mod scans;
@@ -110,6 +112,7 @@ use self::limiter::ConcurrencyLimiter;
 use self::log_throttle::LogThrottle;
 use self::path::PathSegments;
 use self::problem::{ErrorCode, Problem, ProblemCode};
+use self::replication::Replicator;
 use self::request_ids::RequestIdGenerator;
 use self::response_body::ResponseBody;
 
@@ -139,6 +142,12 @@ impl Endpoint {
         Self::RECOVER,
         Self::RING,
         Self::PLACEMENT,
+        Self::REPLICATIONS,
+        Self::REPLICATION,
+        Self::PROMOTE,
+        Self::REPLICATION_SOURCE,
+        Self::STANDBY_SOURCE,
+        Self::REPLICATION_ITEMS,
         Self::ACCESS_KEYS,
         Self::ACCESS_KEY,
         Self::HEALTH,
@@ -219,6 +228,7 @@ pub struct Api {
     clock: Arc<dyn Clock>,
     peer_handler: PeerHandler,
     dynamodb: Option<Arc<dyn dynamodb::DynamoDbHandler>>,
+    replicator: Arc<Replicator>,
     is_starting: bool,
     request_ids: RequestIdGenerator,
     limiter: Arc<ConcurrencyLimiter>,
@@ -296,6 +306,7 @@ impl Api {
         let overloaded_responses = [Method::GET, Method::PUT]
             .map(|method| overloaded_problem().for_method(&method).into_response());
         Api {
+            replicator: Replicator::new(&node, None),
             node,
             metrics,
             clock,
@@ -318,6 +329,12 @@ impl Api {
     /// Sets the authentication and authorization settings.
     pub fn with_access_control(mut self, access_control: AccessControl) -> Self {
         self.access_control = access_control;
+        self
+    }
+
+    /// Sets the replicator, which the caller starts.
+    pub fn with_replicator(mut self, replicator: Arc<Replicator>) -> Self {
+        self.replicator = replicator;
         self
     }
 
@@ -439,7 +456,7 @@ impl Api {
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
         if header_flags.has(HeaderFlags::UNKNOWN) && !is_peer {
             self.log_unknown_header(&parts);
-            response.headers_mut().insert(headers::WARNING, UNKNOWN_HEADER_WARNING);
+            response.headers_mut().append(headers::WARNING, UNKNOWN_HEADER_WARNING);
         }
         let response_headers = response.headers_mut();
         response_headers.insert(headers::REQUEST_ID, id);

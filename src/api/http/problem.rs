@@ -71,6 +71,7 @@ pub enum ErrorCode {
     LastMember,
     ReconcilerInUse,
     DeletionProtected,
+    ReadOnly,
     NeedsConfirm,
     BuiltIn,
     NoEarlierVersion,
@@ -98,6 +99,10 @@ pub enum ErrorCode {
     TableMoved,
     Quarantined,
     StorageFull,
+    InvalidReplication,
+    NoSuchReplication,
+    ReplicationConflict,
+    SourceUnavailable,
 }
 
 impl ErrorCode {
@@ -186,6 +191,7 @@ impl ErrorCode {
             ErrorCode::LastMember => {
                 (S::CONFLICT, "last_member", "No node can take over this node's data")
             }
+            ErrorCode::ReadOnly => (S::CONFLICT, "read_only", "The table is read-only"),
             ErrorCode::DeletionProtected => {
                 (S::CONFLICT, "deletion_protected", "The table has deletion protection")
             }
@@ -264,6 +270,20 @@ impl ErrorCode {
                 (S::SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined")
             }
             ErrorCode::StorageFull => (S::INSUFFICIENT_STORAGE, "storage_full", "The disk is full"),
+            ErrorCode::InvalidReplication => {
+                (S::UNPROCESSABLE_ENTITY, "invalid_replication", "Invalid replication")
+            }
+            ErrorCode::NoSuchReplication => {
+                (S::NOT_FOUND, "no_such_replication", "No such replication")
+            }
+            ErrorCode::ReplicationConflict => (
+                S::CONFLICT,
+                "replication_conflict",
+                "The replication's state does not allow the request",
+            ),
+            ErrorCode::SourceUnavailable => {
+                (S::SERVICE_UNAVAILABLE, "source_unavailable", "The source cluster is unavailable")
+            }
         }
     }
 }

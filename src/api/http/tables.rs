@@ -192,7 +192,8 @@ impl Endpoint {
         "unconfirmed": {
           "type": "array", "items": {"type": "string"},
           "description": [
-            "With `moved_to`: nodes that have not stored it yet, and may still take writes."
+            "With `moved_to` or `read_only`: nodes that have not stored it yet, and may still",
+            "accept writes."
           ]
         }
       }
@@ -262,6 +263,7 @@ async fn create_or_update(
     let explicit_keys: Vec<String> = body.keys().cloned().collect();
     let _guard = lock_table_changes(node, timeout_ms).await?;
     let existing_table = node.tables().get(name.as_str()).cloned();
+    preserve_standby(existing_table.as_deref(), &mut body)?;
     if let (&Method::PUT, Some(table)) = (&request.parts.method, &existing_table) {
         preserve_safeguards(&table.definition, &mut body);
     }
@@ -315,7 +317,7 @@ fn change_response(
     warnings: &[String],
 ) -> hyper::Response<crate::Body> {
     let mut document = describe_table(node, name, definition);
-    if definition.moved_to.is_some() {
+    if definition.moved_to.is_some() || definition.read_only {
         document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
     }
     if !warnings.is_empty() {
@@ -325,7 +327,7 @@ fn change_response(
     crate::json_response(status, &Value::Object(document))
 }
 
-/// Preserves `deletion_protection`, `restoring` and `moved_to` in a PUT that omits them.
+/// Preserves `deletion_protection`, `read_only`, `restoring` and `moved_to` in a PUT that omits them.
 /// Applications often redefine their tables at startup, which must not remove the protection or
 /// cancel a restore or migration.
 fn preserve_safeguards(current: &TableDefinition, body: &mut Map<String, Value>) {
@@ -333,11 +335,30 @@ fn preserve_safeguards(current: &TableDefinition, body: &mut Map<String, Value>)
         body.entry(DELETION_PROTECTION_SETTING).or_insert(Value::Bool(true));
     }
     let mut current = current.to_json();
-    for key in ["restoring", "moved_to"] {
+    for key in ["read_only", "restoring", "moved_to"] {
         if let (false, Some(value)) = (body.contains_key(key), current.remove(key)) {
             body.insert(key.to_owned(), value);
         }
     }
+}
+
+/// Keeps the `standby` setting, which only a replication may change. A definition that was taken
+/// from a standby, for example by a backup, describes an ordinary writable table.
+fn preserve_standby(table: Option<&Table>, body: &mut Map<String, Value>) -> Result<(), Problem> {
+    let Some(replication) = table.and_then(|table| table.definition.standby.as_deref()) else {
+        if body.remove("standby").is_some_and(|name| name.is_string()) {
+            body.remove("read_only");
+        }
+        return Ok(());
+    };
+    if *body.entry("standby").or_insert(json!(replication)) != json!(replication)
+        || body.get("restoring").is_some_and(Value::is_string)
+    {
+        return Err(invalid_table(format_args!(
+            "standby: the table is a standby until `kinfold replication promote {replication}`"
+        )));
+    }
+    Ok(())
 }
 
 /// Removes the replication factor `n` from a strict table's definition if `n` equals the cluster's

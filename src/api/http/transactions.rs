@@ -27,7 +27,7 @@ use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query};
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view;
-use crate::{ApiRequest, Body, idempotency, items, json_body};
+use crate::{ApiRequest, Body, idempotency, index_warnings, items, json_body};
 
 /// Maximum size of a transaction's request body.
 const MAX_BODY_BYTES: u64 = 4 << 20;
@@ -75,7 +75,8 @@ impl Endpoint {
       "401": "Unauthenticated", "403": "Forbidden",
       "409": [
         "`transaction_refused`, with `answers`: each failed request has its 412, 409 or 503, and",
-        "the rest 424 `not_done`; nothing was done. Or `outcome_forgotten`: it may have committed"
+        "the rest 424 `not_done`; nothing was done. Or `outcome_forgotten`: it may have committed.",
+        "Or `read_only`"
       ],
       "413": "`too_large`, `answer_too_large`", "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`", "429": "Throttled",
@@ -146,7 +147,7 @@ async fn handle(
     permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
     let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
     let result = node.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;
-    entries.iter().try_for_each(|entry| entry.check_table_not_replaced(node))?;
+    entries.iter().try_for_each(|entry| entry.check_still_writable(node))?;
     to_http_response(node, &entries, &cost, result)
 }
 
@@ -247,11 +248,13 @@ fn to_http_response(
     let entry_results = entries.iter().zip(&result);
     cost.charge(node, entry_results.filter_map(|(entry, result)| Some((entry, result.as_ref()?))));
     let mut text = b"\"answers\":[".to_vec();
+    let mut warning = None;
     for (index, (entry, result)) in entries.iter().zip(&result).enumerate() {
         let response = match result {
             Some(result) => EntryResponse::new(entry, result, false),
             None => EntryResponse::aborted(entry),
         };
+        warning = warning.or(response.warning());
         if index > 0 {
             text.push(b',');
         }
@@ -279,7 +282,7 @@ fn to_http_response(
     let mut response = Response::new(Body::from(Bytes::from(text)));
     let json = HeaderValue::from_static(JSON);
     response.headers_mut().insert(CONTENT_TYPE, json);
-    Ok(response)
+    Ok(index_warnings::attach(response, warning))
 }
 
 fn rejection_to_problem(rejection: Rejection) -> Problem {

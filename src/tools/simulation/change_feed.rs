@@ -94,6 +94,7 @@ impl FeedConsumer {
             start: self.cursor.clone().map_or(ChangeFeedStart::Now, ChangeFeedStart::After),
             limit: 1 + random_below(6) as u32,
             wait_ms: random_below(3) * 100,
+            raw: false,
         };
         let id = sim.request_changes(node, query);
         self.pending_request = Some((id, sim.now_ms));
@@ -243,7 +244,7 @@ fn saw_lost_write(reader_context: &Context, stored_siblings: &SiblingSet) -> boo
 
 impl Simulation {
     /// Sends a change feed request to a node.
-    fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
+    pub(crate) fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
         self.last_request_id += 1;
         let request = RequestId(self.last_request_id);
         self.step(node, Input::Changes { request, params: query });
@@ -256,6 +257,7 @@ pub(crate) mod tests {
     pub(crate) mod expiry;
     mod failover;
     mod model;
+    mod tombstone_holds;
 
     use kinfold_causality::dot::{Actor, Epoch};
     use kinfold_causality::id::NodeId;

@@ -38,7 +38,7 @@ impl Endpoint {
         ],
         "content": {
           "application/json": {"description": "Any JSON, as a value may be."},
-          "*/*": {"type": "string", "format": "binary"},
+          "application/octet-stream": "binary", "*/*": "binary",
           "application/x-ndjson": {"type": "string"}
         }
       },
@@ -72,24 +72,23 @@ impl Endpoint {
       "description": [
         "The raw value, stored with the request's Content-Type."
       ],
-      "content": {
-        "application/octet-stream": {"type": "string", "format": "binary"},
-        "*/*": {"type": "string", "format": "binary"}
-      }
+      "content": {"application/octet-stream": "binary", "*/*": "binary"}
     },
     "responses": {
       "200": {
         "description": "With Prefer: return=representation, the same body as a GET.",
         "headers": [
-          "Kinfold-Context", "ETag", "Kinfold-Siblings", "Kinfold-Reconciler", "Kinfold-Expires"
+          "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
+          "Kinfold-Expires", "Kinfold-Warning"
         ],
         "content": {
           "application/json": {"description": "Any JSON."},
-          "*/*": {"type": "string", "format": "binary"}
+          "application/octet-stream": "binary", "*/*": "binary"
         }
       },
       "204": {
-        "description": "Stored.", "headers": ["Kinfold-Context", "ETag", "Kinfold-Version"]
+        "description": "Stored.",
+        "headers": ["Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Warning"]
       },
       "300": {
         "description": "Unmerged siblings.",
@@ -99,7 +98,7 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`operations_only`: the table's reconciler is a data type",
       "408": "`request_timeout`",
-      "409": "`too_many_siblings`, `stored_before`; in strict tables `outcome_forgotten`",
+      "409": "`read_only`, `too_many_siblings`, `stored_before`; in strict tables `outcome_forgotten`",
       "412": "Unmet", "413": "`too_large`",
       "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`, `value_refused` in a table with `check_values`",
@@ -121,7 +120,8 @@ impl Endpoint {
       },
       "400": "BadRequest",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
-      "409": "`too_many_siblings`; in strict tables `outcome_forgotten`", "412": "Unmet",
+      "409": "`read_only`, `too_many_siblings`; in strict tables `outcome_forgotten`",
+      "412": "Unmet",
       "422": "`idempotency_key_reused`", "429": "Throttled",
       "503": "Unavailable", "504": "MaybeStored", "507": "`storage_full`"
     }
@@ -242,8 +242,8 @@ impl Endpoint {
   "get": {
     "operationId": "getSortedItem", "summary": "Read an item",
     "parameters": [
-      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "If-None-Match",
-      "If-Match"
+      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "wait_for_item",
+      "If-None-Match", "If-Match"
     ],
     "responses": {
       "200": {
@@ -273,25 +273,25 @@ impl Endpoint {
       "description": [
         "An operation of the table's data type: a JSON object for built-in types."
       ],
-      "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
+      "content": {"application/json": {}, "application/octet-stream": "binary", "*/*": "binary"}
     },
     "responses": {
       "200": {
         "description": "The new rendered view: JSON for built-in types.",
         "headers": [
           "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
-          "Kinfold-Expires"
+          "Kinfold-Expires", "Kinfold-Warning"
         ],
-        "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
+        "content": {"application/json": {}, "application/octet-stream": "binary", "*/*": "binary"}
       },
       "204": {
         "description": "Applied. The client lacks read permission, or prefers return=minimal.",
-        "headers": ["Kinfold-Context"]
+        "headers": ["Kinfold-Context", "Kinfold-Warning"]
       },
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`method_not_allowed`: the table's reconciler is not a data type",
-      "409": "`stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
+      "409": "`read_only`, `stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
       "412": "Unmet",
       "413": "`too_large`", "422": "`idempotency_key_reused`", "429": "Throttled",
       "500": "`reconcile_failed`", "503": "Unavailable", "504": "MaybeStored",

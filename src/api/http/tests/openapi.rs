@@ -30,7 +30,11 @@ fn every_path_is_described_with_its_methods() {
                 .extend(methods.map(String::as_str).filter(|key| *key != "parameters"));
             published_paths.insert(*path);
         }
-        if !endpoint.is_peer() && !UNDOCUMENTED_PATHS.contains(&endpoint.paths[0].0) {
+        let is_between_clusters = endpoint.paths[0].0.starts_with("/v1/tables/{table}/replication");
+        if !endpoint.is_peer()
+            && !is_between_clusters
+            && !UNDOCUMENTED_PATHS.contains(&endpoint.paths[0].0)
+        {
             assert_eq!(documented_methods, allowed_methods, "{:?}", endpoint.paths[0].0);
         }
     }
@@ -96,6 +100,28 @@ async fn value_schemas_allow_any_content_type() {
                 assert!(constraints.is_empty(), "{value} may not match {response_schema}")
             }
             _ => assert_eq!(*response_schema, bytes),
+        }
+    }
+}
+
+#[test]
+fn binary_bodies_are_declared_with_a_concrete_media_type() {
+    let bytes = json!({"type": "string", "format": "binary"});
+    for (path, methods) in document()["paths"].as_object().expect("paths") {
+        for operation in methods.as_object().expect("methods").values() {
+            for body in [&operation["requestBody"], &operation["responses"]["200"]] {
+                let content = &body["content"];
+                // Client generators skip the media range `*/*`.
+                if content["*/*"]["schema"] == bytes {
+                    assert_eq!(content["application/octet-stream"]["schema"], bytes, "{path}");
+                }
+                for media_type in ["application/wasm", "application/vnd.kinfold.copies"] {
+                    assert!(
+                        content.get(media_type).is_none_or(|media| media["schema"] == bytes),
+                        "{path}"
+                    );
+                }
+            }
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::groups::local_groups::LocalGroups;
 use crate::groups::messages::MemberReply;
 use crate::request::{Item, RequestKind, Response, Version};
 
-/// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
+/// The timeout of a ReadIndex probe on a local network. Peers respond from memory, so a delay
 /// indicates a problem, and the groups fall back to their own rounds.
 const PROBE_TIMEOUT_MS: u64 = 20;
 
@@ -225,21 +225,26 @@ impl GroupReadIndex {
     ) -> Option<LeadershipAck> {
         let is_usable = |ack: &LeadershipAck| {
             let members = core.raft.members();
-            !ctx.down_nodes.contains(&ack.follower.node) && ack.forms_quorum(ctx.me, members)
+            // An inconclusive probe adds a round trip, which is too slow for a distant follower.
+            let is_nearby = ctx.topology.latency_allowance_ms(ack.follower.node) == 0;
+            is_nearby
+                && !ctx.down_nodes.contains(&ack.follower.node)
+                && ack.forms_quorum(ctx.me, members)
         };
         self.leadership_ack.filter(is_usable)
     }
 
-    /// Records a follower's response in the current term. Prefers the live follower with the lowest
-    /// member id, so that many groups send their ReadIndex probes to the same peer.
+    /// Records a follower's response in the current term. Prefers the nearest live follower, and then
+    /// the lowest member id, so that many groups send their ReadIndex probes to the same peer.
     pub fn record_leadership_ack(
         &mut self,
         ctx: &GroupContext,
         follower: Member,
         term_changes: TermChangeCount,
     ) {
+        let rank = |member: Member| (ctx.topology.latency_allowance_ms(member.node), member);
         let should_replace = |ack: LeadershipAck| {
-            follower <= ack.follower || ctx.down_nodes.contains(&ack.follower.node)
+            rank(follower) <= rank(ack.follower) || ctx.down_nodes.contains(&ack.follower.node)
         };
         if self.leadership_ack.is_none_or(should_replace) {
             self.leadership_ack = Some(LeadershipAck { follower, term_changes });
