@@ -147,6 +147,33 @@ pub fn warn(text: &str) {
     logging::print_to_stderr(&format!("kinfold: warning: {text}"));
 }
 
+/// Warns about each node that did not contribute to a cluster-wide response.
+pub fn warn_about_missing_nodes(response: &Value, consequence: &str) {
+    for (field, reason) in
+        [("unreachable_nodes", "is unreachable"), ("outdated_nodes", "runs a release before 0.4")]
+    {
+        for node in array_field(response, field).iter().map(cell) {
+            warn(&format!("node {node} {reason}, so {consequence}"));
+        }
+    }
+}
+
+/// Replaces control characters, line separators and bidirectional controls with JSON escapes.
+pub fn escape_controls(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        let affects_layout = matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if character == '\n' {
+            escaped.push_str("\\n");
+        } else if character.is_control() || affects_layout {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
 /// Formats a JSON value for a table cell: strings without quotes, booleans as yes or no, and null
 /// as a dash.
 pub fn cell(value: &Value) -> String {

@@ -1,5 +1,6 @@
-//! `kinfold table`: lists, shows, creates, updates and deletes tables.
+//! `kinfold table`: lists, shows, creates, updates and deletes tables, and shows their hot keys.
 
+mod hot;
 mod indexes;
 mod set;
 
@@ -26,6 +27,12 @@ pub enum TableCommand {
     List,
     /// Show a table's definition
     Show { name: String },
+    /// Show a table's busiest partition keys
+    #[command(after_help = hot::EXAMPLES)]
+    Hot {
+        /// Name of the table
+        name: String,
+    },
     /// Create or update a table
     Set(Box<SetArgs>),
     /// Copy a live table into a new strict table
@@ -55,6 +62,7 @@ pub async fn run(global_args: &GlobalArgs, command: TableCommand) -> Result<(), 
             let reply = expect_success(client.get(&table_path(&name)).await?)?;
             print_definition(&output, &reply.json()?)
         }
+        TableCommand::Hot { name } => hot::run(&output, &client, &name).await,
         TableCommand::Set(args) => set::run(&output, &client, &args).await,
         TableCommand::Copy(args) => super::copy::run(global_args, args).await,
         TableCommand::Delete { name, confirmation } => {

@@ -1,12 +1,14 @@
 //! Checks that the exported metrics, alert rules, Grafana dashboard and monitoring docs are
-//! consistent.
+//! consistent, and tests `kinfold table hot`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use serde_json::json;
+
 use super::{run_cli, shared_cluster};
-use crate::common::{ResponseExt, item_url};
+use crate::common::{ResponseExt, item_url, wait_until};
 
 /// Metrics that the test cluster does not export, because they require backups, authentication,
 /// TLS, a second cluster or a failure.
@@ -83,4 +85,25 @@ fn referenced_metrics_are_exported_and_documented() {
     ] {
         assert!(text.contains(line), "{line} is not in {text}");
     }
+}
+
+#[test]
+fn hot_keys_from_another_node_are_printed_safely() {
+    let cluster = shared_cluster();
+    run_cli(&cluster, 0, &["table", "set", "skewed"]).assert_exit_code(0);
+    let hot = |flags: &[&str]| run_cli(&cluster, 1, &[&["table", "hot", "skewed"], flags].concat());
+    // Repeat the reads until they are listed, because they leave the window if the test stalls.
+    wait_until("the key is listed", || {
+        for _ in 0..16 {
+            cluster.nodes[0].http().get("/v1/tables/skewed/items/a%1Bb");
+        }
+        let document = serde_json::from_slice(&hot(&["--json"]).stdout).unwrap_or(json!({}));
+        let text = hot(&[]).text();
+        document["keys"][0]["partition_key"] == "a\u{1b}b"
+            && text.contains("primaries")
+            && text.contains(r"a\u001bb")
+    });
+    run_cli(&cluster, 0, &["table", "hot", "absent"])
+        .assert_exit_code(3)
+        .assert_stderr_contains("kinfold table list");
 }

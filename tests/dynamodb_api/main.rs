@@ -3,6 +3,7 @@
 //! All tests share the node, and each uses its own tables. `tests/dynamodb/` tests real SDKs against
 //! three server processes.
 
+mod hot_keys;
 mod items;
 mod multi_attribute_keys;
 mod queries;

@@ -10,6 +10,7 @@ use kinfold_attributes::Attributes;
 use kinfold_attributes::condition::Condition;
 use kinfold_attributes::path::Path;
 use kinfold_cluster::access::Action;
+use kinfold_node::KeyAccess;
 
 use crate::context::RequestContext;
 use crate::cost::ConsumedCapacity;
@@ -142,11 +143,11 @@ impl ScanParams {
     ) -> Result<Page> {
         let table = &target.table;
         match key_condition.filter(|_| target.global_index().is_none()) {
-            Some(condition) => context.authorize_partition_key(
-                Action::Read,
-                table,
-                &condition.table_partition_key(),
-            )?,
+            Some(condition) => {
+                let partition_key = condition.table_partition_key();
+                context.authorize_partition_key(Action::Read, table, &partition_key)?;
+                context.node.record_key_access(table.id, &partition_key, KeyAccess::Read);
+            }
             None => context.authorize_table(Action::Read, &table.name)?,
         }
         if let (Some(_), Some(index)) = (key_condition, target.global_index())

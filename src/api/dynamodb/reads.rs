@@ -7,6 +7,7 @@ use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::path::{Path, project};
 use kinfold_attributes::{Attributes, json, size_of_item};
 use kinfold_cluster::access::Action;
+use kinfold_node::KeyAccess;
 use kinfold_strict::request::{Item, RequestKind, Response};
 
 use crate::context::{RequestContext, response_error};
@@ -92,11 +93,12 @@ pub fn item_from_response(response: Response) -> Result<Option<Item>> {
 }
 
 impl RequestContext<'_> {
-    /// Locates an item and checks the caller's read permission.
+    /// Locates an item, checks the caller's read permission and counts the read for the hot keys.
     pub fn authorize_read(&self, table: &str, key: &Attributes) -> Result<ItemLocation> {
         let table = self.table(table, Action::Read)?;
         let location = ItemLocation::from_key(self.node, &table, key)?;
         self.authorize_partition_key(Action::Read, &table, &location.partition_key)?;
+        self.node.record_key_access(table.id, &location.partition_key, KeyAccess::Read);
         Ok(location)
     }
 

@@ -16,6 +16,7 @@ use kinfold_attributes::{
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action as Permission, Scope};
 use kinfold_cluster::catalog::Table;
+use kinfold_node::KeyAccess;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
     self as strict, ExpiryPolicy, Item, Rejection, RequestKind, Response, Version, WriteOutcome,
@@ -156,16 +157,17 @@ impl WriteRequest {
 }
 
 impl RequestContext<'_> {
-    /// Validates a write against the table schema, and checks the caller's permissions.
+    /// Validates a write against the table schema, checks the caller's permissions and counts the
+    /// write for the hot keys.
     pub fn prepare_write(
         &self,
         request: WriteRequest,
         capacity: &ConsumedCapacity,
     ) -> Result<PreparedWrite> {
-        let permission = if request.kind == WriteKind::ConditionCheck {
-            Permission::Read
+        let (permission, access) = if request.kind == WriteKind::ConditionCheck {
+            (Permission::Read, KeyAccess::Read)
         } else {
-            Permission::Write
+            (Permission::Write, KeyAccess::Write)
         };
         let table = self.table(&request.table, permission)?;
         let item_schema = table.shape();
@@ -197,6 +199,7 @@ impl RequestContext<'_> {
         {
             return Err(error::item_too_large());
         }
+        self.node.record_key_access(table.id, &location.partition_key, access);
         let collection_key = has_collections
             .then(|| key_attributes(&request.attributes, [&item_schema.keys.partition]));
         let action = match request.kind {

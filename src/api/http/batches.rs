@@ -17,7 +17,7 @@ use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::catalog::Table;
-use kinfold_node::Node;
+use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{RequestKind as StrictRequestKind, Response as StrictResponse};
@@ -235,6 +235,7 @@ async fn handle(
     let retry_info = RetryInfo::from_request(node, request)?;
     let entries =
         BatchBody::parse(&body)?.validate(node, request.caller, (retry_info, BatchMode::Batch))?;
+    record_key_accesses(node, &entries);
     let cost = BatchUsage::new(request.caller, &entries);
     cost.admit(node)?;
     let permit_count = entries.len().min(CHUNK_SIZE).div_ceil(REQUESTS_PER_PERMIT);
@@ -282,6 +283,14 @@ async fn handle(
         }
     }
     Ok(responses.into_response(entries.len()))
+}
+
+/// Counts the requests of a batch or transaction for their tables' hot keys.
+pub(super) fn record_key_accesses(node: &Node, entries: &[ValidatedEntry]) {
+    for entry in entries {
+        let access = if entry.kind.is_read_only() { KeyAccess::Read } else { KeyAccess::Write };
+        node.record_key_access(entry.table.id, &entry.key.partition_key(), access);
+    }
 }
 
 /// Executes requests concurrently and returns their results in order. Omits values that the client

@@ -58,6 +58,7 @@ files![
     "counterexample.js",
     "dom.js",
     "dry-run.js",
+    "hot-keys.js",
     "index.html",
     "indexes.js",
     "item.js",

@@ -8,7 +8,7 @@ use hyper::Response;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::Table;
-use kinfold_node::Node;
+use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
 use kinfold_strict::derived::index::{IndexLookup, SecondaryIndex};
@@ -111,6 +111,9 @@ async fn handle(
         let index = find_index(&table, path_params[2])?;
         let query = scans::parse_query(request.parts, &LOOKUP_PARAMS)?;
         let lookup = parse_lookup(&index, path_params.get(3).copied(), &query)?;
+        if index.is_local {
+            node.record_key_access(table.id, &lookup.partition_key, KeyAccess::Read);
+        }
         let scan_range = index_scan_range(node, &table, index.clone(), &lookup, &query)?;
         Ok((Scan::from_range(table.clone(), scan_range, &query, is_streaming)?, index))
     };

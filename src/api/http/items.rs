@@ -23,8 +23,8 @@ use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
-use kinfold_node::Node;
 use kinfold_node::metrics::Metrics;
+use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::message::{
     ItemOperation, ItemRequest, Response as NodeResponse, ValueResponse,
 };
@@ -71,10 +71,13 @@ pub async fn handle(
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    if !matches!(request.parts.method, Method::GET | Method::HEAD) {
+    let is_read = matches!(request.parts.method, Method::GET | Method::HEAD);
+    if !is_read {
         write_checks::ensure_writable(&table)?;
     }
     let target = parse_target(table, keys, &request.parts.method)?;
+    let access = if is_read { KeyAccess::Read } else { KeyAccess::Write };
+    node.record_key_access(target.table.id, &target.partition_key, access);
     let result = execute(node, metrics, &target, request, permit).await;
     result.map_err(|problem| if target.may_read(request) { problem } else { problem.redacted() })
 }

@@ -51,6 +51,7 @@ mod explain;
 pub mod headers;
 pub mod health;
 pub mod history_records;
+mod hot_keys;
 pub mod idempotency;
 pub mod index_warnings;
 mod indexes;
@@ -128,6 +129,7 @@ impl Endpoint {
         Self::BACKUP_ITEMS,
         Self::HISTORY_RECORDS,
         Self::SETTINGS_LOG,
+        Self::HOT_KEYS,
         Self::TABLES,
         Self::TABLE,
         Self::DRY_RUN,

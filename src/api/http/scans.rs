@@ -13,7 +13,7 @@ use hyper::http::request::Parts;
 use kinfold_causality::id::Partition;
 use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::{Table, TableDefinition};
-use kinfold_node::Node;
+use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::scan::{KeyRange, SortKeyBounds};
 use kinfold_strict::derived::hidden_table_id;
@@ -195,6 +195,9 @@ pub async fn handle_scan(
 ) -> Result<Response<ResponseBody>, Problem> {
     let is_streaming = wants_stream(parts)?;
     let partition_key = partition_key.map(path::partition_key).transpose()?;
+    if let Some(partition_key) = &partition_key {
+        node.record_key_access(table.id, partition_key, KeyAccess::Read);
+    }
     let authorization = caller.read_authorization(&table.name, partition_key.as_deref());
     let scan = Scan::new(node, table, partition_key, parts, is_streaming);
     let scan = scan.map_err(|problem| or_not_ready(node, problem))?;

@@ -139,6 +139,7 @@ async fn handle(
     let requests = BatchBody::parse(&body)?;
     let entries = requests.validate(node, request.caller, (retry_info, mode))?;
     validate_transaction(&entries)?;
+    batches::record_key_accesses(node, &entries);
     let cost = BatchUsage::new(request.caller, &entries);
     cost.admit(node)?;
     permit.acquire_more(entries.len().div_ceil(REQUESTS_PER_PERMIT) as u64 - 1).await?;

@@ -3,13 +3,12 @@
 //! Guarantees: each entry is one line. Text from a module cannot control the terminal.
 
 use clap::Args;
-use kinfold_base::logging;
 use serde_json::Value;
 
 use super::{reconciler_path, short_digest};
 use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
-use crate::cli::output::{array_field, cell};
+use crate::cli::output::{array_field, cell, escape_controls, warn_about_missing_nodes};
 
 pub const EXAMPLES: &str = "\
 Prints the newest 100 failures, 100 rejections and 100 printed messages, oldest first. Each line
@@ -40,15 +39,7 @@ pub async fn run(global_args: &GlobalArgs, args: LogsArgs) -> Result<(), CliErro
     if entries.is_empty() {
         output.info(&format!("{} has no recent log entries", args.name))?;
     }
-    for (field, reason) in
-        [("unreachable_nodes", "is unreachable"), ("outdated_nodes", "runs a release before 0.4")]
-    {
-        for node in array_field(&log, field).iter().map(cell) {
-            logging::print_to_stderr(&format!(
-                "kinfold: warning: node {node} {reason}, so its log entries are missing"
-            ));
-        }
-    }
+    warn_about_missing_nodes(&log, "its log entries are missing");
     Ok(())
 }
 
@@ -60,22 +51,6 @@ fn format_entry(entry: &Value) -> String {
         "{at} {node} {} {kind} {item}: {text}",
         short_digest(&entry["digest"])
     ))
-}
-
-/// Replaces control characters, line separators and bidirectional controls with JSON escapes.
-fn escape_controls(text: &str) -> String {
-    let mut escaped = String::new();
-    for character in text.chars() {
-        let affects_layout = matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if character == '\n' {
-            escaped.push_str("\\n");
-        } else if character.is_control() || affects_layout {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped
 }
 
 #[cfg(test)]

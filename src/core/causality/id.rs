@@ -245,6 +245,15 @@ impl ItemKey {
         TableId(u64::from_be_bytes(id))
     }
 
+    /// Returns the partition key. Allocates only if it contains a zero byte.
+    pub fn partition_key(&self) -> Cow<'_, [u8]> {
+        let escaped = &self.0[8..];
+        match memchr::memchr(0, escaped) {
+            Some(end) if escaped[end + 1] == 1 => Cow::Borrowed(&escaped[..end]),
+            _ => Cow::Owned(self.parts().1),
+        }
+    }
+
     /// Decodes the key into table id, partition key and sort key.
     pub fn parts(&self) -> (TableId, Vec<u8>, Option<Vec<u8>>) {
         self.try_parts().expect("an ItemKey is validated on construction")
@@ -362,6 +371,7 @@ mod tests {
             let (left, right) = (key(&a), key(&b));
             prop_assert_eq!(a.cmp(&b), left.cmp(&right));
             prop_assert_eq!(left.parts(), (TableId(u64::from(a.0)), a.1.clone(), a.2.clone()));
+            prop_assert_eq!(&*left.partition_key(), &a.1[..]);
             prop_assert_eq!(ItemKey::decode(left.as_bytes()), Some(left));
         }
 

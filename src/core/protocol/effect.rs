@@ -35,9 +35,9 @@ use crate::changes::{
     LogSyncPoint,
 };
 use crate::cluster::publisher::PublishError;
+use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use crate::format::row::RowDecodeError;
 use crate::message::{ItemRequest, Message, MessageId, Rejection, Response};
-use crate::module_logs::LogEntry;
 use crate::replica::{Mutation, MutationOutcome, Row};
 use crate::scan::{self, BucketFilter, KeyRange, StoreScan};
 use crate::strict_tables::StrictItemRequest;
@@ -143,10 +143,10 @@ pub enum Effect {
     CatalogChangeResult { request: RequestId, outcome: Result<ChangeOutcome, PublishError> },
     /// Allows the runtime to unload a module that no reconciler uses.
     EvictModule { digest: Digest },
-    /// Sends a peer the log entries of these module versions, in response to its request `id`.
-    ServeModuleLogs { to: NodeId, address: Address, id: MessageId, digests: Vec<Digest> },
-    /// Returns a peer's module log entries, or `None` if the request was lost or rejected.
-    ModuleLogs { request: RequestId, entries: Option<Vec<LogEntry>> },
+    /// Sends a peer this node's diagnostics, in response to its request `id`.
+    ServeDiagnostics { to: NodeId, address: Address, id: MessageId, query: DiagnosticsRequest },
+    /// Returns a peer's diagnostics, or `None` if the request was lost or rejected.
+    Diagnostics { request: RequestId, response: Option<DiagnosticsResponse> },
     /// Reports the rate limit usage of another node's clients.
     RemoteUsage { usage: Vec<(BucketId, Usage)> },
     /// Responds to a scan request.

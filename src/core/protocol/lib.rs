@@ -80,6 +80,7 @@
 //! | replication between clusters | [`replication`] |
 //! | storage and wire formats | [`mod@format`] |
 //! | peer messages | [`message`], [`rpc`] |
+//! | diagnostics from all nodes | [`diagnostics`], [`module_logs`], [`hot_keys`] |
 //! | runtime interface | [`effect`], [`kinfold_causality::time`] |
 //! | strict tables (Raft) | [`kinfold_strict`] |
 //! | collections | [`kinfold_causality::sorted_map`], [`kinfold_causality::pending`] |
@@ -90,11 +91,13 @@ pub mod anti_entropy;
 pub mod changes;
 mod cluster;
 mod counters;
+pub mod diagnostics;
 pub mod editing;
 pub mod effect;
 pub mod format;
 pub mod get;
 pub mod hint;
+pub mod hot_keys;
 mod io;
 mod item;
 pub mod strict_tables;

@@ -1,22 +1,17 @@
-//! The peer request that fetches a module's recent log entries from another node.
-//!
-//! The runtime owns the log buffers and the timeout. The state machine only routes the request and
-//! its response.
+//! The peer request that fetches a module's recent log entries from another node. It is routed by
+//! [`diagnostics`](crate::diagnostics).
 
 use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId};
-use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::{Digest, MAX_MODULE_VERSIONS};
 use serde::{Deserialize, Serialize};
 
-use crate::effect::{Effect, RequestId};
-use crate::machine::{Machine, io};
+use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
+use crate::effect::RequestId;
+use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::rpc::PeerRpc;
-
-/// The format version that introduced [`ModuleLogRequest`].
-pub const MODULE_LOGS_FORMAT_VERSION: u32 = 6;
 
 /// What a log entry reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -75,11 +70,8 @@ impl PeerRpc for ModuleLogRequest {
         true
     }
 
-    fn handle(self, machine: &mut Machine, (to, id): (NodeId, MessageId)) {
-        if let Some(address) = machine.membership().address(to).cloned() {
-            let effect = Effect::ServeModuleLogs { to, address, id, digests: self.digests };
-            machine.node_state.effects.push(effect);
-        }
+    fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {
+        machine.serve_diagnostics(sender, DiagnosticsRequest::ModuleLogs(self));
     }
 
     fn on_response(
@@ -88,32 +80,11 @@ impl PeerRpc for ModuleLogRequest {
         _: (NodeId, MessageId),
         response: Result<Vec<LogEntry>, Rejection>,
     ) {
-        machine.node_state.effects.push(Effect::ModuleLogs { request, entries: response.ok() });
+        machine.complete_diagnostics(request, response.ok().map(DiagnosticsResponse::ModuleLogs));
     }
 
     fn on_lost(machine: &mut Machine, request: RequestId, _: (NodeId, MessageId)) {
-        machine.node_state.effects.push(Effect::ModuleLogs { request, entries: None });
-    }
-}
-
-impl Machine {
-    /// Requests log entries from `peer`, which must support [`MODULE_LOGS_FORMAT_VERSION`]. The
-    /// result is an [`Effect::ModuleLogs`].
-    pub fn request_module_logs(
-        &mut self,
-        now: Now,
-        request: RequestId,
-        peer: NodeId,
-        digests: Vec<Digest>,
-    ) -> (MessageId, Vec<Effect>) {
-        self.node_state.now = now;
-        let id = io!(self).send_request(peer, request, ModuleLogRequest { digests });
-        (id, std::mem::take(&mut self.node_state.effects))
-    }
-
-    /// Discards a log request that has timed out.
-    pub fn cancel_module_log_request(&mut self, id: MessageId) {
-        self.node_state.take_pending_rpc(id);
+        machine.complete_diagnostics(request, None);
     }
 }
 
@@ -122,6 +93,7 @@ mod tests {
     use kinfold_causality::id::TableId;
 
     use super::*;
+    use crate::diagnostics::DIAGNOSTICS_FORMAT_VERSION;
     use crate::format::frame::{FrameError, decode_one, encode};
     use crate::message::Message;
     use crate::rpc::{PeerRequest, PeerResponse};
@@ -132,7 +104,7 @@ mod tests {
             (MessageId(1), Digest([7; 32]), ItemKey::new(TableId(0), b"k", None));
         let request = PeerRequest::ModuleLogs(ModuleLogRequest { digests: vec![digest] });
         let request = Message::PeerRequest { id, request: request.into() };
-        let result = encode(&request, MODULE_LOGS_FORMAT_VERSION - 1, &mut bytes::BytesMut::new());
+        let result = encode(&request, DIAGNOSTICS_FORMAT_VERSION - 1, &mut bytes::BytesMut::new());
         assert!(matches!(result, Err(FrameError::TooNew(_))), "{result:?}");
         let request_bytes = [&[12, 1, 3, 1][..], &digest.0].concat();
         let response_bytes =
@@ -150,9 +122,9 @@ mod tests {
             Message::PeerResponse { id, response: PeerResponse::ModuleLogs(Ok(vec![entry])) };
         for (message, expected) in [(request, request_bytes), (response, response_bytes)] {
             let mut frame = bytes::BytesMut::new();
-            encode(&message, MODULE_LOGS_FORMAT_VERSION, &mut frame).expect("0.4 supports it");
+            encode(&message, DIAGNOSTICS_FORMAT_VERSION, &mut frame).expect("0.4 supports it");
             assert_eq!(frame[8..], expected[..]);
-            assert_eq!(decode_one(&frame, MODULE_LOGS_FORMAT_VERSION), Ok(Some(message)));
+            assert_eq!(decode_one(&frame, DIAGNOSTICS_FORMAT_VERSION), Ok(Some(message)));
         }
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
-use crate::{anti_entropy, changes, format, module_logs, replication_reports, scan};
+use crate::{anti_entropy, changes, format, hot_keys, module_logs, replication_reports, scan};
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
 /// handler and response callbacks.
@@ -165,4 +165,7 @@ peer_rpcs! {
     /// Sent to all live members by each node of a cluster with replications. Has no response.
     #[serde(serialize_with = "format::only_since::<6, _, _>")]
     ReplicationReport(replication_reports::ReplicationReport) -> (),
+    /// Sent to all members by the node that serves a request for a table's hot keys.
+    #[serde(serialize_with = "format::only_since::<6, _, _>")]
+    HotKeys(hot_keys::HotKeysRequest) -> hot_keys::HotKeysReport,
 }

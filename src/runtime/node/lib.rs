@@ -14,7 +14,8 @@
 //! - Strict tables: scans, change feeds, history, secondary indexes and item watches.
 //! - Administration: catalog and membership changes, tables from the config file, table name
 //!   reservation ([`table_names`]) and module [`dry_run`]s.
-//! - Observability: [`metrics`], cluster status views and the log of [`cluster_events`].
+//! - Observability: [`metrics`], cluster status views, hot keys, module logs and the log of
+//!   [`cluster_events`].
 
 mod access;
 mod admin;
@@ -22,9 +23,11 @@ mod change_feed;
 pub mod cluster_events;
 mod config_modules;
 mod config_tables;
+mod diagnostics;
 pub mod dry_run;
 mod emptiness_check;
 mod history;
+mod hot_keys;
 mod identity;
 mod indexes;
 mod item_watch;
@@ -59,7 +62,9 @@ use tokio::sync::oneshot;
 pub use admin::{AdminError, UploadOptions, UploadResult};
 pub use config_modules::ConfigModule;
 pub use config_tables::ConfigTables;
+pub use diagnostics::MissingNodes;
 pub use history::HistoryEvent;
+pub use hot_keys::{ClusterHotKeys, HotKey, KeyAccess};
 pub use lifecycle::NotReadyError;
 use machine_lock::MachineLock;
 pub use migration::{MigrationProgress, MigrationStatus};
@@ -78,6 +83,7 @@ use kinfold_causality::id::{ClusterId, Partition, RingPosition, TableId};
 use kinfold_cluster::access::limits::{TokenBuckets, Usage};
 use kinfold_cluster::catalog::{Catalog, ChangeOutcome, Digest, ModuleInfo};
 use kinfold_protocol::changes::ChangeFeedPage;
+use kinfold_protocol::diagnostics::DiagnosticsResponse;
 use kinfold_protocol::effect::{
     BucketHashes, Effect, Input, ModuleCost, RequestId, ScanPage, StoreError, StoreReply,
     StoreRequest,
@@ -174,6 +180,7 @@ pub struct Node {
     is_emulator: AtomicBool,
     /// Token buckets for the cluster-wide rate limits.
     rate_limits: Mutex<TokenBuckets>,
+    hot_key_tracker: Mutex<hot_keys::HotKeyTracker>,
     /// The transport to peers. Set later by [`Node::start`], because creating the transport
     /// requires the node.
     transport: OnceLock<Arc<dyn Transport>>,
@@ -185,7 +192,7 @@ pub struct Node {
     /// Response channels of in-flight scan requests.
     pending_scans: ResponseChannels<Result<ScanPage, Rejection>>,
     pending_feed_reads: ResponseChannels<Result<ChangeFeedPage, Rejection>>,
-    pending_module_logs: ResponseChannels<Option<Vec<LogEntry>>>,
+    pending_diagnostics: ResponseChannels<Option<DiagnosticsResponse>>,
     pending_checksums: ResponseChannels<Result<BucketHashes, Rejection>>,
     /// Response channels of in-flight requests on strict tables.
     pending_strict_requests: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
@@ -268,13 +275,14 @@ impl Node {
             services,
             is_emulator: AtomicBool::new(false),
             rate_limits: Mutex::default(),
+            hot_key_tracker: Mutex::default(),
             transport: OnceLock::new(),
             inbox: Arc::default(),
             pending_item_requests: Mutex::default(),
             pending_catalog_changes: Mutex::default(),
             pending_scans: Mutex::default(),
             pending_feed_reads: Mutex::default(),
-            pending_module_logs: Mutex::default(),
+            pending_diagnostics: Mutex::default(),
             pending_checksums: Mutex::default(),
             pending_strict_requests: Mutex::default(),
             item_watchers: item_watch::ItemWatchers::default(),
@@ -492,11 +500,11 @@ impl Node {
                         }
                     });
                 }
-                Effect::ServeModuleLogs { to, address, id, digests } => {
-                    self.serve_module_logs(to, &address, id, &digests)
+                Effect::ServeDiagnostics { to, address, id, query } => {
+                    self.serve_diagnostics(to, &address, id, &query)
                 }
-                Effect::ModuleLogs { request, entries } => {
-                    send_response(&self.pending_module_logs, request, entries)
+                Effect::Diagnostics { request, response } => {
+                    send_response(&self.pending_diagnostics, request, response)
                 }
                 Effect::RemoteUsage { usage } => {
                     let now_ms = self.services.clock.now().monotonic_ms;

@@ -131,6 +131,7 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
         let Some(node) = node.upgrade() else { return };
         node.step(Input::Tick);
         let now_ms = node.machine.lock().now().monotonic_ms;
+        lock(&node.hot_key_tracker).advance(now_ms);
         if now_ms >= last_usage_broadcast_ms + USAGE_BROADCAST_INTERVAL_MS {
             last_usage_broadcast_ms = now_ms;
             let usage = lock(&node.rate_limits).take_usage_report();

@@ -233,8 +233,8 @@ impl Simulation {
                 // only the real server needs.
                 Effect::RemoteUsage { .. } => {}
                 Effect::EvictModule { .. }
-                | Effect::ServeModuleLogs { .. }
-                | Effect::ModuleLogs { .. }
+                | Effect::ServeDiagnostics { .. }
+                | Effect::Diagnostics { .. }
                 | Effect::CatalogChanged
                 | Effect::MembersChanged
                 | Effect::ReportFault { .. } => {}

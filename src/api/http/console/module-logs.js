@@ -4,7 +4,7 @@
 import { fetchJson, isCancelled } from './api.js';
 import { h, replace, statusBadge, table } from './dom.js';
 import { digest, renderText, renderTime } from './text.js';
-import { renderError, section } from './ui.js';
+import { renderError, renderMissingNodes, section } from './ui.js';
 
 /**
  * @typedef {{ at: string, node: string, digest: string, kind: string, item: string,
@@ -24,10 +24,6 @@ const COLUMNS = [
 
 /** @param {ModuleLog} log */
 function renderLog(log) {
-  const warnings = [
-    ...log.unreachable_nodes.map((node) => `Node ${node} is unreachable`),
-    ...log.outdated_nodes.map((node) => `Node ${node} runs a release before 0.4`),
-  ];
   const rows = log.entries.map((entry) => [
     renderTime(entry.at, { distance: false }),
     entry.node,
@@ -37,7 +33,7 @@ function renderLog(log) {
     renderText(entry.text, { lines: true }),
   ]);
   return [
-    ...warnings.map((text) => h('p', {}, `${text}, so its log entries are missing.`)),
+    ...renderMissingNodes(log, 'its log entries are missing'),
     rows.length > 0
       ? table('Logs', COLUMNS, rows.reverse(), { class: 'module-log' })
       : h('p', { class: 'muted' }, 'No recent log entries.'),

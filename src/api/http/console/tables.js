@@ -89,6 +89,7 @@ export function tableHeading(name, activeTab, ...extras) {
     ['Items', routeUrl(path)],
     ['Indexes', routeUrl([...path, 'indexes'])],
     ['Changes', routeUrl([...path, 'changes'])],
+    ['Hot keys', routeUrl([...path, 'hot-keys'])],
     ['Settings', routeUrl([...path, 'settings'])],
   ]);
   const links = tabs.map(([title, href]) =>

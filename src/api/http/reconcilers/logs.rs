@@ -106,15 +106,14 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
         log.entries.iter().map(|(node, entry)| entry_to_json(&catalog, node, entry)).collect();
     let document = json!({
         "entries": entries,
-        "unreachable_nodes": log.unreachable_nodes,
-        "outdated_nodes": log.outdated_nodes,
+        "unreachable_nodes": log.missing_nodes.unreachable,
+        "outdated_nodes": log.missing_nodes.outdated,
     });
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 
 fn may_read(caller: &Caller<'_>, table: &str, key: &ItemKey) -> bool {
-    let (_, partition_key, _) = key.parts();
-    caller.is_allowed(Action::Read, Scope::Items(table, &partition_key))
+    caller.is_allowed(Action::Read, Scope::Items(table, &key.partition_key()))
 }
 
 /// Returns whether the entry's table uses the same binary under another name instead of `name`.

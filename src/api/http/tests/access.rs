@@ -1,5 +1,6 @@
 //! HTTP tests of authentication, authorization, CORS and rate limits.
 
+mod hot_keys;
 mod module_logs;
 mod redaction;
 mod revocation;

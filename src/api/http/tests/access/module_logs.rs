@@ -56,7 +56,7 @@ async fn logs_include_peers_and_name_unreachable_ones() {
     let digests = peer.catalog().module_digests();
     let log = peer.module_logs(&digests, std::time::Duration::from_secs(60), |_| true).await;
     let nodes: Vec<&str> = log.entries.iter().map(|(node, _)| &**node).collect();
-    assert_eq!((nodes, log.unreachable_nodes.len()), (vec!["a"], 0));
+    assert_eq!((nodes, log.missing_nodes.unreachable.len()), (vec!["a"], 0));
 
     server.cluster.set_partitioned(true);
     let log = server.get(&format!("{LOGS_PATH}?timeout_ms=1")).await.json();

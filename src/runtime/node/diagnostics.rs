@@ -1,0 +1,122 @@
+//! Collects diagnostics that each node keeps in memory from all members.
+//!
+//! Guarantees: every member either contributes a response or is named in the result.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::diagnostics::{
+    DIAGNOSTICS_FORMAT_VERSION, DiagnosticsRequest, DiagnosticsResponse,
+};
+use kinfold_protocol::effect::{Address, RequestId};
+use kinfold_protocol::message::{Message, MessageId};
+use tokio::sync::oneshot;
+
+use crate::{Node, lock};
+
+/// Number of peers queried at a time, which bounds the memory for their responses.
+const MAX_CONCURRENT_PEERS: usize = 16;
+
+/// The members that did not contribute to a cluster-wide result, sorted by name.
+#[derive(Debug, Default)]
+pub struct MissingNodes {
+    /// The members that did not respond.
+    pub unreachable: Vec<Arc<str>>,
+    /// The members whose release does not support the request.
+    pub outdated: Vec<Arc<str>>,
+}
+
+impl Node {
+    /// Runs `query` on every member, including this node, and calls `on_response` with each
+    /// member's name and response. Each peer has `timeout` to respond.
+    pub(super) async fn collect_diagnostics(
+        &self,
+        query: DiagnosticsRequest,
+        timeout: Duration,
+        mut on_response: impl FnMut(&Arc<str>, DiagnosticsResponse),
+    ) -> MissingNodes {
+        let (mut missing, mut peers) = (MissingNodes::default(), Vec::new());
+        for member in self.machine.lock().membership().members() {
+            if member.status == MemberStatus::Removed || member.name == self.name {
+                continue;
+            }
+            if member.wire_version < DIAGNOSTICS_FORMAT_VERSION {
+                missing.outdated.push(member.name.clone());
+            } else {
+                peers.push((member.node, member.name.clone()));
+            }
+        }
+        on_response(&self.name, self.local_diagnostics(&query));
+        for peers in peers.chunks(MAX_CONCURRENT_PEERS) {
+            let mut fetches = Vec::new();
+            for (peer, name) in peers {
+                // A spawned task cleans up its request even if the client disconnects.
+                let fetch = self.to_arc().fetch_diagnostics(*peer, query.clone(), timeout);
+                fetches.push((name, tokio::spawn(fetch)));
+            }
+            for (name, fetch) in fetches {
+                match fetch.await {
+                    Ok(Some(response)) => on_response(name, response),
+                    _ => missing.unreachable.push(name.clone()),
+                }
+            }
+        }
+        missing.unreachable.sort();
+        missing.outdated.sort();
+        missing
+    }
+
+    /// Returns a peer's response, or `None` if the peer is down or does not respond in time.
+    async fn fetch_diagnostics(
+        self: Arc<Self>,
+        peer: NodeId,
+        query: DiagnosticsRequest,
+        timeout: Duration,
+    ) -> Option<DiagnosticsResponse> {
+        if !self.machine.lock().is_up(peer) {
+            return None;
+        }
+        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (sender, receiver) = oneshot::channel();
+        lock(&self.pending_diagnostics).insert(request, sender);
+        let (id, effects) = self.machine.lock().request_diagnostics(
+            self.services.clock.now(),
+            request,
+            peer,
+            query,
+        );
+        self.run_effects(effects);
+        let Ok(Ok(response)) = tokio::time::timeout(timeout, receiver).await else {
+            self.machine.lock().cancel_diagnostics_request(id);
+            lock(&self.pending_diagnostics).remove(&request);
+            return None;
+        };
+        response
+    }
+
+    /// Responds to a peer's request `id`.
+    pub(super) fn serve_diagnostics(
+        &self,
+        to: NodeId,
+        address: &Address,
+        id: MessageId,
+        query: &DiagnosticsRequest,
+    ) {
+        let response = self.local_diagnostics(query).into();
+        self.transport().send(to, address, Message::PeerResponse { id, response });
+    }
+
+    fn local_diagnostics(&self, query: &DiagnosticsRequest) -> DiagnosticsResponse {
+        match query {
+            DiagnosticsRequest::ModuleLogs(query) => {
+                DiagnosticsResponse::ModuleLogs(self.local_module_logs(&query.digests))
+            }
+            DiagnosticsRequest::HotKeys(query) => {
+                DiagnosticsResponse::HotKeys(self.local_hot_keys(query.table))
+            }
+        }
+    }
+}
