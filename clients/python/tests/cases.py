@@ -14,6 +14,7 @@ from callers import Caller
 from cluster import REPOSITORY, Cluster
 
 from kinfold import Check, Delete, Get, Item, Operate, PreconditionFailed, Put, Refused, Written
+from kinfold.keys import part
 from kinfold.times import parse_timestamp
 
 SUITE = json.loads((REPOSITORY / "clients/cases.json").read_text())
@@ -84,6 +85,14 @@ class CaseRunner:
 
     async def _explain(self, params: dict[str, Any]) -> Any:
         return await self._call("explain", params)
+
+    async def _hot_keys(self, params: dict[str, Any]) -> Any:
+        result = await self._caller.call(params["table"], "hot_keys", **self._options(params))
+        rows = [
+            [list(part(hot.partition_key)), hot.reads_per_second > 0, hot.writes_per_second > 0]
+            for hot in result.keys
+        ]
+        return {"hot": rows}
 
     async def _put(self, params: dict[str, Any]) -> Any:
         return await self._call(

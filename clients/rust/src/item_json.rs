@@ -62,7 +62,7 @@ fn even_null<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Box<RawValue
     Deserialize::deserialize(source).map(Some)
 }
 
-fn not_json(error: impl std::fmt::Display) -> ClientError {
+pub(crate) fn not_json(error: impl std::fmt::Display) -> ClientError {
     ClientError::NotJson { source: serde::de::Error::custom(error) }
 }
 
@@ -70,7 +70,10 @@ fn decode(text: &str) -> Result<Vec<u8>, ClientError> {
     STANDARD.decode(text).map_err(not_json)
 }
 
-fn decode_key(text: Option<&str>, base64: Option<&str>) -> Result<Option<Vec<u8>>, ClientError> {
+pub(crate) fn decode_key(
+    text: Option<&str>,
+    base64: Option<&str>,
+) -> Result<Option<Vec<u8>>, ClientError> {
     match (text, base64) {
         (Some(text), _) => Ok(Some(text.into())),
         (None, Some(base64)) => decode(base64).map(Some),

@@ -20,6 +20,7 @@ mod endpoint;
 mod endpoint_health;
 mod error;
 pub mod headers;
+mod hot_keys;
 mod index;
 mod item;
 mod item_json;
@@ -50,6 +51,7 @@ pub use data_types::{Carts, Counters, Maps, Quantities, Sets};
 pub use endpoint::Endpoint;
 pub use endpoint::servers;
 pub use error::{ClientError, ErrorKind};
+pub use hot_keys::{HotKey, HotKeys};
 /// HTTP methods, headers and status codes, for raw requests and responses.
 pub use hyper::http;
 pub use index::IndexQuery;

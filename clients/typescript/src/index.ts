@@ -14,6 +14,7 @@ export {
   Refused,
   Unavailable,
 } from "./errors.js";
+export type { HotKey, HotKeys, HotKeysOptions } from "./hotkeys.js";
 export type { IndexValue, QueryOptions, QueryPageOptions } from "./indexes.js";
 export type { Change, Entry, HistoryRecord, Item } from "./items.js";
 export type { Key, KeyPart } from "./keys.js";

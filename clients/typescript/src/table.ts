@@ -3,6 +3,7 @@
 import { type ChangesOptions, changes, durationMs, readCursor } from "./changes.js";
 import { type Delivery, pause, type Request } from "./delivery.js";
 import { Refused } from "./errors.js";
+import { type HotKeys, type HotKeysOptions, readHotKeys } from "./hotkeys.js";
 import {
   type IndexValue,
   type QueryOptions,
@@ -108,6 +109,12 @@ export class Table<T = unknown> {
     const reply = await this.#delivery.send({ method: "GET", path, signal });
     if (reply.status !== 200) throw errorFromReply(reply, this.name);
     return { ...jsonBody(reply) };
+  }
+
+  /** Returns the partition keys that got at least 1% of the table's recent requests. `timeoutMs`
+   * limits the wait for each node. */
+  hotKeys(options: HotKeysOptions = {}): Promise<HotKeys> {
+    return readHotKeys(this.#delivery, this.name, options);
   }
 
   /** Writes a value and returns the causal context for the next write. Without a `context`, the

@@ -83,6 +83,7 @@ type Verb =
   | "batch"
   | "changes"
   | "explain"
+  | "hot_keys"
   | "query"
   | "history"
   | "send"
@@ -315,6 +316,12 @@ async function run(step: Step, suffix: string): Promise<unknown> {
     }
     case "explain":
       return (await table.explain(keyIn(call))).status;
+    case "hot_keys":
+      return (await table.hotKeys(optionsIn(call))).keys.map((key) => [
+        [...Buffer.from(key.partitionKey)],
+        key.readsPerSecond > 0,
+        key.writesPerSecond > 0,
+      ]);
     case "tables":
       return (await client.tables())[call.table]?.reconciler;
     case "request":

@@ -16,6 +16,7 @@ from .errors import (
     Refused,
     Unavailable,
 )
+from .hot_keys import HotKey, HotKeys
 from .items import Change, Entry, HistoryRecord, Item, Written
 from .keys import Key
 from .paging import Page
@@ -43,6 +44,8 @@ __all__ = [
     "Entry",
     "Get",
     "HistoryRecord",
+    "HotKey",
+    "HotKeys",
     "Item",
     "Key",
     "KinfoldError",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol, overload
 from .calls import Change as ChangeValue
 from .calls import Fold, TableCalls
 from .delivery import Delivery
+from .hot_keys import HotKeys, read_hot_keys
 from .items import Change, Entry, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
@@ -67,6 +68,10 @@ class AsyncTable:
     async def explain(self, key: Key, **options: Unpack[QuorumOptions]) -> dict[str, Any]:
         """See `Table.explain`."""
         return await self._run(self._calls.explain(key, **options))
+
+    async def hot_keys(self, *, timeout_ms: int | None = None) -> HotKeys:
+        """See `Table.hot_keys`."""
+        return await self._run(read_hot_keys(self._delivery, self._name, timeout_ms))
 
     async def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
         """Writes a value: see `Table.put`."""

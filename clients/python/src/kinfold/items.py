@@ -192,8 +192,8 @@ def item_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
 def entry_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Converts a JSON item from a scan into arguments for `Entry`."""
     return item_fields(fields) | {
-        "partition_key": _parse_key_part(fields, "partition_key"),
-        "sort_key": _parse_key_part(fields, "sort_key"),
+        "partition_key": parse_key_part(fields, "partition_key"),
+        "sort_key": parse_key_part(fields, "sort_key"),
         "written_at": parse_timestamp(fields.get("written_at")),
     }
 
@@ -207,7 +207,7 @@ def _parse_value(fields: Mapping[str, Any]) -> Any:
     return value if is_json(content_type) else decode(value.encode(), content_type)
 
 
-def _parse_key_part(fields: Mapping[str, Any], name: str) -> Part | None:
+def parse_key_part(fields: Mapping[str, Any], name: str) -> Part | None:
     if f"{name}_base64" in fields:
         return base64.b64decode(fields[f"{name}_base64"])
     key = fields.get(name)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol, overload
 from .calls import Change as ChangeValue
 from .calls import Fold, TableCalls
 from .delivery import Delivery
+from .hot_keys import HotKeys, read_hot_keys
 from .items import Change, Entry, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
@@ -74,6 +75,11 @@ class Table:
     def explain(self, key: Key, **options: Unpack[QuorumOptions]) -> dict[str, Any]:
         """Explains a read: which replicas responded, and how their siblings were merged."""
         return self._run(self._calls.explain(key, **options))
+
+    def hot_keys(self, *, timeout_ms: int | None = None) -> HotKeys:
+        """Returns the partition keys that got at least 1% of the table's recent requests.
+        `timeout_ms` limits the wait for each node."""
+        return self._run(read_hot_keys(self._delivery, self._name, timeout_ms))
 
     def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
         """Writes a string, bytes or a JSON-serializable value. Returns the causal context for the
