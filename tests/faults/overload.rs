@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kinfold_base::clock::{Clock, SystemClock};
 
-use super::startup::{assert_dynamodb_error, send_dynamodb_request};
+use super::startup::{assert_dynamodb_error, read_until_closed, send_dynamodb_request};
 use super::workload::WORKLOAD_TABLES;
 use crate::common::{
     Cluster, ClusterConfig, LaunchOptions, Request, ResponseExt, eventually, item_url, wait_until,
@@ -152,6 +152,7 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     });
     cluster.start_all();
     cluster.client(0).put(&item_url("raw", "k"), "v").assert_status(204);
+    let earlier_connection = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
     // Exceed the connection limit, which is a quarter of the file descriptor limit.
     let mut idle_connections = Vec::new();
     for _ in 0..OPEN_FILE_LIMIT / 4 + 10 {
@@ -160,18 +161,25 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     }
     let get_on_new_connection = || {
         let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
-        let path = item_url("raw", "k");
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").expect("write to socket");
-        read_response_head(&mut stream).to_lowercase()
+        let request = format!("GET {} HTTP/1.1\r\nhost: a\r\n\r\n", item_url("raw", "k"));
+        stream.write_all(request.as_bytes()).expect("write to socket");
+        (read_response_head(&mut stream).to_lowercase(), stream)
     };
-    eventually("new connections are rejected", || {
-        let response = get_on_new_connection();
-        let is_rejected = response.starts_with("http/1.1 503")
-            && response.contains("retry-after: 1")
-            && response.contains("connection: close");
-        if is_rejected { Ok(()) } else { Err(response) }
+    // An earlier connection of a peer or of the test can close at any time, which frees a slot. The
+    // next probe takes that slot and keeps it.
+    drop(earlier_connection);
+    let dynamodb_response = eventually("new connections are rejected", || {
+        let (response, stream) = get_on_new_connection();
+        if !response.starts_with("http/1.1 503") {
+            idle_connections.push(stream);
+            return Err(response);
+        }
+        assert!(response.contains("retry-after: 1"), "{response}");
+        assert!(response.contains("connection: close"), "{response}");
+        let response = read_until_closed(send_dynamodb_request(&cluster.nodes[0]));
+        if response.starts_with("HTTP/1.1 400") { Ok(response) } else { Err(response) }
     });
-    assert_dynamodb_error(send_dynamodb_request(&cluster.nodes[0]), 400, "ThrottlingException");
+    assert_dynamodb_error(&dynamodb_response, 400, "ThrottlingException");
     // Health checks still succeed, and a restarted peer can still connect.
     let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
     write!(stream, "GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n").expect("write to socket");
@@ -187,7 +195,7 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     });
     drop(idle_connections);
     eventually("new connections are accepted again", || {
-        let response = get_on_new_connection();
+        let (response, _) = get_on_new_connection();
         if response.starts_with("http/1.1 200") { Ok(()) } else { Err(response) }
     });
 }

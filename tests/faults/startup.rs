@@ -33,11 +33,17 @@ pub fn send_dynamodb_request(node: &Node) -> TcpStream {
     stream
 }
 
-/// Asserts that the response on `stream` is the DynamoDB error `name`.
+/// Returns everything that the node sends before it closes the connection.
 #[track_caller]
-pub fn assert_dynamodb_error(mut stream: TcpStream, status: u16, name: &str) {
+pub fn read_until_closed(mut stream: TcpStream) -> String {
     let mut response = String::new();
     stream.read_to_string(&mut response).expect("read response until close");
+    response
+}
+
+/// Asserts that `response` is the DynamoDB error `name`.
+#[track_caller]
+pub fn assert_dynamodb_error(response: &str, status: u16, name: &str) {
     assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
     let error_type = format!(r#""__type":"com.amazonaws.dynamodb.v20120810#{name}""#);
     for expected in ["application/x-amz-json-1.0", "x-amzn-requestid", "x-amz-crc32", &error_type] {
@@ -55,7 +61,8 @@ fn assert_responds_as_starting(node: &Node) {
     }
     let response = node.http().put(&item, vec![0_u8; 500_000]).assert_status(503);
     assert_eq!(response.json_body()["stored"], "no");
-    assert_dynamodb_error(send_dynamodb_request(node), 503, "ServiceUnavailable");
+    let response = read_until_closed(send_dynamodb_request(node));
+    assert_dynamodb_error(&response, 503, "ServiceUnavailable");
 }
 
 #[test]
@@ -92,7 +99,8 @@ fn dynamodb_request_gets_503_while_the_node_waits_for_its_seed() {
     let node = &cluster.nodes[1];
     node.start();
     eventually("the node has started", || node.try_cluster_status());
-    assert_dynamodb_error(send_dynamodb_request(node), 503, "ServiceUnavailable");
+    let response = read_until_closed(send_dynamodb_request(node));
+    assert_dynamodb_error(&response, 503, "ServiceUnavailable");
 }
 
 #[test]
@@ -103,5 +111,5 @@ fn dynamodb_request_queued_during_a_pause_gets_a_dynamodb_error() {
     let stream = send_dynamodb_request(node);
     std::thread::sleep(Duration::from_millis(2 * PAUSE_THRESHOLD_MS));
     node.resume();
-    assert_dynamodb_error(stream, 503, "ServiceUnavailable");
+    assert_dynamodb_error(&read_until_closed(stream), 503, "ServiceUnavailable");
 }
