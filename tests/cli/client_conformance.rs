@@ -373,6 +373,13 @@ impl ConformanceRunner<'_> {
                 json!({ "json": number })
             }
             "explain" => json!({"status": table.explain(parse_key(args)).await?["status"]}),
+            "hot_keys" => {
+                let keys = self.configure(table.hot_keys(), args).await?.keys;
+                let rows = keys.iter().map(|key| {
+                    (&key.partition_key, key.reads_per_second > 0.0, key.writes_per_second > 0.0)
+                });
+                json!({"hot": rows.collect::<Vec<_>>()})
+            }
             "tables" => {
                 let tables = self.client.tables().await?;
                 json!({"reconciler": tables[&text(&args["table"])]["reconciler"]})

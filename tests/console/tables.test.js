@@ -72,6 +72,30 @@ test('the settings show the JSON Schema', async () => {
   await check();
 });
 
+test('hot keys are shown literally, with the missing nodes', async () => {
+  const { page, check } = await open(browser, b, '#/tables/counters/settings');
+  await page.getByRole('link', { name: 'Hot keys' }).click();
+  await page.getByText('No hot keys').waitFor();
+  const key = { reads_per_second: 1234.56, writes_per_second: 0, partition: 7, primaries: ['a'] };
+  const json = {
+    keys: [
+      { ...key, partition_key: `${MARKUP}\u202e`, leader: 'c' },
+      { ...key, partition_key_base64: '/wA=', leader: null },
+      { ...key, partition_key: '42', dynamodb_key: { id: { N: '42' } }, leader: 'a' },
+    ],
+    unreachable_nodes: ['c'],
+    outdated_nodes: [],
+  };
+  await page.route('**/hot-keys', (route) => route.fulfill({ json }));
+  await page.getByRole('button', { name: 'Refresh' }).click();
+  await page.getByText('Node c is unreachable').waitFor();
+  const keys = await page.getByRole('rowheader').allTextContents();
+  assert.deepEqual(keys, [`${MARKUP}\\u{202e}`, 'ff 00', '{"id":{"N":"42"}}']);
+  const cells = await page.getByRole('row').nth(1).getByRole('cell').allTextContents();
+  assert.deepEqual(cells, ['1,234.6', '0.0', '7', 'c']);
+  await check();
+});
+
 test('editing a strict item fails after a concurrent write', async () => {
   await send(a, 'PUT', itemPath('locks', 'door'), { by: 'Ada' });
   const { page, check } = await open(browser, b, '#/tables/locks/items/door');

@@ -30,8 +30,9 @@ pub async fn run(output: &Output, client: &Client, name: &str) -> Result<(), Cli
         let header = ["partition key", "reads/s", "writes/s", "partition", nodes_title];
         output.table(&header, keys.iter().map(format_row).collect())?;
     } else {
-        output
-            .info(&format!("{name} has no hot keys: it is idle, or its load is evenly spread"))?;
+        output.info(&format!(
+            "{name} has no hot keys that you may read; an idle or evenly loaded table has none"
+        ))?;
     }
     output::warn_about_missing_nodes(&response, "its requests are not counted");
     Ok(())

@@ -25,7 +25,7 @@ const formatRate = (rate) =>
 /** @param {HotKey[]} keys */
 function renderKeys(keys) {
   if (keys.length === 0) {
-    return h('p', {}, 'No hot keys: the table is idle, or its load is evenly spread.');
+    return h('p', {}, 'No hot keys that you may read. An idle or evenly loaded table has none.');
   }
   const isStrict = keys.some((key) => key.leader !== undefined);
   const columns = [

@@ -7,6 +7,7 @@
 //!
 //! Guarantees: reported counts are lower bounds, barring a hash collision. A key's counts miss at
 //! most a quarter of its bucket's requests, which is about 1/256 of the requests for other keys.
+//! A key with fewer than [`MIN_REQUESTS`] is not reported.
 
 use bytes::Bytes;
 use kinfold_causality::id::MAX_PARTITION_KEY_BYTES;
