@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use super::align::{Aligner, Versions, split, total_size};
-use super::tokens::SegmentedText;
+use super::tokens::{SegmentedText, starts_with_number};
 use super::{Hunk, Point, join_across, push_bounded, push_joined};
 
 /// The number of atoms from which letters are replaced within a word. Such a word is probably a
@@ -171,7 +171,7 @@ impl<'a> TextDiffer<'a> {
         }
         // Several numbers in a row, as in a phone number, are replaced together.
         let has_one_number = self.content(&rest).iter().all(|text| {
-            text.split(' ').filter(|word| word.starts_with(char::is_numeric)).take(2).count() == 1
+            text.split(' ').filter(|word| starts_with_number(word)).take(2).count() == 1
         });
         while rest.is_replacement()
             && let Some(pair) = self.word_pair(rest.start(), &rest)
@@ -254,7 +254,7 @@ impl<'a> TextDiffer<'a> {
         if is_similar && (is_subsequence || is_long) {
             return Some(edits);
         }
-        let are_numbers = old.starts_with(char::is_numeric) && new.starts_with(char::is_numeric);
+        let are_numbers = starts_with_number(old) && starts_with_number(new);
         (is_similar || (pairs_numbers && are_numbers)).then(|| vec![pair.clone()])
     }
 }

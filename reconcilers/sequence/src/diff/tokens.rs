@@ -19,6 +19,8 @@ const CACHED_CLASSES: usize = 2_048;
 /// The characters that can separate the digit groups of a number.
 const DIGIT_SEPARATORS: [char; 8] =
     ['.', ',', ':', '\'', '\u{a0}', '\u{202f}', '\u{66b}', '\u{66c}'];
+/// The characters that can be the sign of a number.
+const SIGNS: [char; 3] = ['-', '+', '\u{2212}'];
 
 /// A text and its token boundaries, stored as one bit per byte to bound memory.
 pub struct Tokens<'a> {
@@ -194,10 +196,17 @@ fn atoms<'a>(text: &'a str, classes: &CharClasses) -> Tokens<'a> {
     let (mut atoms, mut offset) = (Tokens::new(text), 0);
     // The ends of the current sequence of digit groups, digit group and number.
     let (mut groups_end, mut group_end, mut number_end) = (0, 0, 0);
+    // No atom starts before this offset, which joins a sign or decimal point to the first digit.
+    let mut prefix_end = 0;
     while let Some(first) = text[offset..].chars().next() {
         let rest = &text[offset..];
         if offset >= number_end {
-            atoms.split_at(offset);
+            if offset >= prefix_end {
+                atoms.split_at(offset);
+                if SIGNS.contains(&first) || first == '.' {
+                    prefix_end = number_prefix_end(text, offset, classes);
+                }
+            }
             if offset >= group_end && classes.of(first).is_digit {
                 let mut number = &rest[..digits_len(rest, classes)];
                 group_end = offset + number.len();
@@ -220,6 +229,26 @@ fn atoms<'a>(text: &'a str, classes: &CharClasses) -> Tokens<'a> {
         };
     }
     atoms
+}
+
+/// Returns the offset just past the first byte of a number whose sign or decimal point is at
+/// `offset`, or else `offset`. After a word or a digit, these characters are punctuation.
+fn number_prefix_end(text: &str, offset: usize, classes: &CharClasses) -> usize {
+    let digits = strip_number_prefix(&text[offset..]);
+    let is_number = digits.starts_with(|character| classes.of(character).is_digit)
+        && !text[..offset].ends_with(|character| classes.of(character).forms_words);
+    if is_number { text.len() - digits.len() + 1 } else { offset }
+}
+
+/// Removes a leading sign and decimal point.
+fn strip_number_prefix(text: &str) -> &str {
+    let unsigned = text.strip_prefix(SIGNS).unwrap_or(text);
+    unsigned.strip_prefix('.').unwrap_or(unsigned)
+}
+
+/// Returns whether `word` starts with a number, which may have a sign.
+pub fn starts_with_number(word: &str) -> bool {
+    strip_number_prefix(word).starts_with(char::is_numeric)
 }
 
 fn digits_len(text: &str, classes: &CharClasses) -> usize {
