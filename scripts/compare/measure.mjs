@@ -1,0 +1,96 @@
+// Runs workloads in a closed loop, and measures the servers' CPU time and disk writes.
+
+import { readFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+
+/**
+ * @typedef {object} Workload
+ * @property {string} name
+ * @property {{pid: number}[]} members The processes to measure.
+ * @property {(key: string) => Promise<unknown>} request Sends one request. The key cycles through `KEYS`.
+ */
+
+export const KEYS = Array.from({ length: 3000 }, (_, number) => `k${number}`);
+export const VALUE = Buffer.alloc(900, "v");
+const CONCURRENCY = Number(process.env.AT_ONCE ?? 32);
+const ROUNDS = Number(process.env.ROUNDS ?? 5);
+const ROUND_MS = Number(process.env.ROUND_MS ?? 4000);
+// The unit of CPU times in /proc (USER_HZ is 100).
+const TICK_US = 10_000;
+
+/**
+ * Returns the total CPU time and disk writes of the processes so far.
+ * @param {Workload["members"]} members
+ */
+function usage(members) {
+  const total = { us: 0, bytes: 0 };
+  for (const { pid } of members) {
+    const fields = readFileSync(`/proc/${pid}/stat`, "utf8").split(") ").pop().split(" ");
+    // User and system time, of the process and of its finished children.
+    total.us += fields.slice(11, 15).reduce((sum, ticks) => sum + Number(ticks), 0) * TICK_US;
+    total.bytes += Number(/^write_bytes: (\d+)/m.exec(readFileSync(`/proc/${pid}/io`, "utf8"))[1]);
+  }
+  return total;
+}
+
+/**
+ * Runs a workload for `durationMs`, and for at least `minRequests` requests. Returns the cost per request.
+ * @param {Workload} workload
+ */
+export async function measure(workload, { concurrency = CONCURRENCY, durationMs = ROUND_MS, minRequests = 0 }) {
+  const [before, startMs] = [usage(workload.members), performance.now()];
+  const latenciesMs = [];
+  let count = 0;
+  const work = async () => {
+    for (let sentMs; (sentMs = performance.now()) < startMs + durationMs || count < minRequests;) {
+      await workload.request(KEYS[count++ % KEYS.length]);
+      latenciesMs.push(performance.now() - sentMs);
+    }
+  };
+  await Promise.all(Array.from({ length: concurrency }, work));
+  const perSecond = (count * 1000) / (performance.now() - startMs);
+  // Include the cost of deferred work.
+  await sleep(500);
+  const after = usage(workload.members);
+  const p99Ms = Float32Array.from(latenciesMs).sort()[Math.floor(count * 0.99)];
+  return { us: (after.us - before.us) / count, bytes: (after.bytes - before.bytes) / count, perSecond, p99Ms };
+}
+
+/** @type {(numbers: number[]) => number} */
+const median = (numbers) => numbers.toSorted((one, other) => one - other)[numbers.length >> 1];
+
+/**
+ * Runs workloads in interleaved rounds, and prints their medians. Ratios are medians of the ratios within each round:
+ * CPU time and latency relative to the first workload, and disk writes relative to `diskBaseline`.
+ * @param {Workload[]} workloads
+ * @param {{concurrency?: number, diskBaseline?: Workload, warmUpRequests?: number}} options
+ */
+export async function compare(
+  workloads,
+  { concurrency, diskBaseline = workloads[0], warmUpRequests = KEYS.length } = {},
+) {
+  const rounds = workloads.map(() => []);
+  // The first round warms up.
+  for (let round = 0; round <= ROUNDS; round++) {
+    console.error(`${workloads[0].name}: round ${round} of ${ROUNDS}`);
+    for (const [index, workload] of workloads.entries()) {
+      const measured = await measure(workload, { concurrency, minRequests: round === 0 ? warmUpRequests : 0 });
+      if (round > 0) rounds[index].push(measured);
+    }
+  }
+  const diskRounds = rounds[workloads.indexOf(diskBaseline)];
+  const row = (samples) => {
+    const value = (metric) => median(samples.map((it) => it[metric]));
+    const ratio = (metric, baseline) => median(samples.map((it, round) => it[metric] / baseline[round][metric]));
+    return {
+      "CPU time, µs": Math.round(value("us")),
+      "relative CPU time": Number(ratio("us", rounds[0]).toFixed(2)),
+      "disk writes, kB": Number((value("bytes") / 1000).toFixed(1)),
+      "relative disk writes": value("bytes") < 100 ? "" : Number(ratio("bytes", diskRounds).toFixed(2)),
+      "requests/s": Math.round(value("perSecond")),
+      "relative latency": Number((1 / ratio("perSecond", rounds[0])).toFixed(2)),
+      "p99, ms": Number(value("p99Ms").toFixed(1)),
+    };
+  };
+  console.table(Object.fromEntries(workloads.map(({ name }, index) => [name, row(rounds[index])])));
+}
