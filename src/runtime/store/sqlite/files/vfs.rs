@@ -14,6 +14,18 @@ use std::sync::OnceLock;
 
 use rusqlite::{Connection, OpenFlags, ffi};
 
+/// Returns the number of pages that the connection has written to its WAL since the last call.
+pub fn take_written_pages(connection: &Connection) -> u64 {
+    let (mut pages, mut high_water_mark, reset) = (0, 0, 1);
+    // SAFETY: the handle is valid while `connection` is borrowed, and the call writes only to the
+    // two integers. It fails only for an unknown counter.
+    unsafe {
+        let (handle, counter) = (connection.handle(), ffi::SQLITE_DBSTATUS_CACHE_WRITE);
+        ffi::sqlite3_db_status(handle, counter, &raw mut pages, &raw mut high_water_mark, reset);
+    }
+    pages.cast_unsigned().into()
+}
+
 /// Signature of the VFS method `xOpen`.
 pub type OpenFileFn = unsafe extern "C" fn(
     *mut ffi::sqlite3_vfs,

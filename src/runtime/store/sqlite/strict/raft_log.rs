@@ -451,12 +451,12 @@ impl RaftLogStore {
     }
 
     /// Deletes compacted entries, oldest first, while `has_budget` accepts the estimated number of
-    /// modified pages. Returns that number, and whether entries remain.
+    /// modified pages. Returns whether entries remain.
     pub fn delete_compaction_backlog(
         &mut self,
         connection: &Connection,
         has_budget: impl Fn(u64) -> bool,
-    ) -> rusqlite::Result<(u64, bool)> {
+    ) -> rusqlite::Result<bool> {
         self.compacted_row_ids.sort_unstable();
         let (mut count, mut dirty_pages) = (0, 0);
         for row_ids in self.compacted_row_ids.chunks(BACKGROUND_DELETE_ROWS) {
@@ -468,7 +468,7 @@ impl RaftLogStore {
         }
         self.compacted_row_ids.drain(..count);
         self.compacted_bytes = 0;
-        Ok((dirty_pages, !self.compacted_row_ids.is_empty()))
+        Ok(!self.compacted_row_ids.is_empty())
     }
 
     /// Removes all compacted Raft log entries by emptying the SQL table and reinserting the live

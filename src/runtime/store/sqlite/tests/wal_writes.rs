@@ -126,6 +126,24 @@ fn fsynced_wal_is_preallocated_and_recoverable() {
     assert!(preallocated_bytes < ROW_BYTES, "{preallocated_bytes} bytes");
 }
 
+/// The count decides when the writer checkpoints, and how much disk space it reserves for that.
+#[test]
+fn writer_counts_every_wal_page() {
+    let dir = new_temp_dir();
+    let store = open_store(&dir, 1);
+    put(&*store, 0, "first", "x");
+    let external_conn = external_connection(&dir, 0);
+    file::checkpoint(&external_conn, true).expect("checkpoint");
+    let bytes_before = store.shared.disk_space.wal_bytes();
+    for length in [1, 900, 900, 900, 900, 900, 20_000] {
+        put(&*store, 0, &format!("item {length}"), &"x".repeat(length));
+    }
+    let frames: u32 =
+        external_conn.query_row("PRAGMA wal_checkpoint", [], |row| row.get(1)).expect("checkpoint");
+    let counted_bytes = store.shared.disk_space.wal_bytes() - bytes_before;
+    assert_eq!(counted_bytes / file::PAGE_BYTES, u64::from(frames));
+}
+
 #[test]
 fn idle_reader_does_not_block_checkpoints() {
     let dir = new_temp_dir();

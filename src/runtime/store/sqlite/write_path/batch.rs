@@ -22,7 +22,7 @@ use super::statements::{PreparedStatements, WriterState};
 use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
 use super::{change_log, indexing};
 use crate::row::{self, RowDecodeError};
-use crate::sqlite::files::file::{self, PAGE_BYTES};
+use crate::sqlite::files::file;
 use crate::sqlite::strict::writes::StrictBatch;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 use crate::sqlite::{SharedStoreState, evicted_keys as evicted_key_table};
@@ -31,9 +31,6 @@ use crate::sqlite::{SharedStoreState, evicted_keys as evicted_key_table};
 /// memory until the commit.
 pub const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 
-/// Estimated number of entries from one indexing batch that land on the same index page.
-const NEW_INDEX_ENTRIES_PER_PAGE: u64 = 8;
-
 /// A write transaction in progress, with a write-back cache of the rows it touches.
 pub struct WriteBatch<'t, 'c> {
     pub(super) writer: &'t mut WriterState<'c>,
@@ -41,8 +38,6 @@ pub struct WriteBatch<'t, 'c> {
     row_cache: BTreeMap<(Partition, ItemKey), CachedRow>,
     /// Approximate total size of the rows that the transaction has read or written.
     size_bytes: usize,
-    /// Estimated number of pages dirtied by hints, metadata and other non-item writes.
-    pub(super) non_item_pages: u64,
     /// Keys of the rows deleted in this transaction.
     pub(super) deleted_keys: Vec<(Partition, ItemKey)>,
     /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
@@ -93,7 +88,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             unindexed_rows,
             row_cache: BTreeMap::new(),
             size_bytes: 0,
-            non_item_pages: 0,
             deleted_keys: Vec::new(),
             had_index_miss: false,
             strict_batch: StrictBatch::default(),
@@ -157,9 +151,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::RowsDeleted(Vec::new())))
             }
             WriteOp::PutMeta { name, bytes, .. } => {
-                // Metadata can span many pages, because the cluster record grows with the number of
-                // tables and access keys.
-                self.non_item_pages += 2 + bytes.len() as u64 / PAGE_BYTES;
                 let mut upsert = self.connection().prepare_cached(
                     "INSERT INTO meta(name, bytes) VALUES(?1, ?2)
                      ON CONFLICT(name) DO UPDATE SET bytes = excluded.bytes",
@@ -168,12 +159,10 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::SetChangeRetention(retention) => {
-                self.non_item_pages += 2;
                 let last_sequence = change_log::apply_retention(self.writer, retention)?;
                 Ok(Ok(StoreReply::Count(last_sequence)))
             }
             WriteOp::RecordSyncPoints { peer_log_id, period, sync_points } => {
-                self.non_item_pages += 1 + sync_points.len() as u64 / 64;
                 change_log::record_sync_points(
                     self.connection(),
                     *peer_log_id,
@@ -183,7 +172,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::ExpireEvictedKeys { rotate } => {
-                self.non_item_pages += 2;
                 let has_more = evicted_key_table::expire_keys(self.writer, *rotate)?;
                 Ok(Ok(StoreReply::Count(has_more.into())))
             }
@@ -195,10 +183,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_STRICT_TABLES)?;
                 Ok(Ok(StoreReply::Done))
             }
-            WriteOp::Strict(write_op) => {
-                self.non_item_pages += 2 + 2 * write_op.size_bytes() as u64 / PAGE_BYTES;
-                self.strict_batch.execute(write_op, self.writer, shared)
-            }
+            WriteOp::Strict(write_op) => self.strict_batch.execute(write_op, self.writer, shared),
         }
     }
 
@@ -327,7 +312,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             return Ok(Err(malformed_set_error(key)));
         }
         if !newly_evicted_keys.is_empty() {
-            self.non_item_pages += newly_evicted_keys.len() as u64;
             evicted_key_table::insert_evicted_keys(self.writer, &newly_evicted_keys)?;
         }
         if is_accepted(&outcome) {
@@ -419,7 +403,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         target_nodes: &[NodeId],
     ) -> rusqlite::Result<()> {
         for target in target_nodes {
-            self.non_item_pages += 3;
             let mut insert = self.connection().prepare_cached(
                 "INSERT OR REPLACE INTO hints(target, partition, key) VALUES(?1, ?2, ?3)",
             )?;
@@ -439,9 +422,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             &self.deleted_keys,
             shared,
         )?;
-        let mut dirty_pages = 2
-            + self.non_item_pages
-            + (indexed_rows.len() as u64).div_ceil(NEW_INDEX_ENTRIES_PER_PAGE);
         let mut inserted_rows = Vec::with_capacity(self.row_cache.len());
         let mut has_new_format_rows = false;
         for ((partition, key), cached_row) in std::mem::take(&mut self.row_cache) {
@@ -452,14 +432,12 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 shared.large_rows.record_write(&key, 0);
                 if let Some(id) = cached_row.id {
                     self.delete_row(id, partition, &key)?;
-                    dirty_pages += 2;
                 }
                 continue;
             };
             let WriterState { statements, encode_buffer, next_row_id, .. } = &mut *self.writer;
             row::encode(&key, row, *state_hash, encode_buffer);
             has_new_format_rows |= !row::is_legacy_format(encode_buffer);
-            dirty_pages += 1 + encode_buffer.len() as u64 / PAGE_BYTES;
             shared.large_rows.record_write(&key, encode_buffer.len());
             let row_id = cached_row.id.unwrap_or(*next_row_id);
             let is_update = cached_row.id.is_some();
@@ -481,14 +459,12 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         inserted_rows.extend(strict_changes.inserted_rows);
         for (id, partition, key) in strict_changes.deleted_rows {
             self.delete_row(id, partition, &key)?;
-            dirty_pages += 2;
         }
         if has_new_format_rows {
             file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_EXTENDED_ROWS)?;
         }
         self.writer.release_oversized_buffer();
         Ok(CommitEffects {
-            dirty_pages,
             inserted_rows,
             indexed_rows,
             deleted_keys: self.deleted_keys,

@@ -52,6 +52,12 @@ impl DiskSpaceMonitor {
         self.wal_bytes.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
     }
 
+    /// Returns the total size of the pages in all WALs.
+    #[cfg(test)]
+    pub fn wal_bytes(&self) -> u64 {
+        self.wal_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns whether free disk space is close to the reserve, or below it.
     pub fn is_nearly_full(&self) -> bool {
         self.check_budget(0) != WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS)

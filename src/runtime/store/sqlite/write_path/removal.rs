@@ -51,7 +51,6 @@ impl WriteBatch<'_, '_> {
         delivered_hash: Option<StateHash>,
         shared: &SharedStoreState,
     ) -> rusqlite::Result<Option<LeafChange>> {
-        self.non_item_pages += 3;
         if let Some(expected_hash) = delivered_hash {
             match self.load_row(partition, key)? {
                 Ok(cached_row) => {
@@ -99,11 +98,9 @@ impl WriteBatch<'_, '_> {
         let (leaf_change, is_absent) =
             self.delete_if_unchanged(partition, key, expected_hash, shared)?;
         if drop_hints && is_absent {
-            let deleted_count = self
-                .connection()
+            self.connection()
                 .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
                 .execute((partition.0, key.as_bytes()))?;
-            self.non_item_pages += 3 * deleted_count as u64;
         }
         Ok(leaf_change)
     }
@@ -121,7 +118,6 @@ impl WriteBatch<'_, '_> {
             self.connection()
                 .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
                 .execute((partition.0, key.as_bytes()))?;
-            self.non_item_pages += 5;
         }
         Ok(())
     }

@@ -116,8 +116,6 @@ pub fn sibling_value_bytes(set: &SiblingSet) -> usize {
 /// The effects of a transaction that are published to readers after it commits.
 #[derive(Default)]
 pub struct CommitEffects {
-    /// Estimated number of pages that the transaction wrote to the WAL.
-    pub dirty_pages: u64,
     /// Newly inserted rows, which are not in the on-disk key index yet.
     pub inserted_rows: Vec<UnindexedEntry>,
     /// Rows that the transaction added to the on-disk key index.

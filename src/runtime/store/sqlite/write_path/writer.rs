@@ -31,7 +31,7 @@ use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
 use super::disk_reserve::{WriteBudget, adds_values};
 use super::statements::WriterState;
 use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
-use crate::sqlite::files::file;
+use crate::sqlite::files::{file, vfs};
 use crate::sqlite::queue::Queue;
 use crate::sqlite::read_path::inline::InlineReaders;
 use crate::sqlite::read_path::scanner::PartitionScanner;
@@ -131,7 +131,7 @@ pub struct Writer<'c> {
     state: WriterState<'c>,
     /// The error that put the file into read-only mode, if any.
     fatal_error: Option<StoreError>,
-    /// Estimated number of WAL pages that have not been checkpointed.
+    /// Number of WAL pages that have not been checkpointed.
     wal_pages: u64,
     /// Bytes that may be written before free disk space is checked again.
     disk_budget_bytes: u64,
@@ -342,6 +342,13 @@ impl<'c> Writer<'c> {
         budget
     }
 
+    /// Adds the pages that the last commit wrote to the WAL's size, and returns their number.
+    fn count_written_pages(&mut self) -> u64 {
+        let written_pages = vfs::take_written_pages(self.connection);
+        self.set_wal_pages(self.wal_pages + written_pages);
+        written_pages
+    }
+
     fn set_wal_pages(&mut self, pages: u64) {
         let (old_pages, new_pages) = (self.wal_pages, pages);
         let disk_space = &self.ctx.shared.disk_space;
@@ -413,9 +420,9 @@ impl<'c> Writer<'c> {
         if self.since_last_disk_full.take_if(has_recovered).is_some() {
             tracing::info!(file = self.ctx.file_index, "disk space is available again");
         }
-        self.set_wal_pages(self.wal_pages + effects.dirty_pages);
-        self.reclaimer.record_commit(effects.dirty_pages);
-        let written_bytes = effects.dirty_pages * file::PAGE_BYTES;
+        let written_pages = self.count_written_pages();
+        self.reclaimer.record_commit(written_pages);
+        let written_bytes = written_pages * file::PAGE_BYTES;
         self.disk_budget_bytes = self.disk_budget_bytes.saturating_sub(written_bytes);
         self.had_index_miss |= effects.had_index_miss;
         self.ctx.shared.record_commit(replies.len());

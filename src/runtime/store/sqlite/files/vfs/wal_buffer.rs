@@ -46,8 +46,9 @@ const _: () = assert!(MAX_BUFFER_BYTES <= 0x1_ffff);
 
 /// Maximum WAL space preallocated per fsync: about a millisecond of disk time.
 const MAX_PREALLOCATION_BYTES: i64 = 1 << 20;
-/// Source buffer for zero-filling preallocated WAL space.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+/// Source buffer for zero-filling preallocated WAL space, one page per write. Linux caches a larger
+/// write in one large folio, and marks that whole folio dirty whenever a commit modifies it.
+static ZEROS: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
 
 const WAL_HEADER_BYTES: i64 = 32;
 /// Size of a WAL frame header. Its `COMMIT_SIZE_FIELD` holds the database size in a commit frame,

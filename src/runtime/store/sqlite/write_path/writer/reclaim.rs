@@ -66,9 +66,9 @@ pub struct Reclaimer {
     since_last_step: Stopwatch,
     /// The pause before the next step, or `None` if there is no work until the next commit.
     pause: Option<Duration>,
-    /// Estimated pages written by requests since the current pass started.
+    /// Pages written by requests since the current pass started.
     written_pages: u64,
-    /// The same estimate for the preceding pass.
+    /// The same count for the preceding pass.
     previous_written_pages: u64,
     /// Pages that were vacuumed, but that the file occupies until the next checkpoint.
     vacuumed_pages: u64,
@@ -105,8 +105,8 @@ impl Reclaimer {
     }
 
     /// Records a commit of requests, and schedules a pass if none is pending.
-    pub fn record_commit(&mut self, dirty_pages: u64) {
-        self.written_pages += dirty_pages;
+    pub fn record_commit(&mut self, written_pages: u64) {
+        self.written_pages += written_pages;
         if self.pause.is_none() {
             self.schedule(Some(PASS_INTERVAL));
         }
@@ -239,11 +239,11 @@ impl Writer<'_> {
     /// Deletes some compacted Raft log entries. Returns the next phase.
     fn delete_log_entries(&mut self, max_pages: u64) -> Result<Phase, TransactionError> {
         self.begin().map_err(TransactionError::BeforeCommit)?;
-        let result = self.state.strict_state.as_mut().map_or(Ok((0, false)), |state| {
+        let result = self.state.strict_state.as_mut().map_or(Ok(false), |state| {
             state.raft_logs.delete_compaction_backlog(self.connection, step_budget(max_pages))
         });
-        let (dirty_pages, has_more) = result.map_err(TransactionError::BeforeCommit)?;
-        self.commit_step(dirty_pages)?;
+        let has_more = result.map_err(TransactionError::BeforeCommit)?;
+        self.commit_step()?;
         Ok(if has_more { Phase::DeleteLogEntries } else { Phase::Vacuum })
     }
 
@@ -278,16 +278,15 @@ impl Writer<'_> {
         self.begin().map_err(TransactionError::BeforeCommit)?;
         let pages = incremental_vacuum(self.connection, step_budget(excess_pages.min(max_pages)))
             .map_err(TransactionError::BeforeCommit)?;
-        // Moving a page also modifies its parent.
-        self.commit_step(2 * pages)?;
+        self.commit_step()?;
         self.reclaimer.vacuumed_pages += pages;
         Ok(if pages < excess_pages { Phase::Vacuum } else { Phase::Finish })
     }
 
-    fn commit_step(&mut self, dirty_pages: u64) -> Result<(), TransactionError> {
+    fn commit_step(&mut self) -> Result<(), TransactionError> {
         self.connection.execute_batch("COMMIT").map_err(TransactionError::DuringCommit)?;
         self.ctx.inline_readers.advance_epoch(self.ctx.file_index);
-        self.set_wal_pages(self.wal_pages + dirty_pages);
+        self.count_written_pages();
         Ok(())
     }
 
