@@ -14,6 +14,7 @@ mod store_requests;
 mod typed_replies;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::access::limits::{BucketId, Usage};
 use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, Digest};
+use kinfold_strict::entry::Entry;
 use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
 
 use crate::changes::{
@@ -137,6 +139,8 @@ pub enum Effect {
     MembersChanged,
     /// Persists a new store incarnation, because gossip showed that this node has lost state.
     RenewIncarnation { incarnation: u64 },
+    /// Wakes the clients that wait for the entries that a local Raft group has just committed.
+    StrictEntriesCommitted { group: Partition, entries: Vec<Arc<Entry>> },
     /// Reports a problem to the operator.
     ReportFault { text: String },
     /// Returns the result of a catalog change to the operator.

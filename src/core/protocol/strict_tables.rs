@@ -295,6 +295,9 @@ impl StrictTables {
                     self.pending_requests.remove(&client_request_id);
                     respond(io, RequestId(client_request_id), response);
                 }
+                GroupEffect::Committed { group, entries } => {
+                    io.effects.push(Effect::StrictEntriesCommitted { group, entries });
+                }
                 GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
             }
         }

@@ -22,7 +22,7 @@ use kinfold_protocol::changes::{
 use kinfold_protocol::effect::{PageItem, StoreRequest};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
-use kinfold_strict::entry::Change;
+use kinfold_strict::entry::{Change, Entry};
 use kinfold_strict::request::{
     ChangeQuery, ChangeQueryStart as FeedPosition, ChangedItem, ItemAfterChange, RequestKind,
     Response as StrictResponse, Version,
@@ -75,24 +75,27 @@ impl ChangeNotifier {
 }
 
 impl FeedSubscribers {
-    /// Wakes the subscribers of the tables that this store request modifies.
-    pub fn on_store_request(&self, request: &StoreRequest) {
-        let StoreRequest::Strict(StrictStoreRequest::Commit(commit)) = request else {
-            return;
-        };
-        let has_snapshot = commit.snapshot_update.is_some();
-        if commit.entries_to_apply.is_empty() && !has_snapshot
-            || self.table_count.load(Ordering::Relaxed) == 0
-        {
+    /// Wakes the subscribers of the tables that these committed entries modify.
+    pub fn on_committed(&self, group: Partition, entries: &[Arc<Entry>]) {
+        if self.table_count.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let writes = commit.entries_to_apply.iter().flat_map(|entry| entry.command.writes());
+        let writes = entries.iter().flat_map(|entry| entry.command.writes());
         let writes = writes.filter(|write| write.change != Change::Keep);
         let written_tables: BTreeSet<TableId> = writes.map(|write| write.key.table()).collect();
         for (table, notifier) in &*lock(&self.tables) {
-            if has_snapshot || written_tables.contains(table) {
-                notifier.notify(commit.group);
+            if written_tables.contains(table) {
+                notifier.notify(group);
             }
+        }
+    }
+
+    /// Wakes all subscribers if this store request installs snapshot data, which replaces log entries.
+    pub fn on_store_request(&self, request: &StoreRequest) {
+        if let StoreRequest::Strict(StrictStoreRequest::Commit(commit)) = request
+            && commit.snapshot_update.is_some()
+        {
+            lock(&self.tables).values().for_each(|notifier| notifier.notify(commit.group));
         }
     }
 

@@ -1,6 +1,6 @@
 //! Wakes clients that are long-polling for a change to a strict-table item.
 //!
-//! A watcher is woken when the local replica applies a write to its item. A node without a replica
+//! A watcher is woken when the local replica commits a write to its item. A node without a replica
 //! gets no notifications, so its watchers poll. A wake-up is only a signal: the item must still be
 //! read through its Raft group.
 
@@ -10,9 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_protocol::effect::StoreRequest;
-use kinfold_strict::entry::Change;
-use kinfold_strict::storage::StrictStoreRequest;
+use kinfold_strict::entry::{Change, Entry};
 use tokio::sync::Notify;
 
 use crate::{Node, lock};
@@ -41,16 +39,13 @@ pub struct ItemWatch<'n> {
 }
 
 impl ItemWatchers {
-    /// Wakes the watchers of the items that this store request modifies.
-    pub fn on_store_request(&self, request: &StoreRequest) {
-        let StoreRequest::Strict(StrictStoreRequest::Commit(commit)) = request else {
-            return;
-        };
-        if commit.entries_to_apply.is_empty() || self.item_count.load(Ordering::Relaxed) == 0 {
+    /// Wakes the watchers of the items that these committed entries modify.
+    pub fn on_committed(&self, entries: &[Arc<Entry>]) {
+        if self.item_count.load(Ordering::Relaxed) == 0 {
             return;
         }
         let items = lock(&self.items);
-        for entry in &commit.entries_to_apply {
+        for entry in entries {
             for write in entry.command.writes() {
                 if write.change != Change::Keep
                     && let Some(notifier) = items.get(&write.key)

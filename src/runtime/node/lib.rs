@@ -418,7 +418,6 @@ impl Node {
                     self.transport().send_to_address(&address, message);
                 }
                 Effect::Store { job, request } => {
-                    self.item_watchers.on_store_request(&request);
                     self.feed_subscribers.on_store_request(&request);
                     let is_stopping = self.is_shutting_down.load(Ordering::Relaxed);
                     let log_error = move |reply: &Result<StoreReply, StoreError>| {
@@ -523,6 +522,10 @@ impl Node {
                 Effect::EvictModule { digest } => self.services.modules.unload(digest),
                 Effect::CatalogChangeResult { request, outcome } => {
                     send_response(&self.pending_catalog_changes, request, outcome)
+                }
+                Effect::StrictEntriesCommitted { group, entries } => {
+                    self.item_watchers.on_committed(&entries);
+                    self.feed_subscribers.on_committed(group, &entries);
                 }
                 Effect::ReportFault { text } => tracing::error!(node = %self.name, "{text}"),
             }

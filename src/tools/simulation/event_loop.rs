@@ -237,6 +237,7 @@ impl Simulation {
                 | Effect::Diagnostics { .. }
                 | Effect::CatalogChanged
                 | Effect::MembersChanged
+                | Effect::StrictEntriesCommitted { .. }
                 | Effect::ReportFault { .. } => {}
             }
         }

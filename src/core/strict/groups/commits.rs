@@ -14,7 +14,7 @@ use kinfold_causality::id::Partition;
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group_core::GroupCore;
 use super::membership::status::StoreFault;
-use crate::entry::{Entry, Index};
+use crate::entry::{Command, Entry, Index};
 use crate::storage::{Commit, HardState, StorageError, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
@@ -23,6 +23,8 @@ const COMMIT_RETRY_DELAY_MS: u64 = 1_000;
 /// The store counts as stalled if it completes none of a member's commits for this many
 /// milliseconds. Far longer than an fsync takes on a busy disk.
 const STALL_TIMEOUT_MS: u64 = 5_000;
+/// How long a member defers no writes after a snapshot or repair message. Covers the peer's retries.
+const DEFERRAL_PAUSE_MS: u64 = 5_000;
 
 /// A member's store commits that are in flight or awaiting a retry.
 #[derive(Debug, Default)]
@@ -39,6 +41,10 @@ pub(crate) struct CommitPipeline {
     retry_queue: BTreeMap<u64, Box<PendingCommit>>,
     /// The store changes accumulated while handling the current event.
     pending_commit: Option<Box<PendingCommit>>,
+    /// The committed writes that wait for the node's next [apply batch](super::apply_batch).
+    deferred_entries: Vec<Arc<Entry>>,
+    /// No writes are deferred before this time.
+    deferral_resumes_ms: u64,
     /// The log compaction index that the store was last given.
     compaction_index: Index,
 }
@@ -141,9 +147,9 @@ impl CommitPipeline {
         self.retry_at_ms.is_some() || !self.retry_queue.is_empty()
     }
 
-    /// Returns true if the group has no store commit in flight or awaiting a retry.
+    /// Returns true if the group has no store commit that is deferred, in flight or awaiting a retry.
     pub fn is_idle(&self) -> bool {
-        self.in_flight_count == 0 && self.retry_queue.is_empty()
+        self.in_flight_count == 0 && self.retry_queue.is_empty() && self.deferred_entries.is_empty()
     }
 
     /// Adds Raft's hard state and new log entries to the pending store commit.
@@ -165,23 +171,57 @@ impl CommitPipeline {
         batch.raft_write_id = Some(write_id);
     }
 
-    /// Submits the pending store commit, and makes `batch` the pending one.
+    /// Submits all earlier changes, and makes `batch` the pending store commit.
     pub fn start_commit(
         &mut self,
         core: &GroupCore,
         ctx: &mut GroupContext,
         batch: Box<PendingCommit>,
     ) {
-        self.flush(core, ctx);
+        self.flush_deferred(core, ctx);
         self.pending_commit = Some(batch);
     }
 
-    /// Adds committed entries to the pending store commit.
-    pub fn queue_for_apply(&mut self, group: Partition, entries: Vec<Arc<Entry>>) {
-        if !entries.is_empty() {
-            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(group));
-            batch.commit.entries_to_apply.extend(entries);
+    /// Defers committed entries until the node's next apply batch if they are all writes. Other
+    /// commands are rare, and their features wait until the store has applied them.
+    pub fn defer_or_apply(
+        &mut self,
+        ctx: &mut GroupContext,
+        group: Partition,
+        entries: &[Arc<Entry>],
+    ) {
+        let is_write = |entry: &Arc<Entry>| {
+            matches!(entry.command, Command::Write(_) | Command::WriteBatch(_))
+        };
+        let now_ms = ctx.now_ms();
+        if entries.iter().all(is_write) && now_ms >= self.deferral_resumes_ms && !ctx.is_stopping {
+            ctx.apply_batch.add(group, entries, now_ms);
+            self.deferred_entries.extend_from_slice(entries);
+        } else {
+            self.queue_for_apply(group, entries.to_vec());
         }
+    }
+
+    /// Adds the deferred entries and then `entries` to the pending store commit.
+    pub fn queue_for_apply(&mut self, group: Partition, entries: Vec<Arc<Entry>>) {
+        if !entries.is_empty() || !self.deferred_entries.is_empty() {
+            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(group));
+            let deferred_entries = std::mem::take(&mut self.deferred_entries);
+            batch.commit.entries_to_apply.extend(deferred_entries.into_iter().chain(entries));
+        }
+    }
+
+    /// Submits the pending store commit together with the deferred entries.
+    pub fn flush_deferred(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
+        self.queue_for_apply(core.id, Vec::new());
+        self.flush(core, ctx);
+    }
+
+    /// Submits the deferred entries and defers no others for a while. A peer can copy rows only
+    /// from a store that has caught up with it, which constant deferral would prevent.
+    pub fn pause_deferral(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
+        self.deferral_resumes_ms = ctx.now_ms() + DEFERRAL_PAUSE_MS;
+        self.flush_deferred(core, ctx);
     }
 
     /// Submits the store changes accumulated for the current event, or queues the changes behind

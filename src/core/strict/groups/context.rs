@@ -11,6 +11,7 @@ use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 
+use super::apply_batch::ApplyBatch;
 use super::features::coordinators::InternalQueues;
 use super::features::drop_table::PurgeScheduler;
 use super::features::expiry::{ExpirySweep, TtlSettings};
@@ -256,6 +257,8 @@ pub(crate) struct GroupContext {
     pub local_replies: Vec<(u64, MemberReply)>,
     /// The timer deadlines of all groups, earliest first.
     pub deadlines: BTreeSet<(u64, Partition)>,
+    /// The groups whose committed writes have not been submitted to the store yet.
+    pub apply_batch: ApplyBatch,
     /// The background search for expired items.
     pub expiry_sweep: ExpirySweep,
     pub ttl_settings: TtlSettings,
@@ -312,6 +315,7 @@ impl GroupContext {
             jobs: PendingMap::new(),
             local_replies: Vec::new(),
             deadlines: BTreeSet::new(),
+            apply_batch: ApplyBatch::default(),
             expiry_sweep: ExpirySweep::default(),
             ttl_settings: TtlSettings::default(),
             write_rules: BTreeMap::new(),
@@ -360,6 +364,7 @@ impl GroupContext {
             self.jobs.remove(&job_id);
         }
         self.deadlines.clear();
+        self.apply_batch = ApplyBatch::default();
         self.snapshot_slots = SnapshotSlots::default();
         self.departed_groups.clear();
         self.read_index = ReadIndexBatcher::new((self.rng)());

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
 
+use super::Effect;
 use super::commits::CommitPipeline;
 use super::context::{GroupContext, Job, PendingCommit};
 use super::features::audit::PageComparison;
@@ -149,9 +150,14 @@ impl RaftGroup {
         self.last_leaderless_ms
     }
 
-    /// Returns true if the group has no store commit in flight or awaiting a retry.
+    /// Returns true if the group has no store commit that is deferred, in flight or awaiting a retry.
     pub fn is_store_idle(&self) -> bool {
         self.commits.is_idle()
+    }
+
+    /// Submits the committed writes that this member has deferred.
+    pub fn apply_deferred_writes(&mut self, ctx: &mut GroupContext) {
+        self.commits.flush_deferred(&self.core, ctx);
     }
 
     fn proposer(&mut self) -> Proposer<'_> {
@@ -283,8 +289,14 @@ impl RaftGroup {
             }
         }
         self.core.overlay.commit(&entries);
-        let entries_to_apply = self.snapshot.on_committed(&self.core, entries);
-        self.commits.queue_for_apply(self.core.id, entries_to_apply);
+        let group = self.core.id;
+        if self.snapshot.is_active() {
+            let entries_to_apply = self.snapshot.on_committed(&self.core, entries.clone());
+            self.commits.queue_for_apply(group, entries_to_apply);
+        } else {
+            self.commits.defer_or_apply(ctx, group, &entries);
+        }
+        ctx.effects.push(Effect::Committed { group, entries });
         let mut released_responses = Vec::new();
         self.core.responses.on_committed(self.core.commit_index, &mut released_responses);
         send_responses(ctx, released_responses);

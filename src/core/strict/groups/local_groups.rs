@@ -9,8 +9,9 @@ use super::context::{GroupContext, Job, PendingRequest};
 use super::group::RaftGroup;
 use super::messages::MemberReply;
 use crate::entry::Member;
-use crate::request::RequestKind;
+use crate::request::{RequestKind, Response};
 use crate::storage::{StoredGroup, StrictStoreRequest};
+use crate::transactions::intent;
 
 /// A node's group members, each of which is started on first use.
 #[derive(Debug, Default)]
@@ -71,20 +72,26 @@ impl LocalGroups {
         let partition = pending.request.partition;
         let sender = pending.sender;
         if matches!(pending.request.kind, RequestKind::GetStale) {
-            let read = StrictStoreRequest::Read {
-                group: partition,
-                key: pending.request.key.clone(),
-                request_id: None,
-            };
             if self.can_serve_stale_read(ctx.me, partition) {
-                ctx.submit_to_store(read, Job::StaleRead(pending));
-                return;
+                return self.serve_stale_read(ctx, pending);
             }
         } else if self.with_group(ctx, partition, |group, ctx| group.serve(ctx, pending)) {
             return;
         }
         let reply = MemberReply::NotLeader { leader: None, may_have_applied: false };
         ctx.reply(sender, reply);
+    }
+
+    /// Reads an item from the local replica, including the writes that its store has not applied.
+    fn serve_stale_read(&self, ctx: &mut GroupContext, pending: PendingRequest) {
+        let (group, key) = (pending.request.partition, &pending.request.key);
+        let overlay = self.running.get(&group).map(|group| &group.core.overlay);
+        if let Some(mut row) = overlay.and_then(|overlay| overlay.find_committed_item(key)) {
+            row.iter_mut().for_each(|row| intent::raise_versions(row, ctx.min_version(group)));
+            return ctx.respond(pending.sender, Response::Item(intent::ignore_intent(row)));
+        }
+        let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
+        ctx.submit_to_store(read, Job::StaleRead(pending));
     }
 
     /// Returns true if this node is a voter with a complete, possibly stale, replica of the

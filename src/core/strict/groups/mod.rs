@@ -7,7 +7,7 @@
 //! change it retries with the same request id, until the client's deadline. The leader serializes
 //! the requests for each item. It reads the item and the deduplication record from its in-flight
 //! entries or from the store, calls [`evaluate`](crate::evaluate), and proposes the result. It
-//! responds once the entry is committed.
+//! responds once the entry is committed. The store applies the entry later, in a batch.
 //!
 //! # Structure
 //!
@@ -20,6 +20,7 @@
 //! | `group` | one group member, which executes Raft's actions and dispatches events to features |
 //! | `local_groups` | the running and dormant members of a node |
 //! | `commits` | pipelining and retry of store commits |
+//! | `apply_batch` | batching of committed writes across groups |
 //! | `full_disks` | which nodes are out of disk space |
 //! | `topology` | zones and network latencies of peers |
 //! | `clocks` | cluster time |
@@ -44,6 +45,7 @@
 //! the layout must take part in both phases, so no two nodes can learn different decisions. Each
 //! node persists its Paxos state before responding.
 
+mod apply_batch;
 mod clocks;
 mod commits;
 mod context;
@@ -67,7 +69,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::time::Now;
 
 use crate::derived::Derivation;
-use crate::entry::Member;
+use crate::entry::{Entry, Member};
 use crate::evaluate::{OperationResult, VersionedOperationResult};
 use crate::raft::Raft;
 use crate::request::{Rejection, Request, RequestKind, Response};
@@ -174,6 +176,9 @@ pub enum Effect {
     RunValidator { job: u64, key: ItemKey, change: Box<ValueChange> },
     /// Send a response to a client.
     Respond { client_request_id: u64, response: Response },
+    /// Wake the clients that wait for these newly committed entries. The store may not have applied
+    /// them yet, but reads through the group see them.
+    Committed { group: Partition, entries: Vec<Arc<Entry>> },
     /// Log a problem for the operator.
     Fault { text: String },
 }
@@ -287,6 +292,11 @@ impl RaftGroups {
         }
         self.layout.remove_left_groups(&mut self.ctx, &mut self.groups);
         self.drain_local_messages();
+        if self.ctx.apply_batch.is_due(now.monotonic_ms) || self.ctx.is_stopping {
+            for partition in self.ctx.apply_batch.take_groups() {
+                self.with_group(partition, RaftGroup::apply_deferred_writes);
+            }
+        }
         self.ctx.flush();
         std::mem::swap(&mut self.ctx.effects, effects);
     }
@@ -581,7 +591,8 @@ impl RaftGroups {
         let has_requests =
             self.router.has_pending_requests() || self.ctx.read_index.has_probes_in_flight();
         let has_work = has_requests || self.coordinators.is_busy();
-        is_bootstrapping || has_work || !self.ctx.deadlines.is_empty()
+        let has_timers = !self.ctx.deadlines.is_empty() || !self.ctx.apply_batch.is_empty();
+        is_bootstrapping || has_work || has_timers
     }
 
     /// Returns true if reads are waiting for [`Event::Idle`] to start their ReadIndex batch.

@@ -66,6 +66,7 @@ impl RaftGroup {
         message: SnapshotMessage,
     ) {
         self.last_used_ms = ctx.now_ms();
+        self.commits.pause_deferral(&self.core, ctx);
         match message {
             SnapshotMessage::NeedsSnapshot { applied, is_witness } => {
                 self.with_snapshot(|snapshot, env| {

@@ -352,7 +352,7 @@ impl RowRepairer {
         }
         let step_id = (ctx.rng)();
         repair.step = RepairStep::Writing(step_id, key);
-        commits.flush(core, ctx);
+        commits.flush_deferred(core, ctx);
         let mut batch = PendingCommit::new(core.id);
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;

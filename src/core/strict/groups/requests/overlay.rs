@@ -186,6 +186,18 @@ impl WriteOverlay {
             .find_map(|(index, version, write)| Some((*index, write.resulting_item(*version)?)))
     }
 
+    /// Returns the item after its last committed in-memory write, or `None` if there is no such
+    /// write. Unlike [`Self::item`], this works on followers, by a linear search.
+    pub fn find_committed_item(&self, key: &ItemKey) -> Option<Option<Item>> {
+        self.committed_entries.iter().rev().find_map(|entry| {
+            let writes = entry.command.writes();
+            let is_change = |write: &Arc<Write>| write.key == *key && write.change != Change::Keep;
+            let position = writes.iter().rposition(is_change)?;
+            let (version, write) = self.pair_with_versions(entry.index, writes).nth(position)?;
+            write.resulting_item(version)
+        })
+    }
+
     /// Returns the item's version as of log index `up_to`, or `None` if no in-memory write has
     /// changed the stored item.
     pub fn last_change_version(&self, key: &ItemKey, up_to: Index) -> Option<Version> {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 mod admission;
+mod apply_batch;
 mod audit;
 mod bootstrap;
 mod clients;

@@ -366,6 +366,7 @@ impl TestCluster {
                 Effect::Respond { client_request_id, response } => {
                     self.on_response(client_request_id, response)
                 }
+                Effect::Committed { .. } => {}
                 Effect::Fault { text } => {
                     self.log_trace(|| format!("node {node} reports: {text}"));
                     assert!(self.allows_divergence || !text.contains("items differ"), "{text}");
