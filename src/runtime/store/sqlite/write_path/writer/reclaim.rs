@@ -50,6 +50,10 @@ const MAX_DELAY_MS: u64 = if cfg!(test) { 120_000 } else { 10_000 };
 /// A file keeps the free pages that this many pass intervals of writes would reuse, so that it does
 /// not shrink and grow in turns.
 const SPARE_INTERVALS: u64 = 8;
+/// The percentage of a strict store's write rate that still counts in the next pass. Log compaction
+/// always leaves free pages there, so each pause between bursts would otherwise shrink the file and
+/// the WAL. At this rate, they shrink about half a minute after the last burst.
+const RETAINED_DEMAND_PERCENT: u64 = if cfg!(test) { 50 } else { 88 };
 
 /// The next step of a reclamation pass.
 #[derive(Clone, Copy)]
@@ -68,8 +72,8 @@ pub struct Reclaimer {
     pause: Option<Duration>,
     /// Pages written by requests since the current pass started.
     written_pages: u64,
-    /// The same count for the preceding pass.
-    previous_written_pages: u64,
+    /// The pages that requests are expected to write per pass, judging by the preceding passes.
+    demand_pages: u64,
     /// Pages that were vacuumed, but that the file occupies until the next checkpoint.
     vacuumed_pages: u64,
     /// Whether the WAL must be checkpointed before the pass continues.
@@ -93,7 +97,7 @@ impl Reclaimer {
             since_last_step: Stopwatch::start(),
             pause: Some(PASS_INTERVAL),
             written_pages: 0,
-            previous_written_pages: 0,
+            demand_pages: 0,
             vacuumed_pages: 0,
             needs_checkpoint: false,
             is_disabled: false,
@@ -110,6 +114,13 @@ impl Reclaimer {
         if self.pause.is_none() {
             self.schedule(Some(PASS_INTERVAL));
         }
+    }
+
+    /// Updates the expected write rate at the start of a pass.
+    fn update_demand(&mut self, has_raft_log: bool) {
+        let retained_pages =
+            if has_raft_log { self.demand_pages * RETAINED_DEMAND_PERCENT / 100 } else { 0 };
+        self.demand_pages = std::mem::take(&mut self.written_pages).max(retained_pages);
     }
 
     fn schedule(&mut self, pause: Option<Duration>) {
@@ -213,7 +224,7 @@ impl Writer<'_> {
                 self.update_free_bytes();
                 let reclaimer = &mut self.reclaimer;
                 reclaimer.phase = Phase::Start;
-                let is_busy = reclaimer.written_pages + reclaimer.previous_written_pages > 0;
+                let is_busy = reclaimer.written_pages + reclaimer.demand_pages > 0;
                 return Ok(is_busy.then_some(PASS_INTERVAL));
             }
         };
@@ -227,7 +238,7 @@ impl Writer<'_> {
     }
 
     fn start_pass(&mut self) -> Phase {
-        self.reclaimer.previous_written_pages = std::mem::take(&mut self.reclaimer.written_pages);
+        self.reclaimer.update_demand(self.state.strict_state.is_some());
         let strict_state = self.state.strict_state.as_mut();
         if strict_state.is_some_and(|state| state.raft_logs.poll_compaction_backlog()) {
             Phase::DeleteLogEntries
@@ -251,7 +262,7 @@ impl Writer<'_> {
     fn excess_pages(&mut self, is_nearly_full: bool) -> rusqlite::Result<u64> {
         let free_pages = file::free_pages(self.connection)?;
         let reclaimer = &mut self.reclaimer;
-        let demand = if is_nearly_full { 0 } else { reclaimer.previous_written_pages };
+        let demand = if is_nearly_full { 0 } else { reclaimer.demand_pages };
         let spare_pages = (demand * SPARE_INTERVALS).clamp(MIN_SPARE_PAGES, MAX_SPARE_PAGES);
         if free_pages <= spare_pages {
             return Ok(0);
@@ -298,7 +309,7 @@ impl Writer<'_> {
             CheckpointOutcome::Incomplete => PASS_INTERVAL,
             CheckpointOutcome::Complete => {
                 // Commits are cheaper in an allocated WAL, so a busy file keeps it if there is space.
-                let is_busy = self.reclaimer.previous_written_pages > MIN_SPARE_PAGES;
+                let is_busy = self.reclaimer.demand_pages > MIN_SPARE_PAGES;
                 if !is_busy || self.ctx.shared.disk_space.is_nearly_full() {
                     self.checkpoint(true);
                     // Let readers reuse snapshots again, since no commit may follow.
@@ -344,4 +355,21 @@ fn incremental_vacuum(
         }
     }
     Ok(pages)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn strict_store_stays_busy_through_a_short_pause_only() {
+        let demand_after = |idle_passes: u32, has_raft_log: bool| {
+            let mut reclaimer = Reclaimer::new();
+            reclaimer.record_commit(4_000);
+            (0..=idle_passes).for_each(|_| reclaimer.update_demand(has_raft_log));
+            reclaimer.demand_pages
+        };
+        assert!(demand_after(3, true) > MIN_SPARE_PAGES);
+        assert_eq!((demand_after(60, true), demand_after(1, false)), (0, 0));
+    }
 }
