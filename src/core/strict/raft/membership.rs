@@ -259,7 +259,9 @@ impl Raft {
         };
         let is_overdue = |transfer: &mut LeadershipTransfer| transfer.deadline_ms <= self.now_ms;
         let was_aborted = leader_state.transfer.take_if(is_overdue).is_some();
-        let must_transfer = leader_state.transfer.is_none() && !self.has_full_state;
+        let must_transfer = leader_state.transfer.is_none()
+            && !self.has_full_state
+            && !is_planted(PlantedBug::ServesWithoutFullState);
         if (was_aborted || must_transfer) && leader_state.has_committed_in_term {
             let term = self.hard_state.term;
             actions.push(Action::BecameLeader { term });

@@ -46,9 +46,9 @@ async fn every_kind_of_request_counts_once() {
     });
     assert_eq!(server.put("/v1/tables/orders", &[], definition.to_string()).await.status, 201);
     server.sync_hot_key_interval().await;
-    let item = |key: &str| json!({"table": "orders", "partition_key": key, "sort_key": "1"});
-    let batch = json!({"requests": [{"get": item("b\0")}, {"delete": item("b\0")}]});
-    let transaction = json!({"requests": [{"delete": item("t")}]});
+    let item = |key, sort| json!({"table": "orders", "partition_key": key, "sort_key": sort});
+    let batch = json!({"requests": [{"get": item("b\0", "1")}, {"delete": item("b\0", "2")}]});
+    let transaction = json!({"requests": [{"delete": item("t", "1")}]});
     for _ in 0..REPEATS {
         for table in ["sorted", "orders"] {
             let items = format!("/v1/tables/{table}/items");
