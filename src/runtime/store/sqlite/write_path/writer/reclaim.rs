@@ -72,7 +72,7 @@ pub struct Reclaimer {
     pause: Option<Duration>,
     /// Pages written by requests since the current pass started.
     written_pages: u64,
-    /// The pages that requests are expected to write per pass, judging by the preceding passes.
+    /// The pages that requests are expected to write per pass, based on the preceding passes.
     demand_pages: u64,
     /// Pages that were vacuumed, but that the file occupies until the next checkpoint.
     vacuumed_pages: u64,
