@@ -197,7 +197,8 @@ fn op_command_prints_resulting_value() {
 
 #[test]
 fn table_commands_create_show_update_and_delete() {
-    let cluster = shared_cluster();
+    // This test checks the complete table list, and other tests add tables to the shared cluster.
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let create = ["table", "set", "wishes", "--reconciler", "lww", "--max-value-bytes", "2KiB"];
     let output = run_cli(&cluster, 0, &create).assert_exit_code(0);
     assert_eq!(output.text(), "created table wishes (eventual)\n");
