@@ -218,7 +218,7 @@ impl CommitPipeline {
     }
 
     /// Submits the deferred entries and defers no others for a while. A peer can copy rows only
-    /// from a store that has caught up with it, which constant deferral would prevent.
+    /// from a store that has caught up with it, so deferral would delay each snapshot page.
     pub fn pause_deferral(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
         self.deferral_resumes_ms = ctx.now_ms() + DEFERRAL_PAUSE_MS;
         self.flush_deferred(core, ctx);

@@ -132,7 +132,7 @@ impl RaftGroup {
             // replica.
             return;
         }
-        self.row_repair.record_corruption(ctx, key);
+        self.row_repair.record_corruption(&self.core, ctx, key);
         self.advance_row_repair(ctx);
     }
 
@@ -166,7 +166,7 @@ impl RaftGroup {
         step_id: u64,
         reply: StorageResult,
     ) {
-        if self.row_repair.on_corruption_scan(ctx, step_id, reply) {
+        if self.row_repair.on_corruption_scan(&self.core, ctx, step_id, reply) {
             self.advance_row_repair(ctx);
             self.execute_actions(ctx);
         }

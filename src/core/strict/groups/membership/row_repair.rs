@@ -11,7 +11,7 @@
 //! Guarantees: a repair never replaces an item with an older version or resurrects a deleted one. A
 //! corrupt row is never treated as absent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
@@ -63,7 +63,10 @@ enum RepairStep {
 /// The corrupt rows of one replica, and the state of their repair.
 #[derive(Debug)]
 struct RowRepair {
-    corrupt_keys: BTreeSet<ItemKey>,
+    /// The corrupt rows, each with the commit index at its detection. Any replica that has applied
+    /// that index can supply the row, because a later write removes the row from this map. The
+    /// current commit index would not do: under constant writes, no follower ever reaches it.
+    corrupt_keys: BTreeMap<ItemKey, Index>,
     /// The key after which the corruption scan continues. The outer `None` means that the scan is
     /// complete.
     scan_cursor: Option<Option<ItemKey>>,
@@ -85,7 +88,7 @@ struct RowRepair {
 impl RowRepair {
     fn new(now_ms: u64) -> Box<Self> {
         Box::new(RowRepair {
-            corrupt_keys: BTreeSet::new(),
+            corrupt_keys: BTreeMap::new(),
             scan_cursor: Some(None),
             last_scan_ms: now_ms,
             recently_repaired: BTreeMap::new(),
@@ -96,6 +99,13 @@ impl RowRepair {
             waiting_requests: Vec::new(),
             last_error: String::new(),
         })
+    }
+
+    /// Queues the repair of rows, except those that are already queued or were recently repaired.
+    fn queue_rows(&mut self, keys: impl IntoIterator<Item = ItemKey>, commit_index: Index) {
+        for key in keys.into_iter().filter(|key| !self.recently_repaired.contains_key(key)) {
+            self.corrupt_keys.entry(key).or_insert(commit_index);
+        }
     }
 
     fn is_finished(&self) -> bool {
@@ -190,7 +200,12 @@ impl RowRepairer {
 
     /// Starts or extends a repair after a corrupt row was detected. `key` identifies the row, if
     /// known.
-    pub fn record_corruption(&mut self, ctx: &GroupContext, key: Option<&ItemKey>) {
+    pub fn record_corruption(
+        &mut self,
+        core: &GroupCore,
+        ctx: &GroupContext,
+        key: Option<&ItemKey>,
+    ) {
         let now_ms = ctx.now_ms();
         let repair = self.repair.get_or_insert_with(|| RowRepair::new(now_ms));
         let was_finished = repair.is_finished();
@@ -198,8 +213,7 @@ impl RowRepairer {
         if repair.scan_cursor.is_none() && now_ms >= repair.last_scan_ms + RESCAN_COOLDOWN_MS {
             repair.scan_cursor = Some(None);
         }
-        let is_new = |key: &&ItemKey| !repair.recently_repaired.contains_key(*key);
-        repair.corrupt_keys.extend(key.filter(is_new).cloned());
+        repair.queue_rows(key.cloned(), core.commit_index);
         if was_finished && !repair.is_finished() {
             repair.last_progress_ms = now_ms;
         }
@@ -212,7 +226,7 @@ impl RowRepairer {
             return false;
         };
         let is_pending = match key {
-            Some(key) => repair.corrupt_keys.contains(key),
+            Some(key) => repair.corrupt_keys.contains_key(key),
             None => !repair.corrupt_keys.is_empty() || repair.scan_cursor.is_some(),
         };
         is_pending && ctx.now_ms() < repair.last_progress_ms + MAX_REPAIR_WAIT_MS
@@ -277,14 +291,13 @@ impl RowRepairer {
         }
         let rpc_id = (ctx.rng)();
         let group = core.id;
-        match (repair.corrupt_keys.first().cloned(), repair.scan_cursor.clone(), source) {
+        match (repair.corrupt_keys.first_key_value(), repair.scan_cursor.clone(), source) {
             _ if is_store_failing => repair.pause(ctx, FETCH_TIMEOUT_MS),
-            (Some(key), _, Some(source)) => {
+            (Some((key, &applied)), _, Some(source)) => {
                 repair.fetch_attempts += 1;
                 repair.step = RepairStep::Fetching(rpc_id, key.clone());
                 repair.due_ms = now_ms + FETCH_TIMEOUT_MS;
-                let applied = core.commit_index;
-                let request = SnapshotMessage::RowRequest { rpc_id, key, applied };
+                let request = SnapshotMessage::RowRequest { rpc_id, key: key.clone(), applied };
                 ctx.send_snapshot_message(source, group, request);
             }
             (Some(_), _, None) => repair.pause(ctx, FETCH_TIMEOUT_MS),
@@ -301,6 +314,7 @@ impl RowRepairer {
     /// Handles a batch of results from the corruption scan. Returns false for a stale reply.
     pub fn on_corruption_scan(
         &mut self,
+        core: &GroupCore,
         ctx: &GroupContext,
         step_id: u64,
         reply: StorageResult,
@@ -314,9 +328,7 @@ impl RowRepairer {
         repair.last_scan_ms = ctx.now_ms();
         repair.scan_cursor = match reply {
             Ok(StrictStoreReply::CorruptRows { keys, resume_after }) => {
-                let new_keys =
-                    keys.into_iter().filter(|key| !repair.recently_repaired.contains_key(key));
-                repair.corrupt_keys.extend(new_keys);
+                repair.queue_rows(keys, core.commit_index);
                 resume_after.map(Some)
             }
             // Abandon the scan. The next read of a corrupt row restarts it.

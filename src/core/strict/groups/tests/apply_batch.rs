@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kinfold_causality::id::Partition;
 
 use super::clients::key;
-use super::outages::{call_node, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, is_success, item_value, put, send, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::groups::Event;
 use crate::request::{Condition, RequestKind};
@@ -30,6 +30,33 @@ fn appends_do_not_apply_earlier_writes_until_the_batch_is_due() {
     assert_eq!([0, 1, 2].map(|node| stored_value(&cluster, node)), ["first"; 3]);
     cluster.run_until(cluster.now_ms + 1_000);
     assert_eq!([0, 1, 2].map(|node| stored_value(&cluster, node)), ["third"; 3]);
+}
+
+#[test]
+fn full_batch_is_applied_before_it_is_due() {
+    for (write_count, value_bytes, expected) in
+        [(100, 1, "first"), (130, 1, "second"), (4, 200_000, "first"), (6, 200_000, "second")]
+    {
+        let mut cluster = cluster_with_deferred_write();
+        let start_ms = cluster.now_ms;
+        for number in 1..=write_count {
+            send(&mut cluster, 0, &key(number), &put(&"x".repeat(value_bytes)));
+            cluster.run_until(start_ms + u64::from(60 * number / write_count));
+        }
+        cluster.run_until(start_ms + 80);
+        cluster.nodes[0].store.sync(usize::MAX);
+        assert_eq!(stored_value(&cluster, 0), expected, "{write_count} × {value_bytes} bytes");
+    }
+}
+
+#[test]
+fn writes_are_not_deferred_while_replicas_exchange_rows() {
+    let mut cluster = three_node_cluster();
+    cluster.run_until(cluster.now_ms + 1_000);
+    cluster.corrupt_row(0, Partition(0), &key(0));
+    assert!(is_success(&call_node(&mut cluster, 0, &put("second"), 1_000)));
+    cluster.nodes[0].store.sync(usize::MAX);
+    assert_eq!(stored_value(&cluster, 0), "second");
 }
 
 #[test]

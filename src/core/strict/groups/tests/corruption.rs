@@ -8,7 +8,7 @@ use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
-use super::outages::{call_node, is_leader, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, is_leader, is_success, item_value, put, send, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
 use super::{assert_detected, run_simulation};
 use crate::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
@@ -33,7 +33,8 @@ impl TestCluster {
         }
     }
 
-    fn corrupt_row(&mut self, node: usize, group: Partition, key: &ItemKey) {
+    /// Makes one stored row unreadable, if it exists.
+    pub fn corrupt_row(&mut self, node: usize, group: Partition, key: &ItemKey) {
         self.log_trace(|| format!("{key:?} is corrupted on node {node}"));
         let replica = self.nodes[node].store.groups.get_mut(&group);
         if let Some(replica) = replica.filter(|replica| replica.items.contains_key(key)) {
@@ -75,6 +76,26 @@ fn leader_repairs_corrupt_row_before_responding() {
         assert!(cluster.now_ms < start_ms + 300, "{request:?}");
         cluster.run_until(cluster.now_ms + 100);
         assert!(is_intact(&cluster, 0) && is_leader(&cluster, 0), "{request:?}");
+    }
+}
+
+#[test]
+fn row_is_repaired_while_other_items_are_written() {
+    for write_interval_ms in [30, 10, 1] {
+        let mut cluster = three_node_cluster();
+        cluster.run_until(cluster.now_ms + 1_000);
+        let write_for = |cluster: &mut TestCluster, duration_ms| {
+            for _ in 0..duration_ms / write_interval_ms {
+                send(cluster, 0, &key(1), &put("other"));
+                cluster.run_until(cluster.now_ms + write_interval_ms);
+            }
+        };
+        write_for(&mut cluster, 60);
+        cluster.corrupt_row(0, GROUP, &key(0));
+        let read_id = send(&mut cluster, 0, &key(0), &RequestKind::Get);
+        write_for(&mut cluster, 500);
+        let value = cluster.responses.remove(&read_id).and_then(item_value);
+        assert_eq!(value, Some("first".into()), "one write per {write_interval_ms} ms");
     }
 }
 

@@ -71,14 +71,19 @@ pub fn call_with_id(
     call_with_key(cluster, node, (&key(0), kind), timeout_ms, attempt)
 }
 
-/// Sends a request with the given key and request id to a node, and waits for the response.
-pub fn call_with_key(
+/// Sends a request to a node without waiting. Returns its key in `cluster.responses`.
+pub fn send(cluster: &mut TestCluster, node: usize, key: &ItemKey, kind: &RequestKind) -> u64 {
+    let request_id = StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes());
+    send_attempt(cluster, node, (key, kind), 5_000, (request_id, true))
+}
+
+fn send_attempt(
     cluster: &mut TestCluster,
     node: usize,
     (key, kind): (&ItemKey, &RequestKind),
     timeout_ms: u64,
     (request_id, is_first): (StrictRequestId, bool),
-) -> Response {
+) -> u64 {
     let client_request_id = cluster.rng.next_u64();
     let request = Request {
         partition: Partition(0),
@@ -88,6 +93,18 @@ pub fn call_with_key(
     };
     let event = Event::Client { client_request_id, request: Arc::new(request), timeout_ms };
     cluster.step(node, event);
+    client_request_id
+}
+
+/// Sends a request with the given key and request id to a node, and waits for the response.
+pub fn call_with_key(
+    cluster: &mut TestCluster,
+    node: usize,
+    request: (&ItemKey, &RequestKind),
+    timeout_ms: u64,
+    attempt: (StrictRequestId, bool),
+) -> Response {
+    let client_request_id = send_attempt(cluster, node, request, timeout_ms, attempt);
     let until_ms = cluster.now_ms + timeout_ms + 100;
     while cluster.now_ms < until_ms {
         if let Some(response) = cluster.responses.remove(&client_request_id) {
