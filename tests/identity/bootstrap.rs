@@ -83,7 +83,7 @@ fn standalone_node_does_not_merge_into_another_cluster() {
     let production = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     staging.configure(&production.seeds(), TABLE_CONFIG);
     staging.start();
-    wait_for_readiness_error(staging, "which was bootstrapped without other seeds");
+    wait_for_readiness_error(staging, "cluster that was bootstrapped without other seeds");
     staging.stop();
     for node in &production.nodes {
         node.http().get(&item_url("raw", "staging")).assert_status(404);

@@ -15,11 +15,11 @@ pub enum MembershipFault {
     )]
     ClusterIdMismatch { address: Address, peer_cluster: ClusterId, local_cluster: ClusterId },
     #[error(
-        "the data directory holds the cluster {local_cluster}, which was bootstrapped without \
-         other seeds, and the seed {address} belongs to cluster {peer_cluster}; nothing was \
-         changed. To continue with the cluster in it, take that seed out of node.seeds. To have \
-         this node join the other one, give it an empty data_dir; `kinfold backup` and `kinfold \
-         restore` migrate its items"
+        "the data directory belongs to cluster {local_cluster}, but the seed {address} belongs to \
+         cluster {peer_cluster}; nothing was changed. A node does not leave a cluster that was \
+         bootstrapped without other seeds, has had other members or has strict tables. To keep \
+         this cluster, remove that seed from node.seeds. To join the seed's cluster, use an empty \
+         data_dir; `kinfold backup` and `kinfold restore` can migrate the items"
     )]
     StandaloneClusterConflict {
         address: Address,
