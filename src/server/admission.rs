@@ -83,6 +83,8 @@ pub struct StartupState {
     pub membership: Option<MembershipRecord>,
     /// The configured seeds, with aliases of this node replaced by its advertised address.
     pub seeds: Vec<Address>,
+    /// Whether a peer reported that it belongs to a cluster.
+    pub has_found_cluster: bool,
     /// Whether the data directory is older than the state that peers last saw from this node.
     pub is_data_dir_stale: bool,
     pub forked_cluster: Option<ForkedCluster>,
@@ -360,6 +362,7 @@ impl AdmissionController {
             },
             membership: dir_state.membership.take().filter(|_| is_newly_forked),
             seeds,
+            has_found_cluster: decision.has_found_cluster(&responses),
             is_data_dir_stale: decision == AdmissionDecision::Start { is_stale: true },
             forked_cluster: dir_state.forked_cluster.take().filter(|_| is_forked),
             stored_identity,

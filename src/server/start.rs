@@ -343,9 +343,10 @@ pub(super) async fn start(
     let seed = rng.next_u64();
     let identity = admission.identity(&startup_state.seeds);
     let address = identity.address.clone();
+    let timing = GossipTiming::new(config.cluster.gossip_interval.as_millis() as u64);
     let (mut machine, mut initial_effects) = Machine::new(
         identity,
-        GossipTiming::new(config.cluster.gossip_interval.as_millis() as u64),
+        if startup_state.has_found_cluster { timing.expecting_cluster() } else { timing },
         persisted_membership,
         store.incarnation(),
         clock.now(),

@@ -201,6 +201,14 @@ pub enum AdmissionDecision {
     Reject(MembershipFault),
 }
 
+impl AdmissionDecision {
+    /// Returns whether this decision, or a peer's report, shows that a cluster already exists.
+    pub fn has_found_cluster(&self, outcomes: &QueryOutcomes) -> bool {
+        matches!(self, AdmissionDecision::Join { .. })
+            || reports(outcomes).any(|(_, report)| report.cluster.is_some())
+    }
+}
+
 impl AdmissionCheck<'_> {
     /// Returns the addresses to query first: this node's previous address, the seeds and the
     /// recorded members.

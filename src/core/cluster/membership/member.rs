@@ -229,10 +229,10 @@ pub struct GossipTiming {
     pub gossip_interval_ms: u64,
     /// Interval between polls of the seeds during discovery. At most 500 ms.
     pub seed_poll_interval_ms: u64,
-    /// How long the first seed waits for unreachable seeds before it bootstraps a cluster: at most
-    /// 1 s, doubled for seeds that time out instead of refusing the connection. Nodes started
-    /// together do not begin listening simultaneously, and a wiped seed must find the existing
-    /// cluster.
+    /// How long the first seed waits for unreachable seeds before it bootstraps a cluster: by
+    /// default at most 1 s, doubled for seeds that time out instead of refusing the connection.
+    /// Nodes started together do not begin listening simultaneously, and a wiped seed must find the
+    /// existing cluster.
     pub seed_timeout_ms: u64,
     /// Minimum interval between the extra gossip rounds that spread a change.
     pub urgent_interval_ms: u64,
@@ -248,6 +248,14 @@ impl GossipTiming {
             seed_timeout_ms: gossip_interval_ms.clamp(100, 1_000),
             urgent_interval_ms: (gossip_interval_ms / 20).clamp(5, 50),
         }
+    }
+
+    /// Extends the seed timeout for a node whose admission check has found an existing cluster. A
+    /// starting seed reports its cluster long before it can gossip.
+    pub fn expecting_cluster(self) -> Self {
+        /// Covers a slow startup, but is finite because the seed may never start.
+        const EXISTING_CLUSTER_TIMEOUT_MS: u64 = 60_000;
+        GossipTiming { seed_timeout_ms: EXISTING_CLUSTER_TIMEOUT_MS, ..self }
     }
 }
 
