@@ -77,8 +77,10 @@ fn node_responds_while_it_reads_its_data_directory() {
     assert_responds_as_starting(node);
 }
 
-/// Restarts a node, and holds it in the loading of its modules while the returned FIFO is open.
-fn restart_and_hold_at_modules(node: &Node) -> File {
+#[test]
+fn node_responds_while_it_loads_modules() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = &cluster.nodes[0];
     node.stop();
     let cached_files = fs::read_dir(node.data_dir().join("compiled")).expect("a code cache");
     let fifos: Vec<_> = cached_files.map(|file| file.expect("an entry").path()).collect();
@@ -86,33 +88,33 @@ fn restart_and_hold_at_modules(node: &Node) -> File {
     node.start();
     // Opening a FIFO without blocking succeeds only if it has a reader.
     let open = |path| File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path).ok();
-    eventually("the node loads a module", || {
+    let _writer = eventually("the node loads a module", || {
         fifos.iter().find_map(open).ok_or_else(|| "no FIFO has a reader".to_owned())
-    })
+    });
+    assert_responds_as_starting(node);
 }
 
 #[test]
-fn node_responds_while_it_loads_modules() {
-    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
-    let _fifo = restart_and_hold_at_modules(&cluster.nodes[0]);
-    assert_responds_as_starting(&cluster.nodes[0]);
-}
-
-#[test]
-fn wiped_first_seed_waits_for_a_seed_that_is_still_starting() {
+fn wiped_first_seed_waits_for_a_seed_that_reported_a_cluster() {
     let cluster = Cluster::start(2, ClusterConfig::from_toml(TABLE_CONFIG));
-    let first_seed = &cluster.nodes[0];
+    let (first_seed, other_seed) = (&cluster.nodes[0], &cluster.nodes[1]);
     first_seed.stop();
     first_seed.wipe_data();
-    let _fifo = restart_and_hold_at_modules(&cluster.nodes[1]);
+    // Under a wrong name, a node stays in its admission check: it reports its cluster, but does not
+    // gossip.
+    other_seed.stop();
+    other_seed.set_args(&["--name", "typo"]);
+    other_seed.start();
+    wait_until("the name is rejected", || {
+        other_seed.log_text().lines().any(|line| line.contains("ERROR") && line.contains("typo"))
+    });
     first_seed.start();
     eventually("the first seed has started", || first_seed.try_cluster_status());
-    // Hold the other seed for longer than a node waits for a seed that it knows nothing about.
+    // The outage lasts longer than a node waits for a seed that it knows nothing about.
     std::thread::sleep(Duration::from_millis(3 * GossipTiming::default().seed_timeout_ms));
-    let detail = first_seed.http().get("/readyz").assert_error(503, "not_ready");
-    assert!(detail.contains("contacting the seeds"), "{detail}");
     let log = first_seed.log_text();
-    assert!(!log.contains("formed a single-node cluster"), "{log}");
+    let (_, log_since_wipe) = log.rsplit_once("listening").expect("the node has started");
+    assert!(!log_since_wipe.contains("bootstrapped"), "{log_since_wipe}");
 }
 
 #[test]
