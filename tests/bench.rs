@@ -233,11 +233,17 @@ fn open_loop_accounts_for_every_scheduled_request() {
 #[test]
 fn blind_writes_create_siblings_and_read_modify_write_does_not() {
     let cluster = shared_cluster();
-    let args = "--keys 5 --connections 1 --seconds 1 --workload rmw";
-    let report = run_benchmark(&cluster, &format!("--table torn {args} --conflicts 0.5"), 60);
+    // On a slow machine, one connection needs a longer run to complete enough operations.
+    let run = |args: &str| {
+        let args = format!("{args} --keys 5 --connections 1 --workload rmw");
+        let run_for = |seconds| run_benchmark(&cluster, &format!("{args} --seconds {seconds}"), 1);
+        let mut reports = [1, 4, 16, 64].into_iter().map(run_for);
+        reports.find(|report| as_count(&report["total"]["count"]) >= 60).expect("60 operations")
+    };
+    let report = run("--table torn --conflicts 0.5");
     let conflicts = outcome_count(&report, "read_modify_write", "siblings");
     assert!(conflicts > 0, "{report}");
-    let report = run_benchmark(&cluster, &format!("--table whole {args}"), 60);
+    let report = run("--table whole");
     assert_eq!(outcome_count(&report, "read_modify_write", "siblings"), 0);
     assert!(outcome_count(&report, "read_modify_write", "ok") > 0, "{report}");
     let read = |key| cluster.client(0).get(&item_url("whole", format!("bench-{key}")));

@@ -278,8 +278,10 @@ fn failing_item_does_not_affect_other_items() {
     create_table(&cluster, 0, "t", &definition);
     let poison_item = item_url("t", "poison");
     write_siblings(&cluster, 0, &poison_item, "spin");
+    // The fuel must run out before the request times out, even on a busy machine.
+    let poison_read = format!("{poison_item}?timeout_ms=60000");
     for round in 0..40 {
-        let reply = cluster.client(0).get(&poison_item).assert_status(300);
+        let reply = cluster.client(0).get(&poison_read).assert_status(300);
         let reason = reply.header("kinfold-reconcile-error").expect("a reason");
         assert!(reason.contains("ran out of fuel"), "{reason}");
         let healthy_item = item_url("t", format!("k{round}"));
@@ -294,7 +296,7 @@ fn failing_item_does_not_affect_other_items() {
     assert!(failures < 20, "{failures} of 40 reads burnt their fuel");
     assert!(health["spared"].as_u64() > Some(20), "{health}");
     // Once a client overwrites the bad siblings, the item is merged again immediately.
-    let token = cluster.client(0).get(&poison_item).assert_status(300);
+    let token = cluster.client(0).get(&poison_read).assert_status(300);
     let token = token.header("kinfold-context").expect("a context").to_owned();
     cluster.client(0).put_with_context(&poison_item, "x", &token).assert_status(204);
     cluster.client(0).put(&poison_item, "x").assert_status(204);
