@@ -328,11 +328,12 @@ impl AdmissionController {
         if let Some(membership) = removed_membership {
             placeholder.report_removal(&self.identity, membership, dir_state.created_by_v0_1).await;
         }
-        placeholder.serve_admission_queries(AdmissionStatus {
+        let status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
             is_pinned_to_cluster: dir_state.is_forked() || dir_state.is_pinned_to_cluster(),
-        });
+        };
+        placeholder.serve_admission_queries(status);
         // Report why the node may not join the cluster, unless the node has left or was removed:
         // such a node already reports its removal.
         let report_rejection = |fault: MembershipFault| {
@@ -372,6 +373,9 @@ impl AdmissionController {
                 .unwrap_or(dir_state.current_dir_location),
             created_by_v0_1: dir_state.created_by_v0_1,
         };
+        if has_cluster && !matches!(decision, AdmissionDecision::Join { .. }) {
+            placeholder.serve_early_queries(status);
+        }
         self.apply_decision(decision, &mut startup_state).await?;
         if let Some(stored_identity) =
             startup_state.stored_identity.as_mut().filter(|_| startup_state.is_data_dir_stale)
@@ -598,12 +602,16 @@ async fn query_peers(
     mut addresses: Vec<Address>,
     responses: &mut QueryOutcomes,
 ) -> AdmissionDecision {
+    let has_cluster =
+        admission_check.stored_identity.is_some_and(|stored| stored.cluster.is_some());
     loop {
         let mut queries = JoinSet::new();
         for address in addresses {
             let peer_identity = peer_identity.clone();
             queries.spawn(async move {
-                (address.clone(), peer_report::request_peer_report(&peer_identity, &address).await)
+                let outcome =
+                    peer_report::request_peer_report(&peer_identity, &address, has_cluster).await;
+                (address, outcome)
             });
         }
         let new_responses: BTreeMap<_, _> = queries.join_all().await.into_iter().collect();

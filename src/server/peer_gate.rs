@@ -1,7 +1,8 @@
 //! Handles `GET /internal/v1/peer`: peer connections, and the admission queries of starting peers.
 //!
 //! Guarantees: a request that arrives while this node starts is held and then passed to the started
-//! node, so the peer only sees a delay. The peer's dial timeout bounds the wait.
+//! node, so the peer only sees a delay. The peer's dial timeout bounds the wait. A peer that has no
+//! cluster yet gets an early response, because after a timeout it could bootstrap a second cluster.
 
 use std::sync::{Arc, Weak};
 
@@ -36,13 +37,28 @@ enum ConnectionPolicy {
 struct GateState {
     connections: ConnectionPolicy,
     /// The node that responds to admission queries, or `None` to hold them.
-    reporter: Option<(Weak<Node>, AdmissionStatus)>,
+    reporter: Option<Reporter>,
+    /// The node that responds to peers without a cluster while other queries are held.
+    early_reporter: Option<Reporter>,
 }
 
 impl GateState {
+    /// Returns the node that responds to a query, or `None` if the query must be held.
+    fn reporter(&self, accepts_early_report: bool) -> Option<&Reporter> {
+        self.reporter.as_ref().or(self.early_reporter.as_ref().filter(|_| accepts_early_report))
+    }
+}
+
+/// A node that responds to admission queries.
+struct Reporter {
+    node: Weak<Node>,
+    status: AdmissionStatus,
+}
+
+impl Reporter {
     /// Returns this node's record of the node `name`, or `None` if this node has stopped.
     fn report(&self, name: &str) -> Option<PeerReport> {
-        let (node, status) = self.reporter.as_ref()?;
+        let Reporter { node, status } = self;
         let mut report = node.upgrade()?.peer_report(name);
         report.life = Some(status.incarnation);
         report.cluster = report.cluster.or(status.expected_cluster);
@@ -73,7 +89,14 @@ impl PeerGate {
 
     /// Responds to admission queries from the membership of `node`.
     pub fn serve_queries(&self, node: &Arc<Node>, status: AdmissionStatus) {
-        self.state.send_modify(|state| state.reporter = Some((Arc::downgrade(node), status)));
+        let reporter = Reporter { node: Arc::downgrade(node), status };
+        self.state.send_modify(|state| state.reporter = Some(reporter));
+    }
+
+    /// Like [`Self::serve_queries`], but only for peers that have no cluster yet.
+    pub fn serve_early_queries(&self, node: &Arc<Node>, status: AdmissionStatus) {
+        let reporter = Reporter { node: Arc::downgrade(node), status };
+        self.state.send_modify(|state| state.early_reporter = Some(reporter));
     }
 
     /// Passes connections to `transport`.
@@ -106,9 +129,13 @@ impl PeerGate {
             if let Err(response) = gate.identity.authenticate_peer(&request) {
                 return Box::pin(std::future::ready(*response));
             }
+            // An early report says that this node is not serving, so it would let a peer with the
+            // same name take that name over.
+            let is_early = peer_report::is_from_unjoined_node(request.headers())
+                && *name != *gate.identity.name;
             Box::pin(async move {
-                let state = state.wait_for(|state| state.reporter.is_some()).await;
-                match state.ok().and_then(|state| state.report(&name)) {
+                let state = state.wait_for(|state| state.reporter(is_early).is_some()).await;
+                match state.ok().and_then(|state| state.reporter(is_early)?.report(&name)) {
                     Some(report) => peer_report::peer_report_response(&report),
                     None => peer_report::not_ready_response(),
                 }

@@ -136,6 +136,11 @@ impl<'a> StartupPlaceholder<'a> {
         self.peer_gate.serve_queries(&self.node, status);
     }
 
+    /// Reports this node's cluster to peers that have none, while the real node loads its data.
+    pub fn serve_early_queries(&self, status: AdmissionStatus) {
+        self.peer_gate.serve_early_queries(&self.node, status);
+    }
+
     /// Reports `reason` on `/readyz` and starts rejecting peer connections.
     pub fn report_rejection(&self, reason: MembershipFault, created_by_v0_1: bool) {
         self.peer_gate.reject_connections();

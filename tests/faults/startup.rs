@@ -77,10 +77,8 @@ fn node_responds_while_it_reads_its_data_directory() {
     assert_responds_as_starting(node);
 }
 
-#[test]
-fn node_responds_while_it_loads_modules() {
-    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
-    let node = &cluster.nodes[0];
+/// Restarts `node` and blocks it in the phase that loads modules, while the returned file is open.
+fn restart_and_block_module_loading(node: &Node) -> File {
     node.stop();
     let cached_files = fs::read_dir(node.data_dir().join("compiled")).expect("a code cache");
     let fifos: Vec<_> = cached_files.map(|file| file.expect("an entry").path()).collect();
@@ -88,10 +86,27 @@ fn node_responds_while_it_loads_modules() {
     node.start();
     // Opening a FIFO without blocking succeeds only if it has a reader.
     let open = |path| File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path).ok();
-    let _writer = eventually("the node loads a module", || {
+    eventually("the node loads a module", || {
         fifos.iter().find_map(open).ok_or_else(|| "no FIFO has a reader".to_owned())
-    });
+    })
+}
+
+#[test]
+fn node_responds_while_it_loads_modules() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = &cluster.nodes[0];
+    let _blocked = restart_and_block_module_loading(node);
     assert_responds_as_starting(node);
+}
+
+#[test]
+fn wiped_first_seed_waits_for_a_seed_that_is_loading_modules() {
+    let cluster = Cluster::start(2, ClusterConfig::from_toml(TABLE_CONFIG));
+    let (first_seed, other_seed) = (&cluster.nodes[0], &cluster.nodes[1]);
+    first_seed.stop();
+    first_seed.wipe_data();
+    let _blocked = restart_and_block_module_loading(other_seed);
+    assert_starts_without_bootstrapping(first_seed);
 }
 
 #[test]
@@ -108,6 +123,10 @@ fn wiped_first_seed_waits_for_a_seed_that_reported_a_cluster() {
     wait_until("the name is rejected", || {
         other_seed.log_text().lines().any(|line| line.contains("ERROR") && line.contains("typo"))
     });
+    assert_starts_without_bootstrapping(first_seed);
+}
+
+fn assert_starts_without_bootstrapping(first_seed: &Node) {
     first_seed.start();
     eventually("the first seed has started", || first_seed.try_cluster_status());
     // The outage lasts longer than a node waits for a seed that it knows nothing about.

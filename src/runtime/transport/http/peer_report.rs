@@ -27,6 +27,8 @@ use super::{DIAL_TIMEOUT_MS, TransportIdentity, peer_auth};
 /// Timeout for the entire query, including the connection attempt.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
 const QUERY_HEADER: &str = "kinfold-asks";
+/// The value of [`QUERY_HEADER`] if the sender has no cluster. Releases up to 0.3 ignore the value.
+const UNJOINED_QUERY: &str = "unjoined";
 /// Maximum response size. A member list takes about 300 bytes per member.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
@@ -36,6 +38,11 @@ pub fn queried_node_name(headers: &HeaderMap) -> Option<String> {
     headers.get(QUERY_HEADER)?;
     let handshake_request = handshake::parse_request(headers).ok()?;
     Some(handshake_request.name.to_string())
+}
+
+/// Returns whether the request is a query from a node that does not belong to a cluster yet.
+pub fn is_from_unjoined_node(headers: &HeaderMap) -> bool {
+    headers.get(QUERY_HEADER).is_some_and(|value| value == UNJOINED_QUERY)
 }
 
 /// Builds the JSON response that tells a starting node what this peer knows about its membership.
@@ -53,9 +60,13 @@ pub fn not_ready_response() -> Response<Full<Bytes>> {
 }
 
 /// Asks the peer at `address` whether the cluster already has a member with this node's name, and
-/// for that member's record.
-pub async fn request_peer_report(identity: &TransportIdentity, address: &Address) -> QueryOutcome {
-    match timeout(QUERY_TIMEOUT, fetch_report(identity, address)).await {
+/// for that member's record. `has_cluster` is whether this node already belongs to a cluster.
+pub async fn request_peer_report(
+    identity: &TransportIdentity,
+    address: &Address,
+    has_cluster: bool,
+) -> QueryOutcome {
+    match timeout(QUERY_TIMEOUT, fetch_report(identity, address, has_cluster)).await {
         Ok(Ok(Some(report))) => QueryOutcome::Report(Box::new(report)),
         Ok(Err(error)) if is_peer_absent(&error) => QueryOutcome::ConnectionRefused,
         Ok(Ok(None) | Err(_)) | Err(_) => QueryOutcome::NoResponse,
@@ -72,6 +83,7 @@ fn is_peer_absent(error: &io::Error) -> bool {
 async fn fetch_report(
     identity: &TransportIdentity,
     address: &Address,
+    has_cluster: bool,
 ) -> io::Result<Option<PeerReport>> {
     let versions: Vec<u32> = (format::FIRST_VERSION..=format::NEWEST).collect();
     // Omit the cluster id: every node accepts a handshake that has none.
@@ -81,7 +93,8 @@ async fn fetch_report(
     else {
         return Ok(None);
     };
-    request.headers_mut().insert(QUERY_HEADER, HeaderValue::from_static("1"));
+    let query = if has_cluster { "1" } else { UNJOINED_QUERY };
+    request.headers_mut().insert(QUERY_HEADER, HeaderValue::from_static(query));
     let response = send_http_request(identity, address, request).await?;
     let report = match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body()).ok(),
