@@ -228,7 +228,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "reconciler",
         min_version: FIRST_VERSION,
         kind: SettingType::Text,
-        help: "The module that merges siblings; none returns them to clients",
+        help: "The module that merges siblings; with `none`, clients get all siblings",
     },
     SettingInfo {
         name: "reconciler_digest",
@@ -348,7 +348,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "schema",
         min_version: 5,
         kind: SettingType::Schema,
-        help: "Set by the DynamoDB API: the keys, indexes, stream and tags of its table",
+        help: "Keys, indexes, stream and tags of a DynamoDB table; set by the DynamoDB API",
     },
     SettingInfo {
         name: DELETION_PROTECTION_SETTING,
@@ -367,7 +367,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "validator",
         min_version: VALIDATION_FORMAT_VERSION,
         kind: SettingType::Text,
-        help: "The module that must accept every write and delete; none removes it",
+        help: "The module that validates writes and deletes; `none` removes the validator",
     },
     SettingInfo {
         name: READ_ONLY_SETTING,
@@ -379,7 +379,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "standby",
         min_version: 6,
         kind: SettingType::Text,
-        help: "Name of the replication whose standby this table is; only that replication changes it",
+        help: "Name of the replication that keeps this table as a standby; set automatically",
     },
     #[cfg(feature = "next-release")]
     SettingInfo {
