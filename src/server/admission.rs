@@ -354,6 +354,10 @@ impl AdmissionController {
         let has_cluster = stored_identity
             .as_ref()
             .is_some_and(|stored_identity| stored_identity.cluster.is_some());
+        let stays_in_cluster = has_cluster && !matches!(decision, AdmissionDecision::Join { .. });
+        if let Some(membership) = dir_state.membership.as_ref().filter(|_| stays_in_cluster) {
+            placeholder.serve_early_queries(status, membership.members.clone());
+        }
         let has_seeds = seeds.iter().any(|seed| *seed != self.identity.address);
         let mut startup_state = StartupState {
             is_pinned_to_cluster: if has_cluster {
@@ -373,9 +377,6 @@ impl AdmissionController {
                 .unwrap_or(dir_state.current_dir_location),
             created_by_v0_1: dir_state.created_by_v0_1,
         };
-        if has_cluster && !matches!(decision, AdmissionDecision::Join { .. }) {
-            placeholder.serve_early_queries(status);
-        }
         self.apply_decision(decision, &mut startup_state).await?;
         if let Some(stored_identity) =
             startup_state.stored_identity.as_mut().filter(|_| startup_state.is_data_dir_stale)

@@ -6,7 +6,8 @@
 
 use std::sync::{Arc, Weak};
 
-use kinfold_causality::id::ClusterId;
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_cluster::membership::Member;
 use kinfold_cluster::membership::admission::{PeerReport, ProcessInstance};
 use kinfold_node::Node;
 use kinfold_transport::http::{HttpTransport, TransportIdentity, peer_report};
@@ -51,17 +52,24 @@ impl GateState {
 
 /// A node that responds to admission queries.
 struct Reporter {
+    /// Kept alive by the API that serves the port.
     node: Weak<Node>,
     status: AdmissionStatus,
+    /// The members in the data directory, if `node` is a placeholder that does not know them. A
+    /// peer needs their addresses to detect that its name is in use.
+    stored_members: Vec<Member>,
 }
 
 impl Reporter {
     /// Returns this node's record of the node `name`, or `None` if this node has stopped.
     fn report(&self, name: &str) -> Option<PeerReport> {
-        let Reporter { node, status } = self;
+        let Reporter { node, status, stored_members } = self;
         let mut report = node.upgrade()?.peer_report(name);
         report.life = Some(status.incarnation);
         report.cluster = report.cluster.or(status.expected_cluster);
+        let id = NodeId::from_name(name);
+        let stored_member = stored_members.iter().find(|member| member.node == id);
+        report.known = report.known.or(stored_member.map(Member::report));
         if status.is_pinned_to_cluster {
             report.would_join.clear();
         }
@@ -89,13 +97,18 @@ impl PeerGate {
 
     /// Responds to admission queries from the membership of `node`.
     pub fn serve_queries(&self, node: &Arc<Node>, status: AdmissionStatus) {
-        let reporter = Reporter { node: Arc::downgrade(node), status };
+        let reporter = Reporter { node: Arc::downgrade(node), status, stored_members: Vec::new() };
         self.state.send_modify(|state| state.reporter = Some(reporter));
     }
 
     /// Like [`Self::serve_queries`], but only for peers that have no cluster yet.
-    pub fn serve_early_queries(&self, node: &Arc<Node>, status: AdmissionStatus) {
-        let reporter = Reporter { node: Arc::downgrade(node), status };
+    pub fn serve_early_queries(
+        &self,
+        node: &Arc<Node>,
+        status: AdmissionStatus,
+        stored_members: Vec<Member>,
+    ) {
+        let reporter = Reporter { node: Arc::downgrade(node), status, stored_members };
         self.state.send_modify(|state| state.early_reporter = Some(reporter));
     }
 

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use kinfold_api::Api;
 use kinfold_base::clock::{Clock, SeededRng};
-use kinfold_cluster::membership::{GossipTiming, MembershipFault, MembershipRecord, NodeIdentity};
+use kinfold_cluster::membership::{
+    GossipTiming, Member, MembershipFault, MembershipRecord, NodeIdentity,
+};
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{NoModules, Node, NodeServices};
 use kinfold_protocol::effect::{Effect, Input};
@@ -137,8 +139,8 @@ impl<'a> StartupPlaceholder<'a> {
     }
 
     /// Reports this node's cluster to peers that have none, while the real node loads its data.
-    pub fn serve_early_queries(&self, status: AdmissionStatus) {
-        self.peer_gate.serve_early_queries(&self.node, status);
+    pub fn serve_early_queries(&self, status: AdmissionStatus, stored_members: Vec<Member>) {
+        self.peer_gate.serve_early_queries(&self.node, status, stored_members);
     }
 
     /// Reports `reason` on `/readyz` and starts rejecting peer connections.

@@ -110,6 +110,22 @@ fn wiped_first_seed_waits_for_a_seed_that_is_loading_modules() {
 }
 
 #[test]
+fn duplicate_name_is_detected_through_a_seed_that_is_loading_modules() {
+    let cluster = Cluster::start(2, ClusterConfig::from_toml(TABLE_CONFIG));
+    let (original, seed) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let _blocked = restart_and_block_module_loading(seed);
+    let other = Cluster::prepare(1, ClusterConfig::default());
+    let duplicate = &other.nodes[0];
+    duplicate.configure(&[seed.address()], TABLE_CONFIG);
+    duplicate.start();
+    eventually("the name is rejected", || {
+        let reason = duplicate.readiness_error().ok_or("the node is ready")?;
+        if reason.contains(&original.address()) { Ok(()) } else { Err(reason) }
+    });
+    assert!(!duplicate.data_dir().join("items-00.db").exists());
+}
+
+#[test]
 fn wiped_first_seed_waits_for_a_seed_that_reported_a_cluster() {
     let cluster = Cluster::start(2, ClusterConfig::from_toml(TABLE_CONFIG));
     let (first_seed, other_seed) = (&cluster.nodes[0], &cluster.nodes[1]);

@@ -6,18 +6,29 @@ use kinfold_causality::id::NodeId;
 use super::admission::MemberReport;
 use super::{Address, Member, Membership, MembershipFault};
 
+impl Member {
+    /// Builds a report from this record alone, without liveness information.
+    pub fn report(&self) -> MemberReport {
+        MemberReport {
+            address: self.address.clone(),
+            status: self.status,
+            is_up: false,
+            born: self.join_incarnation,
+            incarnation: self.incarnation,
+            heartbeat: self.heartbeat,
+            before: None,
+        }
+    }
+}
+
 impl Membership {
     /// Returns this node's record of `node`, or `None` if it was never a member.
     pub fn member_report(&self, node: NodeId) -> Option<MemberReport> {
         let member = self.members.get(&node)?;
         Some(MemberReport {
-            address: member.address.clone(),
-            status: member.status,
             is_up: self.is_up(node),
-            born: member.join_incarnation,
-            incarnation: member.incarnation,
-            heartbeat: member.heartbeat,
             before: self.previous_incarnations.get(&node).copied(),
+            ..member.report()
         })
     }
 
