@@ -58,6 +58,8 @@ pub use index::IndexQuery;
 pub use item::{Context, Found, Item, Sibling, Value};
 /// A node address, for applications that open their own connections. See [`servers`].
 pub use kinfold_net::DialTarget;
+/// An alias of [`DialTarget`], which had this name up to release 0.3.
+pub use kinfold_net::DialTarget as Target;
 pub use list::{Entries, Entry, Page};
 pub use replication::{ReplicatedTable, Replication, ReplicationSource};
 pub use reply::{Problem, Reply};
