@@ -6,7 +6,14 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod released_data;
+mod released_formats;
+mod released_names;
+mod released_replication;
 mod released_surface;
+// The smoke tests use only the shim's clock offset.
+#[allow(dead_code)]
+#[path = "../faults/shim.rs"]
+mod shim;
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

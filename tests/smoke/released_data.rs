@@ -40,23 +40,38 @@ const RELEASE_0_3: ReleaseFixture = ReleaseFixture {
     addresses: ["127.0.0.1:18809", "127.0.0.1:18810", "127.0.0.1:18811"],
 };
 
+const RELEASE_0_4: ReleaseFixture = ReleaseFixture {
+    release: "0.4",
+    addresses: ["127.0.0.1:18813", "127.0.0.1:18814", "127.0.0.1:18815"],
+};
+
 /// Name of the custom module in the archived clusters.
 const UPLOADED_MODULE: &str = "maxbytes";
 
 /// Binds the archived nodes' old addresses without listening, so that another test's node cannot be
 /// mistaken for an old peer.
-fn reserve_old_addresses(fixture: &ReleaseFixture) -> Vec<TcpSocket> {
+pub fn reserve_addresses(addresses: &[&str]) -> Vec<TcpSocket> {
     let reserve = |address: &str| {
         let socket = TcpSocket::new_v4().map_err(|error| error.to_string())?;
         let address = address.parse().expect("an address");
         socket.bind(address).map_err(|error| error.to_string())?;
         Ok(socket)
     };
-    fixture
-        .addresses
+    addresses
         .iter()
         .map(|address| eventually(&format!("{address} is free"), || reserve(address)))
         .collect()
+}
+
+/// Unpacks an archive from `tests/released/` into `dir`, and returns its `expected.json`.
+pub fn unpack_archive(name: &str, dir: &Path) -> Value {
+    let archive = format!("{}/tests/released/{name}", env!("CARGO_MANIFEST_DIR"));
+    let tar_output =
+        Command::new("tar").args(["-xzf", &archive, "-C"]).arg(dir).output().expect("run tar");
+    let stderr = String::from_utf8_lossy(&tar_output.stderr);
+    assert!(tar_output.status.success(), "{archive}: {stderr}");
+    let expected = fs::read(dir.join("expected.json")).expect("read expected.json");
+    serde_json::from_slice(&expected).expect("JSON")
 }
 
 /// Unpacks a release's cluster and configures it with free ports. Also returns the recorded
@@ -65,12 +80,7 @@ fn unpack_cluster(fixture: &ReleaseFixture) -> (Cluster, Value) {
     let cluster = Cluster::prepare(3, ClusterConfig::default());
     let dir = cluster.dir().join("released");
     fs::create_dir(&dir).expect("a directory");
-    let archive =
-        format!("{}/tests/released/{}/cluster.tar.gz", env!("CARGO_MANIFEST_DIR"), fixture.release);
-    let tar_output =
-        Command::new("tar").args(["-xzf", &archive, "-C"]).arg(&dir).output().expect("run tar");
-    let stderr = String::from_utf8_lossy(&tar_output.stderr);
-    assert!(tar_output.status.success(), "{archive}: {stderr}");
+    let expected = unpack_archive(&format!("{}/cluster.tar.gz", fixture.release), &dir);
     for node in &cluster.nodes {
         let read = |name: String| fs::read_to_string(dir.join(name)).expect("a config file");
         let mut config = read(format!("{}.toml", node.name))
@@ -85,8 +95,6 @@ fn unpack_cluster(fixture: &ReleaseFixture) -> (Cluster, Value) {
         fs::rename(dir.join("data").join(&node.name), node.data_dir())
             .expect("move data directory");
     }
-    let expected = fs::read(dir.join("expected.json")).expect("read expected.json");
-    let expected = serde_json::from_slice(&expected).expect("JSON");
     (cluster, expected)
 }
 
@@ -330,7 +338,7 @@ fn check_old_idempotency_keys(cluster: &Cluster, expected: &Value) {
 
 #[test]
 fn data_from_0_1_is_fully_readable() {
-    let _reserved = reserve_old_addresses(&RELEASE_0_1);
+    let _reserved = reserve_addresses(&RELEASE_0_1.addresses);
     let (cluster, expected) = unpack_cluster(&RELEASE_0_1);
     cluster.start_all();
     assert_matches_release(&cluster, &expected);
@@ -346,7 +354,7 @@ fn data_from_0_1_is_fully_readable() {
 
 #[test]
 fn data_from_0_2_is_fully_readable() {
-    let _reserved = reserve_old_addresses(&RELEASE_0_2);
+    let _reserved = reserve_addresses(&RELEASE_0_2.addresses);
     let (cluster, expected) = unpack_cluster(&RELEASE_0_2);
     cluster.start_all();
     assert_matches_release(&cluster, &expected);
@@ -445,8 +453,18 @@ fn check_strict_writes(cluster: &Cluster, expected: &Value) {
 
 #[test]
 fn data_from_0_3_is_fully_readable() {
-    let _reserved = reserve_old_addresses(&RELEASE_0_3);
-    let (cluster, expected) = unpack_cluster(&RELEASE_0_3);
+    check_cluster_with_strict_tables(&RELEASE_0_3);
+}
+
+#[test]
+fn data_from_0_4_is_fully_readable() {
+    check_cluster_with_strict_tables(&RELEASE_0_4);
+}
+
+/// Runs all checks on the cluster of release 0.3 or later.
+fn check_cluster_with_strict_tables(fixture: &ReleaseFixture) {
+    let _reserved = reserve_addresses(&fixture.addresses);
+    let (cluster, expected) = unpack_cluster(fixture);
     cluster.start_all();
     assert_matches_release(&cluster, &expected);
     check_recorded_reads(&cluster, &expected);
