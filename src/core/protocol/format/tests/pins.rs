@@ -4,6 +4,8 @@
 //! version. Each line has a sample in hex, or an id or hash that all nodes must compute
 //! identically.
 
+mod release_0_4;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -18,9 +20,10 @@ use crate::format::frame::{self, FrameError};
 use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
 
-/// Environment variable that regenerates the newest golden file. Use it only for an unreleased
-/// format version.
+/// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
+/// The format version of the latest release. Golden files up to this version are never regenerated.
+const LAST_RELEASED_VERSION: u32 = 6;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
@@ -101,6 +104,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         // when other samples are added.
         messages.extend((500..).zip(samples::release_0_3::messages()));
     }
+    if version >= 6 {
+        messages.extend((600..).zip(release_0_4::messages()));
+    }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();
         match frame::encode(message, version, &mut frame) {
@@ -119,6 +125,14 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
             .expect("the sample is representable in this version"),
     );
     lines.push(("record".into(), hex(&record)));
+    if version >= 6 {
+        let membership = release_0_4::persisted_membership();
+        lines.push(("record 0.4".into(), hex(&record::write_membership(&membership))));
+        lines.push(("parts 0.4".into(), format!("{:x?}", membership.catalog.entry_digests())));
+        let file = record::write_config_tables(&release_0_4::tables());
+        lines.push(("config-tables 0.4".into(), hex(&file)));
+        lines.push(("backup-stream".into(), hex(&release_0_4::backup_stream())));
+    }
     if version > FIRST_VERSION {
         let digests = persisted_membership.catalog.entry_digests();
         lines.push(("parts".into(), format!("{digests:x?}")));
@@ -175,7 +189,7 @@ fn sample_id(name: &str) -> String {
 fn load_golden_file(version: u32) -> BTreeMap<String, String> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("format/pinned");
     let path = dir.join(format!("{version}.txt"));
-    if version == NEWEST && std::env::var_os(REGENERATE_ENV).is_some() {
+    if version > LAST_RELEASED_VERSION && std::env::var_os(REGENERATE_ENV).is_some() {
         let lines = encode_samples(version).into_iter();
         let text: String = lines.map(|(name, encoded)| format!("{name}: {encoded}\n")).collect();
         std::fs::write(&path, text).expect("the file can be written");
@@ -230,6 +244,11 @@ fn golden_files_of_all_versions_decode() {
                     frame::encode(&message, version, &mut reencoded)
                         .expect("the sample re-encodes");
                     assert_eq!(hex(&reencoded), encoded, "{name}");
+                }
+                "record" if sample_name == "0.4" => {
+                    let decoded =
+                        record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
+                    assert_eq!(decoded.catalog, release_0_4::persisted_membership().catalog);
                 }
                 "record" => {
                     let decoded =

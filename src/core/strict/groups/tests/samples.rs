@@ -8,7 +8,7 @@ use kinfold_causality::id::{NodeId, Partition};
 use crate::groups::membership::bootstrap::{self, Ballot, BootstrapDecision, BootstrapRecord};
 use crate::groups::membership::recovery::GroupReset;
 use crate::groups::membership::row_repair::FetchedRow;
-use crate::groups::membership::status::ReplicaReport;
+use crate::groups::membership::status::{ReplicaHealth, ReplicaReport, StoreFault};
 use crate::groups::messages::{
     ControlMessage, ForwardedRequest, MemberReply, Message, SnapshotMessage,
 };
@@ -42,20 +42,22 @@ fn bootstrap_decision() -> BootstrapDecision {
     }
 }
 
+fn replica_report() -> ReplicaReport {
+    ReplicaReport {
+        group: GROUP,
+        last_log: (2, 10),
+        voters: vec![member(1), member(2)],
+        outgoing_voters: vec![member(3)],
+        witnesses: vec![member(2)],
+        has_full_state: true,
+        health: None,
+    }
+}
+
 fn bootstrap_messages() -> Vec<bootstrap::BootstrapMessage> {
     use bootstrap::BootstrapMessage::*;
 
-    let reports = || {
-        vec![ReplicaReport {
-            group: GROUP,
-            last_log: (2, 10),
-            voters: vec![member(1), member(2)],
-            outgoing_voters: vec![member(3)],
-            witnesses: vec![member(2)],
-            has_full_state: true,
-            health: None,
-        }]
-    };
+    let reports = || vec![replica_report()];
     vec![
         Prepare { ballot: ballot(2) },
         Promise {
@@ -159,4 +161,20 @@ pub(crate) fn add_samples(golden_samples: &mut PinnedSamples) {
     golden_samples.add_variants("group-call", &control_messages());
     golden_samples.add_variants("forward-reply", &replies());
     golden_samples.add_values("group-message", &messages());
+}
+
+/// Adds samples of the fields that format version 6 introduced.
+pub(crate) fn add_format_6_samples(golden_samples: &mut PinnedSamples) {
+    let faults = [StoreFault::DiskFull, StoreFault::Stalled, StoreFault::Failing];
+    golden_samples.add_variants("store-fault", &faults);
+    let health = ReplicaHealth {
+        commit_index: 9,
+        applied_index: 8,
+        is_leader: true,
+        store_fault: Some(StoreFault::Failing),
+    };
+    let report = ReplicaReport { health: Some(health), ..replica_report() };
+    golden_samples.add_value("replica-report", &report);
+    let message = Message { is_disk_full: true, ..Message::default() };
+    golden_samples.add_value("disk-full-message", &message);
 }

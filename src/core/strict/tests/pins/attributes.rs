@@ -122,7 +122,7 @@ fn item_schema() -> ItemSchema {
     }
 }
 
-fn schema() -> Schema {
+pub(super) fn schema() -> Schema {
     Schema {
         shape: item_schema(),
         created_us: 1,

@@ -2,7 +2,8 @@
 //!
 //! `5.txt` holds the bytes that release 0.3 produces for the samples, one per line. Postcard encodes
 //! variants and fields by position, so reordering either fails this test, while renaming does not.
-//! The fuzzer in `tests/fuzz/` starts from the same file.
+//! The fuzzer in `tests/fuzz/` starts from the same file. `6.txt` holds the samples that are new
+//! or encoded differently in release 0.4; all others must have the same bytes in both versions.
 //!
 //! A pinned line never changes. A new variant goes at the end of its enum and of its sample list;
 //! the failing test prints the line to add. Fields of the same type hold different values in a
@@ -10,6 +11,7 @@
 
 mod attributes;
 mod log;
+mod release_0_4;
 mod requests;
 mod rows;
 
@@ -24,18 +26,17 @@ pub(crate) use self::requests::{item, key, request, responses};
 pub(crate) use self::rows::derivation;
 use kinfold_causality::format;
 
-/// The format version that introduced strict tables.
-const FORMAT_VERSION: u32 = 5;
-const PINNED_ENCODINGS: &str = include_str!("5.txt");
-
-/// The encoded samples, by name.
-#[derive(Default)]
-pub(crate) struct PinnedSamples(Vec<(String, String)>);
+/// The samples in one format version.
+pub(crate) struct PinnedSamples {
+    version: u32,
+    /// The name and encoding of each sample.
+    encodings: Vec<(String, String)>,
+}
 
 impl PinnedSamples {
     /// Adds a sample whose expected encoding is stored as plain text.
     fn add_text(&mut self, name: &str, text: String) {
-        self.0.push((name.to_owned(), text));
+        self.encodings.push((name.to_owned(), text));
     }
 
     /// Adds a sample whose expected encoding is stored as hex digits.
@@ -49,8 +50,8 @@ impl PinnedSamples {
     where
         T: Serialize + DeserializeOwned + PartialEq + Debug,
     {
-        let bytes = encode(value);
-        assert_eq!(format::decode(&bytes, FORMAT_VERSION).as_ref(), Ok(value));
+        let bytes = encode(value, self.version);
+        assert_eq!(format::decode(&bytes, self.version).as_ref(), Ok(value));
         self.add_bytes(name, &bytes);
     }
 
@@ -74,8 +75,8 @@ impl PinnedSamples {
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    format::encode(value, FORMAT_VERSION).expect("the sample uses nothing newer")
+fn encode<T: Serialize>(value: &T, version: u32) -> Vec<u8> {
+    format::encode(value, version).expect("the sample uses nothing newer")
 }
 
 fn assert_covers_variants<T: Serialize + DeserializeOwned>(name: &str, values: &[T]) {
@@ -84,7 +85,7 @@ fn assert_covers_variants<T: Serialize + DeserializeOwned>(name: &str, values: &
     assert!(!variants.is_empty(), "{name} is not an enum");
     // Postcard starts an enum with the index of its variant.
     let covered_variants: BTreeSet<usize> =
-        values.iter().map(|value| encode(value)[0].into()).collect();
+        values.iter().map(|value| encode(value, format::NEWEST)[0].into()).collect();
     for (index, variant) in variants.iter().enumerate() {
         assert!(covered_variants.contains(&index), "{name}: no sample of {variant}");
     }
@@ -116,30 +117,46 @@ impl<'de> Deserializer<'de> for VariantNames<'_> {
     }
 }
 
-#[test]
-fn strict_formats_match_release_0_3() {
-    let mut golden_samples = PinnedSamples::default();
+/// Compares the samples in a format version with the pinned files. A line in a later file replaces
+/// the line with the same name in an earlier one.
+fn assert_samples_match(version: u32, files: &[&str]) {
+    let mut golden_samples = PinnedSamples { version, encodings: Vec::new() };
     attributes::add_samples(&mut golden_samples);
     requests::add_samples(&mut golden_samples);
     log::add_samples(&mut golden_samples);
     rows::add_samples(&mut golden_samples);
     crate::raft::tests::samples::add_samples(&mut golden_samples);
     crate::groups::tests::samples::add_samples(&mut golden_samples);
+    if version >= 6 {
+        release_0_4::add_samples(&mut golden_samples);
+        crate::groups::tests::samples::add_format_6_samples(&mut golden_samples);
+    }
 
-    let lines = PINNED_ENCODINGS.lines();
+    let release = format::release_name(version);
+    let lines = files.iter().flat_map(|file| file.lines());
     let mut expected_encodings: BTreeMap<&str, &str> =
         lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
     let mut missing_lines = String::new();
-    for (name, encoded) in &golden_samples.0 {
+    for (name, encoded) in &golden_samples.encodings {
         match expected_encodings.remove(name.as_str()) {
             Some(expected) => assert_eq!(
                 encoded, expected,
-                "the encoding of `{name}` changed, so release 0.3 could not read it. Keep the order \
+                "the encoding of `{name}` changed, so release {release} could not read it. Keep the order \
                  of variants and fields; src/core/causality/format/mod.rs explains how to extend a format"
             ),
             None => missing_lines += &format!("{name}: {encoded}\n"),
         }
     }
-    assert!(missing_lines.is_empty(), "add these lines to 5.txt:\n{missing_lines}");
+    assert!(missing_lines.is_empty(), "add these lines to {version}.txt:\n{missing_lines}");
     assert!(expected_encodings.is_empty(), "samples were removed: {expected_encodings:?}");
+}
+
+#[test]
+fn strict_formats_match_release_0_3() {
+    assert_samples_match(5, &[include_str!("5.txt")]);
+}
+
+#[test]
+fn strict_formats_match_release_0_4() {
+    assert_samples_match(6, &[include_str!("5.txt"), include_str!("6.txt")]);
 }
