@@ -107,3 +107,10 @@ fn rolling_upgrade_from_0_3_and_downgrade() {
         upgrade_and_downgrade(&release, &Release::under_test());
     }
 }
+
+#[test]
+fn rolling_upgrade_from_0_4_and_downgrade() {
+    if let Some(release) = Release::earlier("0.4") {
+        upgrade_and_downgrade(&release, &Release::under_test());
+    }
+}

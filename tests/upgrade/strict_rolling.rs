@@ -1,4 +1,4 @@
-//! Tests strict tables during a rolling upgrade from 0.3 and a downgrade.
+//! Tests strict tables during a rolling upgrade from 0.3 or 0.4 and a downgrade.
 //!
 //! In every mixed-version state, a client runs conditional writes, transactions, index queries and
 //! DynamoDB updates through all nodes. A wiped node also receives Raft snapshots from the other
@@ -150,6 +150,26 @@ fn assert_replication_rejected(cluster: &Cluster, index: usize) {
     http.get("/v1/tables/accounts/replication?format=1").assert_error(409, "nodes_too_old");
 }
 
+/// Checks that an upgraded node accepts a JSON Schema while a peer runs 0.4, and that nodes of both
+/// releases enforce it.
+fn assert_json_schema_enforced(cluster: &Cluster, index: usize) {
+    let table = format!("checked{index}");
+    let path = format!("/v1/tables/{table}");
+    let settings = json!({"consistency": "strict", "json_schema": {"type": "number"}});
+    cluster
+        .client(index)
+        .put(&format!("{path}?timeout_ms=60000"), settings.to_string())
+        .assert_status(201);
+    for node in &cluster.nodes {
+        wait_until("the node knows the table", || node.http().get(&path).status == 200);
+    }
+    for node in 0..3 {
+        let put = |value| retry(cluster, node, Request::put(item_url(&table, "item"), value));
+        put("null").assert_error(422, "value_refused");
+        put("1").assert_status(204);
+    }
+}
+
 /// Wipes and restarts a node, so that it needs a snapshot from every Raft group.
 fn wipe(cluster: &Cluster, index: usize) {
     let node = &cluster.nodes[index];
@@ -160,9 +180,10 @@ fn wipe(cluster: &Cluster, index: usize) {
     cluster.nodes.iter().for_each(wait_fully_replicated);
 }
 
-#[test]
-fn strict_tables_survive_rolling_upgrade_and_downgrade() {
-    let Some(old_release) = Release::earlier("0.3") else {
+/// Upgrades a cluster under traffic and downgrades it again. Calls `check_upgraded_node` with the
+/// index of each node that was upgraded while a peer still runs the old release.
+fn upgrade_and_downgrade(old_version: &str, check_upgraded_node: fn(&Cluster, usize)) {
+    let Some(old_release) = Release::earlier(old_version) else {
         return;
     };
     let new_release = Release::under_test();
@@ -193,9 +214,7 @@ fn strict_tables_survive_rolling_upgrade_and_downgrade() {
                 restart_with_release(&cluster, index, release);
                 cluster.nodes.iter().for_each(wait_fully_replicated);
                 if is_upgrade && index > 0 {
-                    assert_multi_attribute_keys_rejected(&cluster, index);
-                    assert_validation_settings_rejected(&cluster, index);
-                    assert_replication_rejected(&cluster, index);
+                    check_upgraded_node(&cluster, index);
                 }
                 if index == 2 {
                     // Wipe this node while both peers still run the other release, so that it must
@@ -207,4 +226,18 @@ fn strict_tables_survive_rolling_upgrade_and_downgrade() {
         }
     });
     assert_no_logged_errors(&cluster);
+}
+
+#[test]
+fn strict_tables_survive_rolling_upgrade_from_0_3_and_downgrade() {
+    upgrade_and_downgrade("0.3", |cluster, index| {
+        assert_multi_attribute_keys_rejected(cluster, index);
+        assert_validation_settings_rejected(cluster, index);
+        assert_replication_rejected(cluster, index);
+    });
+}
+
+#[test]
+fn strict_tables_survive_rolling_upgrade_from_0_4_and_downgrade() {
+    upgrade_and_downgrade("0.4", assert_json_schema_enforced);
 }
