@@ -9,6 +9,7 @@
 //! | 4 | 0.2 | table settings encoded by name, the catalog encoded per entry, a response to undecodable messages |
 //! | 5 | 0.3 | reads that look up an idempotency key; deduplication of operations applied on several nodes; one generic peer request/response pair |
 //! | 6 | 0.4 | strict group messages report a full disk; status reports include replica health |
+//! | 7 | 0.5 | the encodings of version 6 |
 //!
 //! Guarantees:
 //!
@@ -37,8 +38,8 @@
 //! "format::only_since::<6, _, _>"` on that id. The cluster crate has separate wire types where the
 //! encoding differs from the in-memory type. The protocol crate defines the frames.
 //!
-//! Increment [`NEWEST`] once per release that makes such a change. A test compares all encodings
-//! with the golden samples and fails with this advice.
+//! Increment [`NEWEST`] once per release, because it tells peers which release a node runs. A test
+//! compares all encodings with the golden samples and fails with this advice.
 
 pub mod row;
 pub mod token;
@@ -51,7 +52,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 7 } else { 6 };
+pub const NEWEST: u32 = if cfg!(feature = "next-release") { 8 } else { 7 };
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {
@@ -60,7 +61,8 @@ pub fn release_name(version: u32) -> &'static str {
         4 => "0.2",
         5 => "0.3",
         6 => "0.4",
-        _ => "newer than 0.4",
+        7 => "0.5",
+        _ => "newer than 0.5",
     }
 }
 
