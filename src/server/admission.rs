@@ -130,6 +130,8 @@ pub struct AdmissionController {
     /// Whether to keep the strict (Raft) tables of a stale data directory. True if the directory
     /// holds their only replica, or if a full disk explains the staleness.
     should_keep_strict_tables: bool,
+    /// See [`AdmissionCheck::disk_was_full`].
+    disk_was_full: bool,
 }
 
 /// Returns `path#inode` for a directory, to detect copies: a copied directory has a different path
@@ -248,6 +250,7 @@ impl AdmissionController {
             incarnation,
             pending_decision: None,
             should_keep_strict_tables: false,
+            disk_was_full: false,
         }
     }
 
@@ -289,6 +292,7 @@ impl AdmissionController {
             stored_identity,
             is_forked,
             is_standalone: is_pinned_to_cluster,
+            disk_was_full: self.disk_was_full,
             tombstone_grace_us: self.config.cluster.reap_after.as_micros() as u64,
             now_us: self.clock.now().wall_us,
             is_serving,
@@ -307,6 +311,7 @@ impl AdmissionController {
             .as_ref()
             .is_some_and(|original_location| *original_location != dir_state.current_dir_location);
         self.incarnation.moved = was_dir_moved;
+        self.disk_was_full |= dir_state.disk_was_full;
         self.should_keep_strict_tables |= dir_state.disk_was_full || dir_state.has_single_replica();
         let mut is_newly_forked = false;
         if let Some(name) = self.config.node.as_new_cluster.clone() {

@@ -95,6 +95,7 @@ impl Simulation {
             stored_identity: prior_state,
             is_forked: false,
             is_standalone: self.machine(node).is_some_and(Machine::has_strict_groups),
+            disk_was_full: self.nodes[node].disk.was_full_since_lease,
             tombstone_grace_us: self.settings.repair.tombstone_grace_ms.saturating_mul(1_000),
             now_us: self.now(node).wall_us,
             is_serving,
@@ -296,6 +297,7 @@ impl Simulation {
 #[cfg(test)]
 mod tests {
     use kinfold_causality::context::Context;
+    use kinfold_protocol::machine::RepairSettings;
     use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
     use super::*;
@@ -355,6 +357,44 @@ mod tests {
         sim.start(0);
         sim.run(LONG_WAIT_MS);
         assert_eq!(replicas_after_restart(sim), 3);
+    }
+
+    /// Returns a cluster in which n0 and n1 are down after their disks were full. n1 has been outdated
+    /// for longer than the tombstone grace period. Each needs the other for a table with two replicas.
+    fn cluster_with_two_outdated_nodes() -> Simulation {
+        let repair = RepairSettings { tombstone_grace_ms: 20_000, ..FAST_REPAIR };
+        let settings = SimSettings { repair, mixed_versions: false, ..SimSettings::fault_free(3) };
+        let mut sim = Simulation::new(1, settings);
+        assert!(sim.run_until(60_000, Simulation::is_stable));
+        for (node, duration_ms) in [(1, 30_000), (0, 5_000)] {
+            sim.nodes[node].disk.is_full = true;
+            sim.run(duration_ms);
+        }
+        for node in [0, 1] {
+            sim.crash(node);
+            sim.nodes[node].disk.is_full = false;
+        }
+        sim.run(5_000);
+        sim
+    }
+
+    #[test]
+    fn nodes_whose_disks_were_full_do_not_wait_for_each_other() {
+        for start_order in [[0, 1], [1, 0]] {
+            let mut sim = cluster_with_two_outdated_nodes();
+            start_order.into_iter().for_each(|node| sim.start(node));
+            assert!(sim.run_until(60_000, Simulation::is_stable), "{:?}", sim.instability_reason());
+        }
+    }
+
+    #[test]
+    fn old_copy_that_a_rebuild_needs_starts_once_reap_after_is_raised() {
+        let mut sim = cluster_with_two_outdated_nodes();
+        sim.nodes[1].disk.was_full_since_lease = false;
+        sim.heal();
+        assert!(!sim.run_until(30_000, |sim| sim.is_up(1)));
+        sim.set_repair_settings(RepairSettings { tombstone_grace_ms: 3_600_000, ..FAST_REPAIR });
+        assert!(sim.run_until(60_000, Simulation::is_stable), "{:?}", sim.instability_reason());
     }
 
     /// Tests a limitation documented in `docs/guarantees.md`: a node discards its data if its disk

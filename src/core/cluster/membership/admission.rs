@@ -174,6 +174,8 @@ pub struct AdmissionCheck<'a> {
     /// Whether the node bootstrapped its cluster with no other seeds configured. Such a cluster is
     /// separate on purpose, so the node never abandons that cluster to join another.
     pub is_standalone: bool,
+    /// Whether a full disk kept the node from renewing its heartbeat lease.
+    pub disk_was_full: bool,
     /// Minimum age of a tombstone before it may be purged.
     pub tombstone_grace_us: u64,
     pub now_us: u64,
@@ -436,6 +438,10 @@ impl AdmissionCheck<'_> {
         }
         if relevant_reports().all(|(_, report)| report.could_refill) {
             AdmissionDecision::DiscardAndRebuild { staleness_us }
+        } else if self.disk_was_full && !reported_membership().any(has_later_incarnation) {
+            // Only the lease is outdated, and no tombstone is purged until this node has stored it.
+            // Waiting could deadlock: a peer whose disk was also full must rebuild from this node.
+            AdmissionDecision::Start { is_stale: true }
         } else {
             let staleness_hours = staleness_us / 3_600_000_000;
             AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours: staleness_hours })

@@ -58,7 +58,9 @@ pub enum MembershipFault {
         "the data directory is a copy from {hours} hours before this node's last activity, and \
          tombstones may have been purged since; nothing was changed. The node starts \
          automatically when the other replicas of all its data are up and rebuilt. Without them: \
-         restore a newer copy, or empty the directory and lose what only this node had"
+         restore a newer copy; or raise this node's reap_after above the copy's age, which keeps its \
+         items but can bring back deleted ones; or empty the directory and lose what only this \
+         node had"
     )]
     DataDirTooOld { hours: u64 },
     #[error("{address} and the cluster use features of a newer release; upgrade this node")]

@@ -91,6 +91,7 @@ fn decide_admission_with_flags(
         stored_identity,
         is_forked: false,
         is_standalone,
+        disk_was_full: false,
         tombstone_grace_us: HOUR_US,
         now_us: 60_000_000 + HOUR_US,
         is_serving,
