@@ -18,6 +18,8 @@ pub(super) struct StoreAudit {
     dot_created_ms: BTreeMap<Dot, u64>,
     /// Values written by a coordinator whose estimate of cluster time was behind the true time.
     slow_clock_values: BTreeSet<Bytes>,
+    /// The position of each written value in the order of first execution.
+    execution_order: BTreeMap<Bytes, usize>,
     /// The highest sequence number that each change log ever assigned, across rollbacks.
     highest_sequences: BTreeMap<ChangeLogId, u64>,
     /// Change logs that may reuse sequence numbers. Sequence numbers start from the clock time, and
@@ -40,9 +42,19 @@ impl StoreAudit {
         self.dot_created_ms.get(&dot).is_some_and(|created_ms| *created_ms >= since_ms)
     }
 
-    /// Records that this value was written by a coordinator whose clock was behind the true time.
-    pub fn record_slow_clock(&mut self, value: Bytes) {
-        self.slow_clock_values.insert(value);
+    /// Records that a coordinator wrote this value, and whether its clock was behind the true time.
+    pub fn record_execution(&mut self, value: &Bytes, has_slow_clock: bool) {
+        let position = self.execution_order.len();
+        self.execution_order.entry(value.clone()).or_insert(position);
+        if has_slow_clock {
+            self.slow_clock_values.insert(value.clone());
+        }
+    }
+
+    /// Returns true if the first write of `value` preceded that of `other`.
+    pub fn was_executed_before(&self, value: &Bytes, other: &Bytes) -> bool {
+        let positions = self.execution_order.get(value).zip(self.execution_order.get(other));
+        positions.is_some_and(|(position, other_position)| position < other_position)
     }
 
     /// Returns true if this value was written by a coordinator whose clock was behind the true

@@ -62,15 +62,14 @@ impl Simulation {
         })
     }
 
-    /// Records a client write whose coordinator's cluster clock is behind. That coordinator treats
+    /// Records a client write, and whether its coordinator's cluster clock is behind. If so, it treats
     /// expired values as live and keeps them as siblings of the write.
     pub(super) fn record_slow_clock(&mut self, node: usize, request: &StoreRequest) {
         if let StoreRequest::Update { mutation, .. } = request
             && let Mutation::Write { write, .. } = mutation
             && let Some(value) = &write.value
-            && self.cluster_clock_is_behind(node)
         {
-            self.audit.record_slow_clock(value.clone());
+            self.audit.record_execution(value, self.cluster_clock_is_behind(node));
         }
     }
 }
@@ -140,17 +139,25 @@ pub(super) fn check_expired_read(
 }
 
 /// Returns the index of the last durable write that recreated the item after all earlier writes had
-/// expired, if any. Ignores writes whose coordinator had a slow clock.
+/// expired, if any. Ignores writes whose coordinator had a slow clock, and delayed writes that such
+/// a write overtook, because it made the item live again.
 pub(super) fn last_recreating_write(audit: &StoreAudit, history: &ItemHistory) -> Option<usize> {
     (1..history.writes.len()).rev().find(|&write_index| {
         let write = &history.writes[write_index];
         let had_accurate_clock = |value| !audit.had_slow_clock(value);
+        let was_overtaken = |value| {
+            let later_writes = history.writes[write_index + 1..].iter();
+            later_writes.filter_map(|later_write| later_write.value.as_ref()).any(|later_value| {
+                audit.had_slow_clock(later_value) && audit.was_executed_before(later_value, value)
+            })
+        };
         let is_durable = write.acknowledged && write.must_survive;
         let mut earlier_writes = history.writes[..write_index].iter();
         is_durable
             && write.value.as_ref().is_some_and(had_accurate_clock)
             && earlier_writes
                 .all(|earlier_write| earlier_write.is_definitely_expired(write.sent_at_ms))
+            && !write.value.as_ref().is_some_and(was_overtaken)
     })
 }
 
