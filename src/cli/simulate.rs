@@ -179,6 +179,9 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
     if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
         return Err(CliError::Usage("--minutes must be a non-negative number".to_owned()));
     }
+    if let Ok(name) = std::env::var("KINFOLD_BROKEN") {
+        kinfold_causality::planted_bugs::enable_for_process(name);
+    }
     explore::capture_panics();
     let clock = SystemClock::new();
     let range = args.seed_range();

@@ -2,7 +2,10 @@
 
 use std::fs;
 
+use kinfold_causality::planted_bugs;
+
 use super::{CommandOutput, cli_command, prebuilt_module_path};
+use crate::common::{Cluster, ClusterConfig, LaunchOptions, ResponseExt, item_url, report_skipped};
 
 fn simulate(arguments: &[&str]) -> CommandOutput {
     let mut full_args = vec!["reconciler", "simulate"];
@@ -98,4 +101,27 @@ fn simulate_reports_how_often_each_check_ran() {
     assert_eq!(json["checks"]["linearizability"], 1);
     assert_eq!(json["checks"]["ttl-removal"], 0);
     assert_eq!(json["exemptions"], serde_json::json!({}));
+}
+
+#[test]
+fn only_the_simulator_enables_a_planted_bug_from_the_environment() {
+    if !planted_bugs::ARE_COMPILED_IN {
+        return report_skipped("planted bugs need debug assertions");
+    }
+    let (variable, bug) = ("KINFOLD_BROKEN", "TokenCoversUnseen");
+    let arguments = ["simulate", "--seed", "2", "--minutes", "0.02", "--faults", "none"];
+    let mut command = cli_command("http://127.0.0.1:1", &arguments);
+    assert!(command.output().expect("run command").status.success());
+    assert!(!command.env(variable, bug).output().expect("run command").status.success());
+
+    // With the bug, the third write would also replace the first, which its client never saw.
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    let env = vec![(variable.into(), bug.into())];
+    cluster.nodes[0].set_launch(LaunchOptions { env, ..LaunchOptions::default() });
+    cluster.start_all();
+    let (client, path) = (cluster.client(0), item_url("raw", "key"));
+    client.put(&path, "first").assert_status(204);
+    let context = client.put(&path, "second").assert_status(204).context_token();
+    client.put_with_context(&path, "third", &context).assert_status(204);
+    client.get(&path).assert_status(300);
 }

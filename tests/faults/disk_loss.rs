@@ -1,11 +1,13 @@
 //! Tests nodes that restart under the same name with an empty data directory.
 
 use std::fs;
+use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags};
 
+use super::latency::add_latency;
 use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
-use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, eventually, item_url};
+use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url, wait_until};
 
 /// Number of operations that must succeed between two faults.
 const OPS_BETWEEN_FAULTS: usize = 60;
@@ -41,30 +43,54 @@ fn wiped_node_reuses_no_dots_and_loses_no_writes() {
     converge_and_check("a wiped data directory", &cluster, &history);
 }
 
+/// The config files declare no tables, and neither reads nor anti-entropy repair the wiped nodes.
 #[test]
-fn wiped_node_rebuilds_without_read_repair() {
-    const ITEM_COUNT: usize = 200;
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+fn replacing_every_disk_in_turn_loses_no_item() {
+    const ITEM_COUNT: usize = 50;
+    let cluster = Cluster::prepare(3, ClusterConfig::default());
+    add_latency(&cluster, "exchange_interval = \"1day\"", Duration::from_millis(10));
+    cluster.start_all();
+    let settings = r#"{"reconciler":"cart-union"}"#;
+    cluster.client(0).put("/v1/tables/baskets", settings).assert_status(201);
+    let path = |key: usize| item_url("baskets", format!("k{key}"));
     for key in 0..ITEM_COUNT {
-        let path = item_url("raw", format!("k{key}"));
-        cluster.client(key % 3).put(&format!("{path}?w=all"), "v").assert_status(204);
+        for basket in [r#"{"apple":1}"#, r#"{"pear":2}"#] {
+            cluster.client(0).put(&format!("{}?w=all", path(key)), basket).assert_status(204);
+        }
     }
-    for wiped_index in 0..3 {
-        cluster.nodes[wiped_index].kill9();
-        cluster.nodes[wiped_index].wipe_data();
-        cluster.restart(wiped_index);
-        eventually("the wiped node holds every item again", || {
-            match items_on_disk(&cluster.nodes[wiped_index])? {
-                count if count >= ITEM_COUNT as u64 => Ok(()),
-                count => Err(format!("{count} of {ITEM_COUNT}")),
-            }
-        });
+
+    for node in cluster.nodes.iter().rev() {
+        node.kill9();
+        node.wipe_data();
+        node.start();
+        node.wait_ready();
+        assert_eq!(items_on_disk(node), Ok(ITEM_COUNT as u64), "{} is ready", node.name);
+        assert!(cluster.wait_healthy());
     }
-    // Every disk has now been wiped once, and all items must have survived.
-    assert!(cluster.wait_healthy());
     for key in 0..ITEM_COUNT {
-        let path = item_url("raw", format!("k{key}"));
-        let text = cluster.client(key % 3).get(&format!("{path}?r=all")).assert_status(200).text();
-        assert_eq!(text, "v");
+        let basket = cluster.client(key % 3).get(&path(key)).assert_status(200).text();
+        assert_eq!(basket, r#"{"apple":1,"pear":2}"#);
+    }
+}
+
+#[test]
+fn node_without_the_catalog_does_not_report_that_it_is_empty() {
+    let cluster = Cluster::prepare(2, ClusterConfig::default());
+    let node = &cluster.nodes[1];
+    node.start();
+    wait_until("the node looks for its cluster", || node.try_cluster_status().is_ok());
+    for path in [
+        "/v1/tables",
+        "/v1/tables/orders",
+        "/v1/tables/orders/items/a",
+        "/v1/cluster/ring/orders/a",
+        "/v1/reconcilers",
+        "/v1/reconcilers/custom",
+        "/v1/access/keys?hashes=true",
+        "/v1/replications",
+    ] {
+        let response = node.http().get(path);
+        assert_eq!(response.status, 503, "{path}");
+        assert_eq!(response.problem().code, "not_ready", "{path}");
     }
 }

@@ -22,6 +22,7 @@ mod external_readers;
 pub mod heal;
 mod isolation;
 mod kills;
+mod latency;
 mod long;
 mod network;
 mod overload;

@@ -310,6 +310,13 @@ fn checker_detects_acknowledged_uncommitted_write() {
     /// Maximum number of network partitions to try. About one in three isolates a leader that has a
     /// write in flight.
     const MAX_PARTITION_ATTEMPTS: u64 = 100;
+    /// Makes this test run as a node, because the `kinfold` binary cannot serve with a planted bug.
+    const BUG_ENV_VAR: &str = "PLANTED_BUG";
+    if let Ok(bug) = std::env::var(BUG_ENV_VAR) {
+        planted_bugs::enable_for_process(bug);
+        kinfold::cli::run(std::env::args_os().skip_while(|argument| argument != "--").skip(1));
+        return;
+    }
     if !planted_bugs::ARE_COMPILED_IN {
         return report_skipped("planted bugs need debug assertions");
     }
@@ -318,10 +325,19 @@ fn checker_detects_acknowledged_uncommitted_write() {
     }
     let network = TestNetwork::new(NODE_COUNT);
     let cluster = network.prepare(ClusterConfig::default());
+    let test_binary = std::env::current_exe().expect("the path of this program");
+    let test_command = [
+        &*test_binary.to_string_lossy(),
+        "--exact",
+        &format!("faults::{TEST_NAME}"),
+        "--nocapture",
+        "--",
+    ]
+    .map(String::from);
     for (index, node) in cluster.nodes.iter().enumerate() {
         node.set_launch(LaunchOptions {
-            wrapper: network.nsenter_command(index),
-            env: vec![("KINFOLD_BROKEN".into(), "AnsweredUncommitted".into())],
+            wrapper: [&network.nsenter_command(index)[..], &test_command].concat(),
+            env: vec![(BUG_ENV_VAR.into(), "AnsweredUncommitted".into())],
             ..LaunchOptions::default()
         });
     }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::lookup_errors::no_such_table;
 use crate::problem::Problem;
 use crate::query::Query;
 use crate::{ApiRequest, ApiResult, path};
@@ -547,7 +548,7 @@ fn get_placement(
     Query::parse(request.parts.uri.query(), &[])?;
     let table = path::decode_string(table)?
         .filter(|name| node.tables().contains_key(name.as_str()))
-        .ok_or_else(Problem::no_such_table)?;
+        .ok_or_else(|| no_such_table(node))?;
     let key = path::partition_key(partition_key)?;
     let view = node.ring_view(&table, &key).ok_or_else(no_layout_error)?;
     let preference_list: Vec<Value> = view

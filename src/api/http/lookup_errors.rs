@@ -18,6 +18,12 @@ pub(super) fn no_such_table(node: &Node) -> Problem {
     }
 }
 
+/// Fails with `not_ready` until the node has the cluster's catalog. A backup or a deployment tool
+/// would treat an empty list of tables, modules or access keys as authoritative.
+pub(super) fn require_catalog(node: &Node) -> Result<(), Problem> {
+    node.check_joined().map_err(|reason| Rejection::NotReady(reason.to_string()).into())
+}
+
 /// Returns `not_ready` if the config file defines the table `name`, but it is waiting for a module.
 pub(super) fn blocked_table(node: &Node, name: &str) -> Option<Problem> {
     node.blocked_table_reason(name).map(|reason| Rejection::NotReady(reason).into())

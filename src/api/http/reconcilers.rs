@@ -20,6 +20,7 @@ use kinfold_cluster::catalog::{
 use kinfold_node::{LastFailure, MigrationStatus, ModuleHealth, Node, UploadOptions};
 use serde_json::{Value, json};
 
+use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::siblings::rfc3339;
@@ -233,6 +234,7 @@ fn migrations_to_json(
 /// Handles `GET /v1/reconcilers`.
 async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
+    require_catalog(node)?;
     let catalog = node.catalog();
     let migrations = node.migration_statuses().await;
     let health_by_module = logs::redacted_health(node, request.caller);
@@ -260,6 +262,7 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
 
 async fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["digest"])?;
+    require_catalog(node)?;
     let catalog = node.catalog();
     let name = name.ok_or_else(Problem::no_such_reconciler)?;
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;

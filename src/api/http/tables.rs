@@ -25,7 +25,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use crate::lookup_errors::no_such_table;
+use crate::lookup_errors::{no_such_table, require_catalog};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::{ApiRequest, ApiResult, dry_run, json_body, path};
@@ -71,7 +71,7 @@ impl Endpoint {
       "200": {
         "description": "As seen from this node.", "content": {"application/json": "Tables"}
       },
-      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden"
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`"
     }
   },
   "schemas": {
@@ -88,6 +88,7 @@ impl Endpoint {
 /// Handles `GET /v1/tables`.
 fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
+    require_catalog(node)?;
     let tables: Vec<Value> = node
         .tables()
         .iter()

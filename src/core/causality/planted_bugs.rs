@@ -1,9 +1,9 @@
 //! Planted bugs: deliberate protocol errors that the tests must detect.
 //!
 //! They exist only in builds with debug assertions; in release builds [`is_planted`] is constant
-//! `false`. Enable one bug at a time, per thread with [`with_bug`] or per process with the
-//! environment variable `KINFOLD_BROKEN`. To add a bug, add a variant to [`PlantedBug`] and guard
-//! the faulty code with `is_planted`.
+//! `false`. Enable one bug at a time, per thread with [`with_bug`] or per process with
+//! [`enable_for_process`]. A server never calls either. To add a bug, add a variant to
+//! [`PlantedBug`] and guard the faulty code with `is_planted`.
 
 /// Whether this build contains the planted bugs. Not a Cargo feature, because a test-only feature
 /// would make `cargo test` rebuild every crate after `cargo run`.
@@ -64,6 +64,12 @@ pub enum PlantedBug {
     MisplacedRowDroppedEarly,
     /// Planted bug: a node reports its rebuild as complete without transferring data.
     RebuildSkipped,
+    /// Planted bug: a rebuild is planned once, for the tables that the node knows at that moment.
+    RebuildIgnoresLateTables,
+    /// Planted bug: a rebuild never returns to a source that was down.
+    RebuildForgetsDownSource,
+    /// Planted bug: another wiped node counts as a source of a rebuild.
+    RebuildTrustsEmptySource,
     /// Planted bug: anti-entropy pulls rows from the peer, but pushes none.
     AntiEntropyPullOnly,
     /// Planted bug: removed rows stay in the Merkle trees.
@@ -281,10 +287,16 @@ pub fn is_planted(bug: PlantedBug) -> bool {
 }
 
 fn is_enabled(bug: PlantedBug) -> bool {
-    static BUG_FROM_ENV: std::sync::LazyLock<Option<String>> =
-        std::sync::LazyLock::new(|| std::env::var("KINFOLD_BROKEN").ok());
     let matches_name = |name: &String| *name == format!("{bug:?}");
-    ENABLED_BUG.get() == Some(bug) || BUG_FROM_ENV.as_ref().is_some_and(matches_name)
+    ENABLED_BUG.get() == Some(bug) || PROCESS_BUG.get().is_some_and(matches_name)
+}
+
+/// The name of the bug that is enabled on all threads.
+static PROCESS_BUG: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// Enables the bug with this variant name on all threads. Only the first call has an effect.
+pub fn enable_for_process(name: String) {
+    PROCESS_BUG.get_or_init(|| name);
 }
 
 thread_local! {

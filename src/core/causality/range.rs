@@ -36,6 +36,11 @@ impl KeyRange {
         KeyRange { start: key.map(successor).unwrap_or_default(), end: None }
     }
 
+    /// Returns the table in which the range starts, or `None` if it has no lower bound.
+    pub fn first_table(&self) -> Option<TableId> {
+        self.start.first_chunk().map(|id| TableId(u64::from_be_bytes(*id)))
+    }
+
     /// Returns the range of all items in a table.
     pub fn for_table(table: TableId) -> Self {
         Self::with_prefix(table.0.to_be_bytes().to_vec())

@@ -392,6 +392,16 @@ impl Catalog {
         self.tables.iter().filter_map(|(name, entry)| Some((name, entry.definition()?)))
     }
 
+    /// Returns the replication factor of each eventual table.
+    pub(crate) fn replication_factors(&self) -> BTreeMap<TableId, u32> {
+        self.tables()
+            .filter(|(_, definition)| !definition.is_strict())
+            .map(|(name, definition)| {
+                (TableId::from_name(name, self.generation(name)), definition.n)
+            })
+            .collect()
+    }
+
     /// Returns the existing reconcilers in name order.
     pub fn reconcilers(&self) -> impl Iterator<Item = (&Arc<str>, &ReconcilerDefinition)> {
         self.reconcilers.iter().filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))

@@ -24,6 +24,7 @@
 //! Submodules: `bootstrap` discovers or creates a cluster. `gossip` exchanges state (Dynamo,
 //! section 4.8.1; push-pull as in Demers et al., *Epidemic algorithms*, PODC 1987), and `merge`
 //! applies it. `placement` proposes layouts, and `history` selects those used for reads and writes.
+//! `data_sync` tracks the data that catalog changes oblige this node to fetch.
 //! `departure` decommissions and removes members, and `admission` checks whether a starting node
 //! may join. The [`FailureDetector`] tracks which members are up.
 
@@ -41,6 +42,7 @@ use crate::layout::Layout;
 pub mod admission;
 mod bootstrap;
 mod clock;
+mod data_sync;
 mod departure;
 mod fault;
 mod gossip;
@@ -57,6 +59,8 @@ mod tests;
 
 use bootstrap::BootstrapState;
 use clock::ClockFilter;
+pub use data_sync::SyncGoal;
+use data_sync::{CatalogSource, DataSync};
 pub use fault::{LeaveError, MembershipFault, NotReadyReason, RemoveError};
 pub use gossip::{DigestAck, GossipDelta, GossipDigest, GossipMessage, RequestedState};
 use history::LayoutHistory;
@@ -167,6 +171,7 @@ pub struct Membership {
     leave_announcement_round: Option<u64>,
     catalog: Catalog,
     catalog_digest: CatalogDigest,
+    data_sync: DataSync,
     detector: FailureDetector,
     peer_clocks: BTreeMap<NodeId, ClockFilter>,
     /// For each member that restarted: the previous incarnation number and that incarnation's last
@@ -231,6 +236,7 @@ impl Membership {
             members,
             layout_history,
             leave_announcement_round: None,
+            data_sync: DataSync::new(&catalog),
             catalog,
             catalog_digest,
             peer_clocks: BTreeMap::new(),
@@ -262,6 +268,7 @@ impl Membership {
     ) -> Vec<MembershipEffect> {
         if self.may_gossip() {
             self.detector.tick(now_ms);
+            self.unconfirm_failed_peers();
             self.detect_local_pause(now_ms);
             if self.cluster.is_none() {
                 self.discover_cluster(now_ms, now_us, rng);
@@ -364,6 +371,10 @@ impl Membership {
         let mut entry = member.clone();
         if entry.node == self.identity.node {
             entry.layout_read = self.layout_history.read_version();
+            if !self.late_tables().is_empty() {
+                // The record does not say which tables are late, so a restart must distrust all.
+                entry.layout_synced = 0;
+            }
         }
         entry
     }
@@ -412,7 +423,7 @@ impl Membership {
         change: impl FnOnce(&mut Catalog) -> R,
     ) -> (R, Vec<MembershipEffect>) {
         let result = change(&mut self.catalog);
-        self.refresh_catalog_digest();
+        self.on_catalog_updated(CatalogSource::Operator);
         (result, self.take_effects())
     }
 
@@ -562,10 +573,12 @@ impl Membership {
         self.effects.push(MembershipEffect::MembersChanged);
     }
 
-    fn refresh_catalog_digest(&mut self) {
+    /// Schedules the catalog to be persisted and gossiped, if it has changed.
+    fn on_catalog_updated(&mut self, source: CatalogSource) {
         let digest = CatalogDigest::of(&self.catalog);
         if digest != self.catalog_digest {
             self.catalog_digest = digest;
+            self.find_late_tables(source);
             self.revision += 1;
             self.gossip.schedule_urgent_round();
             self.effects.push(MembershipEffect::CatalogChanged);

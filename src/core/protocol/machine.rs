@@ -55,7 +55,7 @@ use crate::repair::hints::HintedHandoff;
 use crate::repair::idempotency_expiry::IdempotencyKeyExpiry;
 use crate::repair::ingest::{IngestQueue, RowSource};
 use crate::repair::misplaced::{self, MisplacedHandoff};
-use crate::repair::rebuild::Rebuild;
+use crate::repair::rebuild::{Rebuild, RebuildProgress, RebuildStage};
 use crate::repair::tombstone_gc::TombstoneGc;
 use crate::repair::tree_builder::MerkleTreeBuilder;
 use crate::replica::peer_requests::PeerRequestHandler;
@@ -457,15 +457,19 @@ impl Machine {
     /// Advances the transfer of partition data to this node, and gossips the layout version once
     /// the transfer is complete.
     fn advance_rebuild(&mut self) {
-        let synced_layout = self.rebuild.tick(io!(self), self.tree_builder.trees());
-        if let Some(incomplete_partitions) = self.rebuild.take_incomplete_partitions() {
-            self.cluster.set_incomplete_partitions(incomplete_partitions);
-        }
-        if let Some(synced_layout) = synced_layout {
-            let membership = &mut self.cluster.membership;
-            let gossip_effects = membership.on_synced(synced_layout.version, synced_layout.digest);
-            self.execute_gossip_effects(gossip_effects);
-        }
+        let Some(RebuildProgress { goal, incomplete_partitions, stage }) =
+            self.rebuild.tick(io!(self), self.tree_builder.trees())
+        else {
+            return;
+        };
+        self.cluster.set_incomplete_partitions(goal, incomplete_partitions);
+        let (version, digest) = goal.layout_id;
+        let gossip_effects = match stage {
+            RebuildStage::Fetching => return,
+            RebuildStage::Readable => self.cluster.membership.on_readable(version, digest),
+            RebuildStage::Complete => self.cluster.membership.on_synced(version, digest),
+        };
+        self.execute_gossip_effects(gossip_effects);
     }
 
     /// Leaves the cluster if this node is decommissioning and has handed off all its data.

@@ -33,6 +33,13 @@ impl Node {
         if self.is_creating_tables() { Err(NotReadyError::CreatingTables) } else { Ok(()) }
     }
 
+    /// Succeeds if the node has joined a cluster, and therefore has its tables, modules and access
+    /// keys. Otherwise returns the reason.
+    pub fn check_joined(&self) -> Result<(), NotReadyError> {
+        let machine = self.machine.lock();
+        if machine.membership().cluster().is_some() { Ok(()) } else { Ok(machine.readiness()?) }
+    }
+
     /// Succeeds if load balancers should send clients to this node. Otherwise returns the reason.
     pub fn load_balancer_readiness(&self) -> Result<(), NotReadyError> {
         if self.shutdown_announced.load(Ordering::Relaxed) {

@@ -25,8 +25,8 @@ pub struct ClusterView {
     /// rebalancing.
     pub read_layout_version: u64,
     pub members: Vec<MemberView>,
-    /// Number of partitions with fewer live replicas than the target: the replication factor,
-    /// capped at the cluster size.
+    /// Number of partitions with fewer live and fully synced replicas than the target: the highest
+    /// replication factor, capped at the cluster size.
     pub under_replicated_partitions: u64,
     /// Number of items that this node stores although it is not a primary replica of their
     /// partitions. Includes items stored on behalf of unavailable nodes.
@@ -140,20 +140,6 @@ impl Node {
             })
             .collect();
         members.sort_by(|left, right| left.node.cmp(&right.node));
-        let under_replicated_partitions = membership.read_layout().map_or(0, |layout| {
-            let target_replicas = members.len().min(layout.replicas() as usize);
-            (0..layout.partitions())
-                .filter(|&partition| {
-                    // This node does not count as a live replica while it is being rebuilt.
-                    let live_replicas =
-                        layout.replica_nodes(Partition(partition)).filter(|&node| {
-                            machine.is_up(node)
-                                && (node != local_id || membership.is_synced_for_reads())
-                        });
-                    live_replicas.count() < target_replicas
-                })
-                .count() as u64
-        });
         let name_of = |node| {
             let member = membership.member(node);
             member.map_or_else(|| Arc::from(node.to_string()), |member| member.name.clone())
@@ -174,7 +160,7 @@ impl Node {
             layout_version: layout.map_or(0, |layout| layout.version()),
             read_layout_version: membership.read_layout().map_or(0, |layout| layout.version()),
             members,
-            under_replicated_partitions,
+            under_replicated_partitions: machine.under_replicated_partition_count(),
             misplaced_items: machine.misplaced_item_count(),
             transfers,
         }

@@ -16,6 +16,8 @@ pub enum Check {
     HintedHandoff,
     /// An acknowledged write that was not superseded is in the final state.
     Durability,
+    /// A wiped node has its rows back when it reports that it is synced.
+    Rebuild,
     /// A superseded write is not in the final state.
     Superseded,
     /// A set contains every acknowledged element, and none that no client added.
@@ -57,10 +59,11 @@ pub enum Check {
 
 impl Check {
     /// Every check, in the order of reports.
-    pub const ALL: [Check; 21] = [
+    pub const ALL: [Check; 22] = [
         Check::Convergence,
         Check::HintedHandoff,
         Check::Durability,
+        Check::Rebuild,
         Check::Superseded,
         Check::Sets,
         Check::Counters,
@@ -87,6 +90,7 @@ impl Check {
             Check::Convergence => "convergence",
             Check::HintedHandoff => "hinted-handoff",
             Check::Durability => "durability",
+            Check::Rebuild => "rebuild",
             Check::Superseded => "superseded",
             Check::Sets => "sets",
             Check::Counters => "counters",

@@ -115,6 +115,7 @@ impl Simulation {
         let delay_ms = self.settings.tick_ms * self.slowdown_factor(node).min(4);
         self.schedule(delay_ms, SimEvent::Tick { node, incarnation });
         self.step(node, Input::Tick);
+        self.check_rebuild(node);
         self.sample_failure_detector(node);
         self.recheck_admission(node);
         self.reset_outdated_raft_store(node);

@@ -11,7 +11,8 @@
 //!
 //! - Environment: `network`, `disk`, `clocks`, `module_runner` and `admission`.
 //! - Inputs: `faults` injects faults, `workload` runs clients, and `strict` adds a strict table.
-//! - Verification: `check` compares the client history with the protocol's invariants.
+//! - Verification: `check` compares the client history with the protocol's invariants, and
+//!   `rebuild_check` inspects a wiped node when it reports that it is synced.
 //! - Search: `explore` runs seeds and shrinks failures. `seeds` lists the seeds that every build
 //!   runs.
 //! - Passive observers: `audit`, `coverage`, `detection` and `trace`.
@@ -42,6 +43,7 @@ pub mod module_simulation;
 mod network;
 pub mod plan;
 mod publish;
+mod rebuild_check;
 mod replication;
 mod scans;
 pub mod seeds;
@@ -67,13 +69,14 @@ use self::event_loop::ScheduledCrash;
 use self::members::NodeRole;
 use self::module_runner::{ModuleBehavior, Scenario};
 use self::network::{Frame, Network};
+use self::rebuild_check::LostRow;
 pub use self::settings::{FAST_REPAIR, NO_REPAIR, NORMAL_REPAIR, SimSettings};
 pub use self::tables::{RAW_TABLE, UNION_TABLE};
 use self::trace::Tracer;
 pub use self::violation::Violation;
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::{ChangeOutcome, Digest};
@@ -184,6 +187,8 @@ struct SimNode {
     /// A scheduled crash that will interrupt the node while it is processing an event.
     scheduled_crash: Option<ScheduledCrash>,
     role: NodeRole,
+    /// The rows that the node must fetch before it reports that it is rebuilt.
+    lost_rows: Vec<LostRow>,
 }
 
 /// A simulated cluster: its nodes, network, event queue and observers.
@@ -337,6 +342,7 @@ impl Simulation {
             paused_at_ms: 0,
             scheduled_crash: None,
             role: NodeRole::Member,
+            lost_rows: Vec::new(),
         });
         node
     }
@@ -430,12 +436,11 @@ impl Simulation {
         machine.set_repair_settings(self.settings.repair);
         let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
         effects.extend(machine.load_raft_state(strict_state));
-        // Add the scenario's tables to the catalog, as if every node's config file defined them.
-        let define_tables = self.scenario.define_tables.clone();
-        let (_, catalog_effects) = machine.change_catalog(now, |catalog| define_tables(catalog));
-        effects.extend(catalog_effects);
-        let sim_node = &mut self.nodes[node];
-        self.register_tables = tables::register_table_ids(machine.tables());
+        if self.settings.has_config_tables || (node, incarnation) == (0, 1) {
+            let define_tables = self.scenario.define_tables.clone();
+            effects.extend(machine.change_catalog(now, |catalog| define_tables(catalog)).1);
+            self.register_tables = tables::register_table_ids(machine.tables());
+        }
         sim_node.machine = Some(machine);
         self.persist_incarnation(node);
         self.record_node_fault(node);
@@ -541,12 +546,7 @@ impl Simulation {
 
     /// Returns an item's sibling set in a node's store. Empty if the row is missing or unreadable.
     pub fn stored_state(&self, node: usize, table: &str, key: &[u8]) -> SiblingSet {
-        let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref());
-        let state = machine.and_then(|machine| {
-            let ring = machine.ring()?;
-            let id = machine.tables().get(table)?.id;
-            let partition = ring.partition(RingPosition::from_key(table, key));
-            let key = ItemKey::new(id, key, None);
+        let state = self.locate_item(table, key).and_then(|(partition, key)| {
             read_sibling_set(&self.nodes[node].disk.store, partition, &key).ok()
         });
         state.unwrap_or_default()
@@ -592,8 +592,10 @@ impl Simulation {
 
 #[cfg(test)]
 mod tests {
+    mod incomplete_node;
     pub(crate) mod model;
     mod planted_bugs;
+    mod rebuild;
     mod repair;
     mod transcripts;
     mod zones;

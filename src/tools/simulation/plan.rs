@@ -101,6 +101,8 @@ const TTL_ONE_IN: u64 = 3;
 const CHANGE_FEED_ONE_IN: u64 = 3;
 /// Two out of this many simulation runs have a strict (Raft-based) table.
 const STRICT_TABLE_TWO_IN: u64 = 5;
+/// In three out of this many simulation runs, the config files declare no tables.
+const NO_CONFIG_TABLES_THREE_IN: u64 = 7;
 /// One in this many simulation runs gives a node the wrong cluster secret.
 const WRONG_SECRET_ONE_IN: u64 = 4;
 
@@ -227,6 +229,7 @@ impl SimulationPlan {
         if matches!(seed % STRICT_TABLE_TWO_IN, 2 | 4) {
             plan = plan.with_strict_table();
         }
+        plan.settings.has_config_tables = !matches!(seed % NO_CONFIG_TABLES_THREE_IN, 1 | 4 | 5);
         let may_lose_data = rng.next_u64().is_multiple_of(DATA_LOSS_ONE_IN);
         if seed % WRONG_SECRET_ONE_IN == 2 {
             plan.faults = plan.faults.with(FaultKind::WrongSecret);

@@ -167,6 +167,21 @@ pub const REGRESSION_SEEDS: &[RegressionSeed] = &[
         duration_ms: 2_813,
         description: "a write lost because the simulator, unlike the server, started a node on a full disk",
     },
+    RegressionSeed {
+        seed: 91_300_961,
+        tempo: Tempo::Calm,
+        faults: "delay,loss,one-way,clog,slow-node,disk-full,clock-step,clock-drift,torn-writes,wrong-name",
+        duration_ms: 600_000,
+        description: "two nodes whose disks had been full each waited for the other's rebuild",
+    },
+    RegressionSeed {
+        seed: 148,
+        tempo: Tempo::Hectic,
+        faults: "delay,loss,one-way,partition,slow-disk,pause,kill,power-loss,disk-full,clock-drift,modules,torn-writes,wrong-name",
+        duration_ms: 5_250,
+        description: "a write with a slow clock overtook the write that would have replaced an expired \
+                      value: see docs/ttl.md",
+    },
 ];
 
 /// Returns the seeds and plans that every build runs.

@@ -49,6 +49,9 @@ pub struct SimSettings {
     /// Whether nodes sometimes start with the wire protocol of release 0.1, to simulate a
     /// mixed-version cluster.
     pub mixed_versions: bool,
+    /// Whether every node's config file declares the tables. If not, they are created once, and a
+    /// new or wiped node learns of them from its peers.
+    pub has_config_tables: bool,
     /// Whether some tables have a change feed.
     pub change_feeds: bool,
     /// Number of clusters that replicate their eventual tables to each other.
@@ -74,6 +77,7 @@ impl Default for SimSettings {
             repair: FAST_REPAIR,
             max_wrong_clocks: usize::MAX,
             mixed_versions: true,
+            has_config_tables: true,
             change_feeds: false,
             site_count: 1,
             zone_count: 1,

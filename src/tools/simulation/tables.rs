@@ -1,7 +1,7 @@
 //! Table definitions for the simulated cluster.
 //!
-//! Every node's config defines the same tables. They differ in replication factor, limits and
-//! reconciler, so that each protocol rule is exercised by at least one table.
+//! The tables differ in replication factor, limits and reconciler, so that each protocol rule is
+//! exercised by at least one table.
 
 use std::collections::BTreeSet;
 

@@ -26,6 +26,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{AuthFailure, Principal, audit, forbidden, signing_secrets, stale_keys_error};
+use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::siblings::rfc3339;
@@ -267,6 +268,7 @@ async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
         return create_key(node, request).await;
     }
     let query = Query::parse(request.parts.uri.query(), &["hashes"])?;
+    require_catalog(node)?;
     let now_us = node.cluster_time_us();
     let catalog = node.catalog();
     if query.flag("hashes")? {
@@ -338,6 +340,7 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/access/keys/{id}`.
 async fn handle_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let id = path::decode_string(id)?.unwrap_or_default();
+    require_catalog(node)?;
     match request.parts.method {
         Method::PUT => restore_key(node, &id, request).await,
         Method::PATCH => update_key(node, &id, request).await,

@@ -23,7 +23,7 @@ impl Endpoint {
       "200": {
         "description": "As seen from this node.", "content": {"application/json": "Reconcilers"}
       },
-      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden"
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`"
     }
   },
   "schemas": {

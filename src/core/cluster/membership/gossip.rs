@@ -10,7 +10,8 @@
 //! ```
 //!
 //! The last two are sent only if needed. Catalogs are compared entry by entry, like members, except
-//! that 0.1 nodes send the full catalog.
+//! that 0.1 nodes send the full catalog. A joining node receives the full catalog in the second
+//! message, so it is never a member without one.
 //!
 //! Guarantees: merging is commutative, associative and idempotent, so message loss, duplication and
 //! reordering only delay convergence. Two nodes in sync exchange just two messages, of about 40
@@ -21,12 +22,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::expiry;
 use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Address, HeartbeatState, MAX_LAYOUTS, MAX_MEMBERS, Member, Membership, MembershipEffect,
-    MembershipFault,
+    Address, CatalogSource, HeartbeatState, MAX_LAYOUTS, MAX_MEMBERS, Member, Membership,
+    MembershipEffect, MembershipFault,
 };
 use crate::catalog::{Catalog, EntryDigest};
 use crate::format;
@@ -47,6 +49,10 @@ const PAUSE_THRESHOLD_ROUNDS: u64 = 5;
 /// Minimum gap between ticks that counts as a process pause. Matters when the gossip interval is
 /// short.
 const MIN_PAUSE_THRESHOLD_MS: u64 = 1_000;
+/// A legacy catalog digest that matches no catalog. If it is the only digest in a message, a peer of
+/// any release responds with its full catalog.
+const FULL_CATALOG_REQUEST: u64 = u64::MAX;
+
 /// A message of the gossip protocol.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum GossipMessage {
@@ -74,7 +80,7 @@ pub struct GossipDigest {
     pub layout: (u64, u128),
     /// The catalog digest as release 0.1 computes it.
     pub legacy_catalog_digest: u64,
-    /// The catalog digest as later releases compute it. `None` from a 0.1 node.
+    /// The catalog digest as later releases compute it. `None` from a 0.1 node or a joining node.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -105,7 +111,8 @@ pub struct GossipDelta {
     /// The sender's retained layouts in ascending order, if the receiver does not have the newest.
     /// At most `MAX_LAYOUTS`.
     pub layouts: Vec<Layout>,
-    /// The catalog entries that the receiver needs, or the full catalog if either side runs 0.1.
+    /// The catalog entries that the receiver needs, or the full catalog if either side runs 0.1
+    /// or is joining.
     pub catalog: Option<Catalog>,
     /// The state that the sender requests in return.
     pub requested: RequestedState,
@@ -131,7 +138,7 @@ pub struct DigestAck {
 pub struct RequestedState {
     pub members: Vec<NodeId>,
     pub layouts: bool,
-    /// Requests the full catalog. Used only if either side runs 0.1.
+    /// Requests the full catalog. Used only if either side runs 0.1 or is joining.
     pub full_catalog: bool,
     /// Ids of the requested catalog entries.
     #[serde(
@@ -230,14 +237,19 @@ impl Membership {
         rng: &mut dyn FnMut() -> u64,
     ) {
         let is_regular_round_due = now_ms >= self.gossip.next_round_at_ms;
-        let is_urgent_round_due =
-            self.gossip.has_urgent_change && now_ms >= self.gossip.next_urgent_round_at_ms;
+        let is_urgent_round_due = now_ms >= self.gossip.next_urgent_round_at_ms
+            && (self.gossip.has_urgent_change || self.peers_to_confirm().next().is_some());
         if !is_regular_round_due && !is_urgent_round_due {
             return;
         }
         let is_caught_up = self.gossip.is_caught_up;
-        let peers =
+        let mut peers =
             self.sample_peers(if is_urgent_round_due || !is_caught_up { FANOUT } else { 1 }, rng);
+        for peer in self.peers_to_confirm().take(FANOUT) {
+            if !peers.iter().any(|(node, _)| *node == peer.node) {
+                peers.push((peer.node, peer.address.clone()));
+            }
+        }
         if is_regular_round_due {
             // Add up to 1/8 interval of jitter, so that nodes that started together do not stay
             // synchronized.
@@ -271,6 +283,12 @@ impl Membership {
         if contact_all || contact_one_seed {
             self.contact_seeds(contact_all, now_us, rng);
         }
+    }
+
+    /// Returns the live peers with which this node must compare catalogs before it can be synced.
+    fn peers_to_confirm(&self) -> impl Iterator<Item = &Member> {
+        let peers = self.version_to_sync().map(|_| self.unconfirmed_peers());
+        peers.into_iter().flatten().filter(|peer| self.is_up(peer.node))
     }
 
     /// Picks up to `count` random live peers, or random peers of any state if none is up.
@@ -342,6 +360,12 @@ impl Membership {
     /// Builds a digest of this node's state with a new round number.
     pub(super) fn build_digest(&mut self, now_us: u64) -> GossipDigest {
         let round = self.gossip.allocate_round();
+        let (legacy_catalog_digest, catalog_digest) =
+            if self.cluster.is_none() && !is_planted(PlantedBug::RebuildIgnoresLateTables) {
+                (FULL_CATALOG_REQUEST, None)
+            } else {
+                (self.catalog_digest.legacy_digest, Some(self.catalog_digest.root_digest))
+            };
         GossipDigest {
             round,
             cluster: self.cluster(),
@@ -350,8 +374,8 @@ impl Membership {
             may_bootstrap: self.bootstrap.may_bootstrap(),
             members: self.members.values().map(Member::heartbeat_state).collect(),
             layout: self.newest_layout_id(),
-            legacy_catalog_digest: self.catalog_digest.legacy_digest,
-            catalog_digest: Some(self.catalog_digest.root_digest),
+            legacy_catalog_digest,
+            catalog_digest,
         }
     }
 
@@ -435,15 +459,19 @@ impl Membership {
         for layout in delta.layouts.into_iter().take(MAX_LAYOUTS) {
             self.merge_layout(layout, &delta.address);
         }
+        if let (Some(ack), None, None) = (in_reply_to, &delta.catalog, &delta.entry_digests) {
+            self.data_sync.confirm(from, ack.round);
+        }
         let mut peer_catalog_digest = None;
         if let Some(catalog) = delta.catalog {
             peer_catalog_digest = Some(catalog.legacy_digest());
             self.catalog.merge(&catalog);
-            self.refresh_catalog_digest();
+            self.on_catalog_updated(CatalogSource::Gossip);
             if std::mem::take(&mut self.gossip.awaits_catalog_entries) {
                 self.gossip.mark_caught_up();
             }
         }
+        let catalogs_differ = delta.entry_digests.is_some();
         let peer_digests = delta.entry_digests.unwrap_or_default();
         let (entry_ids_to_send, entry_ids_to_fetch) = self.catalog.diff(&peer_digests);
         self.on_message_from(from, now_ms);
@@ -465,10 +493,7 @@ impl Membership {
                 expiry::wall_clock_offset_us(Now { wall_us: now_us, monotonic_ms: now_ms });
             clock.add_sample(in_reply_to.wall_us, delta.wall_us, now_us, local_offset_us);
         }
-        if delta.requested.is_empty()
-            && entry_ids_to_send.is_empty()
-            && entry_ids_to_fetch.is_empty()
-        {
+        if delta.requested.is_empty() && !catalogs_differ {
             return;
         }
         let mut reply = self.empty_delta(None, now_us);
@@ -484,7 +509,8 @@ impl Membership {
             reply.catalog = Some(self.catalog.clone());
         }
         let entry_ids: BTreeSet<u64> = &delta.requested.catalog_entries | &entry_ids_to_send;
-        if !entry_ids.is_empty() {
+        // If only the minimum format versions differ, send that field without any entry.
+        if !entry_ids.is_empty() || catalogs_differ && entry_ids_to_fetch.is_empty() {
             reply.catalog = Some(self.catalog.subset(&entry_ids));
         }
         reply.requested.catalog_entries = entry_ids_to_fetch;

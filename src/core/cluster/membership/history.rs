@@ -25,7 +25,7 @@
 
 use kinfold_causality::id::NodeId;
 
-use super::member::layout_fingerprint;
+use super::member::{PENDING_TRANSFERS, layout_fingerprint};
 use super::{Member, MemberStatus, Membership, MembershipEffect};
 use crate::layout::Layout;
 
@@ -165,7 +165,7 @@ impl Membership {
     /// that the layout assigns to it. Returns `None` if the node already has that data, or if a
     /// live data-holding member has not received the layout yet.
     ///
-    /// The transfer must cover all of [`Membership::write_layouts`]. Call `on_synced` afterwards.
+    /// The transfer must cover the newest layout and the read layout. Call `on_synced` afterwards.
     pub fn version_to_sync(&self) -> Option<u64> {
         let newest_layout = self.layout_history.newest()?;
         let local_member = self.local_member();
@@ -188,6 +188,21 @@ impl Membership {
     /// Records that this node holds all data assigned to it by the given layout and the older
     /// retained ones. Ignored if the layout has since lost to another proposal of the same version.
     pub fn on_synced(&mut self, version: u64, digest: u128) -> Vec<MembershipEffect> {
+        self.record_sync(version, digest, layout_fingerprint(digest))
+    }
+
+    /// Records that this node has all of the layout's data from at least one source and may serve
+    /// reads, but has yet to sync with members that are down.
+    pub fn on_readable(&mut self, version: u64, digest: u128) -> Vec<MembershipEffect> {
+        self.record_sync(version, digest, PENDING_TRANSFERS)
+    }
+
+    fn record_sync(
+        &mut self,
+        version: u64,
+        digest: u128,
+        fingerprint: u32,
+    ) -> Vec<MembershipEffect> {
         let is_in_layout = match self.layout_history.get(version) {
             Some(entry) if entry.id == (version, digest) => {
                 let nodes = entry.layout.nodes();
@@ -202,12 +217,13 @@ impl Membership {
             return self.take_effects();
         }
         local_member.layout_synced = version;
-        local_member.synced_fingerprint = layout_fingerprint(digest);
+        local_member.synced_fingerprint = fingerprint;
         local_member.heartbeat += 1;
         if is_in_layout && local_member.status == MemberStatus::Joining {
             local_member.status = MemberStatus::Up;
             self.on_members_changed();
         }
+        self.data_sync.on_tables_fetched();
         self.on_layout_progress();
         self.advance_layouts();
         self.take_effects()
@@ -235,6 +251,9 @@ impl Membership {
             self.layout_history.get(read_version).filter(|_| read_version < version);
         let (synced_layout, fingerprint) = match (must_retract_synced_version, fallback_layout) {
             (false, _) => (local_member.layout_synced, local_member.synced_fingerprint),
+            (true, Some(entry)) if local_member.has_pending_transfers() => {
+                (entry.id.0, PENDING_TRANSFERS)
+            }
             (true, Some(entry)) => (entry.id.0, layout_fingerprint(entry.id.1)),
             (true, None) => (0, 0),
         };
@@ -257,13 +276,14 @@ impl Membership {
         local_member.synced_fingerprint = layout_fingerprint(layout_id.1);
         local_member.status = MemberStatus::Up;
         local_member.heartbeat += 1;
+        self.data_sync.on_tables_fetched();
         self.on_members_changed();
         self.on_layout_progress();
     }
 
     /// Schedules persisting and gossiping the layout versions that this node has seen, synced and
     /// reads from. Other members wait for these versions to advance.
-    fn on_layout_progress(&mut self) {
+    pub(super) fn on_layout_progress(&mut self) {
         self.layout_history.mark_dirty();
         self.revision += 1;
         self.gossip.schedule_urgent_round();

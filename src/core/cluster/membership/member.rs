@@ -68,7 +68,8 @@ pub struct Member {
     /// The newest layout version whose data the member holds, or 0 for none.
     pub layout_synced: u64,
     /// Fingerprint of the layout whose data the member holds. Distinguishes concurrently proposed
-    /// layouts that have the same version; see [`layout_fingerprint`].
+    /// layouts that have the same version; see [`layout_fingerprint`]. Zero while the member has
+    /// [pending transfers](Member::has_pending_transfers).
     pub synced_fingerprint: u32,
     /// The version of the layout that the member reads from.
     pub layout_read: u64,
@@ -84,10 +85,14 @@ pub struct Member {
 /// status, heartbeat).
 pub(super) type EntryPrecedence = (u64, bool, u64, MemberStatus, u64);
 
+/// The `synced_fingerprint` of a member that has data left to fetch. It matches no layout, so nodes
+/// of every release delay a layout change for this member.
+pub(super) const PENDING_TRANSFERS: u32 = 0;
+
 /// Truncates a layout digest to 32 bits. That is enough to distinguish concurrent proposals of one
 /// version, and small enough to gossip for every member.
 pub fn layout_fingerprint(digest: u128) -> u32 {
-    (digest >> 96) as u32
+    ((digest >> 96) as u32).max(PENDING_TRANSFERS + 1)
 }
 
 impl Member {
@@ -127,6 +132,12 @@ impl Member {
     pub(super) fn has_synced(&self, layout_id: (u64, u128)) -> bool {
         self.layout_synced == layout_id.0
             && self.synced_fingerprint == layout_fingerprint(layout_id.1)
+    }
+
+    /// Returns whether the member may lack data of the layout that it has synced, because it has yet
+    /// to fetch a table or to sync with a node that is down.
+    pub fn has_pending_transfers(&self) -> bool {
+        self.synced_fingerprint == PENDING_TRANSFERS
     }
 
     /// Returns the fields that affect the progress of a layout change.

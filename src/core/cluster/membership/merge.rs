@@ -99,6 +99,10 @@ impl Membership {
                 }
                 let same_incarnation = local_entry.heartbeat_state().incarnation_id()
                     == remote_entry.heartbeat_state().incarnation_id();
+                if !same_incarnation {
+                    // The member may have restarted with an empty or older catalog.
+                    self.data_sync.unconfirm(remote_entry.node);
+                }
                 (!same_incarnation || local_entry.status != remote_entry.status, None)
             }
         };
@@ -201,7 +205,7 @@ impl Membership {
         // Mark this node as unsynced to force a rebuild: the local data predates the gossiped
         // entry.
         local_member.layout_synced = 0;
-        local_member.synced_fingerprint = 0;
+        self.require_resync();
         self.effects.push(MembershipEffect::RenewIncarnation);
         self.on_members_changed();
     }

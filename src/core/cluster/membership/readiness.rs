@@ -66,6 +66,10 @@ impl Membership {
         if !self.is_synced_for_reads() && (self.started_with_empty_data_dir || all_peers_up) {
             return Err(NotReadyReason::Rebuilding);
         }
+        // Hold up a rolling restart until the node has the tables that it missed while it was down.
+        if !self.has_been_ready && all_peers_up && !self.late_tables().is_empty() {
+            return Err(NotReadyReason::Rebuilding);
+        }
         // On a node's first start, report not ready until all live peers read from a multi-node
         // layout. Until then, all reads in a new cluster go to the bootstrap node.
         let is_first_start = self.started_with_empty_data_dir && !self.has_been_ready;

@@ -19,7 +19,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
 use kinfold_cluster::layout::Layout;
-use kinfold_cluster::membership::Membership;
+use kinfold_cluster::membership::{MemberStatus, Membership, SyncGoal};
 use kinfold_cluster::ring::Ring;
 
 use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
@@ -77,9 +77,8 @@ pub(super) struct ClusterView {
     dropped_tables: BTreeSet<TableId>,
     /// The distinct replication factors of eventual tables.
     replication_factors: BTreeSet<ReplicationFactor>,
-    /// The partitions that are still missing data while this node rebuilds its replicas; `None`
-    /// until that set has been computed.
-    incomplete_partitions: Option<BTreeSet<Partition>>,
+    /// The goal of the latest rebuild, and the partitions for which it is still missing data.
+    incomplete_partitions: Option<(SyncGoal, BTreeSet<Partition>)>,
     /// Modules that deduplicate retried operations themselves.
     deduplicating_modules: BTreeSet<Digest>,
 }
@@ -234,28 +233,51 @@ impl ClusterView {
         replication_factor != UNKNOWN_REPLICATION_FACTOR && !self.write_rings.iter().any(is_primary)
     }
 
-    /// Returns whether the local replica of the partition may count towards read quorums. False
-    /// while it is being rebuilt, since a missing row may not have been transferred yet.
-    pub fn has_complete_replica(&self, partition: Partition) -> bool {
-        if !self.has_partition(partition) {
+    /// Returns whether the local replica of the table's partition may count towards read quorums.
+    /// False while it is being fetched, since a missing row may not have been transferred yet.
+    pub fn has_complete_replica(&self, table: TableId, partition: Partition) -> bool {
+        let Some(ring) = self.read_ring().filter(|_| self.has_partition(partition)) else {
             return false;
-        }
-        if self.membership.is_synced_for_reads() || is_planted(PlantedBug::RebuildingReplicaCounts)
-        {
-            return true;
-        }
-        let local_node = self.membership.local_member().node;
-        let is_primary = |ring: &Arc<Ring>| {
-            let mut replication_factors = self.replication_factors.iter();
-            replication_factors.any(|&replication_factor| {
-                primaries(ring, partition, replication_factor).contains(&local_node)
-            })
         };
-        let is_rebuilt = |incomplete_partitions: &BTreeSet<Partition>| {
-            !incomplete_partitions.contains(&partition)
+        let membership = &self.membership;
+        let Some(table) = self.table(table) else {
+            // The table is new, unless a member has known it for longer.
+            return membership.unconfirmed_peers().next().is_none();
         };
-        !self.read_ring.as_ref().is_some_and(is_primary)
+        let complete_count = match membership.late_tables().get(&table.id) {
+            _ if is_planted(PlantedBug::RebuildingReplicaCounts) => return true,
+            _ if !membership.is_synced_for_reads() => 0,
+            Some(&complete_count) => complete_count as usize,
+            None => return true,
+        };
+        let local_node = membership.local_member().node;
+        let primaries = primaries(ring, partition, table_replication_factor(table));
+        let is_rebuilt = |(goal, incomplete_partitions): &(SyncGoal, BTreeSet<Partition>)| {
+            membership.sync_goal() == Some(*goal) && !incomplete_partitions.contains(&partition)
+        };
+        !primaries.iter().skip(complete_count).any(|node| *node == local_node)
             || self.incomplete_partitions.as_ref().is_some_and(is_rebuilt)
+    }
+
+    /// Returns the number of partitions with a replica that is down or has data left to fetch, or
+    /// with fewer replicas than the members could hold.
+    pub fn under_replicated_partition_count(&self) -> u64 {
+        let Some(ring) = self.read_ring() else {
+            return 0;
+        };
+        let members = self.membership.members();
+        let member_count = members.filter(|member| member.status != MemberStatus::Removed).count();
+        let layout = ring.layout();
+        let max_table_replicas = self.replication_factors.last().map_or(0, |n| usize::from(*n));
+        let replica_count =
+            (layout.replicas() as usize).max(max_table_replicas.min(layout.nodes().len()));
+        let is_under_replicated = |partition: &Partition| {
+            let replicas = ring.primaries(*partition, replica_count).iter();
+            let healthy_replicas =
+                replicas.filter(|node| self.membership.is_up_and_fully_synced(**node));
+            healthy_replicas.count() < replica_count.min(member_count)
+        };
+        (0..layout.partitions()).map(Partition).filter(is_under_replicated).count() as u64
     }
 
     /// Returns `Ok` if this node can serve clients, and otherwise the reason.
@@ -270,12 +292,9 @@ impl ClusterView {
         Ok(self.membership.check_traffic_readiness(now_ms)?)
     }
 
-    /// Records which partitions the rebuild has not finished.
-    pub fn set_incomplete_partitions(
-        &mut self,
-        incomplete_partitions: Option<BTreeSet<Partition>>,
-    ) {
-        self.incomplete_partitions = incomplete_partitions;
+    /// Records which partitions the rebuild for `goal` has not fetched yet.
+    pub fn set_incomplete_partitions(&mut self, goal: SyncGoal, partitions: BTreeSet<Partition>) {
+        self.incomplete_partitions = Some((goal, partitions));
     }
 
     /// Recomputes the read and write rings from the membership's layouts.

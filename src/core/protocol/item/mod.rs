@@ -264,7 +264,14 @@ impl ItemCoordinator {
         if item.timeout_ms == 0 {
             return Err(deadlines::deadline_exceeded());
         }
-        let table = io.cluster.table(item.table).ok_or(Rejection::NoSuchTable)?;
+        let table = io.cluster.table(item.table).ok_or_else(|| {
+            if origin.is_client() || io.cluster.is_dropped(item.table) {
+                Rejection::NoSuchTable
+            } else {
+                // The forwarding node knows the table, and must try another coordinator.
+                Rejection::NotReady("the node has not received the table yet".to_owned())
+            }
+        })?;
         if io.is_draining && !origin.is_client() {
             return Err(Rejection::NotReady("the node is shutting down".to_owned()));
         }

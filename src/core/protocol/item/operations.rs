@@ -33,7 +33,10 @@ impl ItemCoordinator {
         match self.requests.get(&id) {
             Some(pending_request)
                 if pending_request.item.r > 1
-                    || !io.cluster.has_complete_replica(pending_request.item.partition) =>
+                    || !io.cluster.has_complete_replica(
+                        pending_request.item.table,
+                        pending_request.item.partition,
+                    ) =>
             {
                 self.start_quorum_read(io, id);
             }

@@ -26,7 +26,9 @@ impl ItemCoordinator {
         let is_local_only = pending_request.item.reads_stored_state()
             && pending_request.item.r == 1
             && preference_list[..n].contains(&io.me)
-            && io.cluster.has_complete_replica(pending_request.item.partition);
+            && io
+                .cluster
+                .has_complete_replica(pending_request.item.table, pending_request.item.partition);
         let local_node = [io.me];
         let (preference_list, n) =
             if is_local_only { (&local_node[..], 1) } else { (preference_list, n) };
@@ -68,7 +70,8 @@ impl ItemCoordinator {
                 // Treat the local read as failed while the replica is being rebuilt, so that a row
                 // not yet transferred does not count as absent.
                 GetAction::ReadReplica { node, .. }
-                    if node == io.me && !io.cluster.has_complete_replica(partition) =>
+                    if node == io.me
+                        && !io.cluster.has_complete_replica(key.table(), partition) =>
                 {
                     is_rebuilding = true;
                 }

@@ -128,6 +128,11 @@ impl Machine {
         misplaced::count_misplaced_items(&self.cluster, self.trees())
     }
 
+    /// Returns the number of partitions that have too few live and fully synced replicas.
+    pub fn under_replicated_partition_count(&self) -> u64 {
+        self.cluster.under_replicated_partition_count()
+    }
+
     /// Returns the progress of data transfers to this node, per peer.
     pub fn transfers(&self) -> Vec<TransferProgress> {
         self.rebuild.transfers()

@@ -58,8 +58,8 @@ impl BucketHashQueries {
         });
         let primaries =
             &preference_list[..preference_list.len().min(usize::from(replication_factor))];
-        let can_serve =
-            primaries.contains(&io.me) && io.cluster.has_complete_replica(params.partition);
+        let can_serve = primaries.contains(&io.me)
+            && io.cluster.has_complete_replica(params.table, params.partition);
         let hashes =
             trees.bucket_hashes(params.partition, replication_factor).filter(|_| can_serve);
         let Some(hashes) = hashes.filter(|_| self.0.len() < MAX_CONCURRENT_QUERIES) else {
@@ -69,7 +69,7 @@ impl BucketHashQueries {
         let peers: Vec<NodeId> = primaries
             .iter()
             .copied()
-            .filter(|node| *node != io.me && io.cluster.is_up(*node))
+            .filter(|node| *node != io.me && io.cluster.membership.is_up_and_fully_synced(*node))
             .take(params.r.saturating_sub(1) as usize)
             .collect();
         if peers.len() + 1 < params.r as usize {

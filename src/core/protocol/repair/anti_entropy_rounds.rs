@@ -42,7 +42,7 @@ struct PendingRootComparison {
     roots: Vec<(Partition, ReplicationFactor)>,
     /// The local change log positions at the time when the Merkle roots were read.
     log_positions: Option<PartitionLogPositions>,
-    deadline_ms: u64,
+    started_ms: u64,
     /// Whether a rebuild of this node's replicas waits for the result of the comparison.
     for_rebuild: bool,
 }
@@ -91,7 +91,9 @@ impl AntiEntropy {
         let overdue_ids: Vec<MessageId> = self
             .pending_comparisons
             .iter()
-            .filter(|(_, pending_comparison)| now_ms >= pending_comparison.deadline_ms)
+            .filter(|(_, pending_comparison)| {
+                now_ms >= pending_comparison.started_ms + ROOTS_TIMEOUT_MS
+            })
             .map(|(id, _)| *id)
             .collect();
         for id in overdue_ids {
@@ -157,7 +159,7 @@ impl AntiEntropy {
             Some(MerkleRoot { partition, class: replication_factor, hash })
         };
         let roots: Vec<MerkleRoot> = tree_ids.iter().filter_map(root).collect();
-        let deadline_ms = io.now.monotonic_ms + ROOTS_TIMEOUT_MS;
+        let started_ms = io.now.monotonic_ms;
         for roots in roots.chunks(MAX_ROOTS_PER_MESSAGE) {
             io.counters.roots_compared += roots.len() as u64;
             let log_positions = trees.log_positions(roots.iter().map(|root| root.partition));
@@ -165,7 +167,7 @@ impl AntiEntropy {
                 peer,
                 roots: roots.iter().map(|root| (root.partition, root.class)).collect(),
                 log_positions: log_positions.clone(),
-                deadline_ms,
+                started_ms,
                 for_rebuild,
             };
             let request = AntiEntropyRequest::CompareRoots {
@@ -211,7 +213,7 @@ impl AntiEntropy {
             let sync_target =
                 SyncTarget::new(pending_comparison.peer, partition, replication_factor);
             let outcome = match result {
-                RootComparison::Same => Some(Some(io.now.monotonic_ms)),
+                RootComparison::Same => Some(Some(pending_comparison.started_ms)),
                 RootComparison::Unknown => Some(None),
                 RootComparison::Differs { items: peer_item_count } => self
                     .enqueue_session(

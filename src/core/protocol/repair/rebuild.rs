@@ -1,23 +1,25 @@
 //! Rebuild: a node fetches its missing data from other replicas before it reports itself as synced.
 //!
-//! The same mechanism handles three cases: a new layout assigns the node partitions, its disk was
-//! wiped or restored from an old copy, or it found corrupt rows. For each affected partition and
-//! replication factor, the node must complete an anti-entropy session with every live primary,
-//! started after the need was detected.
+//! The same mechanism handles four cases: a new layout assigns the node partitions, its disk was
+//! wiped or restored from an old copy, it learned late of a table or of a new replication factor, or
+//! it found corrupt rows. For each affected partition and replication factor, the node must complete
+//! an anti-entropy session with every other primary, started after the need was detected.
 //!
 //! Guarantees:
 //!
-//! - A layout counts as synced only when those sessions have completed.
-//! - The node waits for a primary that is down only if no other primary has supplied the data.
+//! - A node counts as fully synced only when those sessions have completed, between equal catalogs.
+//! - Reads wait for a primary that is down only if no complete replica has supplied the data.
 //! - A corrupt row is discarded only if no other primary has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::membership::{MemberStatus, SyncGoal};
+use kinfold_cluster::ring::Ring;
 
 use crate::anti_entropy::SyncTarget;
-use crate::cluster::primaries;
+use crate::cluster::{ClusterView, primaries};
 use crate::effect::StoreRequest;
 use crate::io::{InternalEvent, Io, Job};
 use crate::trees::{MerkleTrees, ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
@@ -26,23 +28,17 @@ use crate::trees::{MerkleTrees, ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 const RETRY_DELAY_MS: u64 = 500;
 
 /// The rebuild of one partition and replication factor from one peer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct RebuildTask {
-    /// Whether a tree comparison or anti-entropy session with the peer is in progress.
-    in_flight: bool,
+    /// When the attempt in progress started, if there is one. Only a comparison or session that
+    /// started since then completes the task.
+    attempt_started_ms: Option<u64>,
+    /// Whether the peer had a complete replica when the attempt started.
+    is_source_complete: bool,
     not_before_ms: u64,
     /// True if the task fetches data that the partition layout assigns to this node, false if the
     /// task repairs corrupt rows.
     is_layout_sync: bool,
-    /// When the task was created. Only an anti-entropy session started since then completes the
-    /// task.
-    created_ms: u64,
-}
-
-impl RebuildTask {
-    fn new(is_layout_sync: bool, created_ms: u64) -> Self {
-        RebuildTask { in_flight: false, not_before_ms: 0, is_layout_sync, created_ms }
-    }
 }
 
 /// Progress of a rebuild from one peer.
@@ -55,26 +51,69 @@ pub struct TransferProgress {
     pub total: u64,
 }
 
-/// A layout for which this node holds all of its assigned data.
-pub(crate) struct SyncedLayout {
-    pub version: u64,
-    pub digest: u128,
+/// How far the fetching of this node's assigned data has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RebuildStage {
+    Fetching,
+    /// All data has arrived from at least one source, but other members are down.
+    Readable,
+    Complete,
+}
+
+/// The state of a rebuild.
+pub(crate) struct RebuildProgress {
+    pub goal: SyncGoal,
+    /// The partitions that cannot serve reads yet.
+    pub incomplete_partitions: BTreeSet<Partition>,
+    pub stage: RebuildStage,
+}
+
+/// The fetching of the data that the layout assigns to this node.
+struct LayoutSync {
+    goal: SyncGoal,
+    /// The replication factors for which tasks were planned.
+    replication_factors: BTreeSet<ReplicationFactor>,
+    /// The trees whose rows this node has from a complete replica, possibly its own.
+    supplied_trees: BTreeSet<(Partition, ReplicationFactor)>,
+    stage: RebuildStage,
 }
 
 /// This node's outstanding rebuild tasks.
 #[derive(Default)]
 pub(crate) struct Rebuild {
-    /// Version of the partition layout whose data this node is fetching, if any.
-    layout_version: Option<u64>,
+    layout_sync: Option<LayoutSync>,
     tasks: BTreeMap<SyncTarget, RebuildTask>,
     /// Number of rebuild tasks originally planned per source peer, for progress reporting.
     task_totals: BTreeMap<NodeId, u64>,
     /// Partitions whose corrupt rows this node has already tried to repair from every other
     /// primary.
     repair_attempted_partitions: BTreeSet<Partition>,
-    /// Whether the layout's tasks changed since the last call to
-    /// [`Rebuild::take_incomplete_partitions`].
-    layout_tasks_changed: bool,
+}
+
+/// Returns whether the target's node, which may be this one, has a complete replica of the tree. One
+/// such source suffices for reads, because a quorum write is stored on several replicas.
+fn is_complete_source(cluster: &ClusterView, source: SyncTarget) -> bool {
+    let membership = &cluster.membership;
+    let (Some(ring), Some(member)) = (cluster.read_ring(), membership.member(source.peer)) else {
+        return false;
+    };
+    let mut primaries = primaries(ring, source.partition, source.replication_factor).iter();
+    let Some(rank) = primaries.position(|node| *node == source.peer) else {
+        return false;
+    };
+    let mut complete_counts = membership
+        .late_tables()
+        .iter()
+        .filter(|(table, _)| cluster.replication_factor_of(**table) == source.replication_factor)
+        .map(|(_, complete_count)| *complete_count as usize);
+    if source.peer == membership.local_member().node {
+        return membership.is_synced_for_reads() && complete_counts.all(|count| rank < count);
+    }
+    // A primary of the read layout is joining only if its disk was wiped.
+    let is_wiped =
+        member.status == MemberStatus::Joining && !is_planted(PlantedBug::RebuildTrustsEmptySource);
+    // A count of 0 means that this node did not know the table, which says nothing about the peer.
+    !is_wiped && complete_counts.all(|count| count == 0 || rank < count)
 }
 
 impl Rebuild {
@@ -97,18 +136,6 @@ impl Rebuild {
             .collect()
     }
 
-    /// Returns the partitions assigned to this node whose data has not fully arrived. Returns
-    /// `None` if nothing changed since the last call, and `Some(None)` if these partitions are
-    /// unknown.
-    pub fn take_incomplete_partitions(&mut self) -> Option<Option<BTreeSet<Partition>>> {
-        let incomplete_partitions = || {
-            let tasks = self.tasks.iter().filter(|(_, task)| task.is_layout_sync);
-            tasks.map(|(sync_target, _)| sync_target.partition).collect()
-        };
-        std::mem::take(&mut self.layout_tasks_changed)
-            .then(|| self.layout_version.map(|_| incomplete_partitions()))
-    }
-
     /// Handles the result of syncing a Merkle tree with a peer. `started_ms` is when the successful
     /// comparison started, or `None` if it failed.
     pub fn on_tree_sync_finished(
@@ -120,18 +147,22 @@ impl Rebuild {
         let Some(task) = self.tasks.get_mut(&sync_target) else {
             return;
         };
+        let attempt_started_ms = task.attempt_started_ms.take();
         let Some(started_ms) = started_ms else {
-            task.in_flight = false;
             task.not_before_ms = io.now.monotonic_ms + RETRY_DELAY_MS;
             return;
         };
-        if started_ms < task.created_ms {
-            task.in_flight = false;
+        if attempt_started_ms.is_none_or(|attempt_started_ms| started_ms < attempt_started_ms) {
             return;
         }
-        let is_layout_sync = task.is_layout_sync;
-        self.remove_task(sync_target);
+        let RebuildTask { is_layout_sync, is_source_complete, .. } = *task;
+        self.tasks.remove(&sync_target);
         let partition = sync_target.partition;
+        if let Some(layout_sync) =
+            self.layout_sync.as_mut().filter(|_| is_layout_sync && is_source_complete)
+        {
+            layout_sync.supplied_trees.insert((partition, sync_target.replication_factor));
+        }
         let is_pending_repair = |(other_target, task): (&SyncTarget, &RebuildTask)| {
             other_target.partition == partition && !task.is_layout_sync
         };
@@ -142,11 +173,6 @@ impl Rebuild {
             // Rescan the partition to check whether the corrupt rows were replaced.
             io.queue_event(InternalEvent::ScrubPartition(partition));
         }
-    }
-
-    fn remove_task(&mut self, sync_target: SyncTarget) {
-        let task = self.tasks.remove(&sync_target);
-        self.layout_tasks_changed |= task.is_some_and(|task| task.is_layout_sync);
     }
 
     /// Schedules the repair of corrupt rows from the other primaries. A corrupt row is deleted
@@ -190,141 +216,155 @@ impl Rebuild {
             }
             for &peer in primaries.iter().filter(|node| **node != io.me) {
                 let sync_target = SyncTarget::new(peer, partition, replication_factor);
-                let task = RebuildTask::new(false, io.now.monotonic_ms);
-                self.tasks.entry(sync_target).or_insert(task);
+                self.tasks.entry(sync_target).or_default();
             }
         }
     }
 
-    /// Advances the fetching of this node's missing data. Returns the partition layout once all
-    /// data that the layout assigns to this node has arrived, and `None` until then.
-    pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) -> Option<SyncedLayout> {
-        if let Some(version) = io.cluster.membership.version_to_sync()
-            && self.layout_version != Some(version)
-        {
-            self.plan_layout_tasks(io, version);
+    /// Advances the fetching of this node's missing data. Returns the progress, if there is any to report.
+    pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) -> Option<RebuildProgress> {
+        let cluster = io.cluster;
+        let is_outdated = |layout_sync: &LayoutSync| {
+            Some(layout_sync.goal) != cluster.membership.sync_goal()
+                || layout_sync.replication_factors != *cluster.replication_factors()
+                    && !is_planted(PlantedBug::RebuildIgnoresLateTables)
+        };
+        if self.layout_sync.as_ref().is_some_and(is_outdated) {
+            self.end_layout_sync();
         }
-        if self.tasks.is_empty() && self.layout_version.is_none() {
-            return None;
+        if self.layout_sync.is_none() && cluster.membership.version_to_sync().is_some() {
+            self.layout_sync = self.plan_layout_sync(io);
         }
-        self.drop_unowned_tasks(io);
-        self.drop_dead_sources(io);
+        self.drop_obsolete_tasks(io);
         self.start_comparisons(io, trees);
-        if self.layout_version.is_none() || self.tasks.values().any(|task| task.is_layout_sync) {
-            return None;
-        }
-        let version = self.layout_version.take()?;
-        self.task_totals.clear();
-        self.layout_tasks_changed = true;
-        let layout = io.cluster.ring()?.layout();
-        (layout.version() == version).then(|| SyncedLayout { version, digest: layout.digest() })
+        self.update_progress(cluster)
     }
 
-    /// Creates a task for each partition that the layout requires this node to fetch, and each
-    /// source peer.
-    fn plan_layout_tasks(&mut self, io: &Io<'_>, layout_version: u64) {
-        let cluster = io.cluster;
-        let (Some(newest_ring), Some(read_ring)) = (cluster.ring(), cluster.read_ring()) else {
-            return;
-        };
-        if newest_ring.layout().version() != layout_version {
-            return;
-        }
-        let synced_version = cluster.membership.local_member().layout_synced;
-        let mut rings = cluster.write_rings().iter();
-        let synced_ring = rings.find(|ring| ring.layout().version() == synced_version);
-        self.layout_version = Some(layout_version);
-        self.layout_tasks_changed = true;
+    fn end_layout_sync(&mut self) {
+        self.layout_sync = None;
         self.task_totals.clear();
         self.tasks.retain(|_, task| !task.is_layout_sync);
+    }
+
+    /// Creates a task for each tree that this node must fetch, and each source peer. Returns `None`
+    /// if no layout is known.
+    fn plan_layout_sync(&mut self, io: &Io<'_>) -> Option<LayoutSync> {
+        let cluster = io.cluster;
+        let (newest_ring, read_ring) = (cluster.ring()?, cluster.read_ring()?);
+        let local_member = cluster.membership.local_member();
+        let synced_ring = cluster
+            .write_rings()
+            .iter()
+            .find(|ring| ring.layout().version() == local_member.layout_synced)
+            .filter(|_| !local_member.has_pending_transfers());
+        let mut supplied_trees = BTreeSet::new();
         for partition in (0..newest_ring.layout().partitions()).map(Partition) {
             for &replication_factor in cluster.replication_factors() {
-                let has_data = synced_ring.is_some_and(|synced_ring| {
-                    primaries(synced_ring, partition, replication_factor).contains(&io.me)
-                });
-                let has_data = has_data || is_planted(PlantedBug::RebuildSkipped);
-                if has_data
-                    || !primaries(newest_ring, partition, replication_factor).contains(&io.me)
-                {
+                let is_primary =
+                    |ring: &Ring| primaries(ring, partition, replication_factor).contains(&io.me);
+                let must_fetch = match synced_ring {
+                    Some(synced_ring) => is_primary(newest_ring) && !is_primary(synced_ring),
+                    // Include the partitions that are moving away, because they still serve reads.
+                    None => is_primary(newest_ring) || is_primary(read_ring),
+                };
+                if !must_fetch || is_planted(PlantedBug::RebuildSkipped) {
                     continue;
                 }
                 for &peer in primaries(read_ring, partition, replication_factor) {
-                    if peer == io.me {
-                        continue;
-                    }
                     let sync_target = SyncTarget::new(peer, partition, replication_factor);
-                    let task = RebuildTask::new(true, io.now.monotonic_ms);
-                    self.tasks.insert(sync_target, task);
-                    *self.task_totals.entry(peer).or_default() += 1;
+                    if peer != io.me {
+                        let task = RebuildTask { is_layout_sync: true, ..RebuildTask::default() };
+                        self.tasks.insert(sync_target, task);
+                        *self.task_totals.entry(peer).or_default() += 1;
+                    } else if is_complete_source(cluster, sync_target) {
+                        supplied_trees.insert((partition, replication_factor));
+                    }
                 }
             }
         }
+        Some(LayoutSync {
+            goal: cluster.membership.sync_goal()?,
+            replication_factors: cluster.replication_factors().clone(),
+            supplied_trees,
+            stage: RebuildStage::Fetching,
+        })
     }
 
-    /// Cancels repairs of partitions that this node no longer owns, because the fetched rows would
-    /// be misplaced.
-    fn drop_unowned_tasks(&mut self, io: &Io<'_>) {
+    /// Cancels the tasks whose source was removed from the cluster. Also cancels repairs of
+    /// partitions that this node no longer owns, because the fetched rows would be misplaced.
+    fn drop_obsolete_tasks(&mut self, io: &Io<'_>) {
         let Some(ring) = io.cluster.ring() else {
             return;
         };
         let owns_partition = |sync_target: &SyncTarget| {
             primaries(ring, sync_target.partition, sync_target.replication_factor).contains(&io.me)
         };
-        self.tasks.retain(|sync_target, task| task.is_layout_sync || owns_partition(sync_target));
+        self.tasks.retain(|sync_target, task| {
+            !io.cluster.membership.is_removed(sync_target.peer)
+                && (task.is_layout_sync || owns_partition(sync_target))
+        });
     }
 
-    /// Cancels the rebuild tasks of source nodes that were removed from the cluster.
-    ///
-    /// Also cancels the task of a source that is down, if another source (possibly this node) has
-    /// supplied the data. One source suffices because a quorum write is stored on several replicas.
-    /// That source must have finished its transfer, since a source that is merely up could still
-    /// fail.
-    fn drop_dead_sources(&mut self, io: &Io<'_>) {
-        let cluster = io.cluster;
-        let Some(read_ring) = cluster.read_ring() else {
-            return;
-        };
-        let is_source_dead = |(sync_target, task): &(&SyncTarget, &RebuildTask)| {
-            let is_source_removed = cluster.membership.is_removed(sync_target.peer);
-            is_source_removed || task.is_layout_sync && !cluster.is_up(sync_target.peer)
-        };
-        let dead_targets: Vec<SyncTarget> =
-            self.tasks.iter().filter(is_source_dead).map(|(sync_target, _)| *sync_target).collect();
-        for sync_target in dead_targets {
-            let sources =
-                primaries(read_ring, sync_target.partition, sync_target.replication_factor);
-            let is_synced = cluster.membership.is_synced_for_reads();
-            let has_transferred = |node: NodeId| {
-                let other_target =
-                    SyncTarget::new(node, sync_target.partition, sync_target.replication_factor);
-                let is_pending =
-                    self.tasks.get(&other_target).is_some_and(|task| task.is_layout_sync);
-                !is_pending && !cluster.membership.is_removed(node)
-            };
-            let has_other_source = sources
-                .iter()
-                .any(|&node| if node == io.me { is_synced } else { has_transferred(node) });
-            if has_other_source || cluster.membership.is_removed(sync_target.peer) {
-                self.remove_task(sync_target);
-            }
-        }
-    }
-
-    /// Starts a Merkle tree comparison for every due task whose source is up.
+    /// Starts a Merkle tree comparison for every due task whose source is available.
     fn start_comparisons(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
-        let now_ms = io.now.monotonic_ms;
+        let (cluster, now_ms) = (io.cluster, io.now.monotonic_ms);
         let mut due_trees_by_peer: BTreeMap<NodeId, Vec<(Partition, ReplicationFactor)>> =
             BTreeMap::new();
-        for (sync_target, task) in &mut self.tasks {
-            let tree = (sync_target.partition, sync_target.replication_factor);
-            let is_due = !task.in_flight && now_ms >= task.not_before_ms;
-            if is_due && trees.is_built(tree.0) && io.cluster.is_up(sync_target.peer) {
-                task.in_flight = true;
-                due_trees_by_peer.entry(sync_target.peer).or_default().push(tree);
+        for (&sync_target, task) in &mut self.tasks {
+            let SyncTarget { peer, partition, replication_factor } = sync_target;
+            let is_due = task.attempt_started_ms.is_none() && now_ms >= task.not_before_ms;
+            if is_due
+                && cluster.is_up(peer)
+                && trees.is_built(partition)
+                && (!task.is_layout_sync || cluster.membership.is_catalog_confirmed_by(peer))
+            {
+                task.attempt_started_ms = Some(now_ms);
+                task.is_source_complete = is_complete_source(cluster, sync_target);
+                due_trees_by_peer.entry(peer).or_default().push((partition, replication_factor));
             }
         }
         for (peer, trees) in due_trees_by_peer {
             io.queue_event(InternalEvent::CompareTrees(peer, trees));
         }
+    }
+
+    /// Computes the progress from the remaining tasks. Returns `None` if no data is being fetched,
+    /// or if the node was already readable and is not fully synced yet.
+    fn update_progress(&mut self, cluster: &ClusterView) -> Option<RebuildProgress> {
+        let layout_sync = self.layout_sync.as_mut()?;
+        let pending_targets =
+            || self.tasks.iter().filter(|(_, task)| task.is_layout_sync).map(|(target, _)| target);
+        let unconfirmed_peers = || cluster.membership.unconfirmed_peers();
+        let is_complete = pending_targets().next().is_none()
+            && unconfirmed_peers().next().is_none()
+            || layout_sync.stage == RebuildStage::Readable
+                && is_planted(PlantedBug::RebuildForgetsDownSource);
+        if is_complete {
+            let (goal, stage) = (layout_sync.goal, RebuildStage::Complete);
+            self.end_layout_sync();
+            return Some(RebuildProgress { goal, incomplete_partitions: BTreeSet::new(), stage });
+        }
+        if layout_sync.stage == RebuildStage::Readable {
+            return None;
+        }
+
+        let blocks_reads = |target: &&SyncTarget| {
+            cluster.is_up(target.peer)
+                || !layout_sync
+                    .supplied_trees
+                    .contains(&(target.partition, target.replication_factor))
+        };
+        let incomplete_partitions: BTreeSet<Partition> =
+            pending_targets().filter(blocks_reads).map(|target| target.partition).collect();
+        if incomplete_partitions.is_empty()
+            && !unconfirmed_peers().any(|peer| cluster.is_up(peer.node))
+        {
+            layout_sync.stage = RebuildStage::Readable;
+        }
+        Some(RebuildProgress {
+            goal: layout_sync.goal,
+            incomplete_partitions,
+            stage: layout_sync.stage,
+        })
     }
 }

@@ -41,6 +41,7 @@ use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use crate::cluster::primaries;
 use crate::effect::MerkleLeaf;
 use crate::io::{InternalEvent, Io};
+use crate::replication_reports::REPLICATION_FORMAT_VERSION;
 use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// Number of unanimous votes that a tombstone must pass before it is purged.
@@ -83,22 +84,28 @@ pub(crate) struct TombstoneGc {
     overflowed_partitions: BTreeSet<Partition>,
     round: Option<GcRound>,
     /// For each replicated table, the cluster time in microseconds before which all linked clusters
-    /// have applied its changes.
-    holds: BTreeMap<TableId, u64>,
+    /// have applied its changes. `None` until the runtime has read the replications.
+    holds: Option<BTreeMap<TableId, u64>>,
 }
 
 impl TombstoneGc {
     /// Replaces the holds of replicated tables.
     pub fn set_holds(&mut self, holds: BTreeMap<TableId, u64>) {
-        self.holds = holds;
+        self.holds = Some(holds);
     }
 
     /// Returns whether a linked cluster may lack a tombstone that all primaries had at its last
     /// vote. The tombstone's own timestamp proves nothing, because it may have arrived much later.
     fn is_held(&self, io: &Io<'_>, table: TableId, history: VoteHistory) -> bool {
+        let Some(holds) = &self.holds else {
+            // Any table with a change feed may be replicated.
+            return io.cluster.membership.catalog().min_format_version()
+                >= REPLICATION_FORMAT_VERSION
+                && io.cluster.table(table).is_some_and(|table| table.definition.changes.is_some());
+        };
         let vote_age_us = io.now.monotonic_ms.saturating_sub(history.last_vote_ms) * 1_000;
         let voted_at_us = change_log::now_us(io).saturating_sub(vote_age_us);
-        self.holds.get(&table).is_some_and(|applied_until_us| *applied_until_us <= voted_at_us)
+        holds.get(&table).is_some_and(|applied_until_us| *applied_until_us <= voted_at_us)
             && !is_planted(PlantedBug::TombstoneHoldIgnored)
     }
 

@@ -284,7 +284,11 @@ impl PeerRequestHandler {
                 let cutoff_ms =
                     io.now.monotonic_ms.saturating_sub(io.repair_settings.tombstone_grace_ms);
                 let cutoff_ms = (since_first_vote_ms > 0).then_some(cutoff_ms);
-                match may_vote.filter(|_| !has_pending_work(partition, cutoff_ms)) {
+                // The rows of a table that this node does not know yet are in another Merkle tree.
+                let knows_tables = items.iter().all(|(key, _)| {
+                    io.cluster.replication_factor_of(key.table()) == replication_factor
+                });
+                match may_vote.filter(|_| knows_tables && !has_pending_work(partition, cutoff_ms)) {
                     Some(is_primary) => {
                         let operation =
                             PendingOperation::GcVoteCountHints { partition, items, is_primary };
@@ -304,8 +308,8 @@ impl PeerRequestHandler {
             }
             // Reject scans of a partition that is being rebuilt: a row not copied yet would be
             // reported as absent.
-            AntiEntropyRequest::LegacyScan { partition, .. }
-                if !io.cluster.has_complete_replica(partition) =>
+            AntiEntropyRequest::LegacyScan { table, partition, .. }
+                if !io.cluster.has_complete_replica(table, partition) =>
             {
                 send_response(
                     io,
@@ -399,17 +403,12 @@ impl PeerRequestHandler {
     ) -> Option<bool> {
         let cluster = io.cluster;
         let ring = cluster.stable_ring()?;
-        // Vote against purging tombstones if the replication factor is unknown: this node may hold
-        // rows of a table that is not in its catalog yet.
-        if !cluster.replication_factors().contains(&replication_factor) {
-            return None;
-        }
         let unpaused_ms = io.now.monotonic_ms.saturating_sub(self.unpaused_since_ms);
         let (_, item_count) = trees.root(partition, replication_factor)?;
         let is_primary = primaries(ring, partition, replication_factor).contains(&io.me);
         let preconditions_hold = ring.layout().version() == layout_version
             && unpaused_ms >= since_first_vote_ms
-            && cluster.has_complete_replica(partition)
+            && cluster.membership.is_up_and_fully_synced(io.me)
             && (is_primary || item_count == 0);
         preconditions_hold.then_some(is_primary)
     }

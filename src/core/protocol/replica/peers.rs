@@ -15,11 +15,12 @@ use crate::message::{Message, MessageId, ReadResponse, Rejection};
 /// that is not an active cluster member rejects all data requests. A rebuilding node accepts writes
 /// but rejects reads, because a missing row may not have been copied yet.
 pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<Message> {
-    let can_serve = io.cluster.membership.can_participate();
+    // A row that was stored before the node has the catalog would be missing from the change log.
+    let can_serve = io.cluster.membership.can_participate() && io.cluster.ring().is_some();
     let not_ready_rejection = |reason: &str| Rejection::NotReady(reason.to_owned());
     match message {
-        Message::Read { id, partition, .. }
-            if !can_serve || !io.cluster.has_complete_replica(*partition) =>
+        Message::Read { id, partition, key, .. }
+            if !can_serve || !io.cluster.has_complete_replica(key.table(), *partition) =>
         {
             let response = Err(not_ready_rejection("the replica does not hold its data yet"));
             Some(Message::ReadResponse { id: *id, response })

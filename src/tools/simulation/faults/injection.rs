@@ -213,8 +213,7 @@ impl Nemesis {
                 HealAction::StopReadErrors(node)
             }
             FaultKind::Wipe if is_healthy => {
-                sim.terminate(node, false);
-                sim.wipe_disk(node);
+                sim.lose_disk(node);
                 self.has_data_loss = true;
                 sim.trace_event(None, || format!("the disk of n{node} is wiped"));
                 // Schedule no restart: the wiped node restarts once no other fault is active, so

@@ -87,6 +87,14 @@ planted_bug_tests! {
     detects_unsafe_retry_of_forwarded_write: ForwardRetriedBlindly, "kill,slow-node", 6, 3_000, 24;
 }
 
+#[test]
+#[ignore = "full tier"]
+fn detects_rebuild_planned_before_the_catalog_arrives() {
+    let mut plan = fault_plan("wipe,delay", 3, 3_000, FAST_REPAIR);
+    plan.settings.has_config_tables = false;
+    assert_detected(PlantedBug::RebuildIgnoresLateTables, plan, 12);
+}
+
 /// Without idempotency keys, a retried write would be applied twice.
 #[test]
 #[ignore = "full tier"]

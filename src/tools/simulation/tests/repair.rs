@@ -33,7 +33,7 @@ fn start_cluster(seed: u64, nodes: usize, repair_settings: RepairSettings) -> Si
     sim
 }
 
-fn key(index: usize) -> Vec<u8> {
+pub(super) fn key(index: usize) -> Vec<u8> {
     format!("key{index}").into_bytes()
 }
 
@@ -367,7 +367,7 @@ fn misplaced_rows_move_to_their_primaries() {
 }
 
 /// Asserts that a scenario passes without the planted bug and fails with it.
-fn assert_detects(bug: PlantedBug, scenario: fn()) {
+pub(super) fn assert_detects(bug: PlantedBug, scenario: fn()) {
     scenario();
     let scenario_failed =
         std::panic::catch_unwind(|| planted_bugs::with_bug(bug, scenario)).is_err();

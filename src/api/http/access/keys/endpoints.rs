@@ -30,7 +30,7 @@ impl Endpoint {
           }
         }
       },
-      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden"
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`"
     },
     "parameters": [
       {

@@ -34,7 +34,9 @@ impl PeerRequestHandler {
             Some(Rejection::NotReady(
                 "the replica does not keep the table's changes yet".to_owned(),
             ))
-        } else if !partitions.all(|partition| io.cluster.has_complete_replica(partition)) {
+        } else if !partitions
+            .all(|partition| io.cluster.has_complete_replica(query.table, partition))
+        {
             Some(Rejection::NotReady("the replica does not hold its data yet".to_owned()))
         } else if io.is_disk_full() {
             Some(Rejection::NotReady(

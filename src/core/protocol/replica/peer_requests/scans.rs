@@ -29,15 +29,17 @@ impl PeerRequestHandler {
         scan_request: scan::ScanRequest,
     ) {
         let partition = scan_request.partition;
-        let rejection = if !io.cluster.has_complete_replica(partition) {
-            // Reject scans of a partition that is being rebuilt: a row not copied yet would be
-            // reported as absent.
-            Some(Rejection::NotReady("the replica does not hold its data yet".to_owned()))
-        } else if self.pending_scans >= MAX_PENDING_SCANS && sender.0 != io.me {
-            Some(Rejection::Overloaded)
-        } else {
-            None
-        };
+        let table = scan_request.range.first_table();
+        let rejection =
+            if !table.is_some_and(|table| io.cluster.has_complete_replica(table, partition)) {
+                // Reject scans of a partition that is being rebuilt: a row not copied yet would be
+                // reported as absent.
+                Some(Rejection::NotReady("the replica does not hold its data yet".to_owned()))
+            } else if self.pending_scans >= MAX_PENDING_SCANS && sender.0 != io.me {
+                Some(Rejection::Overloaded)
+            } else {
+                None
+            };
         if let Some(rejection) = rejection {
             return send_scan_response(io, sender, Err(rejection));
         }

@@ -1,6 +1,9 @@
 //! Tests that tombstone GC waits for the clusters that replicate a table.
 
 use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_protocol::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 
 use super::expiry::put;
 use crate::Simulation;
@@ -37,4 +40,31 @@ fn tombstone_is_purged_only_after_linked_clusters_have_applied_it() {
     };
     assert!(matches!(run(), [false, _, true]));
     assert_eq!(with_bug(PlantedBug::TombstoneHoldIgnored, run), [true; 3]);
+}
+
+#[test]
+fn tombstone_is_kept_until_the_node_has_read_the_replications() {
+    let settings = SimSettings {
+        mixed_versions: false,
+        repair: FAST_REPAIR,
+        partitions: 2,
+        tick_ms: 100,
+        ..SimSettings::fault_free(3)
+    };
+    let mut sim = Simulation::new(7, settings);
+    assert!(sim.run_until(60_000, Simulation::is_stable));
+    let now = sim.now(0);
+    let machine = sim.nodes[0].machine.as_mut().expect("the node is up");
+    let (_, effects) = machine.change_catalog(now, |catalog| {
+        catalog.set_table(
+            RAW_TABLE,
+            TableDefinition { changes: Some(60_000), ..TableDefinition::default() },
+        );
+        catalog.require_format_version(REPLICATION_FORMAT_VERSION)
+    });
+    sim.execute_effects(0, effects);
+    put(&mut sim, 0, (RAW_TABLE, "k"), Some(1_000));
+    sim.run(TOMBSTONE_EXTRA_RETENTION_MS + 120_000);
+    assert!(sim.has_row(0, RAW_TABLE, b"k"));
+    assert!(matches!([(); 2].map(|()| is_purged_after_acknowledgement(&mut sim)), [_, true]));
 }
