@@ -32,3 +32,18 @@ jobs:
         env:
           # The runner has no binaries of earlier releases, so the rolling upgrades are skipped.
           KINFOLD_RELEASES: ""
+
+  # Not part of .ci/run, because it downloads the advisory database and can fail without a change.
+  dependencies:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: cargo install --locked cargo-deny@0.19.0
+      - run: cargo deny --locked --workspace check advisories licenses sources
+      # The benchmark in sessions/ is not shipped.
+      - run: cargo deny --locked --exclude kinfold-sessions check advisories licenses sources
+        working-directory: reconcilers
