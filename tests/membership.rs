@@ -349,7 +349,9 @@ fn assert_rejoins_only_when_wiped(cluster: &Cluster, index: usize, others: &[&st
 
 #[test]
 fn decommissioned_node_can_rejoin_only_when_wiped() {
-    let cluster = Cluster::start(4, ClusterConfig::from_toml(TABLE_CONFIG));
+    let config =
+        ClusterConfig::from_toml(TABLE_CONFIG).with_partitions(crate::common::DEFAULT_PARTITIONS);
+    let cluster = Cluster::start(4, config);
     for key in 0..20 {
         let path = item_url("raw", format!("k{key}"));
         cluster.client(key % 4).put(&path, format!("v{key}")).assert_status(204);

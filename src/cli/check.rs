@@ -15,6 +15,7 @@ use kinfold_cluster::catalog::ModuleKind;
 use kinfold_reconcile::laws::{
     self, Counterexample, DEFAULT_CASES, Report, Samples, SamplesError, Settings, Verdict,
 };
+use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
 use serde_json::{Value, json};
 
@@ -91,7 +92,8 @@ pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
         None => Samples::Module,
     };
     let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64());
-    let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
+    let sandbox =
+        Sandbox::new(SandboxLimits::default(), user_cache::open()).map_err(CheckError::from)?;
     let prepared_module = sandbox
         .prepare(&bytes)
         .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;

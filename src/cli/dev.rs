@@ -1,7 +1,6 @@
 //! `kinfold dev`: runs one or two development clusters of up to three nodes in one process, and
 //! prints example requests.
 
-mod module_cache;
 mod replication;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -164,7 +163,7 @@ pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError
             if args.data_dir.is_none() {
                 // Temporary data does not need an fsync before each acknowledgement.
                 config.node.durability = Durability::Os;
-                module_cache::link_into(&config.node.data_dir);
+                kinfold_reconcile::user_cache::link_into(&config.node.data_dir);
             }
             configured_nodes.push((name, config, listener));
         }

@@ -89,7 +89,8 @@ impl ModuleRegistry for RegistryModules {
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
         let limits = self.registry.sandbox().limits().clone();
-        DryRunSandbox::new(limits).map_err(storage_error)
+        // Candidate modules stay out of the node's cache, which has no size limit.
+        DryRunSandbox::new(limits, None).map_err(storage_error)
     }
 
     fn stats(&self, digest: Digest) -> ModuleStats {

@@ -18,6 +18,7 @@ fn run_cli(dir: &Path, arguments: &[&str], env_vars: &[(&str, &str)]) -> Output 
         .args(arguments)
         .current_dir(dir)
         .env_clear()
+        .envs(crate::common::module_cache::ENV)
         .envs(env_vars.iter().copied())
         .output()
         .expect("run kinfold")

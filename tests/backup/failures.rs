@@ -81,7 +81,7 @@ fn unusable_partial_file_does_not_block_next_backup() {
     let partial_file = fixture.dir.path().join("all.backup.partial");
     let interrupt_backup = |fixture: &mut BackupFixture| {
         fixture.kill_at_request(
-            "GET /v1/tables/profiles/copies?segment=1%2F16",
+            "GET /v1/tables/profiles/copies?segment=2%2F16",
             &cluster,
             &["backup", "all.backup"],
         );

@@ -66,6 +66,7 @@ impl BackupFixture {
             .args(arguments)
             .current_dir(self.dir.path())
             .env_clear()
+            .envs(crate::common::module_cache::ENV)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());

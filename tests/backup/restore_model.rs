@@ -19,7 +19,7 @@ fn now_us() -> u64 {
 
 /// Starts a single node, whose timestamps come from the same clock as the test's.
 fn start_cluster() -> Cluster {
-    Cluster::start(1, ClusterConfig::from_toml("partitions = 8"))
+    Cluster::start(1, ClusterConfig::default().with_partitions(8))
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -105,7 +105,12 @@ impl CommandOutput {
 
 fn cli_command(endpoint: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(KINFOLD_BIN);
-    command.env_clear().env("KINFOLD_ENDPOINT", endpoint).args(arguments).stdin(Stdio::null());
+    command
+        .env_clear()
+        .envs(crate::common::module_cache::ENV)
+        .env("KINFOLD_ENDPOINT", endpoint)
+        .args(arguments)
+        .stdin(Stdio::null());
     command
 }
 
@@ -344,7 +349,7 @@ fn cluster_status_and_ring_describe_members() {
         assert_eq!(member["node"], *node.name);
         assert_eq!(member["address"], node.address());
         assert_eq!((&member["status"], &member["up"]), (&json!("up"), &json!(true)));
-        assert_eq!(member["partitions"], 256);
+        assert_eq!(member["partitions"], crate::common::TEST_PARTITIONS);
     }
     let status = run_cli(&cluster, 1, &["cluster", "status"]).assert_exit_code(0).text();
     assert!(

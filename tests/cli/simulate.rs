@@ -108,15 +108,26 @@ fn only_the_simulator_enables_a_planted_bug_from_the_environment() {
     if !planted_bugs::ARE_COMPILED_IN {
         return report_skipped("planted bugs need debug assertions");
     }
-    let (variable, bug) = ("KINFOLD_BROKEN", "TokenCoversUnseen");
-    let arguments = ["simulate", "--seed", "2", "--minutes", "0.02", "--faults", "none"];
+    let variable = "KINFOLD_BROKEN";
+    let arguments = [
+        "simulate",
+        "--seed",
+        "1",
+        "--tempo",
+        "hectic",
+        "--minutes",
+        "0.01",
+        "--faults",
+        "wrong-name",
+    ];
     let mut command = cli_command("http://127.0.0.1:1", &arguments);
     assert!(command.output().expect("run command").status.success());
-    assert!(!command.env(variable, bug).output().expect("run command").status.success());
+    command.env(variable, "ForeignDataDirAccepted");
+    assert!(!command.output().expect("run command").status.success());
 
     // With the bug, the third write would also replace the first, which its client never saw.
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
-    let env = vec![(variable.into(), bug.into())];
+    let env = vec![(variable.into(), "TokenCoversUnseen".into())];
     cluster.nodes[0].set_launch(LaunchOptions { env, ..LaunchOptions::default() });
     cluster.start_all();
     let (client, path) = (cluster.client(0), item_url("raw", "key"));

@@ -48,6 +48,11 @@ const MAX_PORT_ATTEMPTS: u32 = 5;
 const PORT_RANGE: std::ops::Range<u32> = 12_000..30_000;
 /// Replication factor of a partition, unless a test configures another.
 const DEFAULT_REPLICAS: usize = 3;
+/// Partition count of test clusters. Scans, and the Raft groups of strict tables, cost CPU time per
+/// partition even if the tables are empty.
+pub const TEST_PARTITIONS: u32 = 16;
+/// The server's default partition count.
+pub const DEFAULT_PARTITIONS: u32 = 256;
 /// Number of trailing log lines printed per node when a test fails.
 const LOG_TAIL_LINES: usize = 60;
 
@@ -78,16 +83,28 @@ pub fn free_port() -> u16 {
 }
 
 /// Config shared by all nodes of a test cluster.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct ClusterConfig {
     /// TOML appended to each node's config file, such as `[tables.raw]`.
     pub toml: String,
+    partitions: u32,
+}
+
+impl Default for ClusterConfig {
+    fn default() -> Self {
+        ClusterConfig::from_toml("")
+    }
 }
 
 impl ClusterConfig {
     /// Creates a cluster config with the given TOML sections.
     pub fn from_toml(toml: &str) -> Self {
-        ClusterConfig { toml: toml.to_owned() }
+        ClusterConfig { toml: toml.to_owned(), partitions: TEST_PARTITIONS }
+    }
+
+    /// Sets the cluster's partition count.
+    pub fn with_partitions(self, partitions: u32) -> Self {
+        ClusterConfig { partitions, ..self }
     }
 }
 
@@ -107,6 +124,7 @@ pub struct Node {
     pub name: String,
     host: String,
     pub port: u16,
+    partitions: u32,
     dir: PathBuf,
     binary: Mutex<PathBuf>,
     launch_options: Mutex<LaunchOptions>,
@@ -116,13 +134,14 @@ pub struct Node {
 }
 
 impl Node {
-    fn new(dir: &Path, name: &str, host: &str, port: u16) -> Self {
+    fn new(dir: &Path, name: &str, host: &str, port: u16, partitions: u32) -> Self {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).expect("create node directory");
         Node {
             name: name.to_owned(),
             host: host.to_owned(),
             port,
+            partitions,
             dir,
             binary: Mutex::new(KINFOLD_BIN.into()),
             launch_options: Mutex::default(),
@@ -188,10 +207,11 @@ impl Node {
     pub fn configure(&self, seeds: &[String], toml: &str) {
         let text = format!(
             "[node]\nname = {:?}\nlisten = {:?}\ndata_dir = {:?}\nseeds = {seeds:?}\n\n\
-             [cluster]\ngossip_interval = \"100ms\"\n\n{toml}\n",
+             [cluster]\npartitions = {}\ngossip_interval = \"100ms\"\n\n{toml}\n",
             self.name,
             self.address(),
             self.data_dir(),
+            self.partitions,
         );
         self.write_config(&text);
     }
@@ -394,7 +414,7 @@ impl Cluster {
         let nodes: Vec<Node> = NODE_NAMES
             .iter()
             .zip(addresses)
-            .map(|(name, (host, port))| Node::new(dir.path(), name, &host, port))
+            .map(|(name, (host, port))| Node::new(dir.path(), name, &host, port, config.partitions))
             .collect();
         let cluster = Cluster { nodes, config, dir };
         cluster.configure();

@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 const SHARED_CACHE_DIR: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kinfold/compiled");
 
+/// The environment that makes a command use the shared cache.
+pub const ENV: [(&str, &str); 1] = [("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))];
+
 /// Copies the shared cache into a node's data directory before it starts.
 pub fn copy_to_node(data_dir: &Path) {
     static COMPILE_BUILT_INS: Once = Once::new();
@@ -25,7 +28,7 @@ fn compile_built_ins() {
     let mut child = Command::new(super::KINFOLD_BIN)
         .args(["dev", "--nodes", "1", "--port-base", "0", "--json"])
         .env_clear()
-        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
+        .envs(ENV)
         .stdout(Stdio::piped())
         .spawn()
         .expect("run kinfold");

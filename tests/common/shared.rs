@@ -1,20 +1,16 @@
 //! Lets the tests in a file share one cluster. Each test must use its own tables or keys.
 
-use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread;
+use std::time::Duration;
 
 use super::Cluster;
 
-/// Maximum number of shared clusters kept running while unused; about the number of test files that
-/// run concurrently. Even an idle cluster uses CPU.
-const MAX_IDLE_CLUSTERS: usize = 3;
+/// How long an unused cluster waits for the next test of its file. Even an idle cluster uses CPU.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// LRU list that keeps recently used clusters alive, most recent last.
-static RECENTLY_USED: Mutex<VecDeque<Arc<Cluster>>> = Mutex::new(VecDeque::new());
-
-/// A lazily started cluster shared by several tests. It stops once it is unused and evicted from
-/// the LRU list.
+/// A lazily started cluster shared by several tests. It stops when it has been unused for a while.
 pub struct SharedCluster(Mutex<Weak<Cluster>>);
 
 impl SharedCluster {
@@ -30,13 +26,6 @@ impl SharedCluster {
             *running_cluster = Arc::downgrade(&cluster);
             cluster
         });
-        let mut recently_used = RECENTLY_USED.lock().unwrap_or_else(PoisonError::into_inner);
-        recently_used.retain(|other| !Arc::ptr_eq(other, &cluster));
-        recently_used.push_back(cluster.clone());
-        let evicted_cluster =
-            (recently_used.len() > MAX_IDLE_CLUSTERS).then(|| recently_used.pop_front());
-        drop(recently_used);
-        drop(evicted_cluster);
         ClusterHandle(cluster)
     }
 }
@@ -49,5 +38,15 @@ impl Deref for ClusterHandle {
 
     fn deref(&self) -> &Cluster {
         &self.0
+    }
+}
+
+impl Drop for ClusterHandle {
+    fn drop(&mut self) {
+        let cluster = self.0.clone();
+        thread::spawn(move || {
+            thread::sleep(IDLE_TIMEOUT);
+            drop(cluster);
+        });
     }
 }

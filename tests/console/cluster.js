@@ -63,7 +63,8 @@ export async function start({ count = 3, access = '' } = {}) {
     const name = 'abcdefgh'[index];
     const config = join(directory, `${name}.toml`);
     const node = `[node]\nname = "${name}"\nlisten = "127.0.0.1:${port}"\nseeds = ${seeds}\n`;
-    writeFileSync(config, `${node}data_dir = "${join(directory, name)}"\nlog = "warn"\n${access}`);
+    // Few partitions make scans and strict tables cheaper.
+    writeFileSync(config, `[cluster]\npartitions = 16\n${node}data_dir = "${join(directory, name)}"\nlog = "warn"\n${access}`);
     mkdirSync(join(directory, name));
     symlinkSync(MODULE_CACHE, join(directory, name, 'compiled'));
     const child = spawn(KINFOLD, ['serve', '--config', config], {

@@ -33,7 +33,7 @@ test('console files are served with a restrictive Content Security Policy', asyn
 test('locating an item shows its preference list and survives a reload', async () => {
   const { page, check } = await open(browser, a);
   await page.getByText('All 3 nodes are up.').first().waitFor();
-  await page.getByRole('img', { name: /^Hash ring with 256 partitions/u }).waitFor();
+  await page.getByRole('img', { name: /^Hash ring with 16 partitions/u }).waitFor();
   await tabTo(page, page.getByLabel('Partition key'));
   await page.keyboard.type('al/ice');
   await page.keyboard.press('Enter');

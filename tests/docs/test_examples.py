@@ -53,7 +53,7 @@ def shell(cluster: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("PATH", str(binaries), prepend=os.pathsep)
     monkeypatch.setenv("CURL_HOME", str(tmp_path))
     # Shares the compiled dependencies between runs, and with tests/module_authoring.rs.
-    monkeypatch.setenv("CARGO_TARGET_DIR", str(REPOSITORY / "target/tmp/author"))
+    monkeypatch.setenv("CARGO_TARGET_DIR", str((REPOSITORY / "target/tmp/author").resolve()))
     with closing(Shell(tmp_path)) as running:
         yield running
 

@@ -426,6 +426,7 @@ struct CommandOutput {
 fn run_cli(node: &Node, arguments: &[&str]) -> CommandOutput {
     let output = Command::new(KINFOLD_BIN)
         .env_clear()
+        .envs(crate::common::module_cache::ENV)
         .env("KINFOLD_ENDPOINT", node.endpoint())
         .args(arguments)
         .stdin(Stdio::null())

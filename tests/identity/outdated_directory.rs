@@ -23,9 +23,10 @@ fn wait_past_reserved_heartbeats(cluster: &Cluster) {
         count.and_then(|count| count.parse::<f64>().ok()).expect("a metric value")
     };
     let before = root_comparison_count();
-    // Measure elapsed time in Merkle root comparisons: a node does about 256 of them per 10
+    // Measure elapsed time in Merkle root comparisons: a node does about one per partition in 10
     // heartbeats, and both slow down on a busy machine.
-    wait_until("time passes", || root_comparison_count() >= before + 3_000.0);
+    let target = before + f64::from(12 * crate::common::TEST_PARTITIONS);
+    wait_until("time passes", || root_comparison_count() >= target);
 }
 
 const TABLE_CONFIG: &str = "exchange_interval = \"1s\"\nreap_after = \"10s\"\n[tables.raw]\n";

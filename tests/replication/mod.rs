@@ -14,12 +14,12 @@ use crate::common::{Cluster, ClusterConfig, HttpClient, Reply, Request, Response
 
 /// Writes the config files of a cluster with few partitions, which starts quickly.
 pub fn prepare_site(nodes: usize, partitions: u32, toml: &str) -> Cluster {
-    Cluster::prepare(nodes, ClusterConfig::from_toml(&format!("partitions = {partitions}\n{toml}")))
+    Cluster::prepare(nodes, ClusterConfig::from_toml(toml).with_partitions(partitions))
 }
 
 /// Starts a cluster with few partitions.
 pub fn start_site(nodes: usize, partitions: u32, toml: &str) -> Cluster {
-    Cluster::start(nodes, ClusterConfig::from_toml(&format!("partitions = {partitions}\n{toml}")))
+    Cluster::start(nodes, ClusterConfig::from_toml(toml).with_partitions(partitions))
 }
 
 /// Sends a request with a JSON body.

@@ -24,7 +24,7 @@ impl SecureSite {
         site.run("access certificates 127.0.0.1");
         let file = |name| site.0.dir().join(name);
         let toml = format!(
-            "partitions = 4\n[access]\nmode = \"enforce\"\nsecret_file = {:?}\n\
+            "[access]\nmode = \"enforce\"\nsecret_file = {:?}\n\
              [tls]\ncertificate = {:?}\nkey = {:?}\nauthorities = {:?}\nrequired = true\n{tables}",
             file("kinfold.secret"),
             file("certificates/127.0.0.1.pem"),

@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 
 use self::common::http::with_header;
 use self::common::{
-    Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, Node, Request, ResponseExt,
-    cancel_kill_on_exit, item_url, kill_on_exit, signals, wait_for_child, wait_until,
+    Cluster, ClusterConfig, DEFAULT_PARTITIONS, HttpClient, KINFOLD_BIN, Node, Request,
+    ResponseExt, cancel_kill_on_exit, item_url, kill_on_exit, signals, wait_for_child, wait_until,
 };
 
 /// A request timeout that leaves time for a leader election on a busy machine.
@@ -43,7 +43,7 @@ fn run_cli(cluster: &Cluster, arguments: &[&str]) -> String {
 
 /// Starts three nodes, and waits until all hold a replica of the strict table `locks`.
 fn cluster_with_strict_table() -> Cluster {
-    let cluster = Cluster::start(3, ClusterConfig::default());
+    let cluster = Cluster::start(3, ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
     let definition = r#"{"consistency":"strict"}"#;
     cluster.client(0).put("/v1/tables/locks", definition).assert_status(201);
     wait_until("the strict table is fully replicated", || {
@@ -103,7 +103,7 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
 
 #[test]
 fn an_uploaded_module_merges_siblings_on_every_node() {
-    let cluster = Cluster::start(3, ClusterConfig::default());
+    let cluster = Cluster::start(3, ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
     let module = concat!(env!("CARGO_MANIFEST_DIR"), "/reconcilers/prebuilt/test/c-bitmap.wasm");
     let module = std::fs::read(module).expect("a prebuilt module");
     let upload = format!("/v1/reconcilers/bitmap?{LONG_TIMEOUT_PARAM}");
@@ -122,8 +122,11 @@ fn an_uploaded_module_merges_siblings_on_every_node() {
 
 #[test]
 fn configured_write_quorum_determines_availability() {
-    let cluster =
-        Cluster::start(3, ClusterConfig::from_toml("[tables.majority]\n[tables.all]\nw = 3\n"));
+    let cluster = Cluster::start(
+        3,
+        ClusterConfig::from_toml("[tables.majority]\n[tables.all]\nw = 3\n")
+            .with_partitions(DEFAULT_PARTITIONS),
+    );
     cluster.nodes[2].kill9();
     cluster.wait_for_peer_status(0, 2, false);
     let rejection = cluster.client(0).put(&item_url("all", "k"), "v");
@@ -175,7 +178,10 @@ fn a_conditional_write_has_one_winner_after_leaders_fail() {
 
 #[test]
 fn a_backup_restores_a_deleted_item() {
-    let cluster = Cluster::start(1, ClusterConfig::from_toml("[tables.notes]\nn = 1\n"));
+    let cluster = Cluster::start(
+        1,
+        ClusterConfig::from_toml("[tables.notes]\nn = 1\n").with_partitions(DEFAULT_PARTITIONS),
+    );
     let file = cluster.dir().join("all.backup");
     let file = file.to_str().expect("a UTF-8 path");
     run_cli(&cluster, &["put", "notes", "k", "kept"]);

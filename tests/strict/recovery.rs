@@ -86,7 +86,7 @@ fn last_node_recovers_after_losing_majority() {
     assert_eq!(a.members(), ["a", "b", "c"]);
 
     let (succeeded, output_text) = recover(&cluster, 0, "b,c");
-    assert!(succeeded && output_text.contains("missing in partitions 0-255"), "{output_text}");
+    assert!(succeeded && output_text.contains("missing in partitions 0-15"), "{output_text}");
     assert_eq!(a.members(), ["a"]);
     for number in 0..ITEM_COUNT {
         let read = a.http().get(&path(number)).assert_status(200);

@@ -38,19 +38,19 @@ fn status_names_unavailable_strict_replicas() {
 
     cluster.nodes[2].kill9();
     let under_replicated_message =
-        "strict tables: partitions 0-255 have fewer replicas than configured: c is missing\n";
+        "strict tables: partitions 0-15 have fewer replicas than configured: c is missing\n";
     wait_until("c is reported down", || status(&cluster, 0).contains(under_replicated_message));
     assert_eq!(leaderless_group_count(&cluster, 0), 0);
     cluster.client(1).put(&item_url("locks", "a"), "1").assert_status(204);
 
     cluster.nodes[1].kill9();
-    let unavailable_message = "strict tables: partitions 0-255 cannot be written or read: b and c are missing; start \
+    let unavailable_message = "strict tables: partitions 0-15 cannot be written or read: b and c are missing; start \
          them or restore the network. Do not recover while they may still be running: both \
          sides would accept writes. Only if they are stopped and permanently lost: \
          kinfold cluster recover --lost b,c\n";
     wait_until("b is reported down too", || {
         status(&cluster, 0).contains(unavailable_message)
-            && leaderless_group_count(&cluster, 0) == 256
+            && leaderless_group_count(&cluster, 0) == 16
     });
 
     cluster.restart(1);

@@ -4,5 +4,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    kinfold::cli::run_cli(std::env::args_os())
+    kinfold::cli::run(std::env::args_os())
 }

@@ -9,7 +9,9 @@
 use super::catalog::{self, ExpectedCatalog};
 use super::clients::{self, CLIENT_COUNT, WorkloadProgress, run_workload};
 use super::release::Release;
-use crate::common::{Cluster, ClusterConfig, assert_no_logged_errors};
+use crate::common::{
+    Cluster, ClusterConfig, DEFAULT_PARTITIONS, ResponseExt, assert_no_logged_errors, item_url,
+};
 use crate::faults::heal;
 
 /// Minimum number of client requests that must succeed after each node is restarted.
@@ -54,7 +56,8 @@ pub fn rolling_restart(
 #[track_caller]
 pub fn upgrade_and_downgrade(from: &Release, to: &Release) {
     let tables = [clients::TABLE_CONFIG, catalog::TABLE_CONFIG].concat();
-    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(&tables));
+    let cluster =
+        Cluster::prepare(3, ClusterConfig::from_toml(&tables).with_partitions(DEFAULT_PARTITIONS));
     for node in &cluster.nodes {
         from.install_on(node);
         node.start();
@@ -112,5 +115,26 @@ fn rolling_upgrade_from_0_3_and_downgrade() {
 fn rolling_upgrade_from_0_4_and_downgrade() {
     if let Some(release) = Release::earlier("0.4") {
         upgrade_and_downgrade(&release, &Release::under_test());
+    }
+}
+
+/// A rebuild waits until the catalogs are equal, which must also happen between releases.
+#[test]
+fn wiped_node_rebuilds_from_nodes_of_each_earlier_release() {
+    for release in ["0.1", "0.2", "0.3", "0.4"].into_iter().filter_map(Release::earlier) {
+        let cluster = Cluster::prepare(3, ClusterConfig::default());
+        cluster.nodes.iter().for_each(|node| release.install_on(node));
+        cluster.start_all();
+        let path = item_url("notes", "a");
+        cluster.client(0).put("/v1/tables/notes", r#"{"reconciler":"lww"}"#).assert_status(201);
+        cluster.client(0).put(&format!("{path}?w=all"), "kept").assert_status(204);
+        for node in cluster.nodes.iter().rev() {
+            node.kill9();
+            node.wipe_data();
+            Release::under_test().install_on(node);
+            node.start();
+            assert!(cluster.wait_healthy(), "another process took a node's port");
+        }
+        assert_eq!(cluster.client(0).get(&path).text(), "kept", "{}", release.name);
     }
 }

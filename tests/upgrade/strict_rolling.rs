@@ -14,8 +14,8 @@ use super::release::Release;
 use super::rolling::restart_with_release;
 use crate::common::http::with_header;
 use crate::common::{
-    Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, eventually,
-    item_url, wait_until,
+    Cluster, ClusterConfig, DEFAULT_PARTITIONS, Reply, Request, ResponseExt,
+    assert_no_logged_errors, eventually, item_url, wait_until,
 };
 use crate::strict::wait_fully_replicated;
 
@@ -187,7 +187,7 @@ fn upgrade_and_downgrade(old_version: &str, check_upgraded_node: fn(&Cluster, us
         return;
     };
     let new_release = Release::under_test();
-    let cluster = Cluster::prepare(3, ClusterConfig::default());
+    let cluster = Cluster::prepare(3, ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
     cluster.nodes.iter().for_each(|node| old_release.install_on(node));
     cluster.start_all();
     create_tables(&cluster);

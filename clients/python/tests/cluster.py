@@ -96,7 +96,8 @@ class Cluster:
             # These tests do not simulate power loss, so fsync is unnecessary.
             "durability": "os",
         }
-        sections = {"node": node} | {
+        # Few partitions make scans and strict tables cheaper.
+        sections = {"node": node, "cluster": {"partitions": 16}} | {
             f"tables.{table}": settings for table, settings in tables.items()
         }
         return "".join(

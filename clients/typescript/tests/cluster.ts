@@ -116,7 +116,9 @@ export async function startCluster(count: number, config: string): Promise<Clust
     await symlink(MODULE_CACHE, join(directory, name, "compiled"));
     const seeds = JSON.stringify(count === 1 ? [] : addresses);
     const node = `[node]\nname = "${name}"\nlisten = "${address}"\ndata_dir = "${name}"\nseeds = ${seeds}\n`;
-    await writeFile(join(directory, `${name}.toml`), `${node}\n${config}`);
+    // Few partitions make scans and strict tables cheaper.
+    const text = `${node}\n${config}\n[cluster]\npartitions = 16\n`;
+    await writeFile(join(directory, `${name}.toml`), text);
   }
   const cluster = new Cluster(nodes, directory);
   try {

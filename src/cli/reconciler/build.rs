@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
+use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
 use serde_json::{Value, json};
 
@@ -155,7 +156,7 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
         return Err(BuildError::NoCrate { dir: args.dir.clone() });
     };
 
-    let sandbox = Sandbox::new(SandboxLimits::default(), None)?;
+    let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open())?;
     let invalid_module_error = |source| BuildError::Invalid { name: name.clone(), source };
     let component = sandbox.encode(&wasm).map_err(invalid_module_error)?;
     // Validate the module as a node does on upload, so that errors show up at build time.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kinfold_client::Request;
 use kinfold_reconcile::laws::{self, Dot, Sibling, Verdict};
+use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{
     CallError, LoadedModule, Sandbox, SandboxLimits, take_debug_output, thread_fuel_consumed,
 };
@@ -67,7 +68,8 @@ pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliEr
         save_samples(dir, &siblings)?;
     }
     let bytes = item::read_input(Some(&args.file))?;
-    let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
+    let sandbox =
+        Sandbox::new(SandboxLimits::default(), user_cache::open()).map_err(CheckError::from)?;
     let loaded_module = sandbox.prepare(&bytes);
     let loaded_module =
         loaded_module.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use clap::Args;
 use kinfold_base::clock::SeededRng;
 use kinfold_reconcile::laws::{Samples, SamplesError};
+use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{Sandbox, SandboxError, SandboxLimits};
 use kinfold_simulation::faults::{FaultKind, FaultSet};
 use kinfold_simulation::module_simulation::ledger::MergeStats;
@@ -146,8 +147,8 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
         },
     };
     let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64() % MAX_RANDOM_SEED);
-    let sandbox =
-        Sandbox::new(SandboxLimits::default(), None).map_err(ModuleSimulationError::from)?;
+    let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open())
+        .map_err(ModuleSimulationError::from)?;
     let sandbox = Arc::new(sandbox);
     // Generate samples from a fixed seed, so that any cluster's run can be reproduced from that
     // cluster's seed alone.

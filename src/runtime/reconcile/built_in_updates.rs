@@ -63,7 +63,8 @@ mod tests {
         fn load(name: &str) -> Self {
             let entry = built_ins().iter().find(|(candidate, _)| *candidate == name);
             let (_, bytes) = entry.expect("it is built in");
-            let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
+            let sandbox = Sandbox::new(SandboxLimits::default(), crate::user_cache::open())
+                .expect("a sandbox");
             let latest_module = sandbox.load(bytes).expect("it runs");
             let released_module = sandbox.load(&[bytes, EMPTY_CUSTOM_SECTION].concat());
             let released_module = released_module.expect("it runs");

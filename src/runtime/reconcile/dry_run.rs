@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -44,10 +45,10 @@ pub struct DryRunSandbox {
 }
 
 impl DryRunSandbox {
-    /// Creates an empty sandbox with the given limits.
-    pub fn new(limits: SandboxLimits) -> Result<Self, DryRunError> {
+    /// Creates an empty sandbox with the given limits. See [`Sandbox::new`] for `cache_dir`.
+    pub fn new(limits: SandboxLimits, cache_dir: Option<PathBuf>) -> Result<Self, DryRunError> {
         Ok(DryRunSandbox {
-            sandbox: Sandbox::new(limits, None)?,
+            sandbox: Sandbox::new(limits, cache_dir)?,
             modules: BTreeMap::new(),
             clock: SystemClock::new(),
         })

@@ -15,6 +15,7 @@
 //! - [`quarantine`]: circuit breakers for failing items and modules;
 //! - [`version_fallback`]: tries other versions of a module on items that the current one rejects;
 //! - [`single_flight`]: coalesces identical merges;
+//! - [`user_cache`]: keeps compiled modules between runs of a command;
 //! - [`native`]: native Rust reconcilers for the simulator.
 //!
 //! Every [`ModuleRunner`] guarantees that each request gets exactly one response, that the same
@@ -38,6 +39,7 @@ pub mod native;
 pub mod quarantine;
 pub mod registry;
 pub mod single_flight;
+pub mod user_cache;
 pub mod version_fallback;
 pub mod wasm;
 

@@ -272,7 +272,8 @@ mod tests {
         include_bytes!("../../../reconcilers/prebuilt/test/misbehave.wasm");
 
     fn registry(dir: &tempfile::TempDir) -> Arc<Registry> {
-        let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
+        let sandbox =
+            Sandbox::new(SandboxLimits::default(), crate::user_cache::open()).expect("a sandbox");
         let registry = Registry::open(dir.path().join("modules"), Arc::new(sandbox));
         Arc::new(registry.expect("a registry"))
     }

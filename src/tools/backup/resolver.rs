@@ -17,6 +17,7 @@ use kinfold_protocol::format::backup_stream;
 use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
 use kinfold_reconcile::dry_run::{DryRunError, DryRunSandbox};
+use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::SandboxLimits;
 use serde_json::Value;
 
@@ -49,7 +50,7 @@ impl ModuleCache {
             return Ok(compiled_module.clone());
         }
         let compile = || -> Result<_, DryRunError> {
-            let mut sandbox = DryRunSandbox::new(SandboxLimits::default())?;
+            let mut sandbox = DryRunSandbox::new(SandboxLimits::default(), user_cache::open())?;
             let info = sandbox.prepare(&module.bytes)?;
             let built_in = module.built_in;
             Ok((Arc::new(sandbox), ModuleInfo { built_in, ..info }))

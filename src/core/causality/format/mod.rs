@@ -38,7 +38,7 @@
 //! "format::only_since::<6, _, _>"` on that id. The cluster crate has separate wire types where the
 //! encoding differs from the in-memory type. The protocol crate defines the frames.
 //!
-//! Increment [`NEWEST`] once per release, because it tells peers which release a node runs. A test
+//! Increment [`NEWEST`] once per release, because peers derive a node's release from it. A test
 //! compares all encodings with the golden samples and fails with this advice.
 
 pub mod row;

@@ -28,7 +28,7 @@ impl LawCheckFixture {
     /// Compiles `module` with the given fuel limit per call.
     pub(super) fn new(module: &[u8], fuel: u64) -> Self {
         let limits = SandboxLimits { fuel, ..SandboxLimits::default() };
-        let sandbox = Sandbox::new(limits, None).expect("a sandbox");
+        let sandbox = Sandbox::new(limits, crate::user_cache::open()).expect("a sandbox");
         let loaded_module = sandbox.prepare(module).expect("a module");
         LawCheckFixture { sandbox, loaded_module }
     }

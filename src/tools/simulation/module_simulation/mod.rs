@@ -240,7 +240,11 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
         define_tables: Rc::new(catalog_initializer(module_under_test)),
         ledger: Some(ledger),
     };
-    let settings: SimSettings = SimulationPlan::new(Tempo::Hectic, plan.node_count).settings;
+    // A node of release 0.1 cannot join a cluster whose module needs a later release.
+    let settings = SimSettings {
+        mixed_versions: false,
+        ..SimulationPlan::new(Tempo::Hectic, plan.node_count).settings
+    };
     let mut round = SimulationRound {
         module_under_test,
         plan,

@@ -13,7 +13,7 @@ struct Document {
 impl Document {
     fn new(name: &str, max_bytes: u64) -> Self {
         let limits = SandboxLimits { fuel: SandboxLimits::default().fuel, ..test_limits() };
-        let sandbox = Sandbox::new(limits, None).expect("a sandbox");
+        let sandbox = Sandbox::new(limits, crate::user_cache::open()).expect("a sandbox");
         let module = built_in_module(name);
         sandbox.load(module).expect("it loads");
         Document { sandbox, module, max_bytes }

@@ -9,7 +9,7 @@ use crate::wasm::scheduler::MAX_SLOW_CALLS;
 /// shutdown.
 fn single_worker_pool() -> WorkerPool {
     let limits = SandboxLimits { fuel: u64::MAX / 2, workers: 1, ..test_limits() };
-    let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
+    let sandbox = Arc::new(Sandbox::new(limits, crate::user_cache::open()).expect("a sandbox"));
     sandbox.load(built_in_module("lww")).expect("a module");
     WorkerPool::start(sandbox).expect("a thread")
 }
@@ -85,7 +85,7 @@ fn recovered_module_returns_to_fast_lane() {
         workers: 1,
         ..test_limits()
     };
-    let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
+    let sandbox = Arc::new(Sandbox::new(limits, crate::user_cache::open()).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let workers = WorkerPool::start(sandbox).expect("a thread");
     let looping_call_rx = submit_infinite_loop(&workers, MISBEHAVING_MODULE);

@@ -1,9 +1,9 @@
-//! Caches compiled modules across `kinfold dev` runs, because compilation dominates a node's first
-//! startup.
+//! The user's cache of compiled modules. Commands share it, because compilation dominates the startup
+//! of `kinfold dev` and the time of a small backup.
 //!
 //! Guarantees: the cache directory is owned by the current user and not writable by others, because
-//! its contents are executed. It is trimmed to [`MAX_CACHE_BYTES`]. If it is unavailable, each node
-//! compiles its own modules.
+//! its contents are executed. It is trimmed to `MAX_CACHE_BYTES`. If it is unavailable, modules are
+//! compiled each time.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -14,17 +14,21 @@ use std::{env, fs, io};
 /// user modules.
 const MAX_CACHE_BYTES: u64 = 64 << 20;
 
-/// Symlinks the shared module cache into a new node's data directory.
+/// Creates and trims the cache directory, and returns its path. Returns `None` if it is unavailable.
+pub fn open() -> Option<PathBuf> {
+    let cache_dir = default_cache_dir()?;
+    let result = prepare_cache_dir(&cache_dir);
+    result.inspect_err(|error| tracing::debug!(%error, "the module cache is unavailable")).ok()?;
+    Some(cache_dir)
+}
+
+/// Symlinks the cache into a new node's data directory, if it is available.
 pub fn link_into(data_dir: &Path) {
-    let link_result =
-        default_cache_dir().ok_or_else(|| io::Error::other("HOME is not an absolute path"));
-    let link_result = link_result.and_then(|cache_dir| {
-        prepare_cache_dir(&cache_dir)?;
-        fs::create_dir_all(data_dir)?;
-        symlink(cache_dir, data_dir.join("compiled"))
-    });
-    if let Err(error) = link_result {
-        tracing::debug!(%error, "module cache unavailable; this node will compile its modules");
+    let Some(cache_dir) = open() else { return };
+    let result =
+        fs::create_dir_all(data_dir).and_then(|()| symlink(cache_dir, data_dir.join("compiled")));
+    if let Err(error) = result {
+        tracing::debug!(%error, "failed to link the module cache; this node will compile its modules");
     }
 }
 
