@@ -19,7 +19,9 @@ BINARY = Path(os.environ.get("KINFOLD_BIN") or REPOSITORY / "target/debug/kinfol
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 DEV_ADDRESSES = ["127.0.0.1:8101", "127.0.0.1:8102", "127.0.0.1:8103"]
 
-# Only stops an example that hangs.
+# Only stops an example that hangs.EXAMPLE_PORTS = range(30_000, 32_000)
+"""Below the ephemeral ports, which a connection could take before the example listens."""
+
 pytestmark = pytest.mark.timeout(1800)
 
 
@@ -60,11 +62,12 @@ def shell(cluster: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def reserve_port_pair(listeners: ExitStack) -> int:
     """Listens on two consecutive free ports, and returns the first."""
-    while True:
-        port: int = listeners.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-        with suppress(OSError, OverflowError):
-            listeners.enter_context(socket.create_server(("127.0.0.1", port + 1)))
+    for port in EXAMPLE_PORTS:
+        with suppress(OSError):
+            for offset in (0, 1):
+                listeners.enter_context(socket.create_server(("127.0.0.1", port + offset)))
             return port
+    raise RuntimeError(f"no two consecutive ports in {EXAMPLE_PORTS} are free")
 
 
 def replace_ports(markdown: str, cluster: list[str]) -> str:
@@ -76,8 +79,7 @@ def replace_ports(markdown: str, cluster: list[str]) -> str:
             markdown = markdown.replace(f"--port-base {base}", f"--port-base {port}")
             addresses |= {f"127.0.0.1:{base + n}": f"127.0.0.1:{port + n}" for n in (0, 1)}
         for address in set(ADDRESS.findall(markdown)) - addresses.keys():
-            listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
-            addresses[address] = f"127.0.0.1:{listener.getsockname()[1]}"
+            addresses[address] = f"127.0.0.1:{reserve_port_pair(listeners)}"
     return ADDRESS.sub(lambda match: addresses[match[0]], markdown)
 
 

@@ -221,7 +221,7 @@ impl Rebuild {
         }
     }
 
-    /// Advances the fetching of this node's missing data. Returns the progress, if there is any to report.
+    /// Advances the fetching of this node's missing data. Returns any progress to report.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) -> Option<RebuildProgress> {
         let cluster = io.cluster;
         let is_outdated = |layout_sync: &LayoutSync| {
