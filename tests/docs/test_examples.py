@@ -18,10 +18,10 @@ from runner import Shell, run_page
 BINARY = Path(os.environ.get("KINFOLD_BIN") or REPOSITORY / "target/debug/kinfold").absolute()
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 DEV_ADDRESSES = ["127.0.0.1:8101", "127.0.0.1:8102", "127.0.0.1:8103"]
-
-# Only stops an example that hangs.EXAMPLE_PORTS = range(30_000, 32_000)
+EXAMPLE_PORTS = range(30_000, 32_000)
 """Below the ephemeral ports, which a connection could take before the example listens."""
 
+# Only stops an example that hangs.
 pytestmark = pytest.mark.timeout(1800)
 
 
