@@ -70,6 +70,8 @@ pub enum PlantedBug {
     RebuildForgetsDownSource,
     /// Planted bug: another wiped node counts as a source of a rebuild.
     RebuildTrustsEmptySource,
+    /// Planted bug: a rebuild finishes before the node has fetched the uploaded modules.
+    RebuildSkipsModules,
     /// Planted bug: anti-entropy pulls rows from the peer, but pushes none.
     AntiEntropyPullOnly,
     /// Planted bug: removed rows stay in the Merkle trees.

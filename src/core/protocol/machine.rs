@@ -458,7 +458,7 @@ impl Machine {
     /// the transfer is complete.
     fn advance_rebuild(&mut self) {
         let Some(RebuildProgress { goal, incomplete_partitions, stage }) =
-            self.rebuild.tick(io!(self), self.tree_builder.trees())
+            self.rebuild.tick(io!(self), self.tree_builder.trees(), &self.modules)
         else {
             return;
         };

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kinfold_causality::id::NodeId;
-use kinfold_cluster::catalog::{CatalogChange, Digest};
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 use kinfold_protocol::effect::{Address, Input, RequestId};
 use kinfold_protocol::message::Message;
 use kinfold_reconcile::native::COUNTER_DIGEST;
@@ -56,8 +56,8 @@ impl Simulation {
         self.schedule(delay_ms, SimEvent::ModulePersisted { node, incarnation, digest });
     }
 
-    /// Sends a module to the peer that requested it. Does nothing if the module is not on this
-    /// node's disk.
+    /// Responds to a peer's request for a module. Ignores the built-in modules, which every node
+    /// can run.
     pub(super) fn serve_module(
         &mut self,
         node: usize,
@@ -65,8 +65,14 @@ impl Simulation {
         address: &Address,
         digest: Digest,
     ) {
-        if self.nodes[node].disk.stored_modules.contains(&digest) {
-            let bytes = Some(Bytes::copy_from_slice(&digest.0));
+        let catalog = self.machine(node).map(|machine| machine.catalog());
+        let is_built_in = catalog
+            .into_iter()
+            .flat_map(Catalog::reconcilers)
+            .any(|(_, reconciler)| reconciler.module(digest).is_some_and(|module| module.built_in));
+        if !is_built_in {
+            let is_stored = self.nodes[node].disk.stored_modules.contains(&digest);
+            let bytes = is_stored.then(|| Bytes::copy_from_slice(&digest.0));
             self.send(node, to, address, Message::FetchModuleResponse { digest, bytes });
         }
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::catalog::Digest;
 
+use super::ClusterView;
 use crate::effect::Effect;
 use crate::io::Io;
 use crate::message::Message;
@@ -22,12 +23,22 @@ const FETCH_RETRY_MS: u64 = 1_000;
 /// loses its module.
 pub const MODULE_IDLE_TIMEOUT_MS: u64 = 600_000;
 
+/// The attempts to fetch one missing module.
+#[derive(Default)]
+struct ModuleFetch {
+    retry_at_ms: u64,
+    /// The peers that responded that they do not have the module.
+    lacking_peers: BTreeSet<NodeId>,
+    /// Whether the module arrived but could not be installed, for example under this node's limits.
+    has_failed_install: bool,
+}
+
 /// The WASM modules that this node has loaded or is fetching.
 #[derive(Default)]
 pub(crate) struct ModuleTracker {
     loaded_digests: BTreeSet<Digest>,
-    /// When each missing module was last requested.
-    requested_at_ms: BTreeMap<Digest, u64>,
+    /// The missing modules that have been requested.
+    fetches: BTreeMap<Digest, ModuleFetch>,
     /// Fetched modules that are being written to disk.
     pending_writes: BTreeSet<Digest>,
     /// For each loaded but unreferenced WASM module, the monotonic time at which the module became
@@ -46,6 +57,27 @@ impl ModuleTracker {
         digests.iter().all(|digest| self.loaded_digests.contains(digest))
     }
 
+    /// Returns whether an uploaded module is missing that a live peer may still supply. False for a
+    /// module that is lost or cannot be installed, which would block a rebuild forever.
+    pub fn awaits_uploads(&self, cluster: &ClusterView) -> bool {
+        let membership = &cluster.membership;
+        let may_arrive = |digest: Digest| {
+            let fetch = self.fetches.get(&digest);
+            membership.members().any(|peer| {
+                cluster.is_up(peer.node)
+                    && membership.is_catalog_confirmed_by(peer.node)
+                    && fetch.is_none_or(|fetch| {
+                        !fetch.has_failed_install && !fetch.lacking_peers.contains(&peer.node)
+                    })
+            })
+        };
+        let reconcilers = membership.catalog().reconcilers();
+        let mut modules = reconcilers.flat_map(|(_, reconciler)| &reconciler.modules);
+        modules.any(|module| {
+            !module.built_in && !self.is_loaded(module.digest) && may_arrive(module.digest)
+        })
+    }
+
     /// Marks modules as ready to run.
     pub fn on_loaded(&mut self, digests: Vec<Digest>) {
         self.pending_writes.retain(|digest| !digests.contains(digest));
@@ -55,20 +87,34 @@ impl ModuleTracker {
     /// Handles a failure to write a fetched module to disk, so that it is fetched again.
     pub fn on_save_failed(&mut self, digest: Digest) {
         self.pending_writes.remove(&digest);
+        if let Some(fetch) = self.fetches.get_mut(&digest) {
+            fetch.has_failed_install = true;
+        }
     }
 
     /// Saves a module that a peer sent. `bytes` is `None` if the peer does not have it.
-    pub fn on_fetch_response(&mut self, io: &mut Io<'_>, digest: Digest, bytes: Option<Bytes>) {
-        let was_requested = self.requested_at_ms.contains_key(&digest);
-        if let (Some(bytes), true) = (bytes, was_requested)
-            // Ignore duplicate responses while the module is being written to disk.
-            && self.pending_writes.insert(digest)
-        {
+    pub fn on_fetch_response(
+        &mut self,
+        io: &mut Io<'_>,
+        from: NodeId,
+        digest: Digest,
+        bytes: Option<Bytes>,
+    ) {
+        let Some(fetch) = self.fetches.get_mut(&digest) else {
+            return;
+        };
+        let Some(bytes) = bytes else {
+            fetch.lacking_peers.insert(from);
+            return;
+        };
+        // Ignore duplicate responses while the module is being written to disk.
+        if self.pending_writes.insert(digest) {
             io.effects.push(Effect::SaveModule { digest, bytes });
         }
     }
 
-    /// Requests each missing module from the peer that offered it, or else from a random live peer.
+    /// Requests each missing module from the peer that offered it, or else from a random live peer
+    /// that may have it.
     pub fn fetch_missing(
         &mut self,
         io: &mut Io<'_>,
@@ -84,7 +130,7 @@ impl ModuleTracker {
             .chain(offered_modules.keys().copied())
             .filter(|digest| !self.loaded_digests.contains(digest))
             .collect();
-        self.requested_at_ms.retain(|digest, _| missing_digests.contains(digest));
+        self.fetches.retain(|digest, _| missing_digests.contains(digest));
         self.pending_writes.retain(|digest| missing_digests.contains(digest));
         let peers: Vec<NodeId> = cluster
             .membership
@@ -96,16 +142,19 @@ impl ModuleTracker {
             return;
         }
         for digest in missing_digests {
-            let requested_at_ms = self.requested_at_ms.get(&digest);
-            let is_due = requested_at_ms
-                .is_none_or(|requested_at_ms| now_ms >= requested_at_ms + FETCH_RETRY_MS);
-            if self.pending_writes.contains(&digest) || !is_due {
+            let fetch = self.fetches.entry(digest).or_default();
+            if self.pending_writes.contains(&digest) || now_ms < fetch.retry_at_ms {
                 continue;
             }
-            self.requested_at_ms.insert(digest, now_ms);
+            fetch.retry_at_ms = now_ms + FETCH_RETRY_MS;
             let peer = match offered_modules.get(&digest) {
                 Some(offering_peer) if peers.contains(offering_peer) => *offering_peer,
-                _ => peers[((io.rng)() % peers.len() as u64) as usize],
+                _ => {
+                    let first_index = ((io.rng)() % peers.len() as u64) as usize;
+                    let mut candidates = peers[first_index..].iter().chain(&peers);
+                    let candidate = candidates.find(|peer| !fetch.lacking_peers.contains(peer));
+                    *candidate.unwrap_or(&peers[first_index])
+                }
             };
             io.send(peer, Message::FetchModule { digest });
         }

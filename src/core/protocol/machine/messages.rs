@@ -76,7 +76,7 @@ impl Machine {
                 }
             }
             Message::FetchModuleResponse { digest, bytes } => {
-                self.modules.on_fetch_response(io!(self), digest, bytes)
+                self.modules.on_fetch_response(io!(self), from, digest, bytes)
             }
             Message::OfferModules { id, digests } if self.is_member() => {
                 let mut needs_fetch = false;

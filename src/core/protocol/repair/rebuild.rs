@@ -8,6 +8,7 @@
 //! Guarantees:
 //!
 //! - A node counts as fully synced only when those sessions have completed, between equal catalogs.
+//! - A synced node also has the uploaded modules that its peers could supply.
 //! - Reads wait for a primary that is down only if no complete replica has supplied the data.
 //! - A corrupt row is discarded only if no other primary has it.
 
@@ -19,6 +20,7 @@ use kinfold_cluster::membership::{MemberStatus, SyncGoal};
 use kinfold_cluster::ring::Ring;
 
 use crate::anti_entropy::SyncTarget;
+use crate::cluster::modules::ModuleTracker;
 use crate::cluster::{ClusterView, primaries};
 use crate::effect::StoreRequest;
 use crate::io::{InternalEvent, Io, Job};
@@ -222,7 +224,12 @@ impl Rebuild {
     }
 
     /// Advances the fetching of this node's missing data. Returns any progress to report.
-    pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) -> Option<RebuildProgress> {
+    pub fn tick(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        modules: &ModuleTracker,
+    ) -> Option<RebuildProgress> {
         let cluster = io.cluster;
         let is_outdated = |layout_sync: &LayoutSync| {
             Some(layout_sync.goal) != cluster.membership.sync_goal()
@@ -237,7 +244,7 @@ impl Rebuild {
         }
         self.drop_obsolete_tasks(io);
         self.start_comparisons(io, trees);
-        self.update_progress(cluster)
+        self.update_progress(cluster, modules)
     }
 
     fn end_layout_sync(&mut self) {
@@ -330,13 +337,20 @@ impl Rebuild {
 
     /// Computes the progress from the remaining tasks. Returns `None` if no data is being fetched,
     /// or if the node was already readable and is not fully synced yet.
-    fn update_progress(&mut self, cluster: &ClusterView) -> Option<RebuildProgress> {
+    fn update_progress(
+        &mut self,
+        cluster: &ClusterView,
+        modules: &ModuleTracker,
+    ) -> Option<RebuildProgress> {
         let layout_sync = self.layout_sync.as_mut()?;
         let pending_targets =
             || self.tasks.iter().filter(|(_, task)| task.is_layout_sync).map(|(target, _)| target);
         let unconfirmed_peers = || cluster.membership.unconfirmed_peers();
+        let has_modules =
+            || !modules.awaits_uploads(cluster) || is_planted(PlantedBug::RebuildSkipsModules);
         let is_complete = pending_targets().next().is_none()
             && unconfirmed_peers().next().is_none()
+            && has_modules()
             || layout_sync.stage == RebuildStage::Readable
                 && is_planted(PlantedBug::RebuildForgetsDownSource);
         if is_complete {
@@ -358,6 +372,7 @@ impl Rebuild {
             pending_targets().filter(blocks_reads).map(|target| target.partition).collect();
         if incomplete_partitions.is_empty()
             && !unconfirmed_peers().any(|peer| cluster.is_up(peer.node))
+            && has_modules()
         {
             layout_sync.stage = RebuildStage::Readable;
         }

@@ -8,12 +8,13 @@ use std::rc::Rc;
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::context::Context;
 use kinfold_causality::planted_bugs::PlantedBug;
-use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
+use kinfold_cluster::catalog::{CatalogChange, Digest, ModuleInfo, ModuleKind, TableDefinition};
 use kinfold_protocol::machine::Machine;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use super::repair::{assert_detects, key};
 use crate::module_runner::Scenario;
+use crate::tables::module_info;
 use crate::{SimSettings, Simulation};
 
 /// Timeout for every wait in these tests, in simulated time.
@@ -56,7 +57,10 @@ fn is_healthy(sim: &Simulation, node: usize) -> bool {
 
 fn set_table(sim: &mut Simulation, n: u32) {
     let definition = TableDefinition { n, ..TableDefinition::default() };
-    let change = CatalogChange::SetTable { name: TABLE.into(), definition, base: None };
+    publish(sim, CatalogChange::SetTable { name: TABLE.into(), definition, base: None });
+}
+
+fn publish(sim: &mut Simulation, change: CatalogChange) {
     let id = sim.publish(0, change, SETTLE_MS);
     assert!(sim.run_until(TIMEOUT_MS, |sim| sim.publish_outcomes.contains_key(&id)));
     assert!(sim.publish_outcomes[&id].is_ok(), "{:?}", sim.publish_outcomes[&id]);
@@ -250,6 +254,27 @@ fn new_primaries_fetch_a_table_whose_replication_factor_was_raised() {
             assert!(sim.run_until(TIMEOUT_MS, |sim| (0..4).all(|node| is_healthy(sim, node))));
             (0..4).for_each(|node| assert_has_items(&sim, node, 3));
         }
+    });
+}
+
+#[test]
+fn rebuild_waits_for_each_uploaded_module_unless_it_is_lost() {
+    assert_detects(PlantedBug::RebuildSkipsModules, || {
+        let mut sim = start_cluster(1, settings(5));
+        // Each of the first four versions survives on one node, and the last one is lost.
+        let digests = [0, 1, 2, 3, 4].map(|version| Digest::of(&[version]));
+        for digest in digests {
+            let module =
+                ModuleInfo { built_in: false, ..module_info(digest, ModuleKind::Reconciler, "") };
+            publish(&mut sim, CatalogChange::SetReconciler { name: "custom".into(), module });
+        }
+        sim.run(SETTLE_MS);
+        for (node, digest) in sim.nodes.iter_mut().zip(digests) {
+            node.disk.stored_modules = [digest].into();
+        }
+        replace_disk(&mut sim, 4);
+        assert!(sim.run_until(TIMEOUT_MS, |sim| is_ready(sim, 4)));
+        assert_eq!(sim.nodes[4].disk.stored_modules, digests[..4].iter().copied().collect());
     });
 }
 
