@@ -76,6 +76,7 @@ impl CommandOutput {
 struct ModuleWorkspace {
     home: TempDir,
     crate_dir: PathBuf,
+    cluster: ClusterHandle,
 }
 
 impl ModuleWorkspace {
@@ -86,7 +87,8 @@ impl ModuleWorkspace {
             .prefix("kinfold author ")
             .tempdir()
             .expect("a temporary directory");
-        let mut workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };
+        let mut workspace =
+            ModuleWorkspace { crate_dir: home.path().to_owned(), home, cluster: shared_cluster() };
         let new = [&["reconciler", "new"][..], arguments].concat();
         workspace.run_cli(&new).assert_exit_code(0).assert_output_contains("cargo test");
         workspace.crate_dir = workspace.home.path().join(arguments[0]);
@@ -116,7 +118,7 @@ impl ModuleWorkspace {
         command
             .args(arguments)
             .current_dir(&self.crate_dir)
-            .env("KINFOLD_ENDPOINT", shared_cluster().nodes[0].endpoint())
+            .env("KINFOLD_ENDPOINT", self.cluster.nodes[0].endpoint())
             .env("CARGO_BUILD_JOBS", "1")
             .env("CARGO_TARGET_DIR", module_target_dir())
             .stdin(Stdio::null());
@@ -391,7 +393,8 @@ fn validator_template_builds_and_uploads() {
 #[test]
 fn authoring_errors_suggest_a_remedy() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };
+    let workspace =
+        ModuleWorkspace { crate_dir: home.path().to_owned(), home, cluster: shared_cluster() };
     workspace
         .run_cli(&["reconciler", "new", "Wish_List"])
         .assert_exit_code(2)
@@ -434,7 +437,8 @@ fn authoring_errors_suggest_a_remedy() {
 #[test]
 fn build_honors_crate_rustflags() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };
+    let workspace =
+        ModuleWorkspace { crate_dir: home.path().to_owned(), home, cluster: shared_cluster() };
     let write = |path: &str, text: &str| {
         let path = workspace.crate_dir.join(path);
         fs::create_dir_all(path.parent().expect("a directory")).expect("create directory");

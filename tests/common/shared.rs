@@ -30,7 +30,7 @@ impl SharedCluster {
     }
 }
 
-/// A test's reference to a shared cluster, which keeps the cluster running.
+/// A reference that keeps a shared cluster running. A test must hold one until it ends.
 pub struct ClusterHandle(Arc<Cluster>);
 
 impl Deref for ClusterHandle {
