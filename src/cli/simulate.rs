@@ -35,21 +35,24 @@ const MAX_RANDOM_SEED: u64 = 1 << 32;
 /// Minimum number of simulated seeds at which the command fails if some invariant check never ran.
 /// The rarest check runs in about one seed in twenty, so a smaller sample may miss it by chance.
 const FULL_COVERAGE_SEEDS: u64 = 200;
+/// One in this many seeds has an operator instead of faults.
+const OPERATOR_ONE_IN: u64 = 3;
 const MS_PER_MINUTE: f64 = 60_000.0;
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
 const EXAMPLES: &str = "\
 Runs the real node code on a simulated network, disks and clocks. A seed always reproduces the
 same run. Hectic runs inject many faults within seconds; calm runs simulate ten minutes with
-production timing.
+production timing. In one seed of three, an operator follows the manual's procedures instead.
 
 The report lists in how many seeds each check ran. With 200 seeds or more, and without
---faults, --nodes, --sites and --minutes, a check that never ran fails the command.
+--faults, --nodes, --sites, --operator and --minutes, a check that never ran fails the command.
 
 Examples:
   kinfold simulate --for 10m                              search for a failing seed
   kinfold simulate --seeds 0..1000 --tempo hectic --strict
   kinfold simulate --seeds 0..100 --tempo hectic --sites 3
+  kinfold simulate --seeds 0..100 --operator
   kinfold simulate --seed 7 --minutes 3 --tempo calm --nodes 5
   kinfold simulate --seed 7 --faults kill,partition --trace";
 
@@ -78,6 +81,9 @@ pub struct SimulateArgs {
     /// Comma-separated faults to inject, or none [default: chosen by the seed]
     #[arg(long, value_parser = faults)]
     faults: Option<FaultSet>,
+    /// Follow the manual's procedures in every run, instead of injecting faults
+    #[arg(long, conflicts_with_all = ["faults", "minutes", "sites"])]
+    operator: bool,
     /// Include a strict table in every cluster, regardless of the seed
     #[arg(long)]
     strict: bool,
@@ -141,14 +147,27 @@ impl SimulateArgs {
         if let Some(faults) = self.faults {
             plan = plan.with_faults(faults);
         }
+        let is_operator_seed =
+            SeededRng::from_seed(seed).next_u64().is_multiple_of(OPERATOR_ONE_IN);
+        if self.operator || is_operator_seed && !self.restricts_scenarios() {
+            plan = plan.with_operator(seed);
+        }
         plan
+    }
+
+    /// Returns whether an option excludes some of the scenarios that seeds can select.
+    fn restricts_scenarios(&self) -> bool {
+        self.operator
+            || self.faults.is_some()
+            || self.nodes.is_some()
+            || self.minutes.is_some()
+            || self.sites.is_some()
     }
 
     /// Returns whether a run of `seeds` seeds must have exercised every invariant check. False for
     /// small samples, and if an option such as `--faults` could make a check inapplicable.
     fn expects_every_check(&self, seeds: u64) -> bool {
-        let is_overridden = self.faults.is_some() || self.nodes.is_some() || self.minutes.is_some();
-        seeds >= FULL_COVERAGE_SEEDS && !is_overridden && self.sites.is_none()
+        seeds >= FULL_COVERAGE_SEEDS && !self.restricts_scenarios()
     }
 
     /// Returns the seeds to run. Without `--seed` or `--seeds`, the range starts at a random seed
@@ -178,6 +197,9 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
     let output = global_args.output();
     if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
         return Err(CliError::Usage("--minutes must be a non-negative number".to_owned()));
+    }
+    if args.operator && args.nodes.is_some_and(|nodes| nodes < 3) {
+        return Err(CliError::Usage("--operator needs at least 3 nodes".to_owned()));
     }
     if let Ok(name) = std::env::var("KINFOLD_BROKEN") {
         kinfold_causality::planted_bugs::enable_for_process(name);
@@ -369,6 +391,7 @@ fn print_report(
             "strict_answers": stats.strict_response_count,
             "faults": faults,
             "checks": coverage.checks().collect::<BTreeMap<_, _>>(),
+            "limits": coverage.limits().collect::<BTreeMap<_, _>>(),
             "exemptions": coverage.exemptions().collect::<BTreeMap<_, _>>(),
             "detection": {
                 "killed": percentiles_json(&detection.kill_detection_ms),
@@ -396,6 +419,8 @@ fn print_report(
     output.line(&format!("faults: {}", counts.join(", ")))?;
     let checks = format_counts(coverage.checks());
     output.line(&format!("seeds in which each check ran: {checks}"))?;
+    let limits = format_counts(coverage.limits());
+    output.line(&format!("times that each internal limit was reached: {limits}"))?;
     let exemptions = format_counts(coverage.exemptions());
     output.line(&format!("seeds that hit a documented limit: {exemptions}"))?;
     output.line(&format!(

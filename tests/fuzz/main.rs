@@ -351,6 +351,7 @@ fn sample_membership_record() -> MembershipRecord {
         layout_synced: 1,
         synced_fingerprint: 7,
         layout_read: 1,
+        failing_repairs: 0,
         security_status: Default::default(),
     };
     let layout = RingLayout::bootstrap(8, 3, candidate(1));

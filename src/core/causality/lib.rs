@@ -17,6 +17,7 @@ pub mod expiry;
 pub mod format;
 pub mod id;
 pub mod idempotency;
+pub mod limits;
 pub mod merkle;
 pub mod pending;
 pub mod planted_bugs;

@@ -16,6 +16,7 @@ use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
 use crate::id::ItemKey;
+use crate::limits::Limit;
 use crate::siblings::StateHash;
 
 /// Number of children of an inner tree node.
@@ -48,7 +49,7 @@ impl<'de> Deserialize<'de> for MerkleHash {
 /// Returns the number of buckets per tree for a ring of this many partitions. Always a power of
 /// [`FANOUT`].
 pub fn buckets_per_tree(partitions: u32) -> u32 {
-    let mut width = MAX_WIDTH;
+    let mut width = Limit::TreeWidth.or(MAX_WIDTH as usize) as u32;
     while width > MIN_WIDTH && width.saturating_mul(partitions) > MAX_TOTAL_BUCKETS {
         width /= FANOUT;
     }

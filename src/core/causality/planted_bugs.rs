@@ -28,6 +28,16 @@ pub enum PlantedBug {
     AckBeforeCommit,
     /// Planted bug: a fallback node that has no data counts towards the read quorum.
     EmptyFallbackCounts,
+    /// Planted bug: anti-entropy compares only the first page of the differing buckets' leaves.
+    LeafPagesSkipped,
+    /// Planted bug: after a change of `n`, reads use the new primaries at once.
+    NewPrimariesReadEarly,
+    /// Planted bug: during a change of `n`, writes need no quorum of the old primaries.
+    OldPrimariesNotWritten,
+    /// Planted bug: a change of `n` ends while some nodes still read from the old primaries.
+    OldPrimariesDroppedEarly,
+    /// Planted bug: the status ignores that a removed node held replicas of tables with a small `n`.
+    RemovedReplicaIgnored,
     /// Planted bug: a duplicate of a forwarded request is applied again.
     DuplicateForwardApplied,
     /// Planted bug: merging two replicas' states keeps siblings that the other replica has

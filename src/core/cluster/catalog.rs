@@ -43,6 +43,7 @@ mod indexes;
 mod json_schema;
 mod keys;
 mod modules;
+mod replica_counts;
 mod setting_serde;
 pub mod settings;
 mod settings_log;
@@ -71,6 +72,8 @@ pub use modules::{
     LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
     STRICT_TYPES_FORMAT_VERSION,
 };
+pub use replica_counts::{MAX_REPLICATION_FACTOR, ReplicaCounts};
+pub(crate) use replica_counts::{STAGED_CHANGE_FORMAT_VERSION, VersionedCounts};
 pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
 pub use settings_log::SettingsLog;
 pub(crate) use table_entry::TableEntry;
@@ -171,6 +174,8 @@ pub struct Table {
     pub id: TableId,
     pub name: Arc<str>,
     pub definition: TableDefinition,
+    /// The numbers of primaries in use, which differ from `definition.n` while that is changing.
+    pub replicas: ReplicaCounts,
     /// The module that merges the table's siblings, if any.
     pub module: Option<ModuleInfo>,
     /// The current version of the table's validator. `None` if the table has no validator, or if a
@@ -392,16 +397,6 @@ impl Catalog {
         self.tables.iter().filter_map(|(name, entry)| Some((name, entry.definition()?)))
     }
 
-    /// Returns the replication factor of each eventual table.
-    pub(crate) fn replication_factors(&self) -> BTreeMap<TableId, u32> {
-        self.tables()
-            .filter(|(_, definition)| !definition.is_strict())
-            .map(|(name, definition)| {
-                (TableId::from_name(name, self.generation(name)), definition.n)
-            })
-            .collect()
-    }
-
     /// Returns the existing reconcilers in name order.
     pub fn reconcilers(&self) -> impl Iterator<Item = (&Arc<str>, &ReconcilerDefinition)> {
         self.reconcilers.iter().filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
@@ -558,7 +553,8 @@ impl Catalog {
     pub fn resolve(&self) -> BTreeMap<Arc<str>, Arc<Table>> {
         let mut resolved_tables = BTreeMap::new();
         for (name, entry) in &self.tables {
-            let Some(definition) = entry.definition() else {
+            let Some((definition, (replicas, _))) = entry.definition().zip(entry.replica_counts())
+            else {
                 continue;
             };
             let module = definition.reconciler.as_ref().and_then(|reconciler| {
@@ -582,6 +578,7 @@ impl Catalog {
                 }),
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
+                replicas,
                 module,
                 validator: self.validator_of(definition).ok().flatten().cloned(),
             };

@@ -274,6 +274,7 @@ impl Membership {
                 self.discover_cluster(now_ms, now_us, rng);
             } else if self.bootstrap.is_durable() {
                 self.propose_layout_if_due(now_ms);
+                self.advance_changes_of_n();
                 self.run_gossip_round(now_ms, now_us, rng);
             } else {
                 self.retry_persist(now_ms);
@@ -423,8 +424,16 @@ impl Membership {
         change: impl FnOnce(&mut Catalog) -> R,
     ) -> (R, Vec<MembershipEffect>) {
         let result = change(&mut self.catalog);
+        self.stage_changes_of_n();
         self.on_catalog_updated(CatalogSource::Operator);
         (result, self.take_effects())
+    }
+
+    /// Merges a catalog change that a peer is publishing.
+    pub fn merge_catalog(&mut self, update: &Catalog) -> Vec<MembershipEffect> {
+        self.catalog.merge(update);
+        self.on_catalog_updated(CatalogSource::Operator);
+        self.take_effects()
     }
 
     /// Returns the members that do not support format `version`. Members that are down are
@@ -549,6 +558,12 @@ impl Membership {
             local_member.heartbeat += 1;
             self.gossip.schedule_urgent_round();
         }
+    }
+
+    /// Sets the number of partitions whose repair keeps failing on this node. The next heartbeat
+    /// carries it to the peers.
+    pub fn set_failing_repairs(&mut self, partition_count: u32) {
+        self.local_member_mut().failing_repairs = partition_count;
     }
 
     /// Returns the other members, excluding removed ones.

@@ -6,7 +6,7 @@
 //! a ◀─ the roots that differ ───────────────────────────── b
 //! a ── CompareBranches: child hashes of differing nodes ─▶ b   once per level
 //! a ◀─ the children that differ ────────────────────────── b
-//! a ── CompareLeaves: keys and hashes in those buckets ──▶ b
+//! a ── CompareLeaves: keys and hashes in those buckets ──▶ b   once per page
 //! a ◀─ the rows that a needs, and the keys that b needs ── b
 //! a ── PushRows: the rows that b needs ──────────────────▶ b
 //! ```
@@ -20,7 +20,9 @@
 //! rate limited, and fails on a timeout. No state outlives a session; the next one finds the
 //! remaining differences.
 
+mod leaf_pages;
 mod session;
+
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -33,12 +35,12 @@ use crate::message::{MessageId, Rejection};
 use crate::repair::anti_entropy_rounds::SessionId;
 use crate::rpc::PeerRpc;
 use crate::trees::{MerkleTrees, ReplicationFactor};
+pub use leaf_pages::LeafPage;
+pub(crate) use leaf_pages::{LEAF_PAGES_MIN_VERSION, PageDiff};
 pub use session::{AntiEntropySession, SessionAction};
 
 /// Maximum Merkle tree nodes per message. 64 nodes with 16 child hashes each take 16 KiB.
 pub const MAX_BRANCHES_PER_MESSAGE: usize = 64;
-/// Maximum Merkle buckets compared per message.
-pub const MAX_BUCKETS_PER_MESSAGE: usize = 256;
 /// Maximum Merkle leaves per message: about 25 KB with typical keys, and 2.6 MB with the longest.
 pub const MAX_LEAVES_PER_MESSAGE: usize = 512;
 /// Soft limit on value bytes per message. The last row may exceed it.
@@ -126,6 +128,18 @@ pub enum AntiEntropyRequest {
         width: u32,
         buckets: Vec<u32>,
         leaves: Vec<(ItemKey, StateHash)>,
+        /// The key after which the page starts, unless it is the first.
+        #[serde(
+            skip_serializing_if = "format::needs::<7, _>",
+            deserialize_with = "format::since::<7, _, _>"
+        )]
+        after: Option<ItemKey>,
+        /// The key at which the page ends, unless it is the last.
+        #[serde(
+            skip_serializing_if = "format::before::<7, _>",
+            deserialize_with = "format::since::<7, _, _>"
+        )]
+        last_key: Option<ItemKey>,
     },
     /// Sent by a replica that is missing most of a partition, to fetch the rows that follow the
     /// item key `after`, in key order.
@@ -182,6 +196,12 @@ pub enum AntiEntropyResponse {
         rows: Vec<(ItemKey, SiblingSet)>,
         /// Whether some differing rows did not fit in the response.
         has_more: bool,
+        /// The key at which the responder stopped, if `has_more` is set.
+        #[serde(
+            skip_serializing_if = "format::before::<7, _>",
+            deserialize_with = "format::since::<7, _, _>"
+        )]
+        resume_after: Option<ItemKey>,
     },
     /// The response to `PullRows`.
     PulledRows {
@@ -398,33 +418,6 @@ pub fn sync_points(
             local_sequence: *local,
         })
         .collect()
-}
-
-/// Diffs two lists of leaves that are sorted by key. Returns the indexes of the remote leaves to
-/// fetch, and the keys of the local rows to send.
-pub fn diff_leaves(
-    local_leaves: &[(ItemKey, StateHash)],
-    remote_leaves: &[(ItemKey, StateHash)],
-) -> (Vec<u32>, Vec<ItemKey>) {
-    let (mut needed_indexes, mut keys_to_send) = (Vec::new(), Vec::new());
-    let mut local_leaves = local_leaves.iter().peekable();
-    for ((key, hash), index) in remote_leaves.iter().zip(0u32..) {
-        while let Some((local_only_key, _)) =
-            local_leaves.next_if(|(local_entry, _)| local_entry < key)
-        {
-            keys_to_send.push(local_only_key.clone());
-        }
-        match local_leaves.next_if(|(local_entry, _)| local_entry == key) {
-            Some((_, local_entry)) if local_entry == hash => {}
-            Some((shared_key, _)) => {
-                keys_to_send.push(shared_key.clone());
-                needed_indexes.push(index);
-            }
-            None => needed_indexes.push(index),
-        }
-    }
-    keys_to_send.extend(local_leaves.map(|(local_only_key, _)| local_only_key.clone()));
-    (needed_indexes, keys_to_send)
 }
 
 #[cfg(test)]

@@ -95,6 +95,8 @@ counters! {
             "Rows sent or received by anti-entropy, transfers and handoff of misplaced rows";
         Counter sessions_failed, "kinfold_exchange_failures",
             "Anti-entropy exchanges that failed and will be retried";
+        Gauge failing_repairs, "kinfold_exchange_failing_partitions",
+            "Partitions whose last three anti-entropy exchanges with a live peer failed";
         Counter partitions_scrubbed, "kinfold_partitions_derived",
             "Partitions fully scanned to verify their rows";
         Counter trees_corrected, "kinfold_trees_corrected",

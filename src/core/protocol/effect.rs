@@ -294,13 +294,18 @@ pub enum StoreRequest {
     /// writes. Rows are read in full to detect corruption. Large rows reduce the batch, but it is
     /// empty only at the end.
     ScanLeaves { partition: Partition, after: Option<ItemKey>, limit: usize },
-    /// Returns the Merkle leaves in these buckets of a tree with `width` buckets, in key order,
-    /// skipping corrupt rows.
+    /// Returns up to `limit` Merkle leaves that follow the key `after` in these buckets of a tree
+    /// with `width` buckets, in key order, skipping corrupt rows.
     ///
-    /// There is no pagination, so `limit` only bounds memory and should not be reached. The store
-    /// scans all keys of the partition, which takes about 3 ms of CPU time for 4,096 items and 300
-    /// ms for 400,000, or three times that in a debug build.
-    ReadBucketLeaves { partition: Partition, buckets: Vec<u32>, width: u32, limit: usize },
+    /// The store also visits the keys of all other buckets in that range, which takes about 300 ms
+    /// of CPU time per 400,000 keys.
+    ReadBucketLeaves {
+        partition: Partition,
+        buckets: Vec<u32>,
+        width: u32,
+        after: Option<ItemKey>,
+        limit: usize,
+    },
     /// Reads these rows, skipping missing and corrupt ones, until their values exceed `max_bytes`.
     ReadMany { partition: Partition, keys: Vec<ItemKey>, max_bytes: usize },
     /// Scans the rows of a partition in key order.

@@ -304,6 +304,7 @@ impl Machine {
         self.ingest.tick(io!(self));
         self.peer_requests.tick(io!(self));
         self.anti_entropy.tick(io!(self), self.tree_builder.trees());
+        self.cluster.membership.set_failing_repairs(self.anti_entropy.failing_partition_count());
         self.advance_rebuild();
         let (hints, cluster) = (&self.hints, &self.cluster);
         let has_pending_hints = || {

@@ -1,9 +1,8 @@
 //! The state machine of a sloppy quorum write with hinted handoff (Dynamo, sections 4.5 and 4.6).
 //!
 //! Once the coordinator has stored a write, this state machine replicates it to the other
-//! primaries. During a layout change there is one *replica set* per active layout. Every primary
-//! gets the write, and each set needs W acknowledgements (all of its nodes, for an older set
-//! smaller than W).
+//! primaries. There is one *replica set* per active layout and value of `n`. Every primary gets
+//! the write, and each set needs its quorum (all of its nodes, for an older set that is smaller).
 //!
 //! If a primary is down, fails or exceeds the hedge delay, the next fallback stores the write with
 //! a hint. If no fallback is left, the coordinator stores the hint itself.
@@ -14,21 +13,25 @@
 
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::catalog::MAX_REPLICATION_FACTOR;
+use kinfold_cluster::membership::MAX_LAYOUTS;
 
-/// Maximum number of replica sets per write: one for each layout (partition assignment) that is
-/// active during rebalancing.
-pub const MAX_REPLICA_SETS: usize = 8;
-const _: () = assert!(MAX_REPLICA_SETS >= kinfold_cluster::membership::MAX_LAYOUTS);
+/// Maximum number of replica sets per write: one for each active layout and value of `n`.
+pub const MAX_REPLICA_SETS: usize = MAX_LAYOUTS * MAX_REPLICATION_FACTOR as usize;
+const _: () = assert!(MAX_REPLICA_SETS <= u128::BITS as usize);
 
-/// A bit mask of replica sets, one bit per active layout.
+/// A set of primaries, and the number of them that must acknowledge a write.
+#[derive(Clone, Debug)]
+pub struct ReplicaSet {
+    pub primaries: Vec<NodeId>,
+    pub quorum: usize,
+}
+
+/// A bit mask with one bit per replica set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
-struct ReplicaSetMask(u8);
+struct ReplicaSetMask(u128);
 
 impl ReplicaSetMask {
-    fn all(count: usize) -> Self {
-        ReplicaSetMask((0..count).fold(0, |bits, set_index| bits | 1 << set_index))
-    }
-
     fn with_replica_set(self, set_index: usize) -> Self {
         ReplicaSetMask(self.0 | 1 << set_index)
     }
@@ -69,10 +72,10 @@ struct ReplicaWrite {
 }
 
 /// Returns one entry per distinct primary in the replica sets, with a placeholder status.
-fn replica_writes_for(replica_sets: &[Vec<NodeId>]) -> Vec<ReplicaWrite> {
+fn replica_writes_for(replica_sets: &[ReplicaSet]) -> Vec<ReplicaWrite> {
     let mut replicas: Vec<ReplicaWrite> =
-        Vec::with_capacity(replica_sets.first().map_or(0, Vec::len));
-    for (set_index, primaries) in replica_sets.iter().enumerate() {
+        Vec::with_capacity(replica_sets.first().map_or(0, |set| set.primaries.len()));
+    for (set_index, ReplicaSet { primaries, .. }) in replica_sets.iter().enumerate() {
         for &primary in primaries {
             match replicas.iter_mut().find(|replica| replica.primary == primary) {
                 Some(replica) => {
@@ -133,14 +136,13 @@ impl QuorumWrite {
     /// `replica_sets` lists the primaries of each active layout, newest first.
     /// `fallback_candidates` is in preference order; any primaries in it are skipped.
     pub fn new(
-        replica_sets: &[Vec<NodeId>],
+        replica_sets: &[ReplicaSet],
         fallback_candidates: impl IntoIterator<Item = NodeId>,
-        write_quorum: usize,
         strict_quorum: bool,
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> (Self, Vec<NodeId>) {
-        assert!(replica_sets.len() <= MAX_REPLICA_SETS, "more replica sets than layouts");
+        assert!(replica_sets.len() <= MAX_REPLICA_SETS, "too many replica sets");
         let replicas = replica_writes_for(replica_sets);
         let mut fallbacks = std::collections::VecDeque::new();
         for node in fallback_candidates {
@@ -151,9 +153,9 @@ impl QuorumWrite {
         }
         // For an outgoing partition layout, cap the write quorum at that layout's number of
         // primaries. The newest layout always requires W acknowledgements.
-        let quorum_size = |(set_index, primaries): (usize, &Vec<NodeId>)| match set_index {
-            0 => write_quorum,
-            _ => write_quorum.min(primaries.len()),
+        let quorum_size = |(set_index, set): (usize, &ReplicaSet)| match set_index {
+            0 => set.quorum,
+            _ => set.quorum.min(set.primaries.len()),
         };
         let mut quorum_write = QuorumWrite {
             required_acks: replica_sets.iter().enumerate().map(quorum_size).collect(),
@@ -166,12 +168,16 @@ impl QuorumWrite {
             is_finished: false,
             replicas,
         };
-        let local_replica = quorum_write.replicas.iter().find(|replica| replica.primary == me);
-        let quorum_membership = match local_replica {
-            _ if !strict_quorum => ReplicaSetMask::all(replica_sets.len()),
-            Some(replica) => replica.replica_sets,
-            None => ReplicaSetMask::default(),
-        };
+        // In a sloppy quorum, the coordinator also acts as a fallback. A primary of one set does so
+        // for another only during an outage, because readers of that set would miss its copy.
+        let is_primary = quorum_write.replicas.iter().any(|replica| replica.primary == me);
+        let quorum_membership = quorum_write
+            .replicas
+            .iter()
+            .filter(|replica| {
+                replica.primary == me || !strict_quorum && (!is_primary || !is_up(replica.primary))
+            })
+            .fold(ReplicaSetMask::default(), |mask, replica| mask.union(replica.replica_sets));
         quorum_write.acked_nodes.push((me, quorum_membership));
         let local_hints = quorum_write.assign_targets(me, is_up);
         (quorum_write, local_hints)

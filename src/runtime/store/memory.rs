@@ -250,11 +250,12 @@ impl MemoryStoreState {
             StoreRequest::ScanLeaves { partition, after, limit } => {
                 return Ok(contents.scan_leaves(partition, after, limit, corruption_count));
             }
-            StoreRequest::ReadBucketLeaves { partition, buckets, width, limit } => {
+            StoreRequest::ReadBucketLeaves { partition, buckets, width, after, limit } => {
                 return Ok(contents.bucket_leaves(
                     partition,
                     &buckets,
                     width,
+                    after,
                     limit,
                     corruption_count,
                 ));

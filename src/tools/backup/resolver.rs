@@ -83,6 +83,7 @@ impl ValueResolver {
             table: Table {
                 id: TableId(0),
                 name: Arc::from(name),
+                replicas: kinfold_cluster::catalog::ReplicaCounts::stable(definition.n),
                 definition,
                 module,
                 fallback_modules: Arc::default(),

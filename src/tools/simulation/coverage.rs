@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::limits::LIMITS;
+
 /// A property that the simulator verifies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Check {
@@ -18,6 +20,8 @@ pub enum Check {
     Durability,
     /// A wiped node has its rows back when it reports that it is synced.
     Rebuild,
+    /// When the status is healthy, all tables accept writes and all items are fully replicated.
+    HealthyStatus,
     /// A superseded write is not in the final state.
     Superseded,
     /// A set contains every acknowledged element, and none that no client added.
@@ -59,11 +63,12 @@ pub enum Check {
 
 impl Check {
     /// Every check, in the order of reports.
-    pub const ALL: [Check; 22] = [
+    pub const ALL: [Check; 23] = [
         Check::Convergence,
         Check::HintedHandoff,
         Check::Durability,
         Check::Rebuild,
+        Check::HealthyStatus,
         Check::Superseded,
         Check::Sets,
         Check::Counters,
@@ -91,6 +96,7 @@ impl Check {
             Check::HintedHandoff => "hinted-handoff",
             Check::Durability => "durability",
             Check::Rebuild => "rebuild",
+            Check::HealthyStatus => "healthy-status",
             Check::Superseded => "superseded",
             Check::Sets => "sets",
             Check::Counters => "counters",
@@ -143,6 +149,8 @@ impl Exemption {
 pub struct Coverage {
     checks: BTreeMap<Check, u64>,
     exemptions: BTreeMap<Exemption, u64>,
+    /// How often each of the [`LIMITS`] was reached.
+    limit_counts: [u64; LIMITS.len()],
 }
 
 impl Coverage {
@@ -157,8 +165,21 @@ impl Coverage {
         self.exemptions.insert(exemption, 1);
     }
 
+    /// Records how often the run that has just ended on this thread reached each internal limit.
+    pub(super) fn record_limits(&mut self) {
+        self.limit_counts = LIMITS.map(|(limit, ..)| limit.reached_count());
+    }
+
+    /// Returns the name of every internal limit, and how often it was reached.
+    pub fn limits(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        LIMITS.into_iter().map(|(_, name, _)| name).zip(self.limit_counts)
+    }
+
     /// Adds the counts of other runs.
     pub fn merge(&mut self, other: &Coverage) {
+        for (count, other_count) in self.limit_counts.iter_mut().zip(other.limit_counts) {
+            *count += other_count;
+        }
         for (check, runs) in &other.checks {
             *self.checks.entry(*check).or_default() += runs;
         }

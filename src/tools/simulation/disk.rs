@@ -62,6 +62,8 @@ pub(super) struct SimDisk {
     /// Whether a full disk has made a metadata write fail since the node last persisted its
     /// reservation of heartbeat numbers (the heartbeat lease).
     pub was_full_since_lease: bool,
+    /// Whether writes stay queued until the node is killed.
+    pub is_stalled: bool,
     /// Percentage of reads that fail with an I/O error.
     pub read_error_percent: u64,
     /// Factor by which I/O latency is multiplied.
@@ -86,6 +88,7 @@ impl SimDisk {
             last_reply_ms: 0,
             is_full: false,
             was_full_since_lease: false,
+            is_stalled: false,
             read_error_percent: 0,
             slowdown_factor: 1,
             synced_state: None,
@@ -152,6 +155,12 @@ impl SimDisk {
         if let Some((partition, key)) = row {
             self.store.corrupt_row(*partition, key);
         }
+    }
+
+    /// Executes a request, and counts the limit that its reply has reached, if any.
+    fn execute(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
+        let reply = execute_sync(&*self.store, request.clone());
+        reply.inspect(|reply| crate::limits::count_full_page(&request, reply))
     }
 
     /// Returns the database file that a write goes to.
@@ -228,6 +237,9 @@ impl Simulation {
 
     /// Commits the oldest queued write of a random file.
     pub(super) fn commit_next_write(&mut self, node: usize) {
+        if self.nodes[node].disk.is_stalled {
+            return;
+        }
         let choice = self.rng.next_u64();
         if let Some((job, request)) = self.nodes[node].disk.pop_write(choice) {
             // Let Merkle leaf scans and hint counts succeed on a full disk: these requests use the
@@ -320,7 +332,7 @@ impl Simulation {
         let reply = if error_percent > 0 && self.random_below(100) < error_percent {
             Err(StoreError::Io("a simulated failure to read".to_owned()))
         } else {
-            execute_sync(&*self.nodes[node].disk.store, request)
+            self.nodes[node].disk.execute(request)
         };
         self.schedule_store_reply(node, job, reply);
     }
@@ -357,7 +369,7 @@ impl Simulation {
             self.audit.record_log_start(incarnation, retention.now_us);
         }
         let StoreRequest::Update { partition, key, mutation, .. } = &request else {
-            return execute_sync(&*self.nodes[node].disk.store, request);
+            return self.nodes[node].disk.execute(request);
         };
         let (file, key) = (file_for_partition(*partition), key.clone());
         let written = &mut self.nodes[node].disk.last_written_rows;

@@ -299,7 +299,9 @@ impl Simulation {
             sent_ms: self.now_ms,
             bytes: bytes.to_vec(),
         };
-        let mut delay_ms = (delay_ms * self.slowdown_factor(target)).min(MAX_MESSAGE_DELAY_MS);
+        let delay_ms =
+            delay_ms * self.slowdown_factor(target) + self.settings.setup.delay_ms(&message);
+        let mut delay_ms = delay_ms.min(MAX_MESSAGE_DELAY_MS);
         if self.nodes[from].identity.zone != self.nodes[target].identity.zone {
             delay_ms += self.settings.cross_zone_delay_ms;
         }

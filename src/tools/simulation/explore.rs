@@ -7,13 +7,15 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::Violation;
+use kinfold_causality::limits::with_limits;
+
 use crate::check::check_invariants;
 use crate::coverage::Coverage;
 use crate::detection::FailureDetectorStats;
 use crate::faults::FaultKind;
 use crate::plan::{SimulationPlan, Tempo};
 use crate::workload::WorkloadRun;
+use crate::{Simulation, Violation};
 
 /// Maximum number of reruns while shrinking a failure.
 const MAX_SHRINK_ATTEMPTS: u32 = 60;
@@ -56,17 +58,24 @@ pub struct RunResult {
 }
 
 impl RunResult {
-    /// Collects the statistics of a finished run, and the trace of its violation.
-    pub(crate) fn of(run: WorkloadRun, violation: Option<Violation>) -> Self {
-        let trace = match &violation {
-            Some(violation) => run.sim.trace_lines(violation.item.as_ref()),
-            None => Vec::new(),
-        };
+    /// Collects the statistics of a finished simulation, and the trace of its violation.
+    pub(crate) fn of_simulation(sim: Simulation, violation: Option<Violation>) -> Self {
+        let trace = violation.as_ref().map(|violation| sim.trace_lines(violation.item.as_ref()));
         RunResult {
             violation,
-            trace,
-            simulated_ms: run.sim.now_ms,
-            event_count: run.sim.events_processed,
+            trace: trace.unwrap_or_default(),
+            simulated_ms: sim.now_ms,
+            event_count: sim.events_processed,
+            trace_hash: sim.trace_hash(),
+            failure_detector_stats: sim.failure_detector_stats,
+            coverage: sim.coverage,
+            ..RunResult::default()
+        }
+    }
+
+    /// Collects the statistics of a finished run, including those of its clients and faults.
+    pub(crate) fn of(run: WorkloadRun, violation: Option<Violation>) -> Self {
+        RunResult {
             operation_count: run.operation_count,
             acknowledged_writes: run.acknowledged_writes,
             rejected_requests: run.rejected_requests,
@@ -75,9 +84,7 @@ impl RunResult {
                 .as_ref()
                 .map_or(0, |clients| clients.completed_requests),
             fault_counts: run.nemesis.fault_counts.clone(),
-            trace_hash: run.sim.trace_hash(),
-            failure_detector_stats: run.sim.failure_detector_stats,
-            coverage: run.sim.coverage,
+            ..RunResult::of_simulation(run.sim, violation)
         }
     }
 
@@ -99,15 +106,22 @@ impl RunResult {
 
 /// Runs the simulation for one seed and checks all invariants.
 pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
-    if plan.settings.site_count > 1 {
-        let outcome = catch_unwind(|| crate::replication::run_seed(seed, plan));
-        let outcome =
-            outcome.unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(&*panic))));
-        return outcome.unwrap_or_else(|message| RunResult {
-            violation: Some(Violation { invariant: 0, item: None, at_ms: 0, message }),
-            ..RunResult::default()
-        });
-    }
+    let run = || match plan.settings.site_count {
+        _ if plan.has_operator => Ok(crate::operator::run_seed(seed, plan)),
+        1 => Ok(run_with_faults(seed, plan)),
+        _ => crate::replication::run_seed(seed, plan),
+    };
+    let outcome = with_limits(plan.limits, || catch_unwind(run));
+    let outcome = outcome.unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(&*panic))));
+    let mut result = outcome.unwrap_or_else(|message| RunResult {
+        violation: Some(Violation { invariant: 0, item: None, at_ms: 0, message }),
+        ..RunResult::default()
+    });
+    result.coverage.record_limits();
+    result
+}
+
+fn run_with_faults(seed: u64, plan: SimulationPlan) -> RunResult {
     // Unwind safety: after a panic, `run` is only read to build the report.
     let mut run = None;
     let outcome = catch_unwind(AssertUnwindSafe(|| match WorkloadRun::new(seed, plan) {
@@ -148,6 +162,9 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 /// Searches for a shorter plan with fewer fault kinds that violates the same invariant. Returns
 /// `plan` if there is none.
 pub fn shrink_plan(seed: u64, plan: SimulationPlan, violation: &Violation) -> SimulationPlan {
+    if plan.has_operator {
+        return plan;
+    }
     let mut attempts = 0;
     let mut still_fails = |plan: SimulationPlan| {
         attempts += 1;
@@ -197,10 +214,13 @@ pub fn replay_command(seed: u64, plan: &SimulationPlan) -> String {
         1 => String::new(),
         site_count => format!(" --sites {site_count}"),
     };
+    let scenario = if plan.has_operator {
+        "--operator".to_owned()
+    } else {
+        format!("--minutes {} --faults {}", plan.duration_ms as f64 / 60_000.0, plan.faults)
+    };
     format!(
-        "kinfold simulate --seed {seed} --tempo {tempo_name}{mode_flag} --nodes {} --minutes {} --faults {} --trace",
+        "kinfold simulate --seed {seed} --tempo {tempo_name}{mode_flag} --nodes {} {scenario} --trace",
         plan.settings.node_count,
-        plan.duration_ms as f64 / 60_000.0,
-        plan.faults
     )
 }

@@ -11,6 +11,7 @@
 //!
 //! - Environment: `network`, `disk`, `clocks`, `module_runner` and `admission`.
 //! - Inputs: `faults` injects faults, `workload` runs clients, and `strict` adds a strict table.
+//!   `setup` and `limits` vary the configuration, and `operator` follows the manual's procedures.
 //! - Verification: `check` compares the client history with the protocol's invariants, and
 //!   `rebuild_check` inspects a wiped node when it reports that it is synced.
 //! - Search: `explore` runs seeds and shrinks failures. `seeds` lists the seeds that every build
@@ -37,17 +38,21 @@ pub mod explore;
 mod fault_kinds;
 pub mod faults;
 pub mod history;
+mod limits;
 pub mod members;
 mod module_runner;
 pub mod module_simulation;
 mod network;
+mod operator;
 pub mod plan;
 mod publish;
+mod random;
 mod rebuild_check;
 mod replication;
 mod scans;
 pub mod seeds;
 pub mod settings;
+pub mod setup;
 mod strict;
 pub mod tables;
 mod trace;
@@ -247,9 +252,6 @@ fn address(node: usize) -> Address {
     format!("10.0.0.{}:1", node + 1).into()
 }
 
-/// Number of nodes that every node lists as gossip seeds.
-const SEED_NODE_COUNT: usize = 3;
-
 impl Simulation {
     /// Creates a cluster and starts all its nodes.
     pub fn new(seed: u64, settings: SimSettings) -> Self {
@@ -300,9 +302,7 @@ impl Simulation {
         for _ in 0..settings.node_count {
             sim.add_node();
         }
-        for node in 0..settings.node_count {
-            sim.start(node);
-        }
+        sim.start_nodes((0..settings.node_count).collect());
         sim
     }
 
@@ -322,7 +322,7 @@ impl Simulation {
             weight_milli: 1000,
             zone: "z".repeat(1 + node % self.settings.zone_count).into(),
             wire_version: kinfold_protocol::format::NEWEST,
-            seeds: (0..self.settings.node_count.min(SEED_NODE_COUNT)).map(address).collect(),
+            seeds: self.settings.setup.seeds(node, self.settings.node_count),
             partitions: self.settings.partitions,
             replicas: 3,
         };
@@ -399,19 +399,13 @@ impl Simulation {
     /// check, in which peers verify the node's identity.
     pub fn start(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
+        self.update_seeds(node);
         let Some(persisted_membership) = self.admit_starting_node(node) else {
             return;
         };
         let seed = self.rng.next_u64();
         let now = self.now(node);
         let gossip_timing = GossipTiming::new(self.settings.gossip_interval_ms);
-        // Add the current members to the seed list, as an operator would, because the original
-        // seeds may have left.
-        let members: Vec<_> = self.members().into_iter().map(address).collect();
-        let seeds = &mut self.nodes[node].identity.seeds;
-        let missing_seeds = members.into_iter().filter(|seed| !seeds.contains(seed));
-        let missing_seeds: Vec<_> = missing_seeds.collect();
-        seeds.extend(missing_seeds);
         let sim_node = &mut self.nodes[node];
         sim_node.incarnation += 1;
         sim_node.started_ms = self.now_ms;
@@ -436,12 +430,12 @@ impl Simulation {
         machine.set_repair_settings(self.settings.repair);
         let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
         effects.extend(machine.load_raft_state(strict_state));
-        if self.settings.has_config_tables || (node, incarnation) == (0, 1) {
+        if self.declares_tables(node) {
             let define_tables = self.scenario.define_tables.clone();
             effects.extend(machine.change_catalog(now, |catalog| define_tables(catalog)).1);
             self.register_tables = tables::register_table_ids(machine.tables());
         }
-        sim_node.machine = Some(machine);
+        self.nodes[node].machine = Some(machine);
         self.persist_incarnation(node);
         self.record_node_fault(node);
         self.reset_liveness_view(node);
@@ -592,6 +586,7 @@ impl Simulation {
 
 #[cfg(test)]
 mod tests {
+    mod change_of_n;
     mod incomplete_node;
     pub(crate) mod model;
     mod planted_bugs;

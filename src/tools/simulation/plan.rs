@@ -1,9 +1,13 @@
 //! Parameters of a simulation run: cluster size, workload, duration and faults.
 
 use kinfold_base::clock::SeededRng;
+use kinfold_causality::limits::Limits;
 
 use crate::disk::Durability;
 use crate::faults::{FaultKind, FaultSet};
+use crate::limits::random_limits;
+use crate::random::Choose;
+use crate::setup::Setup;
 use crate::{NO_REPAIR, NORMAL_REPAIR, SimSettings};
 
 /// Number of replicas that must acknowledge a write for the write to survive the loss of one disk.
@@ -24,7 +28,10 @@ pub enum Tempo {
 #[derive(Clone, Copy, Debug)]
 pub struct SimulationPlan {
     pub settings: SimSettings,
+    pub limits: Limits,
     pub tempo: Tempo,
+    /// Whether an operator follows the manual's procedures. Replaces the faults and the workload.
+    pub has_operator: bool,
     pub client_count: usize,
     /// Simulated time during which clients and faults are active.
     pub duration_ms: u64,
@@ -101,8 +108,6 @@ const TTL_ONE_IN: u64 = 3;
 const CHANGE_FEED_ONE_IN: u64 = 3;
 /// Two out of this many simulation runs have a strict (Raft-based) table.
 const STRICT_TABLE_TWO_IN: u64 = 5;
-/// In three out of this many simulation runs, the config files declare no tables.
-const NO_CONFIG_TABLES_THREE_IN: u64 = 7;
 /// One in this many simulation runs gives a node the wrong cluster secret.
 const WRONG_SECRET_ONE_IN: u64 = 4;
 
@@ -127,7 +132,9 @@ impl SimulationPlan {
         };
         SimulationPlan {
             settings,
+            limits: Limits::PRODUCTION,
             tempo,
+            has_operator: false,
             client_count: 4,
             duration_ms,
             faults: FaultSet::NONE,
@@ -206,12 +213,42 @@ impl SimulationPlan {
         }
     }
 
+    /// Draws the cluster's configuration from the seed. Two of three seeds also lower the limits.
+    fn with_random_setup(mut self, seed: u64) -> Self {
+        let mut rng = SeededRng::from_seed(seed ^ 0x7365_7475_7073_6565);
+        self.settings.setup = Setup::random(&mut rng);
+        self.settings.partitions = rng.choose(&[4, 8, 16, 32]);
+        if rng.choose(&[false, true, true]) {
+            self.limits = random_limits(&mut rng);
+            // Release 0.1 cannot repair a bucket that exceeds the limits.
+            self.settings.mixed_versions = false;
+        }
+        self
+    }
+
+    /// Replaces the faults with an operator's procedures, on a reliable network with a random
+    /// latency. Half of the seeds disable periodic anti-entropy, which would mask a skipped transfer.
+    pub fn with_operator(self, seed: u64) -> Self {
+        let mut rng = SeededRng::from_seed(seed ^ 0x7275_6e62_6f6f_6b73);
+        let settings = SimSettings {
+            setup: self.settings.setup,
+            gossip_interval_ms: self.settings.gossip_interval_ms,
+            partitions: rng.choose(&[2, 4, 16]),
+            delay_max_ms: rng.choose(&[1, 5, 20, 60]),
+            repair: rng.choose(&[NO_REPAIR, NORMAL_REPAIR]),
+            mixed_versions: false,
+            ..SimulationPlan::new(Tempo::Calm, self.settings.node_count).settings
+        };
+        SimulationPlan { settings, has_operator: true, faults: FaultSet::NONE, ..self }
+    }
+
     /// Derives the cluster size, workload and fault kinds from a seed. Enabling a random half of
     /// the faults finds bugs that enabling all would mask (swarm testing, Groce et al., ISSTA
     /// 2012).
     pub fn from_seed(seed: u64, tempo: Tempo) -> Self {
         let mut rng = SeededRng::from_seed(seed ^ 0x706c_616e_706c_616e);
         let mut plan = SimulationPlan::new(tempo, 3 + (rng.next_u64() % 4) as usize);
+        plan = plan.with_random_setup(seed);
         if seed.is_multiple_of(LATE_RETRY_ONE_IN) {
             plan = plan.with_late_retries();
         } else if seed.is_multiple_of(2) {
@@ -229,7 +266,6 @@ impl SimulationPlan {
         if matches!(seed % STRICT_TABLE_TWO_IN, 2 | 4) {
             plan = plan.with_strict_table();
         }
-        plan.settings.has_config_tables = !matches!(seed % NO_CONFIG_TABLES_THREE_IN, 1 | 4 | 5);
         let may_lose_data = rng.next_u64().is_multiple_of(DATA_LOSS_ONE_IN);
         if seed % WRONG_SECRET_ONE_IN == 2 {
             plan.faults = plan.faults.with(FaultKind::WrongSecret);

@@ -10,6 +10,8 @@ use crate::plan::{SimulationPlan, Tempo};
 /// Arbitrary seeds to run with stress timing (`Tempo::Hectic`).
 pub const HECTIC_SEEDS: std::ops::Range<u64> = 0..24;
 pub const CALM_SEEDS: std::ops::Range<u64> = 0..4;
+/// Arbitrary seeds to run with an operator.
+const OPERATOR_SEEDS: std::ops::Range<u64> = 0..40;
 /// Seeds that trigger rare faults: a cloned node, a disk that ignores fsync, and a rollback to a
 /// disk snapshot (without and with a strict table).
 const RARE_FAULT_SEEDS: [u64; 4] = [30, 31, 4_285, 4_569];
@@ -184,6 +186,11 @@ pub const REGRESSION_SEEDS: &[RegressionSeed] = &[
     },
 ];
 
+fn operator_plan(seed: u64) -> (u64, SimulationPlan) {
+    let tempo = if seed.is_multiple_of(2) { Tempo::Hectic } else { Tempo::Calm };
+    (seed, SimulationPlan::from_seed(seed, tempo).with_operator(seed))
+}
+
 /// Returns the seeds and plans that every build runs.
 pub fn plans() -> Vec<(u64, SimulationPlan)> {
     let mut plans: Vec<(u64, SimulationPlan)> = HECTIC_SEEDS
@@ -195,6 +202,7 @@ pub fn plans() -> Vec<(u64, SimulationPlan)> {
         let plan = SimulationPlan::from_seed(seed, Tempo::Calm);
         (seed, SimulationPlan { duration_ms, ..plan })
     }));
+    plans.extend(OPERATOR_SEEDS.map(operator_plan));
     plans.extend(REGRESSION_SEEDS.iter().map(|regression| {
         let faults: FaultSet = regression.faults.parse().expect("names of faults");
         let duration_ms = regression.duration_ms;
@@ -255,15 +263,17 @@ mod tests {
 
     #[test]
     fn a_few_seeds_pass_and_run_every_check() {
-        assert_all_pass(
-            &QUICK_SEEDS.map(|seed| (seed, SimulationPlan::from_seed(seed, Tempo::Hectic))),
-        );
+        let plans = QUICK_SEEDS.map(|seed| (seed, SimulationPlan::from_seed(seed, Tempo::Hectic)));
+        assert_all_pass(&[&plans[..], &[operator_plan(0)]].concat());
     }
 
     #[test]
     #[ignore = "full tier"]
     fn the_invariants_hold_under_faults() {
         let total = assert_all_pass(&plans());
+        for (limit, count) in total.coverage.limits() {
+            assert!(count > 0, "no seed reached the limit {limit}");
+        }
         let missing_faults = FaultKind::ALL.into_iter();
         let missing_faults: Vec<_> =
             missing_faults.filter(|kind| !total.fault_counts.contains_key(kind)).collect();

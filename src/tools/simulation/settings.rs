@@ -3,6 +3,7 @@
 use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
 
 use crate::disk::Durability;
+use crate::setup::Setup;
 
 /// Repair settings that run anti-entropy and tombstone GC within seconds instead of minutes or
 /// hours.
@@ -49,9 +50,7 @@ pub struct SimSettings {
     /// Whether nodes sometimes start with the wire protocol of release 0.1, to simulate a
     /// mixed-version cluster.
     pub mixed_versions: bool,
-    /// Whether every node's config file declares the tables. If not, they are created once, and a
-    /// new or wiped node learns of them from its peers.
-    pub has_config_tables: bool,
+    pub setup: Setup,
     /// Whether some tables have a change feed.
     pub change_feeds: bool,
     /// Number of clusters that replicate their eventual tables to each other.
@@ -77,7 +76,7 @@ impl Default for SimSettings {
             repair: FAST_REPAIR,
             max_wrong_clocks: usize::MAX,
             mixed_versions: true,
-            has_config_tables: true,
+            setup: Setup::default(),
             change_feeds: false,
             site_count: 1,
             zone_count: 1,

@@ -24,7 +24,7 @@ use crate::disk::execute_sync;
 use crate::{SimEvent, Simulation};
 
 /// Name of the simulated strict table.
-const TABLE: &str = "strict";
+pub(crate) const TABLE: &str = "strict";
 /// Number of items that clients read and write individually.
 const REGISTER_COUNT: usize = 6;
 /// Number of items that are modified only in transactions.
@@ -144,7 +144,7 @@ impl Simulation {
     }
 
     /// Reads a strict item directly from a node's store. Returns `None` if it is unreadable.
-    fn read_strict_item(
+    pub(crate) fn read_strict_item(
         &self,
         node: usize,
         (group, key): &StrictItemLocation,
@@ -186,7 +186,7 @@ impl Simulation {
 
     /// Returns the strict table warning that `kinfold cluster status` would show on this node, if
     /// any.
-    fn replication_warning(&mut self, node: usize) -> Option<String> {
+    pub(crate) fn replication_warning(&mut self, node: usize) -> Option<String> {
         let now = self.now(node);
         let Some(machine) = &mut self.nodes[node].machine else {
             return Some(format!("n{node} is down"));

@@ -207,9 +207,8 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "n",
         min_version: FIRST_VERSION,
-        // Limit the replication factor `n` to 16, the length of the ring's preference lists. `n`
-        // may exceed the current number of nodes.
-        kind: SettingType::Number { max: 16 },
+        // `n` may exceed the current number of nodes.
+        kind: SettingType::Number { max: super::MAX_REPLICATION_FACTOR as u64 },
         help: "Number of replicas of each item",
     },
     SettingInfo {

@@ -115,7 +115,7 @@ impl Catalog {
         {
             undo_log.complete_since_us = undo_log.complete_since_us.max(evicted.at_us);
         }
-        table.set_hidden_setting(LOG_SETTING, encode(&undo_log).into());
+        table.set_hidden_setting(LOG_SETTING, table.entry().version, encode(&undo_log).into());
     }
 }
 

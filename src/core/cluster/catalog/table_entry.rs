@@ -139,11 +139,10 @@ impl TableEntry {
         }
     }
 
-    /// Stores a setting that is not part of the definition, at the entry's current version.
-    pub(super) fn set_hidden_setting(&mut self, name: &str, value: Arc<str>) {
-        let entry = &mut self.make_mut().entry;
-        if let Some(settings) = &mut entry.settings {
-            settings.insert(name.into(), Setting { version: entry.version, value });
+    /// Stores a setting that is not part of the definition.
+    pub(super) fn set_hidden_setting(&mut self, name: &str, version: u64, value: Arc<str>) {
+        if let Some(settings) = &mut self.make_mut().entry.settings {
+            settings.insert(name.into(), Setting { version, value });
         }
     }
 

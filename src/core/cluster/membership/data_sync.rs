@@ -19,7 +19,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::member::PENDING_TRANSFERS;
 use super::{Member, Membership};
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, STAGED_CHANGE_FORMAT_VERSION, VersionedCounts};
 
 /// How a catalog change reached this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,8 +42,10 @@ pub struct SyncGoal {
 /// The in-memory state that decides what this node must fetch, and from whom it may.
 #[derive(Debug, Default)]
 pub(super) struct DataSync {
-    /// The replication factor of each eventual table in the catalog.
-    replication_factors: BTreeMap<TableId, u32>,
+    /// The replica counts of each eventual table in the catalog.
+    replica_counts: BTreeMap<TableId, VersionedCounts>,
+    /// Whether any of them is changing.
+    is_n_changing: bool,
     /// The tables to fetch, each with the number of leading primaries whose replicas are complete:
     /// the previous replication factor, or 0 if this node did not know the table.
     late_tables: BTreeMap<TableId, u32>,
@@ -58,7 +60,9 @@ pub(super) struct DataSync {
 impl DataSync {
     /// Creates the state of a node that starts with `catalog`.
     pub(super) fn new(catalog: &Catalog) -> Self {
-        DataSync { replication_factors: catalog.replication_factors(), ..DataSync::default() }
+        let replica_counts = catalog.replica_counts();
+        let is_n_changing = replica_counts.values().any(|(counts, _)| counts.is_changing());
+        DataSync { replica_counts, is_n_changing, ..DataSync::default() }
     }
 
     /// Records that `peer` had this node's catalog in the given gossip round.
@@ -123,17 +127,25 @@ impl Membership {
         // A table that no member knew at the last comparison is new, and its writes reach this node.
         let may_have_data =
             source == CatalogSource::Gossip && self.unconfirmed_peers().next().is_some();
-        let DataSync { replication_factors, late_tables, .. } = &mut self.data_sync;
-        let old_factors =
-            std::mem::replace(replication_factors, self.catalog.replication_factors());
+        let DataSync { replica_counts, late_tables, is_n_changing, .. } = &mut self.data_sync;
+        let old_counts = std::mem::replace(replica_counts, self.catalog.replica_counts());
+        *is_n_changing = replica_counts.values().any(|(counts, _)| counts.is_changing());
         if self.cluster.is_none() || is_planted(PlantedBug::RebuildIgnoresLateTables) {
             return;
         }
-        late_tables.retain(|table, _| replication_factors.contains_key(table));
-        let mut needs_resync = false;
-        for (&table, &factor) in replication_factors.iter() {
-            let complete_count = match old_factors.get(&table) {
-                Some(&old_factor) if old_factor != factor => old_factor.min(factor),
+        late_tables.retain(|table, _| replica_counts.contains_key(table));
+        let (mut needs_resync, mut has_new_stage) = (false, false);
+        for (&table, new @ (counts, _)) in replica_counts.iter() {
+            let old = old_counts.get(&table);
+            if old == Some(new) {
+                continue;
+            }
+            has_new_stage |= counts.is_changing();
+            needs_resync |=
+                counts.is_copying() || old.is_some_and(|(old, _)| old.stored() != counts.stored());
+            let complete_count = match old {
+                // The change was not staged, or this node has missed the stages.
+                Some((old, _)) if old.stored() < counts.read() => old.read(),
                 None if may_have_data => 0,
                 _ => continue,
             };
@@ -143,14 +155,46 @@ impl Membership {
         }
         if needs_resync {
             self.require_resync();
+        } else if has_new_stage {
+            self.unconfirm_all_peers();
         }
+    }
+
+    /// Returns whether some table's replication factor is being changed.
+    pub fn is_n_changing(&self) -> bool {
+        self.data_sync.is_n_changing
+    }
+
+    /// Starts the stages of the changes of `n` that were just made to the catalog. An earlier release
+    /// would ignore the stages, so with such a member the change takes effect at once.
+    pub(super) fn stage_changes_of_n(&mut self) {
+        if self.all_support_format(STAGED_CHANGE_FORMAT_VERSION) {
+            self.catalog.stage_changes_of_n(&self.data_sync.replica_counts);
+        }
+    }
+
+    /// Advances the changes of `n` if every member has reached their current stage and has synced.
+    /// The response that confirms a peer's catalog also brings that peer's pending transfers.
+    pub(super) fn advance_changes_of_n(&mut self) {
+        if self.is_n_changing()
+            && self.unconfirmed_peers().next().is_none()
+            && self.have_all_synced_newest_layout()
+            && self.all_support_format(STAGED_CHANGE_FORMAT_VERSION)
+        {
+            self.catalog.advance_changes_of_n();
+            self.on_catalog_updated(CatalogSource::Operator);
+        }
+    }
+
+    fn unconfirm_all_peers(&mut self) {
+        self.data_sync.confirmed_peers.clear();
+        self.data_sync.first_valid_round = self.gossip.peek_next_round();
     }
 
     /// Invalidates all transfers so far, so that this node syncs with all of its sources again.
     pub(super) fn require_resync(&mut self) {
         self.data_sync.resync_count += 1;
-        self.data_sync.confirmed_peers.clear();
-        self.data_sync.first_valid_round = self.gossip.peek_next_round();
+        self.unconfirm_all_peers();
         let local_member = self.local_member_mut();
         if local_member.synced_fingerprint != PENDING_TRANSFERS {
             local_member.synced_fingerprint = PENDING_TRANSFERS;

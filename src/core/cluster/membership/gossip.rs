@@ -285,9 +285,11 @@ impl Membership {
         }
     }
 
-    /// Returns the live peers with which this node must compare catalogs before it can be synced.
+    /// Returns the live peers with which this node must compare catalogs before it can be synced,
+    /// or can advance a change of `n`.
     fn peers_to_confirm(&self) -> impl Iterator<Item = &Member> {
-        let peers = self.version_to_sync().map(|_| self.unconfirmed_peers());
+        let is_waiting = self.version_to_sync().is_some() || self.is_n_changing();
+        let peers = is_waiting.then(|| self.unconfirmed_peers());
         peers.into_iter().flatten().filter(|peer| self.is_up(peer.node))
     }
 

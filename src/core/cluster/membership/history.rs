@@ -305,6 +305,14 @@ impl Membership {
         layout_nodes.all(|node| self.members.contains_key(node))
     }
 
+    /// Returns whether every required member holds all of its data in the newest layout.
+    pub(super) fn have_all_synced_newest_layout(&self) -> bool {
+        let mut members = self.members.values().filter(|member| self.is_required_member(member));
+        self.layout_history.newest().is_some_and(|newest| {
+            self.knows_all_layout_nodes() && members.all(|member| member.has_synced(newest.id))
+        })
+    }
+
     /// Advances the read layout if that is safe, and drops the layouts that no member reads from
     /// any more.
     pub(super) fn advance_layouts(&mut self) {
@@ -315,13 +323,9 @@ impl Membership {
             return;
         };
         let oldest_version = self.layout_history.entries[0].id.0;
-        let required_members =
-            || self.members.values().filter(|member| self.is_required_member(member));
-        let all_synced = self.knows_all_layout_nodes()
-            && required_members().all(|member| member.has_synced(newest_id));
         let read_entry = self.layout_history.get(self.layout_history.read_version);
         let mut read_version = read_entry.map_or(0, |entry| entry.id.0);
-        if all_synced {
+        if self.have_all_synced_newest_layout() {
             read_version = read_version.max(newest_id.0);
         }
         // Adopt the highest layout version that any serving member reads from. This is safe: every

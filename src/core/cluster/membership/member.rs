@@ -79,6 +79,12 @@ pub struct Member {
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub security_status: SecurityStatus,
+    /// Number of partitions whose repair keeps failing on the member.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub failing_repairs: u32,
 }
 
 /// The sort key for merging two entries of a member: (join incarnation, removed, incarnation,
@@ -120,6 +126,7 @@ impl Member {
             synced_fingerprint: persisted_entry.map_or(0, |entry| entry.synced_fingerprint),
             layout_read: persisted_entry.map_or(0, |entry| entry.layout_read),
             security_status: SecurityStatus::default(),
+            failing_repairs: 0,
         }
     }
 
@@ -159,6 +166,7 @@ impl Member {
             synced_fingerprint: self.synced_fingerprint,
             layout_read: self.layout_read,
             security_status: self.security_status,
+            failing_repairs: self.failing_repairs,
         }
     }
 
@@ -171,6 +179,7 @@ impl Member {
         self.synced_fingerprint = state.synced_fingerprint;
         self.layout_read = state.layout_read;
         self.security_status = state.security_status;
+        self.failing_repairs = state.failing_repairs;
     }
 }
 
@@ -193,6 +202,12 @@ pub struct HeartbeatState {
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub security_status: SecurityStatus,
+    /// Number of partitions whose repair keeps failing on the member.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub failing_repairs: u32,
 }
 
 impl HeartbeatState {

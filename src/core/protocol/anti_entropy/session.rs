@@ -6,22 +6,22 @@
 use std::collections::VecDeque;
 
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_causality::siblings::SiblingSet;
 
 use super::{
-    AntiEntropyRequest, AntiEntropyResponse, MAX_BATCH_BYTES, MAX_BRANCHES_PER_MESSAGE,
-    MAX_BUCKETS_PER_MESSAGE, MAX_LEAVES_PER_MESSAGE, RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND,
-    SyncTarget, estimate_rows_bytes,
+    AntiEntropyRequest, AntiEntropyResponse, LeafPage, MAX_BATCH_BYTES, MAX_BRANCHES_PER_MESSAGE,
+    RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, SyncTarget, estimate_rows_bytes,
 };
-use crate::effect::{MerkleLeaf, StoreRequest};
+use crate::effect::StoreRequest;
 use crate::trees::MerkleTrees;
 
 /// A replica pulls the entire partition if the peer's item count exceeds the local count by more
 /// than this factor.
 const FULL_PULL_RATIO: u64 = 2;
 /// Below this many items, descending the Merkle tree costs no more than a full pull.
-const FULL_PULL_MIN_ITEMS: u64 = 64;
+const FULL_PULL_MIN_ITEMS: usize = 64;
 
 /// The next action that an anti-entropy session needs its caller to perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,11 +45,9 @@ enum SessionStage {
     ComparingBranches {
         level: u32,
     },
-    ReadingLeaves {
-        buckets: Vec<u32>,
-    },
+    ReadingLeaves,
     ComparingLeaves {
-        leaves: Vec<(ItemKey, StateHash)>,
+        page: LeafPage,
     },
     /// Rows from the peer are being stored locally.
     StoringRows {
@@ -72,12 +70,20 @@ enum NextStep {
     Pull {
         after: Option<ItemKey>,
     },
-    Descend,
     Compare,
     /// Push the rows that the peer requested.
     Push {
         keys_to_push: Vec<ItemKey>,
     },
+}
+
+/// A comparison of leaves with a peer that can only compare whole buckets.
+#[derive(Debug)]
+struct UnpagedComparison {
+    /// Number of buckets per message. Halved whenever they do not fit.
+    max_buckets: usize,
+    /// Whether a single bucket did not fit.
+    has_skipped_keys: bool,
 }
 
 /// The state of syncing one Merkle tree with one peer.
@@ -87,13 +93,14 @@ pub struct AntiEntropySession {
     pub target: SyncTarget,
     tree_width: u32,
     stage: SessionStage,
-    /// Buckets that differ and have not been compared yet.
-    buckets: VecDeque<u32>,
-    /// Number of Merkle buckets to compare per message. Halved whenever the buckets hold too many
-    /// items for one message.
-    buckets_per_batch: usize,
-    /// Whether a size limit caused some differences to be skipped.
-    skipped_differences: bool,
+    /// The level and index of each differing tree node whose children have not been compared yet.
+    branches: VecDeque<(u32, u32)>,
+    /// Buckets that differ and have not been fully compared yet.
+    buckets: Vec<u32>,
+    /// The key up to which the buckets have been compared.
+    compared_through: Option<ItemKey>,
+    /// Set if the peer runs a release that cannot continue after a key.
+    unpaged: Option<UnpagedComparison>,
     started_ms: u64,
     /// When the pending request times out, or the rate limit pause ends.
     deadline_ms: u64,
@@ -110,17 +117,18 @@ impl AntiEntropySession {
     pub fn new(target: SyncTarget, trees: &MerkleTrees, peer_item_count: u64, now_ms: u64) -> Self {
         let local_item_count =
             trees.root(target.partition, target.replication_factor).map_or(0, |(_, items)| items);
-        let needs_full_pull = peer_item_count > FULL_PULL_MIN_ITEMS
+        let needs_full_pull = peer_item_count > Limit::TransferRows.or(FULL_PULL_MIN_ITEMS) as u64
             && local_item_count < peer_item_count / FULL_PULL_RATIO;
         let first_step =
-            if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Descend };
+            if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Compare };
         AntiEntropySession {
             target,
             tree_width: trees.width(),
             stage: SessionStage::Ready(first_step),
-            buckets: VecDeque::new(),
-            buckets_per_batch: MAX_BUCKETS_PER_MESSAGE,
-            skipped_differences: false,
+            branches: [(0, 0)].into(),
+            buckets: Vec::new(),
+            compared_through: None,
+            unpaged: None,
             started_ms: now_ms,
             deadline_ms: now_ms,
             rows_received: 0,
@@ -128,6 +136,11 @@ impl AntiEntropySession {
             bytes_transferred: 0,
             bytes_since_pause: 0,
         }
+    }
+
+    /// Restricts a new session to the requests that releases before 0.5 understand.
+    pub fn disable_paging(&mut self) {
+        self.unpaged = Some(UnpagedComparison { max_buckets: usize::MAX, has_skipped_keys: false });
     }
 
     /// Returns the session's start time on the monotonic clock.
@@ -178,8 +191,7 @@ impl AntiEntropySession {
                     after,
                 })
             }
-            NextStep::Descend => self.compare_tree_level(0, vec![0], trees),
-            NextStep::Compare => self.compare_next_buckets(),
+            NextStep::Compare => self.compare_next(trees),
             NextStep::Push { keys_to_push } => {
                 let request = StoreRequest::ReadMany {
                     partition: self.target.partition,
@@ -192,92 +204,89 @@ impl AntiEntropySession {
         }
     }
 
-    fn compare_tree_level(
-        &mut self,
-        level: u32,
-        mut nodes: Vec<u32>,
-        trees: &MerkleTrees,
-    ) -> SessionAction {
-        if nodes.len() > MAX_BRANCHES_PER_MESSAGE {
-            nodes.truncate(MAX_BRANCHES_PER_MESSAGE);
-            self.skipped_differences = true;
-        }
-        let mut branches = Vec::with_capacity(nodes.len());
-        for index in nodes {
-            match trees.children(
-                self.target.partition,
-                self.target.replication_factor,
-                level,
-                index,
-            ) {
-                Some(children) => branches.push((index, children)),
-                // Fail the session: the local Merkle trees are being rebuilt. A later session will
-                // retry.
-                None => return self.fail(),
-            }
+    /// Compares the next queued tree nodes of one level, or else the next page of leaves.
+    fn compare_next(&mut self, trees: &MerkleTrees) -> SessionAction {
+        let Some(&(level, _)) = self.branches.front() else {
+            return self.read_next_page();
+        };
+        let SyncTarget { partition, replication_factor: class, .. } = self.target;
+        let mut nodes = Vec::new();
+        while !Limit::BranchesPerMessage.is_reached(nodes.len(), MAX_BRANCHES_PER_MESSAGE)
+            && let Some((_, index)) =
+                self.branches.pop_front_if(|(next_level, _)| *next_level == level)
+        {
+            // The local Merkle trees may be being rebuilt. A later session will retry.
+            let Some(children) = trees.children(partition, class, level, index) else {
+                return self.fail();
+            };
+            nodes.push((index, children));
         }
         self.stage = SessionStage::ComparingBranches { level };
         SessionAction::SendRequest(AntiEntropyRequest::CompareBranches {
-            partition: self.target.partition,
-            class: self.target.replication_factor,
+            partition,
+            class,
             level,
-            nodes: branches,
+            nodes,
         })
     }
 
-    fn compare_next_buckets(&mut self) -> SessionAction {
-        let count = self.buckets_per_batch.min(self.buckets.len());
-        if count == 0 {
-            self.stage = SessionStage::Finished;
-            return SessionAction::End { complete: !self.skipped_differences };
-        }
-        let buckets: Vec<u32> = self.buckets.drain(..count).collect();
-        let request = StoreRequest::ReadBucketLeaves {
-            partition: self.target.partition,
-            buckets: buckets.clone(),
-            width: self.tree_width,
-            limit: MAX_LEAVES_PER_MESSAGE,
-        };
-        self.stage = SessionStage::ReadingLeaves { buckets };
-        SessionAction::Store(request)
+    /// Returns the buckets that the current page covers.
+    fn current_buckets(&self) -> &[u32] {
+        let max_count = self.unpaged.as_ref().map_or(usize::MAX, |unpaged| unpaged.max_buckets);
+        &self.buckets[..max_count.min(self.buckets.len())]
     }
 
-    /// Sends the local leaves of the current buckets to the peer. `leaves` must belong to this tree
-    /// only. Returns `None` if no leaves were expected.
-    pub fn on_leaves(
-        &mut self,
-        leaves: Vec<MerkleLeaf>,
-        is_last_batch: bool,
-        now_ms: u64,
-    ) -> Option<SessionAction> {
-        let SessionStage::ReadingLeaves { buckets } = &mut self.stage else {
-            return None;
-        };
-        let buckets = std::mem::take(buckets);
-        if !is_last_batch {
-            if buckets.len() > 1 {
-                // Too many leaves for one message: retry with half as many buckets.
-                self.buckets_per_batch = (buckets.len() / 2).max(1);
-                for bucket in buckets.into_iter().rev() {
-                    self.buckets.push_front(bucket);
-                }
-                return Some(self.compare_next_buckets());
-            }
-            // A single Merkle bucket has more leaves than fit in one message. Skip the remaining
-            // leaves and mark the session incomplete.
-            self.skipped_differences = true;
+    fn read_next_page(&mut self) -> SessionAction {
+        if self.buckets.is_empty() {
+            self.stage = SessionStage::Finished;
+            let complete = self.unpaged.as_ref().is_none_or(|unpaged| !unpaged.has_skipped_keys);
+            return SessionAction::End { complete };
         }
-        let leaves: Vec<(ItemKey, StateHash)> =
-            leaves.into_iter().filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash))).collect();
+        self.stage = SessionStage::ReadingLeaves;
+        let (buckets, after) = (self.current_buckets().to_vec(), self.compared_through.clone());
+        SessionAction::Store(LeafPage::request(
+            self.target.partition,
+            buckets,
+            self.tree_width,
+            after,
+        ))
+    }
+
+    /// Sends a page of local leaves to the peer. Returns `None` if no leaves were expected.
+    pub fn on_leaves(&mut self, page: LeafPage, now_ms: u64) -> Option<SessionAction> {
+        if self.stage != SessionStage::ReadingLeaves {
+            return None;
+        }
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        self.stage = SessionStage::ComparingLeaves { leaves: leaves.clone() };
+        self.stage = SessionStage::ComparingLeaves { page: page.clone() };
         Some(SessionAction::SendRequest(AntiEntropyRequest::CompareLeaves {
             partition: self.target.partition,
             class: self.target.replication_factor,
             width: self.tree_width,
-            buckets,
-            leaves,
+            buckets: self.current_buckets().to_vec(),
+            leaves: page.leaves,
+            after: self.compared_through.clone(),
+            last_key: page.last_key,
         }))
+    }
+
+    /// Moves past a page that was compared up to `last_key`, if it `is_partial`. Returns false if the
+    /// peer's response makes no progress.
+    fn finish_page(&mut self, is_partial: bool, last_key: Option<ItemKey>) -> bool {
+        let bucket_count = self.current_buckets().len();
+        match &mut self.unpaged {
+            Some(unpaged) if is_partial && bucket_count > 1 => {
+                unpaged.max_buckets = bucket_count / 2
+            }
+            Some(unpaged) => {
+                unpaged.has_skipped_keys |= is_partial;
+                self.buckets.drain(..bucket_count);
+            }
+            None if !is_partial || is_planted(PlantedBug::LeafPagesSkipped) => self.buckets.clear(),
+            None if last_key > self.compared_through => self.compared_through = last_key,
+            None => return false,
+        }
+        true
     }
 
     /// Handles the peer's response. Returns `None` if it is unexpected in the current stage.
@@ -295,21 +304,21 @@ impl AntiEntropySession {
             ) => {
                 self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
                 if level + 1 < trees.depth() {
-                    if differing_indexes.is_empty() {
-                        self.compare_next_buckets()
-                    } else {
-                        self.compare_tree_level(level + 1, differing_indexes, trees)
-                    }
+                    self.branches
+                        .extend(differing_indexes.into_iter().map(|index| (level + 1, index)));
                 } else {
                     self.buckets.extend(differing_indexes);
-                    self.compare_next_buckets()
                 }
+                self.compare_next(trees)
             }
             (
-                SessionStage::ComparingLeaves { leaves },
-                AntiEntropyResponse::LeafDiff { needed_indexes, rows, has_more, .. },
+                SessionStage::ComparingLeaves { page: LeafPage { leaves, last_key } },
+                AntiEntropyResponse::LeafDiff { needed_indexes, rows, has_more, resume_after },
             ) => {
-                self.skipped_differences |= has_more;
+                let is_partial = has_more || last_key.is_some();
+                if !self.finish_page(is_partial, if has_more { resume_after } else { last_key }) {
+                    return Some(self.fail());
+                }
                 let keys_to_push = needed_indexes
                     .into_iter()
                     .filter_map(|index| leaves.get(index as usize))
@@ -320,7 +329,7 @@ impl AntiEntropySession {
             (SessionStage::PullingRows, AntiEntropyResponse::PulledRows { rows, next }) => {
                 let next = match next {
                     Some(after) => NextStep::Pull { after: Some(after) },
-                    None => NextStep::Descend,
+                    None => NextStep::Compare,
                 };
                 self.store_received_rows(rows, Vec::new(), next, trees, now_ms)
             }

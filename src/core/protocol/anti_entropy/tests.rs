@@ -8,12 +8,13 @@ use kinfold_causality::context::Context;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::expiry::ItemExpiry;
 use kinfold_causality::id::{NodeId, TableId};
+use kinfold_causality::limits::{Limit, Limits, with_limits};
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::Version;
 use proptest::prelude::*;
 
 use super::*;
-use crate::effect::{LeafChange, MerkleLeaf, StoreRequest};
+use crate::effect::{LeafBatch, LeafChange, MerkleLeaf, StoreRequest};
 use crate::message::{Message, MessageId};
 use crate::rpc::{self, PeerRequest};
 
@@ -55,11 +56,13 @@ impl TestReplica {
         self.trees.on_change(&change, REPLICATION_FACTOR);
     }
 
-    fn leaves(&self, buckets: &[u32], limit: usize) -> (Vec<MerkleLeaf>, bool) {
+    fn leaves(&self, buckets: &[u32], after: Option<ItemKey>) -> LeafPage {
+        let limit = Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE);
         let tree_width = self.trees.width();
         let mut leaves: Vec<MerkleLeaf> = self
             .rows
             .iter()
+            .filter(|(key, _)| Some(*key) > after.as_ref())
             .filter(|(key, _)| buckets.contains(&merkle::bucket_of(key, tree_width)))
             .map(|(key, set)| MerkleLeaf {
                 key: key.clone(),
@@ -70,7 +73,7 @@ impl TestReplica {
             .collect();
         let is_complete = leaves.len() <= limit;
         leaves.truncate(limit);
-        (leaves, is_complete)
+        LeafPage::new(LeafBatch { leaves, done: is_complete }, |_| true)
     }
 
     /// Reads up to `max_rows` rows in the order of `keys`, like a store with a batch limit. Also
@@ -106,19 +109,10 @@ impl TestReplica {
                     differing_branches.expect("the trees are built"),
                 )
             }
-            AntiEntropyRequest::CompareLeaves { buckets, leaves, .. } => {
-                let (local_leaves, is_complete) = self.leaves(&buckets, MAX_LEAVES_PER_MESSAGE);
-                let local_leaves: Vec<_> = local_leaves
-                    .into_iter()
-                    .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
-                    .collect();
-                let (wanted_indexes, keys_to_send) = diff_leaves(&local_leaves, &leaves);
-                let (rows, has_read_all_rows) = self.read_rows(keys_to_send.iter(), max_rows);
-                AntiEntropyResponse::LeafDiff {
-                    needed_indexes: wanted_indexes,
-                    rows,
-                    has_more: !is_complete || !has_read_all_rows,
-                }
+            AntiEntropyRequest::CompareLeaves { buckets, leaves, after, last_key, .. } => {
+                let diff = self.leaves(&buckets, after).diff(&LeafPage { leaves, last_key });
+                let (rows, has_all_rows) = self.read_rows(diff.keys_to_send.iter(), max_rows);
+                diff.into_response(rows, has_all_rows)
             }
             AntiEntropyRequest::PullRows { after, .. } => {
                 let keys: Vec<ItemKey> = self.rows.keys().cloned().collect();
@@ -185,9 +179,8 @@ fn run_session(
                 assert!(outcome.round_trips < 10_000, "the session does not end");
                 session.on_response(response, &initiator.trees, now_ms)
             }
-            SessionAction::Store(StoreRequest::ReadBucketLeaves { buckets, limit, .. }) => {
-                let (leaves, done) = initiator.leaves(&buckets, limit);
-                session.on_leaves(leaves, done, now_ms)
+            SessionAction::Store(StoreRequest::ReadBucketLeaves { buckets, after, .. }) => {
+                session.on_leaves(initiator.leaves(&buckets, after), now_ms)
             }
             SessionAction::Store(StoreRequest::ReadMany { keys, .. }) => {
                 let (rows, done) = initiator.read_rows(keys.iter(), max_rows);
@@ -305,13 +298,20 @@ fn response_timeout_ends_session() {
 }
 
 proptest! {
-    /// Repeated anti-entropy sessions make any two replicas converge to the merge of their states.
+    /// One session makes any two replicas converge to the merge of their states, with any limits.
     #[test]
-    fn sessions_converge_to_merged_state(
+    fn session_converges_to_merged_state(
         rows in prop::collection::vec((0u32..60, 0u8..2, 1u64..3, 1u64..4), 0..120),
         max_rows in 1usize..40,
+        max_leaves in 1usize..10,
+        max_branches in 1usize..10,
+        tree_depth in 1u32..4,
     ) {
-        let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
+        let limits = Limits::PRODUCTION
+            .with(Limit::LeavesPerMessage, max_leaves)
+            .with(Limit::BranchesPerMessage, max_branches)
+            .with(Limit::TreeWidth, 16usize.pow(tree_depth));
+        let (mut a, mut b) = with_limits(limits, || (TestReplica::new(), TestReplica::new()));
         let mut merged: BTreeMap<ItemKey, SiblingSet> = BTreeMap::new();
         for (number, side, node, counter) in rows {
             let set = sibling_set(node, counter, 5);
@@ -319,15 +319,7 @@ proptest! {
             replica.merge_row(&key(number), &set);
             merged.entry(key(number)).or_default().sync(&set);
         }
-        let mut sessions = 0;
-        loop {
-            let outcome = run_session(&mut a, &mut b, max_rows);
-            sessions += 1;
-            prop_assert!(sessions < 200, "sessions make no progress");
-            if outcome.is_complete {
-                break;
-            }
-        }
+        prop_assert!(with_limits(limits, || run_session(&mut a, &mut b, max_rows)).is_complete);
         prop_assert_eq!(&a.rows, &merged);
         prop_assert_eq!(&b.rows, &merged);
         prop_assert_eq!(a.trees.root(PARTITION, REPLICATION_FACTOR), b.trees.root(PARTITION, REPLICATION_FACTOR));

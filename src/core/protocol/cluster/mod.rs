@@ -36,6 +36,16 @@ pub(super) fn primaries(
     ring.primaries(partition, replication_factor as usize)
 }
 
+/// Returns how many nodes of `preference_list` are the primaries of a table's reads, and the quorum
+/// among them that corresponds to `r`.
+pub(super) fn read_quorum(table: &Table, preference_list: &[NodeId], r: u32) -> (usize, usize) {
+    let count = table.replicas.read();
+    let n = (count as usize).min(preference_list.len());
+    let r = table.replicas.quorum_among(count, r) as usize;
+    // The old `n` may have been too high for this cluster.
+    (n, if table.replicas.is_copying() { r.min(n) } else { r })
+}
+
 /// The first format version in which nodes pass operation ids to modules for deduplication.
 const OPERATION_IDS_MIN_VERSION: u32 = 5;
 
@@ -259,25 +269,44 @@ impl ClusterView {
             || self.incomplete_partitions.as_ref().is_some_and(is_rebuilt)
     }
 
-    /// Returns the number of partitions with a replica that is down or has data left to fetch, or
-    /// with fewer replicas than the members could hold.
+    /// Returns the number of partitions with a replica that is down, removed, or has data left to
+    /// fetch, or with fewer replicas than the members could hold. While a table's `n` changes, that
+    /// is every partition. It is at least the number whose repair keeps failing on any one member.
     pub fn under_replicated_partition_count(&self) -> u64 {
-        let Some(ring) = self.read_ring() else {
+        let Some((ring, newest_ring)) = self.read_ring().zip(self.ring()) else {
             return 0;
         };
-        let members = self.membership.members();
-        let member_count = members.filter(|member| member.status != MemberStatus::Removed).count();
+        let membership = &self.membership;
+        let members =
+            || membership.members().filter(|member| member.status != MemberStatus::Removed);
         let layout = ring.layout();
+        let node_count = layout.nodes().len().max(newest_ring.layout().nodes().len());
         let max_table_replicas = self.replication_factors.last().map_or(0, |n| usize::from(*n));
-        let replica_count =
-            (layout.replicas() as usize).max(max_table_replicas.min(layout.nodes().len()));
+        let replica_count = (layout.replicas() as usize).max(max_table_replicas.min(node_count));
+        let possible_count = replica_count.min(members().count());
         let is_under_replicated = |partition: &Partition| {
-            let replicas = ring.primaries(*partition, replica_count).iter();
-            let healthy_replicas =
-                replicas.filter(|node| self.membership.is_up_and_fully_synced(**node));
-            healthy_replicas.count() < replica_count.min(member_count)
+            let replicas = ring.primaries(*partition, replica_count);
+            let healthy_count =
+                replicas.iter().filter(|node| membership.is_up_and_fully_synced(**node)).count();
+            membership.is_n_changing()
+                || healthy_count < possible_count
+                || healthy_count < replicas.len() && !is_planted(PlantedBug::RemovedReplicaIgnored)
         };
-        (0..layout.partitions()).map(Partition).filter(is_under_replicated).count() as u64
+        let count = (0..layout.partitions()).map(Partition).filter(is_under_replicated).count();
+        members().map(|member| u64::from(member.failing_repairs)).fold(count as u64, u64::max)
+    }
+
+    /// Returns how many leading primaries hold all items of the tables with this replication factor.
+    /// That is fewer than the factor while a table's `n` is being raised to it.
+    pub fn filled_primary_count(&self, replication_factor: ReplicationFactor) -> usize {
+        let tables = self.membership.is_n_changing().then(|| self.tables.values());
+        let tables = tables
+            .into_iter()
+            .flatten()
+            .filter(|table| table_replication_factor(table) == replication_factor);
+        tables
+            .map(|table| table.replicas.read() as usize)
+            .fold(replication_factor.into(), usize::min)
     }
 
     /// Returns `Ok` if this node can serve clients, and otherwise the reason.
@@ -340,7 +369,7 @@ impl ClusterView {
     }
 }
 
-/// Returns the table's replication factor N, which selects its Merkle trees.
+/// Returns the number of primaries that store the table, which selects its Merkle trees.
 fn table_replication_factor(table: &Table) -> ReplicationFactor {
-    table.definition.n.min(u32::from(ReplicationFactor::MAX)) as ReplicationFactor
+    table.replicas.stored().min(u32::from(ReplicationFactor::MAX)) as ReplicationFactor
 }

@@ -37,7 +37,9 @@ impl ClusterView {
         (0..ring.layout().partitions()).map(Partition).all(|partition| {
             self.replication_factors.iter().all(|&replication_factor| {
                 let primaries = primaries(ring, partition, replication_factor);
-                !primaries.contains(&node) || primaries.iter().any(is_healthy_source)
+                let mut sources =
+                    primaries.iter().take(self.filled_primary_count(replication_factor));
+                !primaries.contains(&node) || sources.any(is_healthy_source)
             })
         })
     }

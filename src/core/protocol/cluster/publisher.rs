@@ -436,7 +436,7 @@ impl CatalogPublisher {
         update: &Catalog,
     ) {
         let membership = &mut ctx.cluster.membership;
-        let (_, membership_effects) = membership.change_catalog(|catalog| catalog.merge(update));
+        let membership_effects = membership.merge_catalog(update);
         let revision = membership.revision();
         ctx.membership_effects.extend(membership_effects);
         if self.durable_revision >= revision || is_planted(PlantedBug::CatalogAckBeforePersist) {

@@ -125,6 +125,7 @@ fn heartbeat() -> HeartbeatState {
         layout_synced: 2,
         synced_fingerprint: u32::MAX,
         layout_read: 1,
+        failing_repairs: 0,
         security_status: SecurityStatus {
             mode: AuthMode::Enforce,
             secret_fingerprints: [u32::MAX, 0, 0, 0],
@@ -162,6 +163,7 @@ fn member(name: &str, status: MemberStatus) -> Member {
         layout_synced: 1,
         synced_fingerprint: 7,
         layout_read: 1,
+        failing_repairs: 0,
         security_status: SecurityStatus::default(),
     }
 }

@@ -125,7 +125,7 @@ impl ItemCoordinator {
         let Some(trace) = pending_request.trace.take() else {
             return response;
         };
-        let n = pending_request.table.definition.n as usize;
+        let n = pending_request.table.replicas.read() as usize;
         let partition = pending_request.item.partition;
         let is_primary = |node: NodeId| {
             let ring = ring.as_ref();

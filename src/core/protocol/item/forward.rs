@@ -83,7 +83,7 @@ impl ItemCoordinator {
             return false;
         };
         let preference_list = ring.preference_list(pending_request.item.partition);
-        let n = (pending_request.table.definition.n as usize).min(preference_list.len());
+        let n = (pending_request.table.replicas.read() as usize).min(preference_list.len());
         // Route every retry of a CRDT operation to the same coordinator, so that the coordinator
         // can detect duplicates. Skip this if the table's module detects duplicates itself.
         let needs_single_coordinator = pending_request.item.idempotency.is_some()
@@ -199,7 +199,7 @@ impl ItemCoordinator {
             return;
         }
         let preference_list = ring.preference_list(pending_request.item.partition);
-        let n = (pending_request.table.definition.n as usize).min(preference_list.len());
+        let n = (pending_request.table.replicas.read() as usize).min(preference_list.len());
         let eligible_nodes = if pending_request.item.strict_quorum {
             &preference_list[..n]
         } else {

@@ -81,7 +81,7 @@ impl ItemCoordinator {
         {
             return false;
         }
-        let n = pending_request.table.definition.n as usize;
+        let n = pending_request.table.replicas.read() as usize;
         let ring = io.cluster.read_ring();
         let preference_list = ring.map(|ring| ring.preference_list(pending_request.item.partition));
         let is_primary = preference_list.is_some_and(|preference_list| {

@@ -190,7 +190,7 @@ impl PendingRequest {
     /// Returns a later time for hedging, if network latency explains why responses are still
     /// outstanding. Returns `None` if the fixed hedge delay applies or that time has passed.
     fn postponed_hedge_ms(&self, io: &Io<'_>) -> Option<u64> {
-        let n = self.table.definition.n as usize;
+        let n = self.table.replicas.read() as usize;
         let allowance_ms = io.cluster.latency_allowance_ms(self.item.partition, n);
         let delay_ms = match self.stage {
             // Allow for the coordinator's own requests to the replicas too.

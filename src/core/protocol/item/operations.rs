@@ -33,6 +33,7 @@ impl ItemCoordinator {
         match self.requests.get(&id) {
             Some(pending_request)
                 if pending_request.item.r > 1
+                    || pending_request.table.replicas.is_copying()
                     || !io.cluster.has_complete_replica(
                         pending_request.item.table,
                         pending_request.item.partition,

@@ -9,6 +9,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
+use crate::cluster::read_quorum;
 use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
@@ -22,9 +23,9 @@ impl ItemCoordinator {
             return;
         };
         let preference_list = ring.preference_list(pending_request.item.partition);
-        let n = (pending_request.table.definition.n as usize).min(preference_list.len());
+        let (n, r) = read_quorum(&pending_request.table, preference_list, pending_request.item.r);
         let is_local_only = pending_request.item.reads_stored_state()
-            && pending_request.item.r == 1
+            && r == 1
             && preference_list[..n].contains(&io.me)
             && io
                 .cluster
@@ -35,7 +36,7 @@ impl ItemCoordinator {
         let (quorum_read, actions) = QuorumRead::new(
             &io.cluster.local_zone_first(preference_list, n),
             n,
-            pending_request.item.r as usize,
+            r,
             pending_request.item.strict_quorum,
             io.me,
             |node| io.cluster.is_up(node),

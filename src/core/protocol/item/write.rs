@@ -12,18 +12,17 @@ use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_cluster::ring::Ring;
 
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
-use crate::put::{PutAction, QuorumWrite};
+use crate::put::{PutAction, QuorumWrite, ReplicaSet};
 use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome};
 
 impl ItemCoordinator {
-    /// Selects the primaries of every active layout as the write's targets, so that every read
-    /// quorum intersects the write quorum. Returns false if no layout is known.
+    /// Selects the primaries of every active layout and `n` as the write's targets, so that every
+    /// read quorum intersects the write quorum. Returns false if no layout is known.
     pub(super) fn plan_replication(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
         let Some(pending_request) = self.requests.get(&id) else {
             return false;
@@ -31,27 +30,29 @@ impl ItemCoordinator {
         if io.cluster.write_rings().is_empty() {
             return false;
         }
-        let (partition, write_quorum) =
-            (pending_request.item.partition, pending_request.item.w as usize);
-        let replication_factor = pending_request.table.definition.n as usize;
-        // Skip removed nodes. The next node in the preference list becomes a regular replica and
-        // stores no hint.
-        let preferred_members = |ring: &'_ Arc<Ring>| {
-            let preference = ring.preference_list(partition).iter().copied();
-            let preferred_members =
-                preference.filter(|node| !io.cluster.membership.is_removed(*node));
-            preferred_members.collect::<Vec<NodeId>>()
-        };
-        let mut replica_sets: Vec<Vec<NodeId>> =
-            io.cluster.write_rings().iter().map(preferred_members).collect();
-        let mut fallbacks = Vec::new();
-        for replica_set in &mut replica_sets {
-            fallbacks.extend(replica_set.split_off(replication_factor.min(replica_set.len())));
+        let (partition, w) = (pending_request.item.partition, pending_request.item.w);
+        let table = io.cluster.table(pending_request.item.table).unwrap_or(&pending_request.table);
+        let (mut replica_sets, mut fallbacks) = (Vec::new(), Vec::new());
+        for ring in io.cluster.write_rings() {
+            for count in table.replicas.written() {
+                // `w` exceeds `n` if the forwarding node has another version of the table.
+                let (count, quorum) = if count == table.definition.n {
+                    (count.max(w), w)
+                } else {
+                    (count, table.replicas.quorum_among(count, w))
+                };
+                // Skip removed nodes. The next node in the preference list becomes a regular
+                // replica and stores no hint.
+                let nodes = ring.preference_list(partition).iter().copied();
+                let mut nodes = nodes.filter(|node| !io.cluster.membership.is_removed(*node));
+                let primaries = nodes.by_ref().take(count as usize).collect();
+                replica_sets.push(ReplicaSet { primaries, quorum: quorum as usize });
+                fallbacks.extend(nodes);
+            }
         }
         let (quorum_write, local_hints) = QuorumWrite::new(
             &replica_sets,
             fallbacks,
-            write_quorum,
             pending_request.item.strict_quorum,
             io.me,
             |node| io.cluster.is_up(node),

@@ -161,6 +161,7 @@ impl Machine {
         let comparison_age_ms = now_ms.saturating_sub(self.node_state.counters.last_compared_ms);
         Counters {
             expiry_backlog: expiry_backlog as u64,
+            failing_repairs: self.anti_entropy.failing_partition_count().into(),
             expiry_lag_s: lag_us / 1_000_000,
             hints_held: self.hints.total_hint_count(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,

@@ -58,7 +58,9 @@ impl BucketHashQueries {
         });
         let primaries =
             &preference_list[..preference_list.len().min(usize::from(replication_factor))];
+        // Callers group tables by `n`, which does not identify a tree while it changes.
         let can_serve = primaries.contains(&io.me)
+            && !io.cluster.membership.is_n_changing()
             && io.cluster.has_complete_replica(params.table, params.partition);
         let hashes =
             trees.bucket_hashes(params.partition, replication_factor).filter(|_| can_serve);

@@ -216,7 +216,8 @@ impl ChangeFeedCoordinator {
         while consumer.sources.front().is_some_and(|source| source.is_fully_read) {
             consumer.sources.rotate_left(1);
         }
-        let replication_factor = io.cluster.replication_factor_of(consumer.params.table);
+        let table = io.cluster.table(consumer.params.table).unwrap_or(&consumer.table);
+        let replication_factor = table.replicas.read() as ReplicationFactor;
         if let Err(rejection) = consumer.select_source(io, replication_factor) {
             if has_positions && !consumer.rows.is_empty() {
                 // Return the changes fetched so far. The next page retries the failed source.

@@ -138,10 +138,12 @@ impl ScanCoordinator {
             return self.render_page(io, page_id, None);
         }
         let preference_list = ring.preference_list(pending_page.position.partition);
-        let replication_factor =
-            (pending_page.table.definition.n as usize).min(preference_list.len());
-        let (read_quorum, strict_quorum) =
-            (pending_page.params.r as usize, pending_page.params.strict_quorum);
+        let (replication_factor, read_quorum) = crate::cluster::read_quorum(
+            &pending_page.table,
+            preference_list,
+            pending_page.params.r,
+        );
+        let strict_quorum = pending_page.params.strict_quorum;
         let is_up = |node| io.cluster.is_up(node);
         let range_read = QuorumRangeRead::new(
             &io.cluster.local_zone_first(preference_list, replication_factor),

@@ -16,9 +16,13 @@ fn new_put(
     let preference_list: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
     let (primaries, fallbacks) = preference_list.split_at(3);
     let replica_sets = [primaries.to_vec()];
-    QuorumWrite::new(&replica_sets, fallbacks.to_vec(), w, strict_quorum, NodeId(1), |node| {
-        !down_nodes.contains(&node.0)
-    })
+    QuorumWrite::new(
+        &with_quorum(&replica_sets, w),
+        fallbacks.to_vec(),
+        strict_quorum,
+        NodeId(1),
+        |node| !down_nodes.contains(&node.0),
+    )
 }
 
 fn store_action(node: u64, hint_for: Option<u64>) -> PutAction {
@@ -27,6 +31,13 @@ fn store_action(node: u64, hint_for: Option<u64>) -> PutAction {
 
 fn hint_action(primary: u64) -> PutAction {
     PutAction::StoreLocalHint { primary: NodeId(primary) }
+}
+
+fn with_quorum(replica_sets: &[Vec<NodeId>], quorum: usize) -> Vec<ReplicaSet> {
+    replica_sets
+        .iter()
+        .map(|primaries| ReplicaSet { primaries: primaries.clone(), quorum })
+        .collect()
 }
 
 #[test]
@@ -126,7 +137,8 @@ fn nodes(ids: &[u64]) -> Vec<NodeId> {
 #[test]
 fn overlapping_layouts_each_need_write_quorum() {
     let replica_sets = [nodes(&[1, 4, 5]), nodes(&[1, 2, 3])];
-    let (mut put, local_hints) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
+    let (mut put, local_hints) =
+        QuorumWrite::new(&with_quorum(&replica_sets, 2), [], false, NodeId(1), |_| true);
     assert_eq!(local_hints, []);
     let all_writes = [4, 5, 2, 3].map(|node| store_action(node, None));
     assert_eq!(put.on_stored(), all_writes);
@@ -140,7 +152,8 @@ fn overlapping_layouts_each_need_write_quorum() {
 fn fallback_for_shared_primary_counts_in_both_layouts() {
     let replica_sets = [nodes(&[1, 2, 4]), nodes(&[1, 2, 3])];
     let is_up = |node: NodeId| node != NodeId(2);
-    let (mut put, _) = QuorumWrite::new(&replica_sets, nodes(&[3, 6]), 2, false, NodeId(1), is_up);
+    let (mut put, _) =
+        QuorumWrite::new(&with_quorum(&replica_sets, 2), nodes(&[3, 6]), false, NodeId(1), is_up);
     put.on_stored();
     assert_eq!(put.on_ack(NodeId(6)), [PutAction::RespondSuccess]);
 }
@@ -150,13 +163,15 @@ fn quorum_of_older_layout_is_capped_at_its_size() {
     // Model a newly formed cluster with W = 2, whose older layout has the bootstrap node as its
     // only replica.
     let replica_sets = [nodes(&[1, 2, 3]), nodes(&[1])];
-    let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
+    let (mut put, _) =
+        QuorumWrite::new(&with_quorum(&replica_sets, 2), [], false, NodeId(1), |_| true);
     put.on_stored();
     assert_eq!(put.on_ack(NodeId(3)), [PutAction::RespondSuccess]);
     // For the newest layout, W is not reduced to the replica count, so one replica cannot satisfy W
     // = 2.
     let replica_sets = [nodes(&[1]), nodes(&[1, 2, 3])];
-    let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
+    let (mut put, _) =
+        QuorumWrite::new(&with_quorum(&replica_sets, 2), [], false, NodeId(1), |_| true);
     assert!(put.on_stored().contains(&PutAction::QuorumUnmet { acks: 1 }));
 }
 
@@ -264,7 +279,7 @@ proptest! {
     ) {
         let replica_sets: Vec<Vec<NodeId>> = replica_sets.iter().map(|replica_set| nodes(replica_set)).collect();
         let me = NodeId(me);
-        let (mut put, local_hints) = QuorumWrite::new(&replica_sets, nodes(&fallbacks), w, strict, me, |node| {
+        let (mut put, local_hints) = QuorumWrite::new(&with_quorum(&replica_sets, w), nodes(&fallbacks), strict, me, |node| {
             !down.contains(&node.0)
         });
         let mut model = WriteModel {

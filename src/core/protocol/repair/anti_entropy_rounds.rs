@@ -5,18 +5,19 @@
 //! the node with the smaller id. The number of concurrent sessions is bounded, and sessions for a
 //! rebuild run first.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::limits::Limit;
 
 use super::ingest::RowSource;
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
-    AntiEntropySession, MerkleRoot, PartitionLogPositions, RootComparison, SessionAction,
-    SyncTarget, sync_points,
+    AntiEntropySession, LEAF_PAGES_MIN_VERSION, LeafPage, MerkleRoot, PartitionLogPositions,
+    RootComparison, SessionAction, SyncTarget, sync_points,
 };
 use crate::cluster::primaries;
-use crate::effect::{LeafBatch, LeavesOrRows, RowBatch, StoreRequest, StoreResult};
+use crate::effect::{LeavesOrRows, RowBatch, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::MessageId;
 use crate::trees::{MerkleTrees, ReplicationFactor};
@@ -31,6 +32,9 @@ const MAX_ROOTS_PER_MESSAGE: usize = 4096;
 /// Timeout for comparing Merkle roots with a peer. The next anti-entropy round retries the
 /// comparison.
 const ROOTS_TIMEOUT_MS: u64 = 10_000;
+/// Number of consecutive failed sessions after which a tree's repair is reported as failing. A
+/// restart or a busy peer explains one or two.
+const PERSISTENT_FAILURE_COUNT: u32 = 3;
 
 /// Node-local id of an anti-entropy session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -63,6 +67,8 @@ pub(crate) struct AntiEntropy {
     /// When the next root comparison with each peer is due.
     next_round_ms: BTreeMap<NodeId, u64>,
     pending_comparisons: BTreeMap<MessageId, PendingRootComparison>,
+    /// Consecutive failed sessions, for the trees that this node shares with a live peer.
+    failure_counts: BTreeMap<SyncTarget, u32>,
 }
 
 impl AntiEntropy {
@@ -79,6 +85,25 @@ impl AntiEntropy {
         })
     }
 
+    /// Returns the number of partitions whose sessions with some peer keep failing.
+    pub fn failing_partition_count(&self) -> u32 {
+        let failures =
+            self.failure_counts.iter().filter(|(_, count)| **count >= PERSISTENT_FAILURE_COUNT);
+        failures.map(|(target, _)| target.partition).collect::<BTreeSet<_>>().len() as u32
+    }
+
+    /// Forgets the failures of trees that no longer need repair, or whose peer is reported as down.
+    fn drop_obsolete_failures(&mut self, io: &Io<'_>) {
+        let cluster = io.cluster;
+        self.failure_counts.retain(|&SyncTarget { peer, partition, replication_factor }, _| {
+            let mut rings = cluster.write_rings().iter();
+            cluster.is_up(peer)
+                && cluster.replication_factors().contains(&replication_factor)
+                && !cluster.is_misplaced(partition, replication_factor)
+                && rings.any(|ring| primaries(ring, partition, replication_factor).contains(&peer))
+        });
+    }
+
     fn is_running(&self, sync_target: SyncTarget) -> bool {
         let mut sessions = self.sessions.values();
         sessions.any(|active_session| active_session.session.target == sync_target)
@@ -86,6 +111,7 @@ impl AntiEntropy {
 
     /// Starts due rounds, times out root comparisons and advances the sessions.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        self.drop_obsolete_failures(io);
         self.start_due_rounds(io, trees);
         let now_ms = io.now.monotonic_ms;
         let overdue_ids: Vec<MessageId> = self
@@ -160,7 +186,7 @@ impl AntiEntropy {
         };
         let roots: Vec<MerkleRoot> = tree_ids.iter().filter_map(root).collect();
         let started_ms = io.now.monotonic_ms;
-        for roots in roots.chunks(MAX_ROOTS_PER_MESSAGE) {
+        for roots in Limit::RootsPerMessage.chunks(&roots, MAX_ROOTS_PER_MESSAGE) {
             io.counters.roots_compared += roots.len() as u64;
             let log_positions = trees.log_positions(roots.iter().map(|root| root.partition));
             let pending_comparison = PendingRootComparison {
@@ -213,7 +239,10 @@ impl AntiEntropy {
             let sync_target =
                 SyncTarget::new(pending_comparison.peer, partition, replication_factor);
             let outcome = match result {
-                RootComparison::Same => Some(Some(pending_comparison.started_ms)),
+                RootComparison::Same => {
+                    self.failure_counts.remove(&sync_target);
+                    Some(Some(pending_comparison.started_ms))
+                }
                 RootComparison::Unknown => Some(None),
                 RootComparison::Differs { items: peer_item_count } => self
                     .enqueue_session(
@@ -252,7 +281,7 @@ impl AntiEntropy {
             Some(_) => return false,
             None => io.counters.trees_differing += 1,
         }
-        if self.session_queue.len() >= MAX_QUEUED_SESSIONS {
+        if Limit::QueuedSessions.is_reached(self.session_queue.len(), MAX_QUEUED_SESSIONS) {
             return true;
         }
         if for_rebuild {
@@ -308,7 +337,11 @@ impl AntiEntropy {
                 continue;
             }
             let session_id = SessionId(io.next_id());
-            let session = AntiEntropySession::new(sync_target, trees, peer_item_count, now_ms);
+            let mut session = AntiEntropySession::new(sync_target, trees, peer_item_count, now_ms);
+            let peer = io.cluster.membership.member(sync_target.peer);
+            if peer.is_some_and(|peer| peer.wire_version < LEAF_PAGES_MIN_VERSION) {
+                session.disable_paging();
+            }
             let active_session =
                 ActiveSession { session, writes_in_flight: 0, has_failed_write: false };
             self.sessions.insert(session_id, active_session);
@@ -363,7 +396,13 @@ impl AntiEntropy {
         io.queue_event(InternalEvent::CancelIngest(RowSource::Session(id)));
         io.counters.rows_sent += session.rows_sent;
         io.counters.anti_entropy_bytes += session.bytes_transferred;
-        io.counters.sessions_failed += u64::from(!succeeded);
+        if succeeded {
+            self.failure_counts.remove(&session.target);
+        } else {
+            io.counters.sessions_failed += 1;
+            let count = self.failure_counts.entry(session.target).or_default();
+            *count = count.saturating_add(1);
+        }
         let started_ms = succeeded.then(|| session.started_ms());
         io.queue_event(InternalEvent::TreeSyncFinished(session.target, started_ms));
     }
@@ -401,12 +440,11 @@ impl AntiEntropy {
         let now_ms = io.now.monotonic_ms;
         let cluster = io.cluster;
         self.with_session(io, id, |ActiveSession { session, .. }| match reply {
-            Ok(LeavesOrRows::Leaves(LeafBatch { mut leaves, done })) => {
-                leaves.retain(|leaf| {
-                    cluster.replication_factor_of(leaf.key.table())
-                        == session.target.replication_factor
+            Ok(LeavesOrRows::Leaves(batch)) => {
+                let page = LeafPage::new(batch, |key| {
+                    cluster.replication_factor_of(key.table()) == session.target.replication_factor
                 });
-                session.on_leaves(leaves, done, now_ms)
+                session.on_leaves(page, now_ms)
             }
             Ok(LeavesOrRows::Rows(RowBatch { rows, done })) => {
                 session.on_rows(rows, done, trees, now_ms)

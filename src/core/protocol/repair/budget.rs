@@ -16,6 +16,8 @@
 
 use std::collections::VecDeque;
 
+use kinfold_causality::limits::Limit;
+
 use crate::anti_entropy::MAX_BATCH_BYTES;
 
 /// Default percentage of store time for background work under continuous client load. The goal is
@@ -196,7 +198,7 @@ impl BackgroundBudget {
 
     /// Returns the approximate limit on value bytes per batch read for a peer.
     pub fn batch_bytes(&self) -> usize {
-        self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES)
+        Limit::TransferBytes.or(self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES))
     }
 
     /// Returns whether `task` may start a batch of background work now. Waiting tasks are served in

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::id::NodeId;
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 
@@ -123,7 +124,8 @@ impl HintedHandoff {
         self.is_throttled = !due_targets.is_empty() && due_targets.len() == max_targets;
         for target in due_targets {
             io.budget.start_step(BackgroundTask::HintedHandoff, now_ms);
-            let request = StoreRequest::ReadHints { target, limit: HINT_BATCH_SIZE };
+            let request =
+                StoreRequest::ReadHints { target, limit: Limit::HintBatch.or(HINT_BATCH_SIZE) };
             io.store(Job::HintBatch(target), request);
         }
     }

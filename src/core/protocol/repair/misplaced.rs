@@ -13,6 +13,7 @@
 use std::collections::VecDeque;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
@@ -204,7 +205,7 @@ impl MisplacedHandoff {
         let request = StoreRequest::ScanLeaves {
             partition: handoff.partition,
             after: handoff.cursor.clone(),
-            limit: HANDOFF_BATCH_SIZE,
+            limit: Limit::LeafScanRows.or(HANDOFF_BATCH_SIZE),
         };
         io.store(Job::MisplacedHandoff(step_id), request);
     }

@@ -99,7 +99,8 @@ fn is_complete_source(cluster: &ClusterView, source: SyncTarget) -> bool {
     let (Some(ring), Some(member)) = (cluster.read_ring(), membership.member(source.peer)) else {
         return false;
     };
-    let mut primaries = primaries(ring, source.partition, source.replication_factor).iter();
+    let filled_count = cluster.filled_primary_count(source.replication_factor);
+    let mut primaries = ring.primaries(source.partition, filled_count).iter();
     let Some(rank) = primaries.position(|node| *node == source.peer) else {
         return false;
     };

@@ -26,6 +26,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::membership::MemberStatus;
@@ -162,7 +163,7 @@ impl TombstoneGc {
             batch.push((leaf.key.clone(), hash));
         }
         for ((replication_factor, vote_history), items) in eligible_tombstones {
-            for items in items.chunks(GC_BATCH_SIZE) {
+            for items in Limit::TombstoneBatch.chunks(&items, GC_BATCH_SIZE) {
                 if self.queue.len() < MAX_QUEUED_BATCHES {
                     let eligible_tombstones =
                         (partition, replication_factor, vote_history, items.to_vec());

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::limits::Limit;
 
 use super::budget::{BackgroundTask, StepTiming};
 use crate::changes::ChangeLogPosition;
@@ -85,7 +86,8 @@ impl MerkleTreeBuilder {
             let request = StoreRequest::ScanLeaves {
                 partition,
                 after: start_after_key,
-                limit: io.budget.step_size(LEAVES_PER_REQUEST, THROTTLED_LEAF_BATCH_SIZE),
+                limit: Limit::LeafScanRows
+                    .or(io.budget.step_size(LEAVES_PER_REQUEST, THROTTLED_LEAF_BATCH_SIZE)),
             };
             self.request_started_ms = now_ms;
             io.store(Job::BuildMerkleTree(partition), request);

@@ -11,12 +11,13 @@ mod scans;
 use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::anti_entropy::{
-    self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
-    MAX_BATCH_ROWS, MAX_LEAVES_PER_MESSAGE,
+    self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, LeafPage, MAX_BATCH_BYTES,
+    MAX_BATCH_ROWS, MAX_LEAVES_PER_MESSAGE, PageDiff,
 };
 use crate::cluster::primaries;
 use crate::effect::{
@@ -54,12 +55,11 @@ enum PendingOperation {
     CompareLeaves {
         replication_factor: ReplicationFactor,
         partition: Partition,
-        peer_leaves: Vec<(ItemKey, StateHash)>,
+        peer_page: LeafPage,
     },
     /// The leaves have been compared, and the store is reading the rows to send back.
     ReadDifferingRows {
-        wanted_indexes: Vec<u32>,
-        has_more: bool,
+        diff: PageDiff,
     },
     PullRows {
         replication_factor: ReplicationFactor,
@@ -187,7 +187,8 @@ impl PeerRequestHandler {
         has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
     ) {
         let not_ready_error = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
-        let is_overloaded = self.len() >= MAX_PENDING_REQUESTS && sender.0 != io.me;
+        let is_overloaded = sender.0 != io.me
+            && Limit::PendingPeerRequests.is_reached(self.len(), MAX_PENDING_REQUESTS);
         match peer_request {
             AntiEntropyRequest::CompareRoots { width, roots, log_positions } => {
                 let response = changes::compare_roots(io, trees, width, &roots, log_positions);
@@ -229,21 +230,20 @@ impl PeerRequestHandler {
                 class: replication_factor,
                 width,
                 buckets,
-                leaves: peer_leaves,
+                leaves,
+                after,
+                last_key,
             } => {
-                let request = StoreRequest::ReadBucketLeaves {
-                    partition,
-                    buckets,
-                    width,
-                    limit: MAX_LEAVES_PER_MESSAGE,
-                };
+                let request = LeafPage::request(partition, buckets, width, after);
+                let peer_page = LeafPage { leaves, last_key };
                 let operation =
-                    PendingOperation::CompareLeaves { replication_factor, partition, peer_leaves };
+                    PendingOperation::CompareLeaves { replication_factor, partition, peer_page };
                 self.defer_request(io, sender, operation, request);
             }
             AntiEntropyRequest::PullRows { partition, class: replication_factor, after } => {
                 let max_bytes = io.budget.batch_bytes();
-                let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, max_bytes);
+                let max_rows = Limit::TransferRows.or(MAX_BATCH_ROWS);
+                let scan = StoreScan::after(after.as_ref(), max_rows, max_bytes);
                 let request = StoreRequest::Scan { partition, scan };
                 self.defer_request(
                     io,
@@ -491,44 +491,26 @@ impl PeerRequestHandler {
             }
             (_, Err(error)) => return send_response(io, sender, Err(rejection_for(error))),
             (
-                PendingOperation::CompareLeaves { replication_factor, partition, peer_leaves },
+                PendingOperation::CompareLeaves { replication_factor, partition, peer_page },
                 Ok(reply),
             ) => {
-                let LeafBatch { leaves, done } = reply.into_payload();
-                let local_leaves: Vec<(ItemKey, StateHash)> = leaves
-                    .into_iter()
-                    .filter(|leaf| {
-                        cluster.replication_factor_of(leaf.key.table()) == replication_factor
-                    })
-                    .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
-                    .collect();
-                let (wanted_indexes, keys_to_send) =
-                    anti_entropy::diff_leaves(&local_leaves, &peer_leaves);
-                let has_more = !done;
-                if !keys_to_send.is_empty() {
-                    let request = StoreRequest::ReadMany {
-                        partition,
-                        keys: keys_to_send,
-                        max_bytes: io.budget.batch_bytes(),
-                    };
-                    return self.submit_to_store(
-                        io,
-                        sender,
-                        PendingOperation::ReadDifferingRows { wanted_indexes, has_more },
-                        request,
-                    );
+                let page = LeafPage::new(reply.into_payload(), |key| {
+                    cluster.replication_factor_of(key.table()) == replication_factor
+                });
+                let mut diff = page.diff(&peer_page);
+                let keys = std::mem::take(&mut diff.keys_to_send);
+                if !keys.is_empty() {
+                    let max_bytes = io.budget.batch_bytes();
+                    let request = StoreRequest::ReadMany { partition, keys, max_bytes };
+                    let operation = PendingOperation::ReadDifferingRows { diff };
+                    return self.submit_to_store(io, sender, operation, request);
                 }
-                AntiEntropyResponse::LeafDiff {
-                    needed_indexes: wanted_indexes,
-                    rows: Vec::new(),
-                    has_more,
-                }
+                diff.into_response(Vec::new(), true)
             }
-            (PendingOperation::ReadDifferingRows { wanted_indexes, has_more }, Ok(reply)) => {
+            (PendingOperation::ReadDifferingRows { diff }, Ok(reply)) => {
                 let RowBatch { rows, done } = reply.into_payload();
                 io.counters.rows_sent += rows.len() as u64;
-                let has_more = has_more || !done;
-                AntiEntropyResponse::LeafDiff { needed_indexes: wanted_indexes, rows, has_more }
+                diff.into_response(rows, done)
             }
             (PendingOperation::PullRows { replication_factor }, Ok(reply)) => {
                 let RowBatch { mut rows, done } = reply.into_payload();
@@ -626,9 +608,10 @@ fn read_leaves_request(
         partition,
         buckets,
         width: tree_width,
+        after: None,
         // Use a generous limit, because the buckets also contain unrelated items. An item beyond
         // the limit is reported as missing, which only costs a redundant transfer.
-        limit: 8 * MAX_LEAVES_PER_MESSAGE,
+        limit: 8 * Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE),
     }
 }
 

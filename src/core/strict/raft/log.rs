@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kinfold_causality::limits::Limit;
+
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::storage::StoredGroup;
 
@@ -112,10 +114,12 @@ impl RaftLog {
         }
         self.in_memory_bytes += entry_size_bytes(&entry);
         self.open_segment_bytes += entry_size_bytes(&entry);
-        if self.open_segment_bytes >= SEGMENT_BYTES {
+        if self.open_segment_bytes >= Limit::RaftSegmentBytes.or(SEGMENT_BYTES) {
             self.open_segment_bytes = 0;
             self.segment_end_indexes.push_back(entry.index);
-            if self.segment_end_indexes.len() > MAX_RETAINED_SEGMENTS {
+            if Limit::RaftSegmentBytes
+                .count_if(self.segment_end_indexes.len() > MAX_RETAINED_SEGMENTS)
+            {
                 self.segment_end_indexes.pop_front();
             }
         }
@@ -287,7 +291,7 @@ impl RaftLog {
         let evictable_index = self.applied_index.min(self.persisted_index);
         while let Some(oldest_entry) = self.entries.front() {
             let must_stay_cached = oldest_entry.index > self.compaction_index
-                && self.in_memory_bytes <= MAX_CACHED_BYTES;
+                && !Limit::RaftCacheBytes.is_reached(self.in_memory_bytes, MAX_CACHED_BYTES);
             if oldest_entry.index > evictable_index || must_stay_cached {
                 return;
             }

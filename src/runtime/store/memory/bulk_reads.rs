@@ -74,6 +74,7 @@ impl StoreSnapshot {
         partition: Partition,
         buckets: &[u32],
         bucket_count: u32,
+        after: Option<ItemKey>,
         limit: usize,
         corrupt_count: &mut u64,
     ) -> StoreReply {
@@ -83,7 +84,7 @@ impl StoreSnapshot {
         if requested_buckets.is_empty() {
             return StoreReply::MerkleLeaves { leaves, done: true };
         }
-        for (key, stored_row) in self.rows_after(partition, None) {
+        for (key, stored_row) in self.rows_after(partition, after) {
             if !requested_buckets.contains(&merkle::bucket_of(key, bucket_count)) {
                 continue;
             }

@@ -129,8 +129,14 @@ impl SqliteStore {
                     callback,
                 );
             }
-            StoreRequest::ReadBucketLeaves { partition, buckets, width: bucket_count, limit } => {
-                let bulk_read = BulkRead::MerkleLeaves { buckets, bucket_count, limit };
+            StoreRequest::ReadBucketLeaves {
+                partition,
+                buckets,
+                width: bucket_count,
+                after,
+                limit,
+            } => {
+                let bulk_read = BulkRead::MerkleLeaves { buckets, bucket_count, after, limit };
                 self.enqueue_bulk_read(partition, bulk_read, callback);
             }
             StoreRequest::ReadMany { partition, keys, max_bytes } => {

@@ -91,7 +91,7 @@ planted_bug_tests! {
 #[ignore = "full tier"]
 fn detects_rebuild_planned_before_the_catalog_arrives() {
     let mut plan = fault_plan("wipe,delay", 3, 3_000, FAST_REPAIR);
-    plan.settings.has_config_tables = false;
+    plan.settings.setup.table_source = crate::setup::TableSource::Api;
     assert_detected(PlantedBug::RebuildIgnoresLateTables, plan, 12);
 }
 

@@ -14,6 +14,7 @@ use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use super::repair::{assert_detects, key};
 use crate::module_runner::Scenario;
+use crate::setup::{Setup, TableSource};
 use crate::tables::module_info;
 use crate::{SimSettings, Simulation};
 
@@ -26,7 +27,7 @@ const ITEM_COUNT: usize = 24;
 
 fn settings(node_count: usize) -> SimSettings {
     SimSettings {
-        has_config_tables: false,
+        setup: Setup { table_source: TableSource::Api, ..Setup::default() },
         mixed_versions: false,
         delay_max_ms: 20,
         ..SimSettings::fault_free(node_count)
@@ -35,7 +36,7 @@ fn settings(node_count: usize) -> SimSettings {
 
 fn start_cluster(seed: u64, settings: SimSettings) -> Simulation {
     let mut scenario = Scenario::default();
-    if !settings.has_config_tables {
+    if settings.setup.table_source == TableSource::Api {
         scenario.define_tables = Rc::new(|_| ());
     }
     let mut sim = Simulation::with_scenario(seed, settings, scenario);
@@ -124,7 +125,7 @@ fn replace_every_disk(seed: u64) {
         partitions: choose(&[4, 16]) as u32,
         delay_max_ms: choose(&[1, 5, 20, 60]),
         gossip_interval_ms: choose(&[200, 1_000]),
-        has_config_tables: choose(&[0, 1, 2]) == 0,
+        setup: if choose(&[0, 1, 2]) == 0 { Setup::default() } else { settings(node_count).setup },
         mixed_versions: choose(&[0, 1, 2]) == 0,
         ..settings(node_count)
     };

@@ -4,6 +4,7 @@
 //! are charged to the background budget.
 
 use kinfold_causality::id::Partition;
+use kinfold_causality::limits::Limit;
 
 use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
 use crate::effect::{StoreError, StoreRequest, StoreResult};
@@ -49,7 +50,7 @@ impl PeerRequestHandler {
             range: scan_request.range,
             buckets: scan_request.buckets,
             reverse: scan_request.reverse,
-            max_rows: MAX_SCAN_ROWS,
+            max_rows: Limit::RangeScanRows.or(MAX_SCAN_ROWS),
             max_live_rows: scan_request.limit as usize,
             max_bytes: if is_background {
                 io.budget.batch_bytes().min(MAX_SCAN_BYTES)

@@ -19,6 +19,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Entry, Index, Term};
@@ -213,8 +214,9 @@ impl SnapshotSlots {
     /// Acquires or keeps a snapshot transfer slot for the group. Returns false if all slots are
     /// taken.
     fn try_acquire(&mut self, group: Partition) -> bool {
-        let has_slot = self.groups_with_slot.len() < MAX_CONCURRENT_SNAPSHOTS
-            || self.groups_with_slot.contains(&group);
+        let has_slot = self.groups_with_slot.contains(&group)
+            || !Limit::ConcurrentSnapshots
+                .is_reached(self.groups_with_slot.len(), MAX_CONCURRENT_SNAPSHOTS);
         if has_slot {
             self.groups_with_slot.insert(group);
         }
@@ -308,7 +310,7 @@ impl SnapshotReceiver {
             let page = StrictStoreRequest::ReadSnapshotPage {
                 group: core.id,
                 from: cursor,
-                max_bytes: SNAPSHOT_PAGE_BYTES,
+                max_bytes: Limit::SnapshotPageBytes.or(SNAPSHOT_PAGE_BYTES),
             };
             let group = core.id;
             let to = from;

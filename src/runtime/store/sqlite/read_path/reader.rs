@@ -95,6 +95,7 @@ pub enum BulkRead {
     MerkleLeaves {
         buckets: Vec<u32>,
         bucket_count: u32,
+        after: Option<ItemKey>,
         limit: usize,
     },
     ReadMany {
@@ -260,8 +261,8 @@ impl ReaderThread {
         let scanner = || -> rusqlite::Result<StoreResult> {
             let mut scanner = PartitionScanner::new(connection, &self.shared, partition)?;
             let reply = match bulk_read {
-                BulkRead::MerkleLeaves { buckets, bucket_count, limit } => {
-                    scanner.bucket_leaves(buckets, *bucket_count, *limit)
+                BulkRead::MerkleLeaves { buckets, bucket_count, after, limit } => {
+                    scanner.bucket_leaves(buckets, *bucket_count, after.as_ref(), *limit)
                 }
                 BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
                 BulkRead::Scan(scan) => return scanner.scan(scan),

@@ -273,11 +273,12 @@ impl<'c> PartitionScanner<'c> {
         Ok(StoreReply::MerkleLeaves { leaves, done })
     }
 
-    /// Returns up to `limit` Merkle leaves from the given buckets, omitting corrupt rows.
+    /// Returns up to `limit` Merkle leaves following `after` in these buckets, omitting corrupt rows.
     pub fn bucket_leaves(
         &mut self,
         buckets: &[u32],
         bucket_count: u32,
+        after: Option<&ItemKey>,
         limit: usize,
     ) -> rusqlite::Result<StoreReply> {
         let mut leaves = Vec::new();
@@ -288,7 +289,7 @@ impl<'c> PartitionScanner<'c> {
             return Ok(StoreReply::MerkleLeaves { leaves, done: true });
         }
         let done = self.for_each_key(
-            &KeyRange::default(),
+            &KeyRange::after(after),
             false,
             usize::MAX,
             |scanner, location, key| {

@@ -174,6 +174,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             partition: Partition(*p),
             buckets: buckets.clone(),
             width: 16,
+            after: None,
             limit: *limit,
         },
         TestOperation::ReadMany(p, names, max_bytes) => StoreRequest::ReadMany {

@@ -228,11 +228,12 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
         }
     }
     assert!(expected.len() > 3, "keys are spread");
-    let read_bucket_leaves = |buckets: &[u32], limit| {
+    let read_page = |buckets: &[u32], after, limit| {
         let request = StoreRequest::ReadBucketLeaves {
             partition: Partition(0),
             buckets: buckets.to_vec(),
             width: bucket_count,
+            after,
             limit,
         };
         let Ok(StoreReply::MerkleLeaves { leaves, done }) = execute(store, request) else {
@@ -242,6 +243,9 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
         let leaves = leaves.map(|leaf| (leaf.key, leaf.hash.expect("the row is intact")));
         (leaves.collect::<Vec<_>>(), done)
     };
+    let second_page = read_page(&[2, 11], Some(expected[1].0.clone()), 60);
+    assert_eq!(second_page, (expected[2..].to_vec(), true));
+    let read_bucket_leaves = |buckets: &[u32], limit| read_page(buckets, None, limit);
     assert_eq!(read_bucket_leaves(&[11, 2], 60), (expected.clone(), true));
     assert_eq!(read_bucket_leaves(&[11, 2, 2], expected.len()), (expected.clone(), true));
     assert_eq!(read_bucket_leaves(&[2, 11], 2), (expected[..2].to_vec(), false));
@@ -251,6 +255,7 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
         partition: Partition(0),
         buckets: vec![0],
         width: 0,
+        after: None,
         limit: 60,
     };
     let (leaves, done) = (vec![], true);

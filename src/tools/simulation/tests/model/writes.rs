@@ -7,7 +7,7 @@ use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::NodeId;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::effect::StoreRequest;
-use kinfold_protocol::put::{PutAction, QuorumWrite};
+use kinfold_protocol::put::{PutAction, QuorumWrite, ReplicaSet};
 use kinfold_protocol::replica::{
     AppliedWrite, ClientWrite, Mutation, MutationOutcome, plan_merge, plan_write,
 };
@@ -40,8 +40,13 @@ impl ReplicationModel {
         let primaries: Vec<NodeId> = (0..PRIMARIES).map(id).collect();
         let fallbacks = (PRIMARIES..NODES).map(id);
         let is_up = |node: NodeId| !down_nodes.contains(&index(node));
-        let (quorum_write, local_hints) =
-            QuorumWrite::new(&[primaries], fallbacks, WRITE_QUORUM, false, id(coordinator), is_up);
+        let (quorum_write, local_hints) = QuorumWrite::new(
+            &[ReplicaSet { primaries, quorum: WRITE_QUORUM }],
+            fallbacks,
+            false,
+            id(coordinator),
+            is_up,
+        );
         let dot_params =
             state.nodes[coordinator].dot_params(coordinator, self.fresh_epoch(state, coordinator));
         // Detect a reused dot (write identifier) before storing the write, because `SiblingSet`
