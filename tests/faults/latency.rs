@@ -7,25 +7,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::Cluster;
 use crate::common::http::runtime;
 
 /// Maximum number of bytes that a connection forwards per delay.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Makes the nodes of a prepared cluster reach each other through proxies, which delay each message
-/// by `delay` to twice that. Clients still connect directly.
-pub fn add_latency(cluster: &Cluster, toml: &str, delay: Duration) {
-    let addresses: Vec<String> =
-        cluster.nodes.iter().map(|node| start_proxy(node.address(), delay)).collect();
-    for (node, address) in cluster.nodes.iter().zip(&addresses) {
-        node.configure(&addresses, toml);
-        node.set_args(&["--advertise", address]);
-    }
-}
-
-/// Starts a proxy for `target`, and returns its address.
-fn start_proxy(target: String, delay: Duration) -> String {
+/// Starts a proxy for `target` that delays each message by `delay` to twice that, and returns the
+/// proxy's address.
+pub fn start_proxy(target: String, delay: Duration) -> String {
     let listener = runtime().block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     runtime().spawn(async move {

@@ -9,15 +9,28 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use super::undo_log::revert_unsynced_writes;
 use crate::common::{LaunchOptions, Node, report_skipped};
 
 const SHIM_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
 
-/// Byte offset of the clock skew (in microseconds) in the shim's control file. The two fault flags
+/// Byte offset of the clock skew (in microseconds) in the shim's control file. The disk faults
 /// follow it.
 const CLOCK_SKEW_SLOT: u64 = 0;
-const FAIL_SYNC_SLOT: u64 = 8;
+const FSYNC_SLOT: u64 = 8;
 const NO_SPACE_SLOT: u64 = 16;
+
+/// What an fsync of a database file does. Mirrors `enum fsync_mode` in `shim.c`.
+#[derive(Clone, Copy)]
+pub enum Fsync {
+    Works,
+    /// Fails with `EIO`.
+    Fails,
+    /// Blocks until the mode changes.
+    Hangs,
+    /// Reports success, but makes nothing durable.
+    IsIgnored,
+}
 
 /// Compiles the shim once and returns the library's path, or the compiler error.
 fn shim_library_path() -> Result<&'static Path, &'static str> {
@@ -107,7 +120,27 @@ impl FaultShim {
 
     /// Sets whether the node's fsync calls fail.
     pub fn set_fsync_failure(&self, fails: bool) {
-        self.write_slot(FAIL_SYNC_SLOT, i64::from(fails));
+        self.set_fsync(if fails { Fsync::Fails } else { Fsync::Works });
+    }
+
+    /// Sets what the node's fsync calls do.
+    pub fn set_fsync(&self, mode: Fsync) {
+        self.write_slot(FSYNC_SLOT, mode as i64);
+    }
+
+    fn undo_log_path(&self) -> PathBuf {
+        self.path.with_added_extension("undo")
+    }
+
+    /// Prepares for [`Self::drop_unsynced_writes`]. Takes effect at the node's next start.
+    pub fn track_unsynced_writes(&self) {
+        File::create(self.undo_log_path()).expect("an undo log");
+    }
+
+    /// Emulates a power loss of a killed node, and returns the number of dropped writes. Must be
+    /// called before every restart. Creations and deletions of files count as durable at once.
+    pub fn drop_unsynced_writes(&self) -> usize {
+        revert_unsynced_writes(&self.undo_log_path())
     }
 
     /// Sets whether the node's disk writes fail with `ENOSPC`.

@@ -1,0 +1,148 @@
+//! An operator who deploys the Kubernetes manifest's settings, and sees only `/readyz` and the
+//! cluster status.
+
+use std::process::Command;
+use std::time::Duration;
+
+use hyper::Method;
+use kinfold_client::Access;
+use serde_json::{Value, json};
+
+use super::manifest;
+use crate::common::{
+    Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, LaunchOptions, Node, Request, ResponseExt,
+    TEST_PARTITIONS, eventually, wait_until,
+};
+use crate::faults::latency::start_proxy;
+
+/// One-way delay between nodes, as between availability zones.
+const LATENCY: Duration = Duration::from_millis(5);
+/// Number of pods that the manifest starts. All of them are seeds.
+pub const INITIAL_NODES: usize = 3;
+const SECRET_FILE: &str = "kinfold.secret";
+
+/// Prepares `count` machines, of which [`Operator::deploy`] starts the first three.
+pub fn machines(count: usize) -> Cluster {
+    Cluster::prepare(count, ClusterConfig::default())
+}
+
+/// Runs the steps of the manual's procedures. Nodes are identified by their index in the cluster.
+pub struct Operator<'c> {
+    cluster: &'c Cluster,
+    /// The address at which peers reach each node, with latency.
+    addresses: Vec<String>,
+    /// The seeds for nodes that start from now on.
+    pub seeds: [usize; INITIAL_NODES],
+}
+
+impl<'c> Operator<'c> {
+    /// Starts the initial nodes in parallel, and creates an access key for all clients.
+    pub fn deploy(cluster: &'c Cluster) -> Self {
+        let addresses = cluster.nodes.iter().map(|node| start_proxy(node.address(), LATENCY));
+        let operator = Operator { cluster, addresses: addresses.collect(), seeds: [0, 1, 2] };
+        operator.run_cli(&format!("access init {SECRET_FILE}"));
+        (0..INITIAL_NODES).for_each(|index| operator.start(index));
+        cluster.nodes[..INITIAL_NODES].iter().for_each(Node::wait_ready);
+
+        let key = operator.run_cli(&format!(
+            "access create admin --allow read,write,define,operate,observe,grant:* \
+             --secret-file {SECRET_FILE}"
+        ));
+        let access = Access::default().with_key(&key).expect("an access key");
+        for node in &cluster.nodes {
+            node.set_client(HttpClient::with_access(&node.endpoint(), &access));
+        }
+        (0..INITIAL_NODES).for_each(|index| operator.wait_healthy(index));
+        operator
+    }
+
+    /// Runs a command against the first node, and returns its output.
+    fn run_cli(&self, arguments: &str) -> String {
+        let output = Command::new(KINFOLD_BIN)
+            .args(arguments.split(' '))
+            .current_dir(self.cluster.dir())
+            .env_clear()
+            .env("KINFOLD_ENDPOINT", self.cluster.nodes[0].endpoint())
+            .output()
+            .expect("run kinfold");
+        assert!(output.status.success(), "{arguments}: {output:?}");
+        String::from_utf8(output.stdout).expect("UTF-8")
+    }
+
+    /// Starts a node without waiting for it.
+    pub fn start(&self, index: usize) {
+        let node = &self.cluster.nodes[index];
+        let mut config = manifest::config();
+        let mut set = |section: &str, key: &str, value: toml::Value| {
+            let section = config.entry(section).or_insert(toml::Table::new().into());
+            section.as_table_mut().expect("a section").insert(key.to_owned(), value);
+        };
+        let secret_file = self.cluster.dir().join(SECRET_FILE);
+        set("access", "secret_file", secret_file.display().to_string().into());
+        set("node", "data_dir", node.data_dir().display().to_string().into());
+        set("node", "listen", node.address().into());
+        set("cluster", "partitions", TEST_PARTITIONS.into());
+        // Periodic anti-entropy would repair what a procedure skipped.
+        set("cluster", "exchange_interval", "1day".into());
+        node.write_config(&config.to_string());
+
+        let seeds = self.seeds.map(|seed| self.addresses[seed].clone());
+        let env = manifest::environment(&node.name, &self.addresses[index], &seeds);
+        node.set_launch(LaunchOptions { env, ..LaunchOptions::default() });
+        node.start();
+    }
+
+    /// Waits until the running nodes are ready, and the status on `observer` lists exactly those
+    /// nodes and shows no problem.
+    #[track_caller]
+    pub fn wait_healthy(&self, observer: usize) {
+        let running: Vec<&Node> = running_nodes(self.cluster).collect();
+        running.iter().for_each(|node| node.wait_ready());
+        eventually("the status is healthy", || {
+            let status = self.cluster.nodes[observer].try_cluster_status()?;
+            if is_healthy(&status, running.len()) { Ok(()) } else { Err(status.to_string()) }
+        });
+    }
+
+    /// Removes a dead node through `observer`, as soon as the cluster allows it.
+    pub fn remove(&self, index: usize, observer: usize) {
+        self.cluster.wait_for_peer_status(observer, index, false);
+        let path = format!("/v1/cluster/members/{}", self.cluster.nodes[index].name);
+        self.cluster.client(observer).delete(&path).assert_status(202);
+    }
+
+    /// Decommissions a node, and deletes it as soon as `observer` no longer lists it.
+    pub fn decommission(&self, index: usize, observer: usize) {
+        let node = &self.cluster.nodes[index];
+        node.http().post("/v1/cluster/leave", "").assert_status(202);
+        wait_until("the node has left", || {
+            !self.cluster.nodes[observer].members().contains(&node.name)
+        });
+        node.kill9();
+        node.wipe_data();
+    }
+
+    /// Changes a table's replication factor through the first node.
+    pub fn set_n(&self, table: &str, n: usize) {
+        let request = Request::new(Method::PATCH, format!("/v1/tables/{table}"));
+        self.cluster.client(0).send(request.body(json!({"n": n}).to_string())).assert_status(200);
+    }
+}
+
+/// Returns the nodes that have been started and not stopped.
+pub fn running_nodes(cluster: &Cluster) -> impl Iterator<Item = &Node> {
+    cluster.nodes.iter().filter(|node| node.is_started())
+}
+
+fn is_healthy(status: &Value, member_count: usize) -> bool {
+    let is_empty = |list: &Value| list.as_array().is_none_or(Vec::is_empty);
+    let is_up = |member: &Value| member["status"] == "up" && member["up"] == true;
+    status["members"].as_array().is_some_and(|members| {
+        members.len() == member_count
+            && members.iter().all(|member| is_up(member) && member["hints"] == 0)
+    }) && status["layout_version"] == status["layout_read"]
+        && status["under_replicated"] == 0
+        && status["strays"] == 0
+        && is_empty(&status["transfers"])
+        && is_empty(&status["strict"]["says"])
+}
