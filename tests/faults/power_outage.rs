@@ -9,6 +9,7 @@ use std::thread;
 
 use super::shim::{FaultShim, Fsync, shim_available};
 use super::stored_keys::{stored_keys, unique_key};
+use super::undo_log::revert_unsynced_writes;
 use crate::common::{
     Cluster, ClusterConfig, Node, Request, ResponseExt, StopOnDrop, item_url, wait_until,
 };
@@ -102,7 +103,8 @@ fn write_until_outage(cluster: &Cluster, disks: &[FaultShim]) -> Vec<Write> {
         cluster.nodes.iter().for_each(Node::kill9);
         threads.into_iter().flat_map(|thread| thread.join().expect("a writer")).collect()
     });
-    let dropped: usize = disks.iter().map(FaultShim::drop_unsynced_writes).sum();
+    let dropped: usize =
+        disks.iter().map(|disk| revert_unsynced_writes(&disk.undo_log_path())).sum();
     assert!(dropped > 0, "the outage must interrupt some writes");
     disks.iter().for_each(|disk| disk.set_fsync(Fsync::Works));
     writes

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use super::undo_log::revert_unsynced_writes;
 use crate::common::{LaunchOptions, Node, report_skipped};
 
 const SHIM_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
@@ -128,19 +127,14 @@ impl FaultShim {
         self.write_slot(FSYNC_SLOT, mode as i64);
     }
 
-    fn undo_log_path(&self) -> PathBuf {
+    /// Returns the path of the log of what the node's database writes have overwritten.
+    pub fn undo_log_path(&self) -> PathBuf {
         self.path.with_added_extension("undo")
     }
 
-    /// Prepares for [`Self::drop_unsynced_writes`]. Takes effect at the node's next start.
+    /// Enables the undo log from the node's next start.
     pub fn track_unsynced_writes(&self) {
         File::create(self.undo_log_path()).expect("an undo log");
-    }
-
-    /// Emulates a power loss of a killed node, and returns the number of dropped writes. Must be
-    /// called before every restart. Creations and deletions of files count as durable at once.
-    pub fn drop_unsynced_writes(&self) -> usize {
-        revert_unsynced_writes(&self.undo_log_path())
     }
 
     /// Sets whether the node's disk writes fail with `ENOSPC`.

@@ -1,4 +1,6 @@
 //! Reverts the database writes that a killed node had not synced, using the log that `shim.c` keeps.
+//!
+//! The creation or deletion of a file counts as durable at once.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,7 +31,7 @@ fn next_record<'l>(log: &mut &'l [u8]) -> Option<Record<'l>> {
 }
 
 /// Restores each file to its contents at its last fsync, and empties the log. Returns the number of
-/// reverted writes.
+/// reverted writes. Must be called before every restart, because a process numbers its writes from 1.
 pub fn revert_unsynced_writes(log_path: &Path) -> usize {
     let log = fs::read(log_path).expect("an undo log");
     let mut rest = log.as_slice();
