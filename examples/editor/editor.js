@@ -91,7 +91,7 @@ async function watchChanges() {
     try {
       const cursor = await notes.cursor().catch(async (error) => {
         if (error.code !== "no_such_table") throw error;
-        await client.makeTable("texts", { reconciler: "text", changes: "1d" });
+        await client.ensureTable("texts", { reconciler: "text", changes: "1d" });
         return notes.cursor();
       });
       isBehind = true;

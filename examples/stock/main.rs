@@ -29,7 +29,7 @@ pub async fn sell(client: &Client, goods: &'static str) -> Result<String, Client
 async fn main() -> Result<(), ClientError> {
     let client = Client::new("http://127.0.0.1:8101,http://127.0.0.1:8102")?;
     let settings = r#"{"consistency":"strict","reconciler":"counter"}"#;
-    client.make_table("stock", settings).await?;
+    client.ensure_table("stock", settings).await?;
     println!("{}", sell(&client, "lamp").await?);
     Ok(())
 }

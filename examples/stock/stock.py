@@ -27,6 +27,6 @@ def sell(client: Client, product: str) -> str:
 
 if __name__ == "__main__":
     with Client(os.environ.get("KINFOLD_ENDPOINT", DEV)) as client:
-        client.make_table("stock", consistency="strict", reconciler="counter")
+        client.ensure_table("stock", consistency="strict", reconciler="counter")
         for product in sys.argv[1:] or ["lamp"]:
             print(sell(client, product), flush=True)

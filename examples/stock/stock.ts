@@ -19,7 +19,7 @@ async function buy(product: string): Promise<boolean> {
 }
 
 async function main(products: string[]) {
-  await client.makeTable("stock", { consistency: "strict", reconciler: "counter" });
+  await client.ensureTable("stock", { consistency: "strict", reconciler: "counter" });
   for (const product of products) {
     await stock.set(product, 10, { min: 0 }); // the counter can never go below 0
     const bought = await Promise.all(Array.from({ length: 40 }, () => buy(product)));

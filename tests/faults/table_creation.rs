@@ -1,18 +1,22 @@
-//! Tests creating the same table on both sides of a network partition.
+//! Tests creating the same table concurrently, and on both sides of a network partition.
 
 use std::thread;
 
-use serde_json::json;
+use kinfold_client::Client;
+use serde_json::{Value, json};
 
 use super::heal::wait_for_recovery;
 use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
-use crate::common::{ClusterConfig, Reply, Request, ResponseExt, item_url, wait_until};
+use crate::common::http::runtime;
+use crate::common::{
+    Cluster, ClusterConfig, Node, Reply, Request, ResponseExt, eventually, item_url, wait_until,
+};
 
 const TABLE_PATH: &str = "/v1/tables/names";
 
 /// Sends two nodes concurrent requests to create the same table with different definitions.
-fn create_table_concurrently(cluster: &crate::common::Cluster, nodes: [usize; 2]) -> [Reply; 2] {
+fn create_table_concurrently(cluster: &Cluster, nodes: [usize; 2]) -> [Reply; 2] {
     thread::scope(|scope| {
         let handle = nodes.map(|node| {
             let definition = json!({"consistency": "strict", "max_value_bytes": 1_000 + node});
@@ -81,4 +85,71 @@ fn only_one_side_of_partition_creates_table() {
     winner_client.delete(&format!("{TABLE_PATH}?confirm=names")).assert_status(204);
     loser_client.put(TABLE_PATH, strict).assert_status(201);
     loser_client.get(&path).assert_error(404, "not_found");
+}
+
+fn ensure_table(node: &Node, name: &str, settings: &Value) {
+    let client = Client::new(&node.endpoint()).expect("an endpoint");
+    runtime().block_on(client.ensure_table(name, settings.to_string())).expect("ensure_table");
+}
+
+/// Waits until the table has the given settings on every node.
+fn wait_for_settings(cluster: &Cluster, name: &str, settings: &Value) {
+    for node in &cluster.nodes {
+        eventually(&format!("{name} has {settings}"), || {
+            let table = node.http().get(&format!("/v1/tables/{name}")).json_body();
+            let mut settings = settings.as_object().expect("an object").iter();
+            settings.all(|(key, value)| table[key] == *value).then_some(()).ok_or(table.to_string())
+        });
+    }
+}
+
+#[test]
+fn concurrent_ensure_table_calls_all_take_effect() {
+    let cluster = Cluster::start(3, ClusterConfig::default());
+    // Only the first table is created without reserving its name, which needs Raft groups.
+    for (name, consistency) in [("first", "eventual"), ("second", "strict"), ("third", "eventual")]
+    {
+        let wanted = json!({
+            "max_value_bytes": 1_000, "json_schema": {"type": "object"}, "deletion_protection": true,
+        });
+        thread::scope(|scope| {
+            for (node, (key, value)) in
+                cluster.nodes.iter().zip(wanted.as_object().expect("an object"))
+            {
+                for settings in [
+                    json!({"consistency": consistency, key: value}),
+                    json!({"consistency": consistency}),
+                ] {
+                    scope.spawn(move || ensure_table(node, name, &settings));
+                }
+            }
+        });
+        wait_for_settings(&cluster, name, &wanted);
+    }
+}
+
+#[test]
+fn ensure_table_on_a_node_that_missed_the_table_keeps_its_settings() {
+    if !enter_namespaces(
+        "table_creation::ensure_table_on_a_node_that_missed_the_table_keeps_its_settings",
+        NETWORK_PROBE_COMMANDS,
+    ) {
+        return;
+    }
+    let mut network = TestNetwork::new(3);
+    let cluster = network.prepare(ClusterConfig::default());
+    cluster.start_all();
+    network.split(&[2]);
+    for (observer, target) in [(0, 2), (2, 0), (2, 1)] {
+        cluster.wait_for_peer_status(observer, target, false);
+    }
+    // In a merge of two creations, the defaults would win over these values.
+    ensure_table(&cluster.nodes[0], "names", &json!({"reconciler": "lww", "n": 2}));
+    cluster.client(2).get(TABLE_PATH).assert_error(404, "no_such_table");
+
+    thread::scope(|scope| {
+        scope.spawn(|| ensure_table(&cluster.nodes[2], "names", &json!({"max_siblings": 7})));
+        network.heal();
+    });
+    wait_for_settings(&cluster, "names", &json!({"reconciler": "lww", "n": 2, "max_siblings": 7}));
 }

@@ -9,6 +9,7 @@
 
 mod catalog;
 mod clients;
+mod ensure_table;
 mod history;
 mod next_release;
 mod release;

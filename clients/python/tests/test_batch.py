@@ -57,13 +57,23 @@ def test_rejected_batch_raises() -> None:
         run_batch([Reply(400, {}, b'{"code": "bad_request", "detail": "no table"}')])
 
 
-def test_batch_error_uses_callers_request_index() -> None:
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        (b'"detail": "reworded", "request_detail": "no table"', "no table"),
+        (b'"detail": "reworded", "missing_sort_key": true', "the table has sort keys: pass"),
+        # Released servers send only the text.
+        (b'"detail": "request 1: no table"', "no table"),
+        (b'"detail": "request 1: the table has sort keys: x"', "the table has sort keys: pass"),
+    ],
+)
+def test_batch_error_uses_callers_request_index(fields: bytes, expected: str) -> None:
     simulation = Simulation("a")
     puts = [Put("t", str(number), 1) for number in range(MAX_REQUESTS + 2)]
-    rejection = Reply(400, {}, b'{"request": 1, "detail": "request 1: no table"}')
+    rejection = Reply(400, {}, b'{"request": 1, %b}' % fields)
     individual_reply = Reply(404, {}, b'{"code": "no_such_table"}')
     done = batch_reply(*[DONE] * MAX_REQUESTS)
-    with pytest.raises(Refused, match=f"^request {MAX_REQUESTS + 1}: no table") as error:
+    with pytest.raises(Refused, match=f"^request {MAX_REQUESTS + 1}: {expected}") as error:
         simulation.run(batch(simulation.delivery, puts), iter([done, rejection, individual_reply]))
     assert error.value.may_be_stored
 

@@ -263,10 +263,7 @@ impl Client {
                         let oversized_results =
                             self.handle_oversized_values(&rejection, &chunk).await?;
                         if oversized_results.is_empty() {
-                            return Err(ClientError::Refused(renumber_problem(
-                                rejection.problem(),
-                                &chunk,
-                            )));
+                            return Err(ClientError::Refused(renumber_problem(&rejection, &chunk)));
                         }
                         let is_pending = |entry: &&PendingRequest<'_>| {
                             !oversized_results.iter().any(|(index, _)| *index == entry.0)
@@ -379,12 +376,19 @@ impl Client {
 
 /// Rewrites the request index in a batch error from its position in the chunk to its position in
 /// the caller's list.
-fn renumber_problem(mut problem: Problem, chunk: &[&PendingRequest<'_>]) -> Problem {
-    let detail = problem.detail.strip_prefix("request ");
-    if let Some((index, reason)) = detail.and_then(|detail| detail.split_once(": "))
-        && let Some((caller_index, ..)) =
-            index.parse().ok().and_then(|index: usize| chunk.get(index))
+fn renumber_problem(rejection: &Reply, chunk: &[&PendingRequest<'_>]) -> Problem {
+    #[derive(Deserialize)]
+    struct InvalidRequest {
+        request: usize,
+        request_detail: Option<String>,
+    }
+    let mut problem = rejection.problem();
+    if let Ok(InvalidRequest { request, request_detail }) = rejection.json()
+        && let Some((caller_index, ..)) = chunk.get(request)
     {
+        // Nodes before 0.5 do not send `request_detail`.
+        let reason = request_detail
+            .unwrap_or_else(|| problem.detail.replacen(&format!("request {request}: "), "", 1));
         problem.detail = format!("request {caller_index}: {reason}");
     }
     problem
@@ -456,14 +460,16 @@ mod tests {
         let request = Ask::get("t", "a");
         let chunk = [1_000, 1_001].map(|index| (index, &request, String::new()));
         let chunk: Vec<&PendingRequest<'_>> = chunk.iter().collect();
-        let renumber = |detail: &str| {
-            let mut problem = Problem::default();
-            detail.clone_into(&mut problem.detail);
-            renumber_problem(problem, &chunk).detail
-        };
-        assert_eq!(renumber("request 1: too: large"), "request 1001: too: large");
-        assert_eq!(renumber("request 2: what"), "request 2: what");
-        assert_eq!(renumber("no request"), "no request");
+        for (body, expected) in [
+            (r#"{"request":1,"detail":"reworded","request_detail":"bad"}"#, "request 1001: bad"),
+            (r#"{"request":1,"detail":"request 1: too: large"}"#, "request 1001: too: large"),
+            (r#"{"request":2,"detail":"request 2: what"}"#, "request 2: what"),
+            (r#"{"detail":"no request"}"#, "no request"),
+        ] {
+            let status = hyper::StatusCode::BAD_REQUEST;
+            let rejection = Reply { status, headers: hyper::HeaderMap::new(), body: body.into() };
+            assert_eq!(renumber_problem(&rejection, &chunk).detail, expected);
+        }
     }
 
     #[test]

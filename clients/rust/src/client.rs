@@ -184,7 +184,7 @@ impl Client {
 
     /// Sends a request to the first endpoint that accepts a connection and is not starting. Returns
     /// that endpoint's index and the result.
-    async fn send_once(&self, request: &Request) -> (usize, Result<Reply, ClientError>) {
+    pub(crate) async fn send_once(&self, request: &Request) -> (usize, Result<Reply, ClientError>) {
         let inner = &*self.inner;
         let (count, first_index) = (inner.endpoints.len(), self.preferred_endpoint());
         let (mut connect_error, mut starting_reply) = (None, None);

@@ -16,6 +16,7 @@ mod changes;
 mod client;
 mod cluster_time;
 mod data_types;
+mod definitions;
 mod endpoint;
 mod endpoint_health;
 mod error;

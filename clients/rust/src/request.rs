@@ -49,7 +49,9 @@ impl Request {
         let is_single_item =
             self.ring_position.is_some() || self.key_source != IdempotencyKeySource::Unset;
         match self.method {
-            Method::PUT | Method::DELETE if !is_single_item => RequestClass::TableAdmin,
+            Method::PUT | Method::PATCH | Method::DELETE if !is_single_item => {
+                RequestClass::TableAdmin
+            }
             _ if !is_single_item => RequestClass::Bulk,
             Method::GET | Method::HEAD => RequestClass::Read,
             Method::POST => RequestClass::Operate,

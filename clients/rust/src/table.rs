@@ -1,14 +1,11 @@
 //! Table handles and single-item operations.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
-use serde::Deserialize;
 
 use crate::item::is_absent;
-use crate::path::{item_path, segment};
+use crate::path::item_path;
 use crate::{Call, Client, ClientError, Context, Item, Reply, Request};
 
 /// A handle to a table.
@@ -54,56 +51,6 @@ impl Client {
     /// with `no_such_table`.
     pub fn table(&self, name: impl Into<String>) -> Table {
         Table { client: self.clone(), name: name.into() }
-    }
-}
-
-/// Table management.
-impl Client {
-    /// Returns the settings of all tables, by name.
-    pub async fn tables(&self) -> Result<BTreeMap<String, serde_json::Value>, ClientError> {
-        #[derive(Deserialize)]
-        struct TableJson {
-            name: String,
-            #[serde(flatten)]
-            settings: serde_json::Value,
-        }
-        #[derive(Deserialize)]
-        struct TablesJson {
-            tables: Vec<TableJson>,
-        }
-        let reply = self.send_with_retries(&Request::get("/v1/tables")).await?;
-        let TablesJson { tables } = reply.success_json()?;
-        Ok(tables.into_iter().map(|table| (table.name, table.settings)).collect())
-    }
-
-    /// Creates a table with JSON settings such as `{"reconciler":"lww"}` (see `docs/config.md`). If
-    /// the table exists, updates its settings and keeps its items. Omitted settings are reset. With
-    /// `json_schema` or `validator`, an invalid write fails with the code `value_refused`.
-    pub async fn make_table(
-        &self,
-        name: &str,
-        settings: impl Into<Bytes>,
-    ) -> Result<(), ClientError> {
-        let path = format!("/v1/tables/{}", segment(name.as_bytes()));
-        let request = Request::put(path, settings).content_type("application/json")?;
-        let reply = self.send_with_retries(&request).await?;
-        if reply.status.is_success() { Ok(()) } else { Err(ClientError::Refused(reply.problem())) }
-    }
-
-    /// Drops a table and all its items. Succeeds if the table does not exist. Fails with the code
-    /// `deletion_protected` if the table has `deletion_protection`.
-    pub async fn drop_table(&self, name: &str) -> Result<(), ClientError> {
-        let path = format!("/v1/tables/{}", segment(name.as_bytes()));
-        let request = Request::delete(path).query("confirm", name);
-        let reply = self.send_with_retries(&request).await?;
-        let problem = reply.problem();
-        // Treat `no_such_table` as success: an earlier attempt of this call may have deleted the
-        // table.
-        if reply.status.is_success() || problem.code == "no_such_table" {
-            Ok(())
-        } else {
-            Err(ClientError::Refused(problem))
-        }
     }
 }
 

@@ -197,13 +197,10 @@ function send(
 /** Builds the error for a rejected batch. Translates the server's index within the chunk to the
  * index in the caller's list. */
 function batchError(reply: Reply, chunk: readonly PendingRequest[]): Refused {
-  const { status, code, detail, mayBeStored } = errorFromReply(reply);
-  const message = detail.replace(/^request (\d+)(?=:)/, (match, index: string) => {
-    const entry = chunk[Number(index)];
-    return entry ? `request ${entry.index}` : match;
-  });
+  const indexes = chunk.map(({ index }) => index);
+  const { status, code, detail, mayBeStored } = errorFromReply(reply, undefined, indexes);
   // Earlier chunks may already have been applied.
-  return new Refused(status, code, message, mayBeStored || (chunk[0]?.index ?? 0) > 0);
+  return new Refused(status, code, detail, mayBeStored || (chunk[0]?.index ?? 0) > 0);
 }
 
 /** Parses a request's entry in the response to a batch or transaction. */

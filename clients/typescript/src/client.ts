@@ -8,7 +8,7 @@ import {
   type TransactionRequest,
 } from "./batch.js";
 import { Cart, Counter, LwwMap, OrSet } from "./datatypes.js";
-import { dropTable, makeTable, readTables } from "./definitions.js";
+import { dropTable, ensureTable, makeTable, readTables } from "./definitions.js";
 import { Delivery } from "./delivery.js";
 import { authorization, toEndpoints } from "./endpoints.js";
 import { type CallOptions, checkOptionNames, type OptionNames } from "./options.js";
@@ -88,11 +88,24 @@ export class Client {
     return readTables(this.#delivery);
   }
 
-  /** Creates a table, or updates an existing table's settings and keeps its items. Example
-   * settings: `{ reconciler: "lww", sort_keys: true }`. See docs/config.md for the full list.
-   * Omitted settings are reset. With `json_schema: { required: ["id"] }` or `validator: "name"`, an
-   * invalid write throws `Refused` with the code `value_refused`. `confirm` accepts a change that
-   * would fail with `needs_confirm`. */
+  /** Creates a table, or changes only the given settings of an existing one and keeps the indexes
+   * that they do not list. Any number of services can call this at startup.
+   *
+   * Example settings: `{ reconciler: "lww", sort_keys: true }`. See docs/config.md for the full
+   * list. `null` resets a setting. With `json_schema: { required: ["id"] }` or `validator: "name"`,
+   * an invalid write throws `Refused` with the code `value_refused`. `confirm` accepts a change
+   * that would fail with `needs_confirm`. The server's warnings go to `console.warn`. */
+  ensureTable(
+    name: string,
+    settings: Readonly<Record<string, unknown>> = {},
+    options: { confirm?: boolean | undefined } = {},
+  ): Promise<void> {
+    return ensureTable(this.#delivery, name, settings, options.confirm);
+  }
+
+  /** Like `ensureTable`, but replaces the whole definition of an existing table. The items are
+   * kept. Unless the table has `deletion_protection`, omitted settings are reset, which deletes its
+   * history and indexes. */
   makeTable(
     name: string,
     settings: Readonly<Record<string, unknown>> = {},

@@ -44,6 +44,10 @@ export class Delivery {
     });
   }
 
+  get endpointCount(): number {
+    return this.#settings.endpoints.length;
+  }
+
   /** Returns the final response, of any status.
    * @throws Unavailable if no node responds. */
   async send(request: Request): Promise<Reply> {

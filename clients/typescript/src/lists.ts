@@ -2,17 +2,19 @@
 
 import { toText } from "./bytes.js";
 import type { Delivery, Request } from "./delivery.js";
-import { KinfoldError, Refused } from "./errors.js";
+import { Refused } from "./errors.js";
 import { Entry, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
 import { itemPath, type KeyPart, query, tablePath } from "./keys.js";
 import type { ReadOptions } from "./options.js";
-import { errorFromReply, jsonBody } from "./replies.js";
+import { errorFromReply, jsonBody, type Reply, unknownParameter } from "./replies.js";
 
 /** Default size of the first page. It is small because many callers stop early. */
 export const FIRST_PAGE_SIZE = 100;
 /** Default size of later pages. This is the server's maximum. */
 const MAX_PAGE_SIZE = 1_000;
+/** Parameters that a range query accepts, and a single-item read does not. */
+const RANGE_PARAMETERS = ["limit", "prefix", "start", "end", "reverse", "keys_only"];
 
 export interface ListOptions extends ReadOptions {
   /** Returns only sort keys with this prefix. */
@@ -65,24 +67,22 @@ export async function listPage<T>(
   const pathWithQuery =
     path + query({ keys_only: keysOnly, timeout_ms: timeoutMs, ...parameters, limit, cursor });
   const request = { method: "GET", path: pathWithQuery, routingKey, signal } as const;
-  const result = await readPage(delivery, table, request).catch((error: unknown) => {
-    throw withSortKeyHint(error, table);
-  });
+  const reply = await delivery.send(request);
+  if (partition !== undefined && isItemRead(reply)) {
+    const detail = `"${table}" has no sort keys: use get() for one item, or list() to scan the table`;
+    throw new Refused(400, "bad_request", detail, false, table);
+  }
+  const result = parsePage(reply, table);
   return {
     entries: result.items.map((item) => new Entry<T>(new JsonItem(item))),
     cursor: result.cursor,
   };
 }
 
-/** Explains the error of a range query on a table without sort keys, which the server treats as a
- * single-item read. */
-function withSortKeyHint(error: unknown, table: string): unknown {
-  const isItem = error instanceof Refused && error.detail.includes('"limit" is not known');
-  return isItem
-    ? new KinfoldError(
-        `"${table}" has no sort keys: use get() for one item, or list() to scan the table`,
-      )
-    : error;
+/** Returns whether the server treated a range query as a single-item read, as it does in a table
+ * without sort keys. */
+function isItemRead(reply: Reply): boolean {
+  return reply.status === 400 && RANGE_PARAMETERS.includes(unknownParameter(jsonBody(reply)) ?? "");
 }
 
 export interface Page {
@@ -93,7 +93,10 @@ export interface Page {
 }
 
 export async function readPage(delivery: Delivery, table: string, request: Request): Promise<Page> {
-  const reply = await delivery.send(request);
+  return parsePage(await delivery.send(request), table);
+}
+
+function parsePage(reply: Reply, table: string): Page {
   if (reply.status !== 200 || !("cursor" in jsonBody(reply))) throw errorFromReply(reply, table);
   const result = members(toText(reply.body));
   const cursor = JSON.parse(result.get("cursor") ?? "null") as string | null;

@@ -19,6 +19,10 @@ export interface Problem {
   code?: string;
   detail?: string;
   stored?: string;
+  request?: number;
+  request_detail?: string;
+  unknown_parameter?: string;
+  missing_sort_key?: boolean;
 }
 
 /** Parses a response body. Returns an empty object if the body is not a JSON object. */
@@ -58,15 +62,39 @@ export const ERRORS_BY_CODE: ReadonlyMap<string, readonly [typeof Refused, boole
   ["outcome_forgotten", [OutcomeForgotten, true]],
 ] as const);
 
-/** Builds the error for a rejection or a response from a non-kinfold server. */
-export function errorFromReply(reply: Reply, table?: string): Refused {
+/** Builds the error for a rejection or a response from a non-kinfold server. For a chunk of a batch,
+ * `requestIndexes` has each request's index in the caller's list. */
+export function errorFromReply(
+  reply: Reply,
+  table?: string,
+  requestIndexes: readonly number[] = [],
+): Refused {
   const body = reply.status >= 400 ? jsonBody(reply) : {};
-  const { code = "", detail = fallbackDetail(reply) } = body;
-  // Replace the URL path in the server's hint with this client's key syntax. Other servers may send
-  // a `detail` that is not a string.
-  const message = String(detail).replace(/the table has sort keys:.*/, SORT_KEY_HINT);
+  const { code = "" } = body;
+  const message =
+    body.detail === undefined ? fallbackDetail(reply) : errorDetail(body, requestIndexes);
   const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Refused, reply.mayBeStored];
   return new ErrorType(reply.status, code, message, mayBeStored, table, reply.idempotencyKey);
+}
+
+/** Returns a server's error message, with the caller's key syntax and request index. */
+function errorDetail(body: Problem, requestIndexes: readonly number[]): string {
+  const { request } = body;
+  // Nodes before 0.5 send neither `request_detail` nor `missing_sort_key`. Other servers may send a
+  // `detail` that is not a string.
+  let detail = body.request_detail ?? String(body.detail).replace(`request ${request}: `, "");
+  if (body.missing_sort_key || detail.startsWith("the table has sort keys:")) {
+    detail = SORT_KEY_HINT;
+  }
+  if (typeof request !== "number") return detail;
+  return `request ${requestIndexes[request] ?? request}: ${detail}`;
+}
+
+/** Returns the query parameter that the server rejected as unknown, if any. */
+export function unknownParameter(body: Problem): string | undefined {
+  // Nodes before 0.5 name it only in the message.
+  const pattern = /^the parameter "(\w+)" is (?:unknown|not known)/;
+  return body.unknown_parameter ?? pattern.exec(String(body.detail))?.[1];
 }
 
 function fallbackDetail({ status, headers }: Reply): string {

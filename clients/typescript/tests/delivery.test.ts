@@ -346,7 +346,8 @@ test("a batch retries only transient failures", async () => {
 test("a batch error uses the caller's request index", async () => {
   const { client, sent } = mockClient(({ body }) => {
     const { requests } = JSON.parse(String(body)) as { requests: object[] };
-    if (sent.length > 1) return problem(400, "bad_request", { detail: "request 1: too large" });
+    if (sent.length > 1)
+      return problem(400, "bad_request", { request: 1, detail: "request 1: too large" });
     const answers = requests.map(() => ({ status: 204, context: "c" }));
     return new Response(JSON.stringify({ answers }));
   });
@@ -357,6 +358,34 @@ test("a batch error uses the caller's request index", async () => {
     detail: "request 1001: too large",
     mayBeStored: true,
   });
+});
+
+test("errors are recognized by their fields, or by the texts of released servers", async () => {
+  const failing = (fields: object) => mockClient(() => problem(400, "bad_request", fields)).table;
+  for (const fields of [
+    { unknown_parameter: "limit" },
+    { detail: 'the parameter "limit" is unknown; allowed parameters: r' },
+    { detail: 'the parameter "limit" is not known here; r is' },
+  ]) {
+    await assert.rejects(failing(fields).list("a").next(), /has no sort keys/);
+  }
+  for (const fields of [{ missing_sort_key: true }, { detail: "the table has sort keys: …" }]) {
+    await assert.rejects(failing(fields).put("a", 1), /pass \[partition key/);
+  }
+  await assert.rejects(failing({ request: 0, request_detail: "bad" }).get("a"), /request 0: bad/);
+});
+
+test("ensureTable tries every node before a PUT, and does not resend the PUT", async () => {
+  for (const rejection of [problem(412, "precondition_failed"), problem(503, "overloaded")]) {
+    const { client, sent } = mockClient(({ method }) => {
+      if (method === "PUT") return rejection;
+      return sent.length <= 3 ? problem(404, "no_such_table") : new Response("{}");
+    });
+    await client.ensureTable("t");
+    assert.equal(sent.map(({ method }) => method).join(), "PATCH,PATCH,PATCH,PUT,PATCH");
+    assert.equal(new Set(sent.slice(0, 3).map(({ host }) => host)).size, 3);
+    assert.equal(sent[3]?.headers.get("if-none-match"), "*");
+  }
 });
 
 test("attempts are numbered and carry the first send time", async () => {

@@ -138,8 +138,8 @@ fn parse_target<'a>(
         }
         (true, [partition_key, sort_key, "operations"]) => (partition_key, Some(sort_key), true),
         (true, [_] | [_, _]) => {
-            return Err(Problem::bad_request(
-                "the table has sort keys: an item is items/{partition_key}/{sort_key}, and its \
+            return Err(Problem::missing_sort_key(
+                "an item is items/{partition_key}/{sort_key}, and its \
                  operations items/{partition_key}/{sort_key}/operations",
             ));
         }

@@ -39,7 +39,8 @@ impl Query {
                 return Err(Problem::bad_request(format_args!(
                     "the parameter {:?} is unknown; {allowed}",
                     path::truncate(&name)
-                )));
+                ))
+                .with_field("unknown_parameter", path::truncate(&name).into()));
             }
             if parameters.iter().any(|(existing, _)| *existing == name) {
                 return Err(Problem::bad_request(format_args!(

@@ -2,14 +2,18 @@
 //!
 //! A definition is the JSON form of a table's config file settings, and PUT accepts the output of
 //! GET. PUT replaces the definition, resetting omitted settings to their defaults. PATCH changes
-//! only the given settings, and `null` resets one.
+//! only the given settings, and `null` resets one. A table with deletion protection keeps whatever
+//! a PUT omits.
 //!
 //! Guarantees: concurrent PATCH requests through one node do not overwrite each other. A change
 //! that would make stored items unreadable or invalid requires confirmation.
 
+mod omitted;
+
 use std::future::ready;
 use std::time::Duration;
 
+use hyper::header::IF_NONE_MATCH;
 use hyper::{Method, StatusCode};
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::settings::{
@@ -28,7 +32,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffere
 use crate::lookup_errors::{no_such_table, require_catalog};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
-use crate::{ApiRequest, ApiResult, dry_run, json_body, path};
+use crate::{ApiRequest, ApiResult, dry_run, headers, json_body, path};
 
 /// Maximum size of a table definition, enough for the largest `json_schema` with indentation.
 const MAX_DEFINITION_BYTES: u64 = 512 << 10;
@@ -135,6 +139,7 @@ impl Endpoint {
   },
   "put": {
     "tags": ["tables"], "operationId": "putTable", "summary": "Create or change a table",
+    "description": "Resets omitted settings, unless the table has `deletion_protection`.",
     "requestBody": {"required": true, "content": {"application/json": "Table"}},
     "responses": {
       "200": {"description": "Changed.", "content": {"application/json": "TableWithWarnings"}},
@@ -145,10 +150,21 @@ impl Endpoint {
         "or stored items fail the new `json_schema` or `validator`;",
         "`nodes_too_old`"
       ],
+      "412": "`precondition_failed`: the table exists",
       "413": "`too_large`", "415": "`unsupported_media_type`", "422": "`invalid_table`",
       "503": "Unavailable", "504": "MaybeStored"
     },
-    "parameters": ["confirm", "change_timeout_ms"]
+    "parameters": [
+      "confirm", "change_timeout_ms",
+      {
+        "name": "If-None-Match", "in": "header", "schema": {"type": "string", "enum": ["*"]},
+        "description": "Fail if the table exists."
+      },
+      {
+        "name": "Prefer", "in": "header", "schema": {"type": "string", "examples": ["keep-indexes"]},
+        "description": "With `keep-indexes`, `indexes` adds to the table's indexes and drops none."
+      }
+    ]
   },
   "patch": {
     "like": "put", "operationId": "patchTable", "summary": "Change some settings of a table",
@@ -261,44 +277,42 @@ async fn create_or_update(
     }
     // Ignore the read-only `folds_with` field, so that PUT accepts the output of GET.
     body.remove("folds_with");
-    let explicit_keys: Vec<String> = body.keys().cloned().collect();
+
+    let is_create_only = is_create_only(request)?;
+    if is_create_only {
+        node.wait_for_missed_table(&name, timeout_ms).await?;
+    }
     let _guard = lock_table_changes(node, timeout_ms).await?;
     let existing_table = node.tables().get(name.as_str()).cloned();
+    let current = existing_table.as_ref().map(|table| &table.definition);
+    if is_create_only && current.is_some() {
+        let detail = "the table exists, and nothing was changed; use PATCH to change its settings";
+        return Err(Problem::new(ErrorCode::PreconditionFailed, detail));
+    }
+
     preserve_standby(existing_table.as_deref(), &mut body)?;
-    if let (&Method::PUT, Some(table)) = (&request.parts.method, &existing_table) {
-        preserve_safeguards(&table.definition, &mut body);
-    }
-    let is_strict = match (&request.parts.method, &existing_table) {
-        (&Method::PATCH, Some(table)) => table.definition.is_strict(),
-        _ => body.get(consistency::CONSISTENCY_SETTING) == Some(&json!("strict")),
-    };
-    if is_strict {
-        strip_redundant_n(node, &mut body)?;
-    }
-    let definition = match (&request.parts.method, &existing_table) {
-        (&Method::PATCH, None) => return Err(no_such_table(node)),
-        (&Method::PATCH, Some(table)) => table_changes::apply(&table.definition, body),
-        _ => TableDefinition::from_json(body),
-    };
-    let definition = definition.map_err(invalid_table)?;
+    let (definition, omission_warning) = new_definition(node, request, current, body)?;
     validate_definition(node, &name, existing_table.as_deref(), &definition)?;
     let mut warnings = definition_warnings(node, &definition);
+    warnings.extend(omission_warning);
     let is_confirmed = query.get("confirm") == Some(name.as_str());
     if let Some(table) = &existing_table {
-        if request.parts.method == Method::PUT {
-            warnings.extend(reset_settings_warning(&table.definition, &definition, &explicit_keys));
-        }
         let warning = check_impact_on_items(node, table, &definition, is_confirmed).await?;
         warnings.extend(warning);
     }
+
+    // This node may learn of the table, or of newer settings, before it applies the change. The base
+    // keeps the change from resetting them. A new DynamoDB table has none, and replaces nothing.
+    let base = match current {
+        Some(current) => Some(current.clone()),
+        None => definition.schema.is_none().then(|| omitted::defaults_for(&definition)),
+    };
     // Publish even an unchanged definition: this may be the retry of a change whose response was
     // lost.
     let change = CatalogChange::SetTable {
         name: name.as_str().into(),
         definition: definition.clone(),
-        base: existing_table
-            .filter(|_| request.parts.method == Method::PATCH || definition.schema.is_some())
-            .map(|table| Box::new(table.definition.clone())),
+        base: base.map(Box::new),
     };
     if !is_confirmed {
         let dry_run_result = node.preflight_catalog_change(&change, &name).await;
@@ -307,6 +321,55 @@ async fn create_or_update(
     }
     let change_outcome = publish(node, request, change, timeout_ms).await?;
     Ok(change_response(node, &name, &definition, &change_outcome, &warnings))
+}
+
+/// Returns whether the request has `If-None-Match: *`.
+fn is_create_only(request: &ApiRequest<'_>) -> Result<bool, Problem> {
+    let condition = headers::get_single(&request.parts.headers, &IF_NONE_MATCH)?;
+    // No other value can match, because a table has no entity tag.
+    Ok(condition.is_some_and(|condition| condition == "*"))
+}
+
+/// Applies a PUT or PATCH to a table's current definition. Also returns a warning about what a PUT
+/// omitted.
+fn new_definition(
+    node: &Node,
+    request: &ApiRequest<'_>,
+    current: Option<&TableDefinition>,
+    mut body: Map<String, Value>,
+) -> Result<(TableDefinition, Option<String>), Problem> {
+    let is_put = request.parts.method == Method::PUT;
+    if current.is_none() && !is_put {
+        return Err(no_such_table(node));
+    }
+    let keeps_omitted = !is_put || current.is_some_and(TableDefinition::is_deletion_protected);
+    let is_strict = match current {
+        Some(current) if keeps_omitted => current.is_strict(),
+        _ => body.get(consistency::CONSISTENCY_SETTING) == Some(&json!("strict")),
+    };
+    if is_strict {
+        strip_redundant_n(node, &mut body)?;
+    }
+    let Some(current) = current else {
+        return Ok((TableDefinition::from_json(body).map_err(invalid_table)?, None));
+    };
+
+    if omitted::prefers_keeping_indexes(&request.parts.headers) {
+        omitted::keep_indexes(current, &mut body);
+    }
+    if !is_put {
+        Ok((table_changes::apply(current, body).map_err(invalid_table)?, None))
+    } else if keeps_omitted {
+        let kept_indexes = omitted::keep_indexes(current, &mut body);
+        let definition = table_changes::apply(current, body.clone()).map_err(invalid_table)?;
+        let warning = omitted::kept_warning(&definition, &body, &kept_indexes);
+        Ok((definition, warning))
+    } else {
+        omitted::keep_safeguards(current, &mut body);
+        let definition = TableDefinition::from_json(body.clone()).map_err(invalid_table)?;
+        let warning = omitted::reset_warning(current, &definition, &body);
+        Ok((definition, warning))
+    }
 }
 
 /// Builds the response to a table creation or update.
@@ -326,21 +389,6 @@ fn change_response(
     }
     let status = if change_outcome.was_created { StatusCode::CREATED } else { StatusCode::OK };
     crate::json_response(status, &Value::Object(document))
-}
-
-/// Preserves `deletion_protection`, `read_only`, `restoring` and `moved_to` in a PUT that omits them.
-/// Applications often redefine their tables at startup, which must not remove the protection or
-/// cancel a restore or migration.
-fn preserve_safeguards(current: &TableDefinition, body: &mut Map<String, Value>) {
-    if current.is_deletion_protected() {
-        body.entry(DELETION_PROTECTION_SETTING).or_insert(Value::Bool(true));
-    }
-    let mut current = current.to_json();
-    for key in ["read_only", "restoring", "moved_to"] {
-        if let (false, Some(value)) = (body.contains_key(key), current.remove(key)) {
-            body.insert(key.to_owned(), value);
-        }
-    }
 }
 
 /// Keeps the `standby` setting, which only a replication may change. A definition that was taken
@@ -375,27 +423,6 @@ fn strip_redundant_n(node: &Node, body: &mut Map<String, Value>) -> Result<(), P
              its node count, if lower): {replica_count} now; leave it out"
         ))),
     }
-}
-
-/// Returns a warning if a PUT reset any settings by omitting them.
-fn reset_settings_warning(
-    old_definition: &TableDefinition,
-    new_definition: &TableDefinition,
-    explicit_keys: &[String],
-) -> Option<String> {
-    let edits = table_changes::diff(old_definition, new_definition);
-    let reset_keys: Vec<&str> = edits
-        .keys()
-        .map(String::as_str)
-        .filter(|key| !explicit_keys.iter().any(|explicit_keys| explicit_keys == key))
-        .collect();
-    (!reset_keys.is_empty()).then(|| {
-        format!(
-            "a PUT replaces all settings, and these were reset to their defaults: {}; a PATCH \
-             keeps omitted settings",
-            reset_keys.join(", ")
-        )
-    })
 }
 
 /// Acquires the lock that serializes table changes on this node. Fails with `overloaded` on

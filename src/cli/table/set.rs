@@ -6,6 +6,7 @@ use clap::builder::{
     BoolValueParser, PossibleValuesParser, StringValueParser, TypedValueParser as _,
 };
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use hyper::header::{HeaderName, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
 use kinfold_base::text;
 use kinfold_client::{Client, Reply, Request};
@@ -23,7 +24,8 @@ use crate::cli::reconciler::expect_change_applied;
 
 const SET_EXAMPLES: &str = "\
 An existing table keeps the settings that you do not specify. --file replaces its whole
-definition. --indexes replaces all its indexes; --add-index and --drop-index keep the others.
+definition, unless it has deletion protection. --indexes replaces all its indexes; --add-index
+and --drop-index keep the others.
 
 Examples:
   kinfold table set wishes --reconciler cart-union
@@ -144,7 +146,7 @@ fn number_or_text(text: String) -> Value {
 pub async fn run(output: &Output, client: &Client, args: &SetArgs) -> Result<(), CliError> {
     let name = &args.name;
     let request = |method| args.confirmation.apply(Request::new(method, table_path(name)), name);
-    let (put, patch) = (request(Method::PUT)?, request(Method::PATCH)?);
+    let (put, mut patch) = (request(Method::PUT)?, request(Method::PATCH)?);
     let send = async |request: Request, settings: Map<String, Value>| {
         let request = request.body(Value::Object(settings).to_string());
         Ok::<Reply, CliError>(client.send(request.content_type("application/json")?).await?)
@@ -154,14 +156,24 @@ pub async fn run(output: &Output, client: &Client, args: &SetArgs) -> Result<(),
     if !args.index_edits.is_empty() {
         let indexes = args.index_edits.apply(name, &before[INDEXES_SETTING])?;
         settings.insert(INDEXES_SETTING.to_owned(), indexes);
+        if before.is_null() {
+            // The table may turn out to exist, with other indexes.
+            patch = patch.header(HeaderName::from_static("prefer"), "keep-indexes")?;
+        }
     }
-    let replaces_indexes = args.file.is_some() || settings.contains_key(INDEXES_SETTING);
+    let replaces_indexes = args.file.is_some() || args.settings.0.contains_key(INDEXES_SETTING);
     let reply = if args.file.is_some() {
         send(put, settings).await?
     } else {
-        let reply = send(patch, settings.clone()).await?;
+        let reply = send(patch.clone(), settings.clone()).await?;
         if reply.problem().code == "no_such_table" {
-            send(put, merge_definition(Map::new(), settings)).await?
+            let create = put.header(IF_NONE_MATCH, "*")?;
+            let reply = send(create, merge_definition(Map::new(), settings.clone())).await?;
+            match reply.status {
+                // The node has learned of the table in the meantime.
+                StatusCode::PRECONDITION_FAILED => send(patch, settings).await?,
+                _ => reply,
+            }
         } else if reply.status == StatusCode::METHOD_NOT_ALLOWED {
             // Release 0.1 does not support PATCH.
             let definition = before.as_object().cloned().unwrap_or_default();

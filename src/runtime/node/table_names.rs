@@ -43,7 +43,10 @@ const EVENTUAL_RESERVATION_TIMEOUT_MS: u64 = 2_000;
 const MAX_CAS_ATTEMPTS: usize = 8;
 /// Timeout of background requests to the Raft group that stores the table names.
 const BACKGROUND_TIMEOUT_MS: u64 = 5_000;
-/// Delay before a table drop is retried in the Raft groups that did not acknowledge it.
+/// Maximum number of peers with which a node compares catalogs before it treats a table name as
+/// free. Gossip reaches one peer per round, so a majority of a large cluster would take minutes.
+const MAX_CATALOG_COMPARISONS: usize = 3;
+/// Delay between retries, such as of a table drop in the Raft groups that did not acknowledge it.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval at which the background task checks the catalog for changes.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -222,6 +225,35 @@ impl Node {
             _ => return self.replicate_catalog_change(change, timeout_ms).await,
         };
         crate::admin::map_join_error(task.await)?
+    }
+
+    /// Waits until this node knows the table `name`, or has compared catalogs with enough peers
+    /// since it last started or lost contact with them. An eventual table can be created without a
+    /// reservation, and the defaults of a second creation could then override its settings.
+    pub async fn wait_for_missed_table(
+        &self,
+        name: &str,
+        timeout_ms: u64,
+    ) -> Result<(), AdminError> {
+        self.ensure_ready()?;
+        let deadline_ms = self.now_ms() + timeout_ms;
+        while !self.has_compared_catalogs() && self.catalog().table(name).is_none() {
+            if self.now_ms() >= deadline_ms {
+                let error = TableNameError::QuorumUnmet { may_be_applied: false };
+                return Err(AdminError::TableName(error));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+
+    fn has_compared_catalogs(&self) -> bool {
+        let machine = self.machine.lock();
+        let membership = machine.membership();
+        let nodes = membership.layout().map_or(&[][..], |layout| layout.nodes());
+        let peers = nodes.iter().filter(|node| membership.is_catalog_confirmed_by(**node));
+        // Half of the nodes, including this one, overlap every majority that has stored a table.
+        peers.count() >= (nodes.len().saturating_sub(1) / 2).min(MAX_CATALOG_COMPARISONS)
     }
 
     /// Returns the time left until the deadline, at least 1 ms.

@@ -441,11 +441,27 @@ impl ClusterClient {
         self.send(&format!("loading table {table}"), request).map(drop)
     }
 
-    /// Creates a table, or replaces the definition of an empty table.
+    /// Creates a table whose `restoring` setting identifies this run. Fails if someone else has
+    /// created the table in the meantime.
     pub fn put_table(&self, name: &str, json: &Map<String, Value>) -> Result<(), BackupError> {
-        let request = Request::put(table_path(name), Value::Object(json.clone()).to_string());
+        let request = Request::put(table_path(name), Value::Object(json.clone()).to_string())
+            .content_type("application/json")?;
+        let create = request.clone().header(kinfold_client::http::header::IF_NONE_MATCH, "*")?;
         let operation = format!("creating table {name}");
-        self.send(&operation, request.content_type("application/json")?).map(drop)
+        let is_from_this_run = |table: &TableInfo| {
+            let run_id = json.get("restoring").and_then(Value::as_str);
+            table.name == name && table.definition.restoring.as_deref() == run_id
+        };
+        match self.send(&operation, create) {
+            // An earlier attempt created the table, but may not have reached a majority.
+            Err(BackupError::Rejected { problem, .. })
+                if problem.code == "precondition_failed"
+                    && self.tables()?.iter().any(is_from_this_run) =>
+            {
+                self.send(&operation, request).map(drop)
+            }
+            result => result.map(drop),
+        }
     }
 
     /// Deletes a table.

@@ -10,7 +10,7 @@ from typing import Any
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
 from .batch import Answer, Ask, Check, batch
-from .definitions import drop_table, make_table, read_tables
+from .definitions import drop_table, ensure_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
 from .errors import Closed
@@ -67,6 +67,10 @@ class AsyncClient:
     async def tables(self) -> dict[str, dict[str, Any]]:
         """See `Client.tables`."""
         return await self._run(read_tables(self._delivery))
+
+    async def ensure_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
+        """See `Client.ensure_table`."""
+        await self._run(ensure_table(self._delivery, name, settings, confirm))
 
     async def make_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
         """See `Client.make_table`."""

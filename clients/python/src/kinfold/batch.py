@@ -312,13 +312,10 @@ def _send(delivery: Delivery, encoded: list[bytes], timeout_ms: int | None) -> S
 def _batch_error(reply: Reply, indexes: Sequence[int]) -> Refused:
     """Builds the error for a rejected batch. Translates the server's index within the chunk to the
     index in the caller's list."""
-    error, failed_index = error_from_reply(reply), json_body(reply).get("request")
-    detail = error.detail
-    if isinstance(failed_index, int) and failed_index < len(indexes):
-        detail = detail.replace(f"request {failed_index}:", f"request {indexes[failed_index]}:", 1)
+    error = error_from_reply(reply, indexes)
     # Earlier chunks may already have been applied.
     may_be_stored = error.may_be_stored or indexes[0] > 0
-    return Refused(error.status, error.code, detail, error.table, may_be_stored)
+    return Refused(error.status, error.code, error.detail, error.table, may_be_stored)
 
 
 def parse_result(

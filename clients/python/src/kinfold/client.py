@@ -12,7 +12,7 @@ from typing import Any
 
 from .batch import Answer, Ask, Check, batch
 from .datatypes import Cart, Counter, Map, Set
-from .definitions import drop_table, make_table, read_tables
+from .definitions import drop_table, ensure_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
 from .errors import Closed
@@ -78,15 +78,24 @@ class Client:
         """Returns the settings of all tables, by name."""
         return self._run(read_tables(self._delivery))
 
-    def make_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
-        """Creates a table, or updates an existing table's settings and keeps its items.
+    def ensure_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
+        """Creates a table, or changes only the given settings of an existing one and keeps the
+        indexes that they do not list. Any number of services can call this at startup.
 
         Example settings: `reconciler="lww"`, `sort_keys=True`, `expire_after="30m"`. See
-        docs/config.md for the full list. Omitted settings are reset. `confirm=True` accepts a
-        change that would fail with `needs_confirm`.
+        docs/config.md for the full list. `None` resets a setting. `confirm=True` accepts a change
+        that would fail with `needs_confirm`. The server's warnings go to the logger `kinfold`.
 
         With `json_schema={"required": ["id"]}` or `validator="name"`, an invalid write raises
         `Refused` with the code `value_refused`.
+        """
+        self._run(ensure_table(self._delivery, name, settings, confirm))
+
+    def make_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
+        """Like `ensure_table`, but replaces the whole definition of an existing table.
+
+        The items are kept. Unless the table has `deletion_protection`, omitted settings are reset,
+        which deletes its history and indexes.
         """
         self._run(make_table(self._delivery, name, settings, confirm))
 

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
+import logging
 from collections.abc import Mapping
 from typing import Any
 
-from .delivery import Delivery
-from .errors import error_from_reply, json_body
+from .delivery import RETRYABLE_STATUSES, Delivery
+from .errors import Unavailable, error_from_reply, json_body
 from .keys import table_path, with_query
-from .messages import Request, RequestKind, Steps
+from .messages import Pause, Reply, Request, RequestKind, Steps
 from .values import JSON, to_json
+
+MAX_CREATE_ATTEMPTS = 5
+"""Maximum attempts to create a table. A client that loses the race finds the table on its
+second."""
+CREATE_RETRY_DELAY = 0.25
+"""Seconds before the second attempt. The delay grows, so that all attempts span a few gossip
+rounds."""
 
 
 def read_tables(delivery: Delivery) -> Steps[dict[str, dict[str, Any]]]:
@@ -24,18 +33,82 @@ def read_tables(delivery: Delivery) -> Steps[dict[str, dict[str, Any]]]:
 def make_table(
     delivery: Delivery, table: str, settings: Mapping[str, Any], confirm: bool = False
 ) -> Steps[None]:
-    headers = {"content-type": JSON}
-    body = to_json(settings)
+    _finish_change((yield from delivery.send(_change("PUT", table, settings, confirm))))
+
+
+def ensure_table(
+    delivery: Delivery, table: str, settings: Mapping[str, Any], confirm: bool = False
+) -> Steps[None]:
+    update = _change("PATCH", table, settings, confirm, {"prefer": "keep-indexes"})
+    create = _change("PUT", table, _without_nulls(settings), confirm, {"if-none-match": "*"})
+    # Nodes before 0.5 ignore the condition, so a retry could replace the table.
+    create.is_idempotent = False
+
+    for attempt in itertools.count(1):
+        reply = yield from _send_update(delivery, update)
+        if reply.status == 405:
+            # Release 0.1 has no PATCH.
+            current = (yield from read_tables(delivery)).get(table, {})
+            definition = _without_nulls({**current, **settings})
+            return (yield from make_table(delivery, table, definition, confirm))
+        if not _is_missing(reply):
+            return _finish_change(reply)
+        try:
+            created = yield from delivery.send(create)
+            if created.status in (200, 201):
+                break
+            if created.status not in (412, *RETRYABLE_STATUSES) or attempt == MAX_CREATE_ATTEMPTS:
+                raise error_from_reply(created)
+        except Unavailable:
+            if attempt == MAX_CREATE_ATTEMPTS:
+                raise
+        yield Pause(CREATE_RETRY_DELAY * attempt)
+
+    # The defaults of a concurrent creation on another node may have overridden these settings.
+    reply = yield from _send_update(delivery, update)
+    return _finish_change(created if _is_missing(reply) else reply)
+
+
+def _send_update(delivery: Delivery, update: Request) -> Steps[Reply]:
+    """Sends a PATCH to the endpoints in rotation, until one of them knows the table."""
+    for _ in delivery.nodes.endpoints:
+        reply = yield from delivery.send(update)
+        if not _is_missing(reply):
+            break
+    return reply
+
+
+def _change(
+    method: str,
+    table: str,
+    settings: Mapping[str, Any],
+    confirm: bool,
+    headers: Mapping[str, str] | None = None,
+) -> Request:
     path = with_query(table_path(table), confirm=table if confirm else None)
-    request = Request("PUT", path, headers, body, table, kind=RequestKind.TABLE)
-    reply = yield from delivery.send(request)
+    headers = {"content-type": JSON, **(headers or {})}
+    return Request(method, path, headers, to_json(settings), table, kind=RequestKind.TABLE)
+
+
+def _finish_change(reply: Reply) -> None:
+    """Raises if a table change was rejected, and otherwise logs its warnings."""
     if reply.status not in (200, 201):
         raise error_from_reply(reply)
+    for warning in json_body(reply).get("warnings", []):
+        logging.getLogger("kinfold").warning("table %r: %s", reply.table, warning)
+
+
+def _without_nulls(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _is_missing(reply: Reply) -> bool:
+    return json_body(reply).get("code") == "no_such_table"
 
 
 def drop_table(delivery: Delivery, table: str) -> Steps[None]:
     path = with_query(table_path(table), confirm=table)
     reply = yield from delivery.send(Request("DELETE", path, table=table, kind=RequestKind.TABLE))
     # A missing table is not an error: an earlier attempt of this call may have dropped it.
-    if reply.status >= 300 and json_body(reply).get("code") != "no_such_table":
+    if reply.status >= 300 and not _is_missing(reply):
         raise error_from_reply(reply)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .messages import Reply
@@ -132,15 +131,29 @@ def json_body(reply: Reply) -> Mapping[str, Any]:
     return body
 
 
-def error_from_reply(reply: Reply) -> Refused:
-    """Builds the exception for an error response or a response from a non-kinfold server."""
+def _error_detail(body: Mapping[str, Any], request_indexes: Sequence[int]) -> str:
+    """Returns a server's error message, with the caller's key syntax and request index."""
+    index = body.get("request")
+    # Nodes before 0.5 send neither `request_detail` nor `missing_sort_key`.
+    detail = str(body.get("detail") or "").removeprefix(f"request {index}: ")
+    detail = str(body.get("request_detail", detail))
+    if body.get("missing_sort_key") or detail.startswith("the table has sort keys:"):
+        detail = SORT_KEY_HINT
+    if not isinstance(index, int):
+        return detail
+    if 0 <= index < len(request_indexes):
+        index = request_indexes[index]
+    return f"request {index}: {detail}"
+
+
+def error_from_reply(reply: Reply, request_indexes: Sequence[int] = ()) -> Refused:
+    """Builds the exception for an error response or a response from a non-kinfold server. For a
+    chunk of a batch, `request_indexes` has each request's index in the caller's list."""
     body = json_body(reply) if reply.status >= 400 else {}
-    detail = body.get("detail") or (
+    detail = _error_detail(body, request_indexes) or (
         f"the response (HTTP {reply.status}) is not from a kinfold node: check the endpoint and "
         "any proxies"
     )
-    # The server's hint shows a URL path. Replace it with this client's key syntax.
-    detail = re.sub("the table has sort keys:.*", SORT_KEY_HINT, str(detail))
     code = str(body.get("code", ""))
     is_unknown = reply.may_be_stored and reply.status >= 429
     default = UnknownRefused if is_unknown else Refused, reply.may_be_stored

@@ -2,6 +2,7 @@
 //! sockets.
 
 mod attempts;
+mod definitions;
 mod hedging;
 mod lists_and_batches;
 mod raw;

@@ -292,7 +292,7 @@ fn validate_entry(
         (Some(key), true) => path::check_sort_key(key)?,
         (None, false) => {}
         (None, true) => {
-            return Err(Problem::bad_request("the table has sort keys: sort_key is missing"));
+            return Err(Problem::missing_sort_key("sort_key is missing"));
         }
         (Some(_), false) => {
             return Err(Problem::bad_request("the table has no sort keys: leave sort_key out"));
@@ -574,6 +574,10 @@ impl Problem {
                 | ErrorCode::NotStrict
         );
         let problem = if keep_code { self } else { self.with_code(ErrorCode::BadRequest) };
-        problem.with_prefix(format_args!("request {index}: ")).with_field("request", index.into())
+        let detail = problem.detail().into();
+        problem
+            .with_prefix(format_args!("request {index}: "))
+            .with_field("request", index.into())
+            .with_field("request_detail", detail)
     }
 }

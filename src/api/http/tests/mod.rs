@@ -15,6 +15,7 @@ mod response_headers;
 #[cfg(not(feature = "next-release"))]
 mod settings;
 mod strict;
+mod table_definitions;
 pub(crate) mod test_cluster;
 
 use std::sync::Arc;

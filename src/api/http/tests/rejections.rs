@@ -51,3 +51,17 @@ async fn rejection_reports_whether_write_may_be_stored() {
     reply.assert_problem(404, "no_such_path");
     assert_eq!(reply.json()["stored"], "no");
 }
+
+#[tokio::test]
+async fn errors_that_clients_rewrite_have_fields() {
+    let server = serve().await;
+    let error = server.get("/v1/tables/raw/items/a?limit=1").await.json();
+    assert_eq!(error["unknown_parameter"], "limit");
+    let error = server.put("/v1/tables/sorted/items/a", &[], "x").await.json();
+    assert_eq!(error["missing_sort_key"], true);
+    let batch = r#"{"requests":[{"get":{"table":"sorted","partition_key":"a"}}]}"#;
+    let error = server.post("/v1/batch", batch).await.json();
+    assert_eq!(error["missing_sort_key"], true);
+    let detail = error["request_detail"].as_str().unwrap();
+    assert_eq!(error["detail"], format!("request {}: {detail}", error["request"]));
+}
