@@ -27,7 +27,7 @@ test("ensureTable keeps what makeTable resets", async (context) => {
 
 test("errors explain whether the table has sort keys", async () => {
   for (const options of [{}, { prefix: "p" }]) {
-    await assert.rejects(client.table("plain").list("a", options).next(), /has no sort keys/);
+    await assert.rejects(client.table("plain").list("a", options).next(), /no sort keys: use get/);
   }
   await assert.rejects(client.table("sorted").put("a", 1), /pass \[partition key, sort key\]/);
 });

@@ -248,7 +248,7 @@ async fn get(
     let query = Query::parse(parts.uri.query(), &READ_PARAMS).map_err(|problem| {
         let has_scan_params = scans::has_scan_params(parts.uri.query().unwrap_or_default());
         if has_scan_params && !target.table.definition.sort_keys {
-            Problem::bad_request(format_args!(
+            problem.with_detail(format_args!(
                 "{0} has no sort keys, so this path is one item and cannot be scanned; all items \
                  of the table are at /v1/tables/{0}/items",
                 target.table.name

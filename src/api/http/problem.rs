@@ -375,6 +375,12 @@ impl Problem {
             .with_field("missing_sort_key", true.into())
     }
 
+    /// Replaces the message, and keeps the other fields.
+    pub fn with_detail(mut self, detail: impl Display) -> Self {
+        self.detail = message::bounded_message(detail);
+        self
+    }
+
     /// Replaces the error code.
     pub fn with_code(mut self, code: ErrorCode) -> Self {
         self.code = code;

@@ -1,6 +1,9 @@
 //! Tests what a table keeps when a request omits settings, or comes from a node that is behind.
 
+use kinfold_causality::id::NodeId;
 use kinfold_cluster::catalog::TableDefinition;
+use kinfold_protocol::effect::Input;
+use kinfold_protocol::message::{Message, MessageId};
 use serde_json::json;
 
 use super::*;
@@ -75,7 +78,8 @@ async fn creation_keeps_the_settings_of_a_table_that_arrives_meanwhile() {
         let mut catalog = (*node.catalog()).clone();
         let definition = TableDefinition { max_siblings: 7, ..TableDefinition::default() };
         catalog.change_table("orders", None, definition);
-        node.import_catalog(&catalog);
+        let message = Message::CatalogUpdate { id: MessageId(0), catalog: Box::new(catalog) };
+        node.step(Input::Peer { from: NodeId::from_name("b"), message });
         cluster.set_partitioned(false);
         cluster.advance_until(|node| node.table_edit_lock().try_lock().is_ok()).await;
     };
