@@ -278,14 +278,13 @@ async fn create_or_update(
     // Ignore the read-only `folds_with` field, so that PUT accepts the output of GET.
     body.remove("folds_with");
 
-    let is_create_only = is_create_only(request)?;
-    if is_create_only {
+    if request.parts.method == Method::PUT {
         node.wait_for_missed_table(&name, timeout_ms).await?;
     }
     let _guard = lock_table_changes(node, timeout_ms).await?;
     let existing_table = node.tables().get(name.as_str()).cloned();
     let current = existing_table.as_ref().map(|table| &table.definition);
-    if is_create_only && current.is_some() {
+    if is_create_only(request)? && current.is_some() {
         let detail = "the table exists, and nothing was changed; use PATCH to change its settings";
         return Err(Problem::new(ErrorCode::PreconditionFailed, detail));
     }

@@ -236,24 +236,28 @@ impl Node {
         timeout_ms: u64,
     ) -> Result<(), AdminError> {
         self.ensure_ready()?;
-        let deadline_ms = self.now_ms() + timeout_ms;
-        while !self.has_compared_catalogs() && self.catalog().table(name).is_none() {
-            if self.now_ms() >= deadline_ms {
-                let error = TableNameError::QuorumUnmet { may_be_applied: false };
-                return Err(AdminError::TableName(error));
+        let wait = async {
+            while self.check_catalog_compared().is_err() && self.catalog().table(name).is_none() {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        Ok(())
+        };
+        let result = tokio::time::timeout(Duration::from_millis(timeout_ms), wait).await;
+        result.or_else(|_| self.check_catalog_compared())
     }
 
-    fn has_compared_catalogs(&self) -> bool {
+    /// Fails unless enough nodes, including this one, are known to have the same catalog.
+    fn check_catalog_compared(&self) -> Result<(), AdminError> {
         let machine = self.machine.lock();
         let membership = machine.membership();
         let nodes = membership.layout().map_or(&[][..], |layout| layout.nodes());
         let peers = nodes.iter().filter(|node| membership.is_catalog_confirmed_by(**node));
-        // Half of the nodes, including this one, overlap every majority that has stored a table.
-        peers.count() >= (nodes.len().saturating_sub(1) / 2).min(MAX_CATALOG_COMPARISONS)
+        let got = 1 + peers.count() as u32;
+        // Half of the nodes overlap every majority that has stored a table.
+        let needed = nodes.len().div_ceil(2).min(1 + MAX_CATALOG_COMPARISONS) as u32;
+        if got < needed {
+            return Err(AdminError::QuorumUnmet { needed, got, may_be_applied: false });
+        }
+        Ok(())
     }
 
     /// Returns the time left until the deadline, at least 1 ms.

@@ -258,6 +258,8 @@ async fn risky_table_changes_return_warnings() {
     let server =
         serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
             .await;
+    // After a change of `n`, creating a table waits for gossip, which the manual clock stops.
+    assert_eq!(server.put("/v1/tables/t", &[], "{}").await.status, 201);
     let warnings =
         |reply: &TestResponse| reply.json()["warnings"].as_array().cloned().unwrap_or_default();
     let patch =
