@@ -131,7 +131,10 @@ impl StartupReadiness {
             if is_exempt && group.has_voting_replica(me) {
                 self.exempt_groups.insert(group.partition);
             }
-            let is_caught_up = group.is_available() && group.has_healthy_replica(me);
+            // After a restart, only a leader knows whether the last entries were committed.
+            let is_caught_up = group.is_available()
+                && group.has_healthy_replica(me)
+                && (group.may_have_leader() || group.has_newest_log(me));
             if is_caught_up {
                 self.finished_groups.insert(group.partition);
             } else {

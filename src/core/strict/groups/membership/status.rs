@@ -290,6 +290,14 @@ impl<'h> GroupStatus<'h> {
         self.replicas.iter().any(|(_, report)| report.health.is_none_or(|health| health.is_leader))
     }
 
+    /// Returns true if no replica has a more up-to-date log than this node's.
+    pub fn has_newest_log(&self, node: NodeId) -> bool {
+        let newest_log = newest_report(&self.replicas).map(|report| report.last_log);
+        self.replicas
+            .iter()
+            .any(|(member, report)| member.node == node && Some(report.last_log) == newest_log)
+    }
+
     /// Returns true if the node has all items and is a voter in every membership that may be in
     /// effect. This excludes a rebuilt replica whose promotion has not reached a quorum.
     pub fn has_voting_replica(&self, node: NodeId) -> bool {
