@@ -30,7 +30,6 @@ use kinfold_node::dry_run::{
 };
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::message::Rejection;
-use kinfold_reconcile::wasm::exceeded_limit;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
@@ -300,8 +299,8 @@ fn result_to_json(result: &ReadResultPreview) -> Value {
         ReadResultPreview::Siblings => outcome_only("siblings"),
         ReadResultPreview::Unresolved => outcome_only("unresolved"),
         ReadResultPreview::Rejected(reason) => json!({ "outcome": "rejected", "reason": reason }),
-        ReadResultPreview::Failed(reason) => {
-            json!({ "outcome": "failed", "reason": reason, "limit": exceeded_limit(reason) })
+        ReadResultPreview::Failed(reason, limit) => {
+            json!({ "outcome": "failed", "reason": reason, "limit": limit })
         }
     }
 }
@@ -478,7 +477,7 @@ fn failures_to_json(results: &DryRunResults) -> Vec<Value> {
     let failures = results.failures.iter().map(|(reason, failures)| {
         json!({
             "reason": reason,
-            "limit": exceeded_limit(reason),
+            "limit": failures.limit,
             "count": failures.count,
             "fuel_max": failures.fuel_max,
         })

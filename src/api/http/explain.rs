@@ -15,10 +15,10 @@ use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
+use kinfold_protocol::effect::ResourceLimit;
 use kinfold_protocol::message::{
     Explanation, MergeOutcome, ReplicaObservation, ReplicaReport, Response as NodeResponse,
 };
-use kinfold_reconcile::wasm::exceeded_limit;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -287,7 +287,7 @@ pub fn explanation_response(
         "replicas": replicas,
         "reconciler": reconciler,
         "reason": reason,
-        "limit": reason.as_deref().and_then(exceeded_limit),
+        "limit": reason.as_deref().and_then(ResourceLimit::from_wire_reason),
         "fuel": explanation.merge.map(|merge| merge.cost.fuel),
         "time_us": explanation.merge.map(|merge| merge.cost.time_us),
     });

@@ -32,6 +32,15 @@ pub struct Expiry {
     pub created_at_us: u64,
 }
 
+impl Expiry {
+    /// Creates the metadata of a new version. Postpones an expiry that precedes the creation time,
+    /// which may be from a clock that was ahead: replicas would drop the version at once.
+    pub fn new(at_us: Option<u64>, created_at_us: u64) -> Self {
+        let at_us = at_us.unwrap_or(NEVER_EXPIRES_US).max(created_at_us.saturating_add(1));
+        Expiry { at_us, created_at_us }
+    }
+}
+
 /// An item's expiry time computed in two ways: the latest among all siblings, and that of the most
 /// recent write (for last-write-wins tables). Both are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

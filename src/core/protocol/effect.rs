@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::module_calls::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
+    ResourceLimit,
 };
 pub(crate) use self::typed_replies::{LeafBatch, LeavesOrRows, RowBatch, RowOrHash};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};

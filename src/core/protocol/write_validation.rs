@@ -128,7 +128,7 @@ impl ModuleChecks {
             ModuleResponse::Quarantined(_) => {
                 Rejection::Quarantined(format!("see `kinfold reconciler logs {name}`"))
             }
-            ModuleResponse::Failed(reason) | ModuleResponse::BadOperation { reason, .. } => {
+            ModuleResponse::Failed(reason, _) | ModuleResponse::BadOperation { reason, .. } => {
                 Rejection::ModuleFailed(format!("validator {name}: {reason}"))
             }
             ModuleResponse::Unresolved => {

@@ -154,7 +154,7 @@ impl DryRunSandbox {
         let reply = match work(&call, module) {
             Ok(reply) => reply,
             Err(CallError::Busy) => ModuleResponse::Overloaded,
-            Err(failure) => ModuleResponse::Failed(failure.to_string()),
+            Err(failure) => failure.into(),
         };
         let cost = ModuleCost {
             fuel: thread_fuel_consumed().wrapping_sub(fuel_before),

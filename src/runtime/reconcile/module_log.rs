@@ -31,7 +31,7 @@ impl ModuleLog {
         let error = match response {
             // An aborted call prints its output again when it is retried.
             ModuleResponse::Overloaded => return,
-            ModuleResponse::Failed(reason) => {
+            ModuleResponse::Failed(reason, _) => {
                 let mut text = reason.as_str();
                 // Prefer the printed panic message, of which `reason` has a truncated copy.
                 if let Some(offset) =
@@ -94,7 +94,7 @@ mod tests {
         let key = ItemKey::new(TableId(1), b"k", None);
         let request = ModuleRequest::validate(Digest::of(b""), "t".into(), key, None, None);
         let log = ModuleLog::default();
-        let failure = ModuleResponse::Failed("trapped: panicked at lib.rs…".to_owned());
+        let failure = ModuleResponse::Failed("trapped: panicked at lib.rs…".to_owned(), None);
         log.record(0, &request, &failure, "before\npanicked at lib.rs:\nboom");
         let texts: Vec<String> = log.entries().iter().map(|entry| entry.text.to_string()).collect();
         assert_eq!(texts, ["before", "panicked at lib.rs:\nboom"]);

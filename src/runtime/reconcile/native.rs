@@ -13,7 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kinfold_cluster::catalog::Digest;
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, Operation, RenderedView};
+use kinfold_protocol::effect::{
+    ModuleRequest, ModuleResponse, Operation, RenderedView, ResourceLimit,
+};
 
 use crate::{ModuleCallback, ModuleRunner};
 
@@ -45,7 +47,10 @@ impl NativeModuleRunner {
         let size = state.as_ref().map_or(0, Bytes::len) as u64;
         if size > request.max_output_bytes {
             let limit = request.max_output_bytes;
-            return ModuleResponse::Failed(format!("gave more than {limit} bytes of output"));
+            return ModuleResponse::Failed(
+                format!("gave more than {limit} bytes of output"),
+                Some(ResourceLimit::Output),
+            );
         }
         let view = state
             .as_ref()
@@ -82,7 +87,7 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
     for value in values {
         has_state = true;
         let Some(sibling_state) = parse_counter_state(value) else {
-            return ModuleResponse::Failed("invalid counter state".to_owned());
+            return ModuleResponse::Failed("invalid counter state".to_owned(), None);
         };
         for (actor, entry) in sibling_state {
             let merged_total = actor_totals.entry(actor).or_default();

@@ -229,7 +229,7 @@ impl<'a> CallOutcome<'a> {
             | ModuleResponse::Unresolved
             | ModuleResponse::BadOperation { .. } => CallOutcome::Succeeded,
             ModuleResponse::Rejected(reason) => CallOutcome::Rejected(reason),
-            ModuleResponse::Failed(reason) => CallOutcome::Failed(reason),
+            ModuleResponse::Failed(reason, _) => CallOutcome::Failed(reason),
             ModuleResponse::Missing
             | ModuleResponse::Overloaded
             | ModuleResponse::Quarantined(_) => CallOutcome::NotRun,
@@ -299,7 +299,7 @@ impl QuarantineTracker {
                 return Admission::ShortCircuit(if failing_item.is_rejected {
                     ModuleResponse::Rejected(text)
                 } else {
-                    ModuleResponse::Failed(text)
+                    ModuleResponse::Failed(text, None)
                 });
             }
         }

@@ -129,7 +129,7 @@ fn lock(tracker: &Mutex<RejectionTracker>) -> MutexGuard<'_, RejectionTracker> {
 fn failure_reason(reply: &ModuleResponse) -> Option<&str> {
     match reply {
         ModuleResponse::Rejected(reason)
-        | ModuleResponse::Failed(reason)
+        | ModuleResponse::Failed(reason, _)
         | ModuleResponse::Quarantined(reason) => Some(reason),
         ModuleResponse::Unresolved => Some("the module declines to merge"),
         ModuleResponse::Done { .. }

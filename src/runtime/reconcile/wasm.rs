@@ -33,7 +33,7 @@ mod workers;
 pub use abi::{MergeOutcome, ModuleDescription};
 pub use debug_output::take_debug_output;
 pub(crate) use failure::PANIC_PREFIX;
-pub use failure::{CallError, InvalidModule, MAX_REASON_CHARS, exceeded_limit};
+pub use failure::{CallError, InvalidModule, MAX_REASON_CHARS};
 pub use limits::{MAX_WORKERS, SandboxLimits};
 pub use module::{LoadedModule, MAX_MODULE_BYTES};
 pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};

@@ -60,7 +60,7 @@ impl Simulation {
                 }
                 None => NativeModuleRunner::execute(request),
             },
-            ModuleBehavior::Trap => ModuleResponse::Failed("a simulated trap".to_owned()),
+            ModuleBehavior::Trap => ModuleResponse::Failed("a simulated trap".to_owned(), None),
             ModuleBehavior::Decline => ModuleResponse::Unresolved,
             ModuleBehavior::Missing => ModuleResponse::Missing,
         };

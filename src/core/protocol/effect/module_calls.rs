@@ -113,6 +113,30 @@ pub struct ModuleCost {
     pub time_us: u64,
 }
 
+/// A limit of the sandbox that a module call can exceed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ResourceLimit {
+    Fuel,
+    Time,
+    Memory,
+    Output,
+}
+
+impl ResourceLimit {
+    /// Decodes the limit from the failure reason in a coordinator's response, or returns `None` if
+    /// it names none. These prefixes are part of the wire format of all releases.
+    pub fn from_wire_reason(reason: &str) -> Option<Self> {
+        let prefixes = [
+            ("ran out of fuel", ResourceLimit::Fuel),
+            ("ran out of time", ResourceLimit::Time),
+            ("ran out of memory", ResourceLimit::Memory),
+            ("gave more than", ResourceLimit::Output),
+        ];
+        prefixes.into_iter().find(|(prefix, _)| reason.starts_with(prefix)).map(|(_, limit)| limit)
+    }
+}
+
 /// The result of a module request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ModuleResponse {
@@ -128,7 +152,8 @@ pub enum ModuleResponse {
     /// The module rejected a sibling or a write as invalid. This does not count as a module failure.
     Rejected(String),
     /// The module trapped, exceeded a fuel, memory or output limit, or violated its interface.
-    Failed(String),
+    /// Holds the reason, and the limit if this call exceeded one.
+    Failed(String, Option<ResourceLimit>),
     /// The queue of module requests is full.
     Overloaded,
     /// The module was not run, because it has failed too often on this node. Holds the failure

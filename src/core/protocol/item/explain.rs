@@ -31,7 +31,7 @@ fn outcome(reply: &ModuleResponse) -> MergeOutcome {
         ModuleResponse::Done { value: Some(_), .. } => MergeOutcome::Done,
         ModuleResponse::Done { value: None, .. } => MergeOutcome::Deleted,
         ModuleResponse::Unresolved => MergeOutcome::Unresolved,
-        ModuleResponse::Failed(_)
+        ModuleResponse::Failed(..)
         | ModuleResponse::Rejected(_)
         | ModuleResponse::BadOperation { .. } => MergeOutcome::Failed,
         ModuleResponse::Missing => MergeOutcome::Missing,

@@ -112,7 +112,7 @@ impl ItemCoordinator {
     ) {
         if matches!(
             reply,
-            ModuleResponse::Failed(_)
+            ModuleResponse::Failed(..)
                 | ModuleResponse::Missing
                 | ModuleResponse::Overloaded
                 | ModuleResponse::Quarantined(_)

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::{Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::Expiry;
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
@@ -282,7 +282,7 @@ impl PendingRequest {
             return None;
         }
         let created_at_us = if creates_item { now_us } else { set.created_at_us() };
-        Some(Expiry { at_us: at_us.unwrap_or(NEVER_EXPIRES_US), created_at_us })
+        Some(Expiry::new(at_us, created_at_us))
     }
 }
 
@@ -291,7 +291,7 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
     let reconcile_failure = |reason: &str| Rejection::ReconcileFailed(reason.to_owned());
     match reply {
         ModuleResponse::BadOperation { reason, .. } => Rejection::BadOperation(reason),
-        ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => {
+        ModuleResponse::Failed(reason, _) | ModuleResponse::Rejected(reason) => {
             Rejection::ReconcileFailed(reason)
         }
         ModuleResponse::Missing => {

@@ -231,7 +231,7 @@ pub(crate) fn merged_response(
         ModuleResponse::Missing => {
             "the reconciler's module has not arrived on this node yet".to_owned()
         }
-        ModuleResponse::Failed(reason)
+        ModuleResponse::Failed(reason, _)
         | ModuleResponse::Rejected(reason)
         | ModuleResponse::BadOperation { reason, .. } => reason,
         ModuleResponse::Overloaded => "too many merges are queued on this node".to_owned(),

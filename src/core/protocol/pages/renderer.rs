@@ -89,7 +89,7 @@ impl PageRenderer {
         self.merges_in_flight.extend(queued_merges.map(|(index, set, _)| (index, set)));
         for index in self.merges_in_flight.keys().copied().collect::<Vec<_>>() {
             let reason = "the reconciler did not respond in time".to_owned();
-            self.on_module_response(io, table, index, ModuleResponse::Failed(reason));
+            self.on_module_response(io, table, index, ModuleResponse::Failed(reason, None));
         }
     }
 

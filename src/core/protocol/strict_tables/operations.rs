@@ -83,7 +83,7 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
         ModuleResponse::BadOperation { reason, is_always_invalid: is_invalid } => {
             OperationResult::Rejected { reason: reason.into(), is_invalid }
         }
-        ModuleResponse::Failed(reason) => make_failure(&reason),
+        ModuleResponse::Failed(reason, _) => make_failure(&reason),
         ModuleResponse::Rejected(reason) => make_failure(&format!(
             "no permitted version can read the item's state ({reason}). A version that was rolled \
              back, or replaced by one with `migrate`, applies no operations; push a version whose \

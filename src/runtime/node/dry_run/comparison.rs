@@ -12,7 +12,7 @@ use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{Digest, Table};
 use kinfold_protocol::effect::{
-    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask,
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, ResourceLimit,
 };
 use kinfold_protocol::machine::{merged_content_type, module_siblings};
 use kinfold_protocol::message::Response;
@@ -78,7 +78,7 @@ pub enum ReadResult {
     /// The siblings are returned unmerged, because the module declined to resolve them.
     Unresolved,
     /// The siblings are returned unmerged, because the module failed for this reason.
-    Failed(String),
+    Failed(String, Option<ResourceLimit>),
     /// The module rejected the operation; see [`ModuleResponse::BadOperation`].
     Rejected {
         reason: String,
@@ -99,7 +99,7 @@ pub enum ReadResultPreview {
     Deleted,
     Siblings,
     Unresolved,
-    Failed(String),
+    Failed(String, Option<ResourceLimit>),
     Rejected(String),
 }
 
@@ -113,7 +113,7 @@ impl From<&ReadResult> for ReadResultPreview {
             ReadResult::Deleted => ReadResultPreview::Deleted,
             ReadResult::Siblings => ReadResultPreview::Siblings,
             ReadResult::Unresolved => ReadResultPreview::Unresolved,
-            ReadResult::Failed(reason) => ReadResultPreview::Failed(reason.clone()),
+            ReadResult::Failed(reason, limit) => ReadResultPreview::Failed(reason.clone(), *limit),
             ReadResult::Rejected { reason, is_always_invalid } => {
                 let suffix = if *is_always_invalid { " (invalid in any state)" } else { "" };
                 ReadResultPreview::Rejected(format!("{reason}{suffix}"))
@@ -171,6 +171,8 @@ pub struct DryRunExample {
 /// one of those calls consumed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailureStats {
+    /// The limit that the calls exceeded, if any.
+    pub limit: Option<ResourceLimit>,
     pub count: u64,
     pub fuel_max: u64,
 }
@@ -283,15 +285,18 @@ pub(super) fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) 
             ReadResult::Value { content_type: merged_content_type(siblings, &value), value }
         }
         ModuleResponse::Unresolved => ReadResult::Unresolved,
-        ModuleResponse::Failed(reason)
-        | ModuleResponse::Rejected(reason)
-        | ModuleResponse::Quarantined(reason) => ReadResult::Failed(reason),
+        ModuleResponse::Failed(reason, limit) => ReadResult::Failed(reason, limit),
+        ModuleResponse::Rejected(reason) | ModuleResponse::Quarantined(reason) => {
+            ReadResult::Failed(reason, None)
+        }
         ModuleResponse::BadOperation { reason, is_always_invalid } => {
             ReadResult::Rejected { reason, is_always_invalid }
         }
-        ModuleResponse::Missing => ReadResult::Failed("the module is not on this node".to_owned()),
+        ModuleResponse::Missing => {
+            ReadResult::Failed("the module is not on this node".to_owned(), None)
+        }
         ModuleResponse::Overloaded => {
-            ReadResult::Failed("too many concurrent module instances".to_owned())
+            ReadResult::Failed("too many concurrent module instances".to_owned(), None)
         }
     }
 }
@@ -342,11 +347,12 @@ impl ModuleComparator {
         };
         let (reply, cost) = self.sandbox.force_merge(&request);
         let merge_result = match reply {
-            ModuleResponse::Done { value: None, .. } => {
-                ReadResult::Failed("returns a deletion when merging this state alone".to_owned())
-            }
+            ModuleResponse::Done { value: None, .. } => ReadResult::Failed(
+                "returns a deletion when merging this state alone".to_owned(),
+                None,
+            ),
             ModuleResponse::Unresolved => {
-                ReadResult::Failed("declines to merge this state alone".to_owned())
+                ReadResult::Failed("declines to merge this state alone".to_owned(), None)
             }
             reply => to_read_result(siblings, reply),
         };
@@ -412,7 +418,7 @@ impl ModuleComparator {
         }
         let (mut current_result, cost) = self.simulate_read(&self.current_table, key, set);
         cost.into_iter().for_each(|cost| results.current_costs.add(cost));
-        if matches!(current_result, ReadResult::Failed(_) | ReadResult::Unresolved) {
+        if matches!(current_result, ReadResult::Failed(..) | ReadResult::Unresolved) {
             results.current_module_failures += 1;
         }
         drop(self.sandbox.take_output());
@@ -504,8 +510,8 @@ impl DryRunResults {
     ) -> ComparisonOutcome {
         self.regressions += u64::from(current_result.is_merged() && !candidate_result.is_merged());
         match candidate_result {
-            ReadResult::Failed(reason) => {
-                self.count_failure(reason, fuel);
+            ReadResult::Failed(reason, limit) => {
+                self.count_failure(reason, *limit, fuel);
                 if has_single_sibling {
                     self.unreadable_items += 1;
                     return ComparisonOutcome::Unreadable;
@@ -533,14 +539,15 @@ impl DryRunResults {
         }
     }
 
-    fn count_failure(&mut self, reason: &str, fuel: u64) {
+    fn count_failure(&mut self, reason: &str, limit: Option<ResourceLimit>, fuel: u64) {
         let is_known_reason = self.failures.contains_key(reason);
-        let reason = if is_known_reason || self.failures.len() < MAX_FAILURE_REASONS {
-            reason
+        let (reason, limit) = if is_known_reason || self.failures.len() < MAX_FAILURE_REASONS {
+            (reason, limit)
         } else {
-            "other reasons"
+            ("other reasons", None)
         };
         let failures = self.failures.entry(reason.to_owned()).or_default();
+        failures.limit = limit;
         failures.count += 1;
         failures.fuel_max = failures.fuel_max.max(fuel);
     }
@@ -572,7 +579,9 @@ mod tests {
 
     #[test]
     fn each_item_is_counted_under_one_outcome() {
-        let failed_result = || ReadResult::Failed("ran out of fuel (limit 5)".to_owned());
+        let failed_result = || {
+            ReadResult::Failed("ran out of fuel (limit 5)".to_owned(), Some(ResourceLimit::Fuel))
+        };
         let mut results = DryRunResults::default();
         for (has_single_sibling, current_result, candidate_result, outcome) in [
             (false, value(b"a"), value(b"a"), ComparisonOutcome::Same),
@@ -602,13 +611,14 @@ mod tests {
         );
         let failures = results.failures["ran out of fuel (limit 5)"];
         assert_eq!((failures.count, failures.fuel_max), (2, 7));
+        assert_eq!(failures.limit, Some(ResourceLimit::Fuel));
     }
 
     #[test]
     fn distinct_failure_reasons_are_bounded() {
         let mut results = DryRunResults::default();
         for number in 0..MAX_FAILURE_REASONS as u64 + 5 {
-            results.count_failure(&format!("reason {number}"), number);
+            results.count_failure(&format!("reason {number}"), None, number);
         }
         assert_eq!(results.failures.len(), MAX_FAILURE_REASONS + 1);
         assert_eq!(results.failures["other reasons"].count, 5);

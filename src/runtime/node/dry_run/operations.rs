@@ -113,7 +113,7 @@ impl OperationComparator {
                 });
                 let differs = match &results {
                     // The messages of failures can contain source locations.
-                    [ReadResult::Failed(_), ReadResult::Failed(_)] => false,
+                    [ReadResult::Failed(..), ReadResult::Failed(..)] => false,
                     [ReadResult::Value { .. }, ReadResult::Value { .. }] if !compare_views => false,
                     [current, candidate] => current != candidate,
                 };

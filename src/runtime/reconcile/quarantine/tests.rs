@@ -105,7 +105,7 @@ fn poison_item_backs_off_without_affecting_others() {
         "{admitted_count} runs in ten seconds"
     );
     let admission = fixture.submit(&poison_request, OUT_OF_FUEL);
-    let Admission::ShortCircuit(ModuleResponse::Failed(text)) = admission else {
+    let Admission::ShortCircuit(ModuleResponse::Failed(text, _)) = admission else {
         panic!("{admission:?}");
     };
     assert!(text.contains("ran out of fuel"), "{text}");

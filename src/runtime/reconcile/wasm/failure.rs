@@ -3,6 +3,7 @@
 //! Guarantees: messages are short single lines for operators, without backtraces or control
 //! characters. Text supplied by a module is truncated to [`MAX_REASON_CHARS`].
 
+use kinfold_protocol::effect::{ModuleResponse, ResourceLimit};
 use wasmtime::{PoolConcurrencyLimitError, Trap};
 
 /// Maximum length of an error message from a module, which ends up in an HTTP header and in logs.
@@ -73,6 +74,19 @@ impl CallError {
     }
 }
 
+impl From<CallError> for ModuleResponse {
+    fn from(error: CallError) -> Self {
+        let limit = match error {
+            CallError::OutOfFuel { .. } => Some(ResourceLimit::Fuel),
+            CallError::OutOfTime { .. } => Some(ResourceLimit::Time),
+            CallError::OutOfMemory { .. } => Some(ResourceLimit::Memory),
+            CallError::OutputTooLarge { .. } => Some(ResourceLimit::Output),
+            _ => None,
+        };
+        ModuleResponse::Failed(error.to_string(), limit)
+    }
+}
+
 /// The resource limits of a call, for use in error messages.
 pub(super) struct CallLimits {
     pub fuel: u64,
@@ -104,8 +118,8 @@ pub(super) fn classify_call_error(
         Some(trap) => CallError::Trapped(trap.to_string()),
         None => {
             let text = format!("{error:#}");
-            // Match on the message text, because wasmtime 48 has no error type for oversized
-            // output. A test detects changes to the message.
+            // Match on the message text, because wasmtime 48 keeps the error type for oversized
+            // output private. A test detects changes to the message.
             if text.contains("fuel allocated for hostcalls") {
                 CallError::OutputTooLarge { limit_bytes: limits.output_bytes }
             } else if memory_denied {
@@ -137,35 +151,23 @@ pub fn to_single_line(text: &str) -> String {
     }
 }
 
-/// Returns the limit that an error message reports as exceeded (`fuel`, `time`, `memory` or
-/// `output`), or `None`. Needed because errors are sent between nodes as text.
-pub fn exceeded_limit(reason: &str) -> Option<&'static str> {
-    [
-        ("ran out of fuel", "fuel"),
-        ("ran out of time", "time"),
-        ("ran out of memory", "memory"),
-        ("gave more than", "output"),
-    ]
-    .into_iter()
-    .find(|(text, _)| reason.starts_with(text))
-    .map(|(_, limit)| limit)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn exceeded_limit_is_parsed_from_error_message() {
+    fn exceeded_limit_is_reported_and_survives_the_wire_format() {
         for (failure, limit) in [
-            (CallError::OutOfFuel { limit: 1 }, Some("fuel")),
-            (CallError::OutOfTime { limit_ms: 1 }, Some("time")),
-            (CallError::OutOfMemory { limit_bytes: 1 }, Some("memory")),
-            (CallError::OutputTooLarge { limit_bytes: 1 }, Some("output")),
+            (CallError::OutOfFuel { limit: 1 }, Some(ResourceLimit::Fuel)),
+            (CallError::OutOfTime { limit_ms: 1 }, Some(ResourceLimit::Time)),
+            (CallError::OutOfMemory { limit_bytes: 1 }, Some(ResourceLimit::Memory)),
+            (CallError::OutputTooLarge { limit_bytes: 1 }, Some(ResourceLimit::Output)),
             (CallError::Trapped("unreachable".to_owned()), None),
             (CallError::Rejected("ran out of fuel".to_owned()), None),
         ] {
-            assert_eq!(exceeded_limit(&failure.to_string()), limit, "{failure}");
+            let reason = failure.to_string();
+            assert_eq!(ResourceLimit::from_wire_reason(&reason), limit, "{reason}");
+            assert_eq!(ModuleResponse::from(failure), ModuleResponse::Failed(reason, limit));
         }
     }
 

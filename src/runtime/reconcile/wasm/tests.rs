@@ -12,6 +12,7 @@ use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::{Digest, ModuleKind};
 use kinfold_protocol::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
+    ResourceLimit,
 };
 
 use super::engine::{MemoryStrategy, engine_with_strategy};
@@ -137,7 +138,7 @@ fn success_response(value: &str) -> ModuleResponse {
 }
 
 fn failure_response(reason: &str) -> ModuleResponse {
-    ModuleResponse::Failed(reason.to_owned())
+    ModuleResponse::Failed(reason.to_owned(), ResourceLimit::from_wire_reason(reason))
 }
 
 /// Tests both pooled and on-demand WASM memory allocation, which must behave identically for
@@ -510,7 +511,7 @@ fn plain_reconciler_has_no_operations_or_view() {
     module_request.operation = Some(operation("x", 1));
     let reply = submit_and_wait(&workers, module_request);
     assert!(
-        matches!(&reply, ModuleResponse::Failed(reason) if reason.contains("takes no operations")),
+        matches!(&reply, ModuleResponse::Failed(reason, _) if reason.contains("takes no operations")),
         "{reply:?}"
     );
 }

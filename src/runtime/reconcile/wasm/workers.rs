@@ -363,10 +363,11 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
                 None => ModuleResponse::Rejected(message),
             }
         }
-        Ok(Err(failure)) => ModuleResponse::Failed(failure.to_string()),
-        Err(_) => {
-            ModuleResponse::Failed("the sandbox itself failed; see this node's log".to_owned())
-        }
+        Ok(Err(failure)) => failure.into(),
+        Err(_) => ModuleResponse::Failed(
+            "the sandbox itself failed; see this node's log".to_owned(),
+            None,
+        ),
     };
     if request.is_fallback_module {
         // Skip the statistics for a fallback module version: failing on a state written by another
@@ -375,7 +376,7 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     }
     module.counters.calls.fetch_add(1, Ordering::Relaxed);
     match &reply {
-        ModuleResponse::Failed(reason) => {
+        ModuleResponse::Failed(reason, _) => {
             module.counters.failures.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
         }

@@ -234,7 +234,7 @@ pub fn describe_response(response: &ModuleResponse) -> String {
         ModuleResponse::Done { .. } => "a value".to_owned(),
         ModuleResponse::Unresolved => "the module left the conflict unresolved".to_owned(),
         ModuleResponse::BadOperation { reason, .. }
-        | ModuleResponse::Failed(reason)
+        | ModuleResponse::Failed(reason, _)
         | ModuleResponse::Rejected(reason)
         | ModuleResponse::Quarantined(reason) => reason.clone(),
         ModuleResponse::Missing => "the module is missing".to_owned(),

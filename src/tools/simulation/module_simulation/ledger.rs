@@ -150,7 +150,7 @@ impl VersionLedger {
         };
         let origin_node = Some(node);
         if request.operation.is_none() && inputs.len() < 2 {
-            if let (ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason), [state]) =
+            if let (ModuleResponse::Failed(reason, _) | ModuleResponse::Rejected(reason), [state]) =
                 (&response, &inputs[..])
             {
                 let (state, reason) = (*state, reason.clone());
@@ -192,7 +192,7 @@ impl VersionLedger {
             }
             ModuleResponse::Unresolved => self.stats.unresolved_count += 1,
             ModuleResponse::BadOperation { .. } => self.stats.rejected_count += 1,
-            ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => {
+            ModuleResponse::Failed(reason, _) | ModuleResponse::Rejected(reason) => {
                 let reason = reason.clone();
                 self.record_merge_failure(&request.key, kind, inputs, reason, origin_node, at_ms);
             }

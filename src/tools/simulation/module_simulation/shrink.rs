@@ -134,7 +134,7 @@ fn still_fails(
                 let mut request = ledger.request_template.merge_request(item, vec![state]);
                 request.render = true;
                 let response = ledger.module.call(&request);
-                matches!(response, ModuleResponse::Failed(_) | ModuleResponse::Rejected(_))
+                matches!(response, ModuleResponse::Failed(..) | ModuleResponse::Rejected(_))
             }
             _ => false,
         },

@@ -235,7 +235,7 @@ fn merge_that_rejects_own_output_is_detected() {
             siblings.filter_map(|s| s.version.value.as_deref())
         };
         if request.siblings.len() > 1 && values().any(|value| value.starts_with(b"max")) {
-            return ModuleResponse::Failed("not a number".to_owned());
+            return ModuleResponse::Failed("not a number".to_owned(), None);
         }
         let max_value = values().max().map(|value| [b"max ", value].concat());
         ModuleResponse::Done {

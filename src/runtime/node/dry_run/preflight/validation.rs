@@ -225,7 +225,7 @@ impl SampleChecker {
             match self.execute(&request) {
                 ModuleResponse::Done { .. } => Ok(()),
                 ModuleResponse::Rejected(message) => Err(message),
-                ModuleResponse::Failed(reason) => Err(format!("the validator failed: {reason}")),
+                ModuleResponse::Failed(reason, _) => Err(format!("the validator failed: {reason}")),
                 _ => Err("the validator is unavailable".to_owned()),
             }
         };

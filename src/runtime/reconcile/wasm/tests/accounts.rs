@@ -32,7 +32,7 @@ fn validator_rejections_are_not_failures_but_traps_are() {
     assert_eq!(module.stats().failures, 0);
     for (value, expected) in [(r#"{"trap":true}"#, "panicked"), (r#"{"spin":true}"#, "fuel")] {
         let response = validate(None, Some(value));
-        let ModuleResponse::Failed(reason) = response else { panic!("{response:?}") };
+        let ModuleResponse::Failed(reason, _) = response else { panic!("{response:?}") };
         assert!(reason.contains(expected), "{reason}");
         let verdict = law_check(&sandbox, &module, &Samples::Given(vec![value.into()]));
         assert!(matches!(verdict, Verdict::Violated(_)), "{verdict:?}");
