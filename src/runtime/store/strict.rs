@@ -74,6 +74,7 @@ impl GroupRecord {
     /// items and deduplication records.
     pub fn install_snapshot_chunk(&mut self, snapshot_chunk: &SnapshotUpdate) {
         if let Some((state, _)) = &snapshot_chunk.state {
+            assert!(state.applied.0 >= self.state.applied.0, "the applied index must not decrease");
             self.state.clone_from(state);
         }
         for (table, feed_start) in &snapshot_chunk.tracked_tables {

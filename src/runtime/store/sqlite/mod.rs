@@ -322,7 +322,7 @@ impl SqliteStore {
         for (reader, reader_index) in readers.into_iter().zip(0..) {
             let thread = thread::Builder::new().name(format!("store-read-{reader_index}"));
             let thread = thread.spawn(|| {
-                let _panic_guard = QueuePanicGuard(reader.queue.clone());
+                let _panic_guard = ExitOnPanic;
                 reader.run();
             });
             threads.readers.push(thread.map_err(io_error)?);
@@ -331,14 +331,17 @@ impl SqliteStore {
             let thread =
                 thread::Builder::new().name(format!("store-write-{}", writer_context.file_index));
             let thread = thread.spawn(move || {
-                let _panic_guard = QueuePanicGuard(writer_context.queue.clone());
+                let _panic_guard = ExitOnPanic;
                 let is_healthy = Writer::new(writer_context, &connection).run();
                 is_healthy.then_some(connection)
             });
             threads.writers.push(thread.map_err(io_error)?);
         }
         let thread = thread::Builder::new().name("store-checkpoint".into());
-        let thread = thread.spawn(|| checkpointer.run());
+        let thread = thread.spawn(|| {
+            let _panic_guard = ExitOnPanic;
+            checkpointer.run()
+        });
         threads.checkpointer = Some(thread.map_err(io_error)?);
         Ok(())
     }
@@ -529,14 +532,21 @@ impl SqliteStore {
     }
 }
 
-/// Closes and drains a thread's queue if the thread panics, so that queued requests fail and new
-/// ones are rejected.
-struct QueuePanicGuard<T>(Arc<Queue<T>>);
+/// Stops the process if a store thread panics. Otherwise the node would stay in the cluster without
+/// a working store.
+struct ExitOnPanic;
 
-impl<T> Drop for QueuePanicGuard<T> {
+impl Drop for ExitOnPanic {
     fn drop(&mut self) {
+        /// `EX_SOFTWARE` of `sysexits.h`, as after a panic in the state machine.
+        const EXIT_INTERNAL_ERROR: i32 = 70;
         if thread::panicking() {
-            drop(self.0.close_and_drain());
+            kinfold_base::logging::print_to_stderr(
+                "kinfold: a store thread panicked (see the previous message), so the node stops; \
+                 acknowledged writes are not affected. Restart the node, and please report this \
+                 bug with the log",
+            );
+            std::process::exit(EXIT_INTERNAL_ERROR);
         }
     }
 }

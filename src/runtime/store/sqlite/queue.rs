@@ -128,14 +128,6 @@ impl<T> Queue<T> {
         self.lock_state().is_closed = true;
         self.not_empty.notify_all();
     }
-
-    /// Closes the queue and returns the queued items. Used when the consumer thread has failed.
-    pub fn close_and_drain(&self) -> VecDeque<(T, usize)> {
-        let mut inner = self.lock_state();
-        inner.is_closed = true;
-        inner.queued_bytes = 0;
-        std::mem::take(&mut inner.items)
-    }
 }
 
 #[cfg(test)]

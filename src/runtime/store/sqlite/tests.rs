@@ -548,3 +548,23 @@ fn store_can_be_dropped_on_its_own_thread() {
     drop(write_lock);
     assert_eq!(receiver.recv(), Ok(true));
 }
+
+#[test]
+fn panic_on_a_store_thread_stops_the_process() {
+    const DIR_ENV_VAR: &str = "KINFOLD_TEST_PANIC_DIR";
+    if let Some(dir) = std::env::var_os(DIR_ENV_VAR) {
+        let store = SqliteStore::open(store_options(dir.as_ref(), 1, 7)).unwrap();
+        let request = StoreRequest::Read { partition: Partition(0), key: key("a") };
+        store.submit(request, Box::new(|_| panic!("planted panic")));
+        return store.close();
+    }
+    let dir = new_temp_dir();
+    let child = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "sqlite::tests::panic_on_a_store_thread_stops_the_process"])
+        .env(DIR_ENV_VAR, dir.path())
+        .output()
+        .unwrap();
+    let log = String::from_utf8_lossy(&child.stderr);
+    assert_eq!(child.status.code(), Some(70), "{log}");
+    assert!(log.contains("Restart the node"), "{log}");
+}

@@ -372,6 +372,13 @@ impl RaftLogStore {
         let (Some(first_entry), Some(log)) = (entries.first(), self.groups.get_mut(&group)) else {
             return Ok(());
         };
+        let writable_indexes = log.first_index..=log.last_index() + 1;
+        assert!(
+            writable_indexes.contains(&first_entry.index),
+            "entry {} of group {} is outside {writable_indexes:?}",
+            first_entry.index,
+            group.0
+        );
         let retained_count = (first_entry.index - log.first_index) as usize;
         for id in log.row_ids.drain(retained_count..) {
             statements.connection.prepare_cached("DELETE FROM log WHERE id = ?1")?.execute([id])?;
@@ -425,7 +432,13 @@ impl RaftLogStore {
     ) -> rusqlite::Result<()> {
         self.compacted_bytes += bytes;
         if let Some(log) = self.groups.get_mut(&group) {
-            let before_index = before_index.min(log.group_record.state.applied.0 + 1);
+            let applied_index = log.group_record.state.applied.0;
+            assert!(
+                applied_index <= log.last_index(),
+                "applied entry {applied_index} of group {} is not in the log",
+                group.0
+            );
+            let before_index = before_index.min(applied_index + 1);
             let compacted_count = before_index.saturating_sub(log.first_index) as usize;
             self.compacted_row_ids.extend(log.row_ids.drain(..compacted_count));
             log.first_index += compacted_count as Index;
