@@ -2,7 +2,8 @@
 
 use super::shim::{FaultShim, shim_available};
 use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
-use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, wait_until};
+use crate::common::http::with_header;
+use crate::common::{Cluster, ClusterConfig, Request, ResponseExt, item_url, wait_until};
 
 const HOUR_S: i64 = 3_600;
 /// Number of operations that must succeed between two clock jumps.
@@ -117,4 +118,74 @@ fn fast_clock_does_not_expire_items_early() {
         let response = cluster.client(node).get(&format!("{path}{key}")).assert_status(200);
         assert!(response.header("kinfold-expires").is_some());
     }
+}
+
+/// Starts one node, and returns it with a function that steps its clock and waits for the effect.
+fn node_with_adjustable_clock(tables: &str) -> (Cluster, impl Fn(&Cluster, i64)) {
+    let tables = format!("{tables}\n[tables.probe]\nreconciler = \"lww\"\n");
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(&tables));
+    let shim = FaultShim::attach(&cluster.nodes[0], cluster.dir());
+    cluster.start_all();
+    let probe_count = std::cell::Cell::new(0);
+    // An expiry time shows the cluster time, which follows the wall clock with a delay.
+    let cluster_year = move |cluster: &Cluster| {
+        let path = item_url("probe", probe_count.replace(probe_count.get() + 1).to_string());
+        cluster.client(0).put(&format!("{path}?expires=1000d"), "").assert_status(204);
+        let read = cluster.client(0).get(&path).assert_status(200);
+        read.header("kinfold-expires").expect("an expiry time")[..4].to_owned()
+    };
+    (cluster, move |cluster: &Cluster, years: i64| {
+        let previous_year = cluster_year(cluster);
+        shim.set_clock_offset(years * 731 * 12 * HOUR_S);
+        wait_until("the cluster time follows", || cluster_year(cluster) != previous_year);
+    })
+}
+
+#[test]
+fn strict_writes_are_applied_once_across_a_corrected_step() {
+    if !shim_available() {
+        return;
+    }
+    let (cluster, set_years_ahead) = node_with_adjustable_clock(
+        "[tables.stock]\nconsistency = \"strict\"\nreconciler = \"counter\"\n",
+    );
+    let path = item_url("stock", "lamp");
+    let increment = |key: &str| {
+        let request = Request::new(hyper::Method::POST, format!("{path}/operations"));
+        let request = with_header(request.body(r#"{"add":1}"#), "idempotency-key", key);
+        cluster.client(0).send(request).assert_status(200).text()
+    };
+    assert_eq!(increment("before"), "1");
+
+    set_years_ahead(&cluster, 2);
+    cluster.nodes[0].kill9();
+    cluster.restart(0);
+    assert_eq!(["during", "before"].map(increment), ["2", "1"]);
+
+    set_years_ahead(&cluster, 0);
+    assert_eq!(["before", "during", "after"].map(increment), ["1", "2", "3"]);
+}
+
+#[test]
+fn items_created_during_a_step_keep_later_writes() {
+    if !shim_available() {
+        return;
+    }
+    let (cluster, set_years_ahead) = node_with_adjustable_clock(
+        "[tables.hits]\nreconciler = \"counter\"\nexpire_after = \"1h\"\n\n\
+         [tables.sessions]\nreconciler = \"lww\"\nexpire_after = \"1h\"\n",
+    );
+    let node = cluster.client(0);
+    let (counter, session) = (item_url("hits", "a"), item_url("sessions", "a"));
+    let increment =
+        || node.post(&format!("{counter}/operations"), r#"{"add":1}"#).assert_status(200);
+    set_years_ahead(&cluster, 2);
+    increment();
+    node.put(&session, "old").assert_status(204);
+    node.delete(&session).assert_status(204);
+
+    set_years_ahead(&cluster, 0);
+    increment();
+    node.put(&session, "new").assert_status(204);
+    assert_eq!([&counter, &session].map(|path| node.get(path).text()), ["2", "new"]);
 }

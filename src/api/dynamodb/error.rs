@@ -49,10 +49,20 @@ pub enum ErrorKind {
     Unavailable,
 }
 
+/// What an error's message says about the outcome of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StatedOutcome {
+    /// No quorum responded, and nothing was changed.
+    NoQuorum,
+    /// This or an earlier attempt was applied, or may have been.
+    MayHaveApplied,
+}
+
 #[derive(Debug)]
 pub struct Error {
     pub kind: ErrorKind,
     pub message: String,
+    pub stated_outcome: Option<StatedOutcome>,
     /// Additional fields of the JSON error body.
     pub extra_fields: JsonObject,
 }
@@ -160,12 +170,13 @@ impl Error {
 }
 
 /// Generates one error constructor per macro input line. A line gives the function name,
-/// parameters, error kind and message format.
+/// parameters, error kind, message format and optionally the [`StatedOutcome`].
 macro_rules! errors {
-    ($($name:ident($($part:ident),*) $kind:ident $text:literal;)*) => {$(
+    ($($name:ident($($part:ident),*) $kind:ident $text:literal $($outcome:ident)?;)*) => {$(
         pub fn $name($($part: impl Display),*) -> Error {
             let message = bounded_message(format_args!($text $(, $part = $part)*));
-            Error { kind: ErrorKind::$kind, message, extra_fields: JsonObject::default() }
+            let stated_outcome = [$(StatedOutcome::$outcome)?].first().copied();
+            Error { kind: ErrorKind::$kind, message, stated_outcome, extra_fields: JsonObject::default() }
         }
     )*};
 }
@@ -288,10 +299,10 @@ errors! {
     batch_write_rejected(why) Validation "One write of the batch was rejected, and the others may have been applied. {why}";
     redacted_write_error() ItemValidation "The write is not valid for the stored item, and nothing was changed; the reason is shown only to an access key with read permission";
     conflict() TransactionConflict "Transaction is ongoing for the item";
-    no_quorum() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";
-    outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again";
-    stalled(cause) Internal "The write did not complete, because {cause}; it may still be applied, so read the item before you write again";
-    response_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew";
+    no_quorum() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again" NoQuorum;
+    outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again" MayHaveApplied;
+    stalled(cause) Internal "The write did not complete, because {cause}; it may still be applied, so read the item before you write again" MayHaveApplied;
+    response_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew" MayHaveApplied;
 
     // Batch and transaction errors.
     no_request_items(operation) Validation "The requestItems parameter is required for {operation}";

@@ -6,7 +6,7 @@
 use hyper::HeaderMap;
 use kinfold_api::ApiRequest;
 
-use crate::error::{self, Error, ErrorKind};
+use crate::error::{self, Error, ErrorKind, StatedOutcome};
 use crate::wire::header;
 
 /// The operations that can write items.
@@ -61,26 +61,23 @@ pub fn is_write_retry(call: &ApiRequest<'_>) -> bool {
 }
 
 /// Adds a warning to the rejection of a retry whose earlier attempts may have passed the same check.
-pub fn for_this_attempt(call: &ApiRequest<'_>, mut error: Error) -> Error {
-    if is_retry(call) {
-        error.message.push_str(EARLIER_ATTEMPT_WARNING);
-    }
-    error
+pub fn for_this_attempt(call: &ApiRequest<'_>, error: Error) -> Error {
+    if is_retry(call) { with_warning(error) } else { error }
+}
+
+fn with_warning(mut error: Error) -> Error {
+    error.message.push_str(EARLIER_ATTEMPT_WARNING);
+    Error { stated_outcome: Some(StatedOutcome::MayHaveApplied), ..error }
 }
 
 /// Makes a transient error report that an earlier attempt's outcome is unknown. Other errors are
 /// returned unchanged.
-pub fn with_unknown_outcome(mut error: Error) -> Error {
-    if error.message == error::no_quorum().message {
-        return error::outcome_unknown();
+pub fn with_unknown_outcome(error: Error) -> Error {
+    match (error.stated_outcome, error.kind) {
+        (Some(StatedOutcome::NoQuorum), _) => error::outcome_unknown(),
+        (None, ErrorKind::Internal | ErrorKind::Throttling) => with_warning(error),
+        _ => error,
     }
-    let states_outcome = error.message.ends_with(EARLIER_ATTEMPT_WARNING)
-        || error.message == error::outcome_unknown().message
-        || error.message == error::response_lost().message;
-    if matches!(error.kind, ErrorKind::Internal | ErrorKind::Throttling) && !states_outcome {
-        error.message.push_str(EARLIER_ATTEMPT_WARNING);
-    }
-    error
 }
 
 #[cfg(test)]
@@ -100,6 +97,7 @@ mod tests {
             is_expired: false,
             dedup_record: None,
             dedup_horizon_us: now_us - DEDUP_RETENTION_US / 10,
+            dedup_complete_since_us: None,
             now_us,
             next_version: Version(1),
             module_run: None,
@@ -132,6 +130,14 @@ mod tests {
             assert!(is_first(first) && !is_first(retry), "{name}");
         }
         assert!(!is_first_attempt(&HeaderMap::new()));
+    }
+
+    #[test]
+    fn outcome_does_not_depend_on_the_message() {
+        let reworded = |error| Error { message: "reworded".to_owned(), ..error };
+        let error = with_unknown_outcome(reworded(error::no_quorum()));
+        assert_eq!(error.message, error::outcome_unknown().message);
+        assert_eq!(with_unknown_outcome(reworded(error::response_lost())).message, "reworded");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
-use crate::expiry::{Expiry, NEVER_EXPIRES_US};
+use crate::expiry::Expiry;
 use crate::id::NodeId;
 use crate::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -188,15 +188,16 @@ pub fn plan_write(
         }
         created_at_us = write.now_us;
     } else if row.set.is_absent() && write.expires_at_us.is_some() {
-        created_at_us = write.now_us;
+        // A tombstone that remains as a sibling may be from a clock that was ahead.
+        let remaining = row.set.siblings().filter(|(dot, _)| !client_context.covers(*dot));
+        let expiries = remaining.filter_map(|(_, version)| version.expires);
+        created_at_us = expiries.map(|expiry| expiry.created_at_us).fold(write.now_us, u64::max);
     }
     let idempotency = write.idempotency.filter(|_| !is_planted(PlantedBug::IdempotencyKeysIgnored));
     let version = Version {
         origin_dot: idempotency.map(IdempotencyRecord::dot),
-        expires: (write.expires_at_us.is_some() || created_at_us > 0).then(|| Expiry {
-            at_us: write.expires_at_us.unwrap_or(NEVER_EXPIRES_US).max(created_at_us + 1),
-            created_at_us,
-        }),
+        expires: (write.expires_at_us.is_some() || created_at_us > 0)
+            .then(|| Expiry::new(write.expires_at_us, created_at_us)),
         #[cfg(feature = "next-release")]
         next_release: write.next_release.clone(),
         ..Version::new(write.value.clone(), write.content_type.clone(), written_at_us)

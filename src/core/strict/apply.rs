@@ -45,7 +45,8 @@ impl<'e> ApplyEffect<'e> {
 }
 
 impl GroupState {
-    /// Applies the next committed entry. An entry that was already applied is ignored.
+    /// Applies the next committed entry. An entry that was already applied is ignored, and a gap
+    /// causes a panic.
     ///
     /// `missing_state` describes the data that this replica does not have. A witness, or a replica
     /// that is deleting its rows before a snapshot transfer, tracks the group state but stores no
@@ -58,6 +59,7 @@ impl GroupState {
         if entry.index <= self.applied.0 {
             return ApplyEffect::Nothing;
         }
+        assert_eq!(entry.index, self.applied.0 + 1, "entries must be applied without gaps");
         self.applied = (entry.index, entry.term);
         let version = Version(entry.index + self.version_offset);
         match &entry.command {

@@ -25,6 +25,10 @@ use crate::validation::{self, ValueChange, WriteValidation};
 /// Longer than clients keep retrying.
 pub const DEDUP_RETENTION_US: u64 = 10 * 60 * 1_000_000;
 
+/// How far timestamps from synchronized clocks may differ, in microseconds. Generous, because
+/// clients estimate the time from `Date` headers.
+pub(crate) const MAX_TIMESTAMP_SKEW_US: u64 = 10_000_000;
+
 /// How far the version of a restored item may be ahead of the wall clock, in microseconds. The two
 /// are comparable because item versions start at the cluster's bootstrap timestamp. The margin
 /// allows for clock error.
@@ -41,6 +45,9 @@ pub struct EvaluationContext<'a> {
     pub dedup_record: Option<&'a DedupRecord>,
     /// Deduplication records of requests first sent before this time may have expired.
     pub dedup_horizon_us: u64,
+    /// Set if the horizon may be ahead of the clock: all requests executed since this time still
+    /// have their deduplication records.
+    pub dedup_complete_since_us: Option<u64>,
     pub now_us: u64,
     /// The version that the item gets if this request changes it.
     pub next_version: Version,
@@ -337,7 +344,12 @@ pub(super) fn deduplicate(
         0 => context.now_us.saturating_sub(DEDUP_RETENTION_US),
         sent_us => sent_us,
     };
-    let may_have_expired = sent_us < context.dedup_horizon_us;
+    // A retry's timestamp does not prove its age: it may predate a correction of the clocks.
+    let is_recent = (attempt.is_first || attempt.sent_us == 0)
+        && context.dedup_complete_since_us.is_some_and(|since_us| {
+            (since_us..=context.now_us + MAX_TIMESTAMP_SKEW_US).contains(&sent_us)
+        });
+    let may_have_expired = sent_us < context.dedup_horizon_us && !is_recent;
     may_have_expired.then_some(Response::Rejected(Rejection::DedupRecordExpired))
 }
 
@@ -431,6 +443,7 @@ mod tests {
             is_expired: false,
             dedup_record: None,
             dedup_horizon_us: NOW_US - DEDUP_RETENTION_US,
+            dedup_complete_since_us: None,
             now_us: NOW_US,
             next_version: Version(9),
             module_run: None,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::derived::{IndexTask, KeyPrefix};
 use crate::standby::batch::GroupBatch;
-use crate::storage::DISK_FULL_MESSAGE;
+use crate::storage::StorageFailure;
 use crate::transactions::{Transaction, TransactionRecord, TransactionStep, intent};
 
 /// Identifies a request across retries. Derived from the client's `Idempotency-Key` and the item,
@@ -469,7 +469,7 @@ pub enum Rejection {
     NotReady(String),
     /// The store on the leader's node failed.
     #[error("the store failed, and nothing was changed: {0}")]
-    Storage(String),
+    Storage(StorageFailure),
     /// The table's data type module failed.
     #[error("the table's reconciler failed, and nothing was changed: {0}")]
     ModuleFailed(String),
@@ -514,7 +514,7 @@ impl Rejection {
     pub fn stall_cause(&self) -> Option<StallCause> {
         match self {
             Rejection::TransactionConflict => Some(StallCause::Contention),
-            Rejection::Storage(reason) if reason == DISK_FULL_MESSAGE => Some(StallCause::DiskFull),
+            Rejection::Storage(StorageFailure::DiskFull) => Some(StallCause::DiskFull),
             Rejection::Indeterminate(cause) => Some(*cause),
             _ => None,
         }
@@ -537,7 +537,7 @@ impl From<StallCause> for Rejection {
     fn from(cause: StallCause) -> Self {
         match cause {
             StallCause::Contention => Rejection::TransactionConflict,
-            StallCause::DiskFull => Rejection::Storage(DISK_FULL_MESSAGE.to_owned()),
+            StallCause::DiskFull => Rejection::Storage(StorageFailure::DiskFull),
         }
     }
 }

@@ -342,7 +342,7 @@ pub enum StrictStoreRequest {
 
 /// The text that identifies a full disk in [`Rejection::Storage`]. Part of the wire format: release
 /// 0.3 sends the same text.
-pub(crate) const DISK_FULL_MESSAGE: &str =
+const DISK_FULL_MESSAGE: &str =
     "the disk is full; reads continue, writes resume when space is available";
 
 /// Why a [`StrictStoreRequest`] failed.
@@ -362,7 +362,34 @@ pub enum StorageError {
 
 impl From<StorageError> for Rejection {
     fn from(error: StorageError) -> Self {
-        Rejection::Storage(error.to_string())
+        Rejection::Storage(match error {
+            StorageError::Full => StorageFailure::DiskFull,
+            StorageError::Corrupt(reason) | StorageError::Failed(reason) => {
+                StorageFailure::Other(reason)
+            }
+        })
+    }
+}
+
+/// The cause of a [`Rejection::Storage`]. Encoded as its text, which is what all releases send.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+pub enum StorageFailure {
+    #[error("{DISK_FULL_MESSAGE}")]
+    DiskFull,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Serialize for StorageFailure {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.to_string().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for StorageFailure {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        Ok(if text == DISK_FULL_MESSAGE { Self::DiskFull } else { Self::Other(text) })
     }
 }
 
@@ -401,4 +428,17 @@ pub enum StrictStoreReply {
     Changes(Option<ChangeBatch>),
     /// The reply to `CollectGarbage` when more garbage may remain.
     MoreGarbage,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_is_encoded_as_the_text_of_earlier_releases() {
+        let text = "the disk is full; reads continue, writes resume when space is available";
+        let bytes = postcard::to_stdvec(text).unwrap();
+        assert_eq!(postcard::from_bytes(&bytes), Ok(StorageFailure::DiskFull));
+        assert_eq!(postcard::to_stdvec(&StorageFailure::DiskFull), Ok(bytes));
+    }
 }

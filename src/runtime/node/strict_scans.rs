@@ -159,7 +159,9 @@ impl Node {
             StrictRejection::Overloaded => Rejection::Overloaded,
             StrictRejection::NotReady(reason) => Rejection::NotReady(reason),
             StrictRejection::CursorExpired => Rejection::CursorExpired,
-            StrictRejection::Storage(reason) => Rejection::Storage(StoreError::Io(reason)),
+            StrictRejection::Storage(reason) => {
+                Rejection::Storage(StoreError::Io(reason.to_string()))
+            }
             other => Rejection::NotReady(other.to_string()),
         }
     }

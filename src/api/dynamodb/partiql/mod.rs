@@ -298,7 +298,7 @@ pub async fn batch_execute_statement(
         let reply = JsonObject::from_field("TableName", table);
         responses.push(match outcome {
             Ok(item_json) => reply.with_json("Item", item_json),
-            Err(Error { kind, message, extra_fields }) => reply.with_object(
+            Err(Error { kind, message, extra_fields, .. }) => reply.with_object(
                 "Error",
                 extra_fields.with("Code", kind.reason_code()).with("Message", message),
             ),

@@ -37,14 +37,17 @@ impl RetryInfo {
         if attempt_number == Some(0) {
             return Err(invalid_header(&headers::ATTEMPT, "0"));
         }
-        let now_us = node.cluster_time_us();
+        let latest_us = node.cluster_time_us() + MAX_CLOCK_AHEAD_US;
         let first_sent_us = parse_header(request, &headers::SENT, parse_timestamp)?;
-        if first_sent_us.is_some_and(|sent_us| sent_us > now_us + MAX_CLOCK_AHEAD_US) {
+        // The client libraries, which number their attempts, take the time from earlier responses.
+        // They must keep working after the nodes' clocks are corrected, so cap their timestamps.
+        if attempt_number.is_none() && first_sent_us.is_some_and(|sent_us| sent_us > latest_us) {
             return Err(Problem::bad_request(
                 "Kinfold-Sent is more than an hour ahead of the cluster's time; send the time at \
                  which the first attempt was sent, or leave it out",
             ));
         }
+        let first_sent_us = first_sent_us.map(|sent_us| sent_us.min(latest_us));
         Ok(RetryInfo { attempt_number, first_sent_us })
     }
 

@@ -14,6 +14,7 @@ use kinfold_causality::id::ItemKey;
 use kinfold_strict::request::{
     Condition, Item, Rejection, Response as NodeResponse, StallCause, Version, WriteOutcome,
 };
+use kinfold_strict::storage::StorageFailure;
 
 use super::condition::{IfMatch, Precondition, version_to_context};
 use super::should_return_item;
@@ -40,9 +41,7 @@ impl From<Rejection> for Problem {
                 (ErrorCode::TransactionContention, true)
             }
             Rejection::Indeterminate(StallCause::DiskFull) => (ErrorCode::StorageFull, true),
-            Rejection::Storage(_) if rejection.stall_cause() == Some(StallCause::DiskFull) => {
-                (ErrorCode::StorageFull, false)
-            }
+            Rejection::Storage(StorageFailure::DiskFull) => (ErrorCode::StorageFull, false),
             Rejection::Storage(_) => (ErrorCode::StorageFailed, false),
             Rejection::ModuleFailed(_) => (ErrorCode::ReconcileFailed, false),
             Rejection::ModuleFailedOnRetry(_) => (ErrorCode::ReconcileFailed, true),

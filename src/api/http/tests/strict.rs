@@ -7,8 +7,8 @@ mod transactions;
 
 use kinfold_base::clock::Clock as _;
 use kinfold_node::Node;
-use kinfold_protocol::effect::StoreError;
 use kinfold_strict::request::{Rejection, StallCause};
+use kinfold_strict::storage::StorageFailure;
 use serde_json::json;
 
 use super::*;
@@ -189,6 +189,10 @@ async fn retried_write_returns_original_response() {
     let reply =
         server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", sent_at)]), "a").await;
     reply.assert_problem(400, "bad_request");
+    // A client library may have taken its time from a clock that has since been corrected.
+    let headers = idempotency_headers(&[("kinfold-sent", sent_at), ("kinfold-attempt", "2")]);
+    let reply = server.put(ITEM_PATH, &headers, "a").await;
+    assert_eq!((reply.status, version_headers(&reply)), (first.status, version_headers(&first)));
     let retry_response =
         server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", "0")]), "a").await;
     assert_eq!(
@@ -211,13 +215,13 @@ async fn rejection_reports_whether_write_may_be_applied() {
         (Rejection::DedupRecordExpired, 409, "outcome_forgotten", "maybe"),
         (Rejection::Overloaded, 503, "overloaded", "no"),
         (Rejection::NotReady("it starts".into()), 503, "not_ready", "no"),
-        (Rejection::Storage("it broke".into()), 500, "storage_failed", "no"),
+        (Rejection::Storage(StorageFailure::Other("it broke".into())), 500, "storage_failed", "no"),
         (StallCause::Contention.into(), 503, "busy", "no"),
         (Rejection::Indeterminate(StallCause::Contention), 503, "busy", "maybe"),
         (StallCause::DiskFull.into(), 507, "storage_full", "no"),
         (Rejection::Indeterminate(StallCause::DiskFull), 507, "storage_full", "maybe"),
         // A leader of release 0.3 sends the text of the store's error.
-        (Rejection::Storage(StoreError::Full.to_string()), 507, "storage_full", "no"),
+        (Rejection::Storage(StorageFailure::DiskFull), 507, "storage_full", "no"),
     ] {
         for method in [Method::PUT, Method::GET] {
             let problem = Problem::from(rejection.clone()).for_method(&method);

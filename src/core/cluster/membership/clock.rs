@@ -16,6 +16,9 @@ use super::Membership;
 pub(super) const CLOCK_SAMPLES: usize = 8;
 /// Samples with a longer round trip are too imprecise and are discarded.
 const MAX_ROUND_TRIP_US: u64 = 10_000_000;
+/// Samples that differ by this much more than their round trips explain are from before and after a
+/// clock step.
+const MIN_STEP_US: u64 = 1_000_000;
 
 /// Estimates the offset of a peer's wall clock from the local monotonic clock, using the fastest
 /// recent round trip (NTP's clock filter, RFC 5905, section 10).
@@ -55,8 +58,14 @@ impl ClockFilter {
         self.samples.iter().rev().map(|&(round_trip_us, _)| round_trip_us)
     }
 
+    /// Returns the offset, ignoring the samples from before a step of the peer's clock.
     pub(super) fn offset_us(&self) -> Option<i64> {
-        self.samples.iter().min().map(|&(_, offset_us)| offset_us)
+        let &(latest_round_trip_us, latest_offset_us) = self.samples.back()?;
+        let is_current = |(round_trip_us, offset_us): &&(u64, i64)| {
+            offset_us.abs_diff(latest_offset_us)
+                < round_trip_us + latest_round_trip_us + MIN_STEP_US
+        };
+        self.samples.iter().filter(is_current).min().map(|&(_, offset_us)| offset_us)
     }
 }
 
@@ -87,6 +96,14 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn corrected_clock_takes_effect_with_the_next_sample() {
+        let mut clock = ClockFilter::default();
+        clock.add_sample(1_000, 3_600_001_500, 2_000, 0);
+        clock.add_sample(10_000, 12_000, 14_000, 0);
+        assert_eq!(clock.offset_us(), Some(0));
+    }
 
     #[test]
     fn fastest_round_trip_determines_offset() {

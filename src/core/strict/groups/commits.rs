@@ -78,6 +78,11 @@ impl CommitPipeline {
         if !self.is_store_failing() {
             self.error = None;
         }
+        self.end_commit();
+    }
+
+    fn end_commit(&mut self) {
+        assert!(self.in_flight_count > 0, "the store replied to a commit that is not in flight");
         self.in_flight_count -= 1;
     }
 
@@ -88,7 +93,7 @@ impl CommitPipeline {
         batch: Box<PendingCommit>,
         error: StorageError,
     ) -> bool {
-        self.in_flight_count -= 1;
+        self.end_commit();
         self.retry_queue.insert(batch.commit.sequence, batch);
         let is_first_failure = self.retry_at_ms.is_none();
         if is_first_failure {

@@ -45,6 +45,10 @@ const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
 /// The minimum interval between log lines about store failures, in milliseconds. All groups hit the
 /// same failure repeatedly.
 const STORE_ERROR_LOG_INTERVAL_MS: u64 = 10_000;
+/// The minimum interval between log lines about invalid messages, which a peer may keep resending.
+const INVALID_MESSAGE_LOG_INTERVAL_MS: u64 = 60_000;
+/// The id of the ReadIndex probes that only poll a peer's clock. No read waits for it.
+const CLOCK_PROBE_ID: u64 = u64::MAX;
 
 /// Returns the estimated memory use of a request, in bytes.
 pub(super) fn size_bytes(request: &Request) -> usize {
@@ -236,6 +240,11 @@ pub(crate) struct GroupContext {
     pub now: Now,
     /// The cluster's time, in microseconds since the Unix epoch.
     pub cluster_time_us: u64,
+    /// The deduplication records of requests first sent before this time are old enough to expire,
+    /// even if the clocks have just been stepped. It is 0 while the node cannot tell.
+    pub dedup_expiry_limit_us: u64,
+    /// When the groups were last loaded from the store.
+    pub loaded_ms: u64,
     /// The id of the Paxos decision that created or last reconfigured the Raft groups, or 0 before
     /// the groups exist.
     pub bootstrap_id: u64,
@@ -293,6 +302,10 @@ pub(crate) struct GroupContext {
     forwarded_bytes: Arc<AtomicUsize>,
     /// The earliest time at which another store failure is logged.
     next_store_error_log_ms: u64,
+    /// The number of peer messages that were rejected because no correct node sends them.
+    pub invalid_message_count: u64,
+    /// The earliest time at which another such message is logged.
+    next_invalid_message_log_ms: u64,
     pub internal: InternalQueues,
 }
 
@@ -302,6 +315,8 @@ impl GroupContext {
             me,
             now,
             cluster_time_us: now.wall_us,
+            dedup_expiry_limit_us: 0,
+            loaded_ms: now.monotonic_ms,
             bootstrap_id: 0,
             min_versions: BTreeMap::new(),
             partition_count: 0,
@@ -334,6 +349,8 @@ impl GroupContext {
             seen_rpc_order: VecDeque::new(),
             forwarded_bytes: Arc::default(),
             next_store_error_log_ms: 0,
+            invalid_message_count: 0,
+            next_invalid_message_log_ms: 0,
             internal: InternalQueues::default(),
         }
     }
@@ -357,6 +374,7 @@ impl GroupContext {
     /// Cancels all timers and jobs except bootstrap writes, before the groups are reloaded.
     pub fn reset(&mut self) {
         self.bootstrap_id = 0;
+        self.loaded_ms = self.now_ms();
         let cancelled_jobs = self.jobs.iter();
         let cancelled_jobs =
             cancelled_jobs.filter(|(_, job)| !matches!(job, Job::SaveBootstrap(_)));
@@ -432,6 +450,14 @@ impl GroupContext {
     /// this node's store id.
     pub fn reply_to_hello(&mut self, to: NodeId) {
         self.message_to(to);
+    }
+
+    /// Asks a live peer for a message, which carries its time. Unlike a hello, a ReadIndex probe
+    /// without reads wakes no groups.
+    pub fn poll_clock(&mut self, to: NodeId) {
+        if !self.down_nodes.contains(&to) {
+            self.message_to(to).read_index.probe_id = CLOCK_PROBE_ID;
+        }
     }
 
     /// Acknowledges a peer's ReadIndex probe.
@@ -534,6 +560,21 @@ impl GroupContext {
             self.next_store_error_log_ms = now_ms + STORE_ERROR_LOG_INTERVAL_MS;
             self.log_fault(format!(
                 "store write for strict tables failed, retrying every second: {error}"
+            ));
+        }
+    }
+
+    /// Counts a rejected peer message, and logs it at most once per
+    /// [`INVALID_MESSAGE_LOG_INTERVAL_MS`].
+    pub fn report_invalid_message(&mut self, from: NodeId, reason: impl fmt::Display) {
+        self.invalid_message_count += 1;
+        let now_ms = self.now_ms();
+        if now_ms >= self.next_invalid_message_log_ms {
+            self.next_invalid_message_log_ms = now_ms + INVALID_MESSAGE_LOG_INTERVAL_MS;
+            self.log_fault(format!(
+                "rejected an invalid message from node {from}: {reason}. Replicas may have \
+                 diverged. If a node was cloned, restored or lost synced writes, empty its data \
+                 directory; otherwise please report this bug"
             ));
         }
     }

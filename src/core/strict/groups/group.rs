@@ -26,6 +26,7 @@ use super::membership::row_repair::RowRepairer;
 use super::membership::snapshot::SnapshotReceiver;
 use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::dedup::DedupUsage;
+use super::requests::dedup_horizon::DedupHorizon;
 use super::requests::operations::OperationQueues;
 use super::requests::overlay::WriteOverlay;
 use super::requests::proposer::Proposer;
@@ -91,13 +92,13 @@ impl RaftGroup {
             last_value_index: 0,
             is_leader: false,
             state: stored_group.state(),
-            proposed_dedup_horizon_us: stored_group.dedup_horizon_us,
+            dedup_horizon: DedupHorizon::new(stored_group.dedup_horizon_us, ctx.loaded_ms),
             actions: Vec::new(),
             store_applied_position: stored_group.applied,
         };
         RaftGroup {
             core,
-            dedup_usage: DedupUsage::from_horizon(stored_group.dedup_horizon_us),
+            dedup_usage: DedupUsage::at_startup(stored_group, ctx.cluster_time_us),
             last_used_ms: ctx.now_ms(),
             last_leaderless_ms: None,
             last_counted_term: stored_group.hard_state.term,
@@ -201,6 +202,11 @@ impl RaftGroup {
         }
         let term = self.core.raft.hard_state().term;
         if term != self.last_counted_term {
+            assert!(
+                term > self.last_counted_term,
+                "the term of group {} decreased",
+                self.core.id.0
+            );
             self.last_counted_term = term;
             ctx.term_changes.on_term_change();
         }
@@ -221,6 +227,13 @@ impl RaftGroup {
                 let mut released_responses = Vec::new();
                 self.core.responses.on_confirmed(read_round, &mut released_responses);
                 send_responses(ctx, released_responses);
+            }
+            Action::ReportViolation { from, violation } => {
+                let group = self.core.id.0;
+                ctx.report_invalid_message(
+                    from.node,
+                    format_args!("in Raft group {group}, {violation}"),
+                );
             }
             Action::FetchEntries { from } => {
                 let group = self.core.id;
@@ -252,6 +265,12 @@ impl RaftGroup {
         let Some(last_entry) = entries.last() else {
             return;
         };
+        assert_eq!(
+            entries[0].index,
+            self.core.commit_index + 1,
+            "group {} must commit each entry once, in order",
+            self.core.id.0
+        );
         self.core.commit_index = last_entry.index;
         for entry in &entries {
             if let Some(audit_comparison) = &mut self.audit_comparison {
@@ -273,8 +292,7 @@ impl RaftGroup {
                         .reserve_versions(entry.index, entry.command.version_offset_increment());
                 }
                 Command::ExpireResponses { before_us } => {
-                    self.core.proposed_dedup_horizon_us =
-                        self.core.proposed_dedup_horizon_us.max(*before_us);
+                    self.core.dedup_horizon.advance(ctx.now_ms(), *before_us);
                     self.dedup_usage.expire_before(*before_us);
                 }
                 Command::SetMembership(_) => ctx.needs_membership_check = true,
@@ -339,7 +357,7 @@ impl RaftGroup {
             self.core.responses.retry_round();
         } else {
             self.core.is_leader = true;
-            self.core.proposed_dedup_horizon_us = self.core.state.dedup_horizon_us;
+            self.core.dedup_horizon.revert_to(self.core.state.dedup_horizon_us);
             self.core.overlay.on_became_leader();
             self.leases.on_became_leader(ctx.now_ms());
         }

@@ -8,6 +8,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use super::context::{GroupContext, Job, PendingRequest, RequestSender};
 use super::group::send_responses;
 use super::messages::{ControlMessage, MemberReply};
+use super::requests::dedup_horizon::DedupHorizon;
 use super::requests::overlay::WriteOverlay;
 use super::requests::response_queue::{PendingResponse, ReadRound, ResponseQueue};
 use crate::entry::{Command, Index, Term};
@@ -39,7 +40,7 @@ pub(crate) struct GroupCore {
     /// The replicated state as of the last committed entry.
     pub state: GroupState,
     /// Like [`GroupState::dedup_horizon_us`], but including the entries that this leader has proposed.
-    pub proposed_dedup_horizon_us: u64,
+    pub dedup_horizon: DedupHorizon,
     pub actions: Vec<Action>,
     /// The index and term of the last entry that the store has applied.
     pub store_applied_position: (Index, Term),
@@ -153,7 +154,7 @@ impl GroupCore {
     pub fn propose_dedup_expiry(&mut self, now_ms: u64, before_us: u64) {
         let command = Command::ExpireResponses { before_us };
         if self.propose(now_ms, command).is_some() {
-            self.proposed_dedup_horizon_us = before_us;
+            self.dedup_horizon.advance(now_ms, before_us);
         }
     }
 

@@ -12,13 +12,15 @@ use crate::entry::{Index, Member};
 /// the measurement off the write path.
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
 
-/// The gauges of a node's Raft groups.
+/// The metrics of a node's Raft groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GroupMetrics {
     /// The number of groups that this node leads.
     pub leader_count: u64,
     /// The number of groups whose local store commits are failing or stalled.
     pub store_fault_count: u64,
+    /// The number of peer messages rejected since startup because no correct node sends them.
+    pub invalid_message_count: u64,
     /// How long the oldest undelivered global index update has waited on this node.
     pub index_lag_ms: u64,
     /// For each follower of this node's leaders, how long it has been missing a committed entry.
@@ -61,11 +63,15 @@ impl LagSampler {
 }
 
 impl RaftGroups {
-    /// Returns the current values of the gauges.
+    /// Returns the current values of the metrics.
     pub fn metrics(&self) -> GroupMetrics {
         let now_ms = self.ctx.now_ms();
         let replica_lag_ms = self.lag_sampler.lag_ms.clone();
-        let mut metrics = GroupMetrics { replica_lag_ms, ..GroupMetrics::default() };
+        let mut metrics = GroupMetrics {
+            replica_lag_ms,
+            invalid_message_count: self.ctx.invalid_message_count,
+            ..GroupMetrics::default()
+        };
         for group in self.groups.running.values() {
             metrics.leader_count += u64::from(group.core.is_leader);
             metrics.store_fault_count += u64::from(group.store_fault(now_ms).is_some());

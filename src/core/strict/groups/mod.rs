@@ -557,6 +557,10 @@ impl RaftGroups {
 
     fn on_tick(&mut self) {
         let now_ms = self.ctx.now_ms();
+        self.ctx.dedup_expiry_limit_us = self.clocks.sample_expiry_limit_us(self.ctx.now);
+        for node in self.clocks.take_due_polls(self.ctx.now) {
+            self.ctx.poll_clock(node);
+        }
         self.bootstrap.tick(&mut self.ctx, &self.recovery);
         self.recovery.advance_resets(&mut self.ctx, &mut self.groups);
         // Take the due timers out of the set first, so that each fires at most once per tick. A

@@ -9,7 +9,7 @@ use super::membership::row_repair;
 use super::messages::{MemberReply, SnapshotMessage};
 use crate::entry::Index;
 use crate::request::{Item, ItemAfterChange, Rejection, Response, Version};
-use crate::storage::{StorageError, StorageResult, StrictStoreReply};
+use crate::storage::{StorageError, StorageFailure, StorageResult, StrictStoreReply};
 use crate::transactions::intent;
 
 impl Job {
@@ -225,7 +225,9 @@ impl RaftGroups {
         let reply = if group.is_some_and(|group| group.expects_repair(&self.ctx, key)) {
             MemberReply::NotLeader { leader: None, may_have_applied: false }
         } else {
-            MemberReply::Response(Response::Rejected(Rejection::Storage(reason)))
+            MemberReply::Response(Response::Rejected(Rejection::Storage(StorageFailure::Other(
+                reason,
+            ))))
         };
         self.ctx.reply(pending.sender, reply);
     }

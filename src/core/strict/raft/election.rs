@@ -96,6 +96,7 @@ impl Raft {
 
     /// Becomes a follower in a higher term seen in a message (thesis §3.3).
     pub(super) fn enter_term(&mut self, term: Term, actions: &mut Vec<Action>) {
+        assert!(term > self.hard_state.term, "term {term} cannot follow {}", self.hard_state.term);
         let was_leader = matches!(self.role, Role::Leader(_));
         self.hard_state = HardState { term, voted_for: None };
         self.is_hard_state_dirty = true;
@@ -302,7 +303,7 @@ impl Raft {
 
     /// Wakes a quiescent follower, starts its election timer and returns its leader. Returns `None`
     /// for any other member.
-    fn unquiesce_follower(&mut self) -> Option<Member> {
+    pub(super) fn unquiesce_follower(&mut self) -> Option<Member> {
         let Role::Follower(follower) = &mut self.role else {
             return None;
         };

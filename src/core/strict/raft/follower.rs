@@ -52,6 +52,7 @@ impl Raft {
         else {
             return;
         };
+        assert!(!matches!(self.role, Role::Leader(_)), "a leader never accepts entries");
         if self.leader() != Some(from) {
             let leader = Some(from);
             let follower = FollowerState { leader, ..FollowerState::default() };

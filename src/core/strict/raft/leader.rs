@@ -34,7 +34,7 @@ pub struct LeaderState {
     is_quiescent: bool,
     /// The latest ReadIndex round that a read is waiting for.
     requested_read_round: u64,
-    sent_read_round: u64,
+    pub sent_read_round: u64,
     confirmed_read_round: u64,
     /// The start index and start time of the in-flight read of log entries from disk.
     pending_fetch: Option<(Index, u64)>,
@@ -195,6 +195,7 @@ impl AppendHeader {
 impl Raft {
     /// Becomes the leader after winning an election, and appends the term's no-op entry.
     pub(super) fn become_leader(&mut self, actions: &mut Vec<Action>) {
+        assert_eq!(self.hard_state.voted_for, Some(self.me), "a leader must have voted for itself");
         let leader_state = LeaderState {
             followers: Vec::new(),
             term_start_index: self.log.last_index_and_term().0 + 1,
@@ -216,6 +217,7 @@ impl Raft {
 
     /// Appends an entry to the leader's log.
     pub(super) fn append(&mut self, command: Command) -> Index {
+        assert!(matches!(self.role, Role::Leader(_)), "only a leader creates entries");
         let index = self.log.last_index_and_term().0 + 1;
         let changes_members = matches!(command, Command::SetMembership(_));
         self.log.push(Arc::new(Entry { term: self.hard_state.term, index, command }));

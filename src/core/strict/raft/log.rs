@@ -109,6 +109,7 @@ impl RaftLog {
 
     /// Appends an entry, whose index must be the next one.
     pub fn push(&mut self, entry: Arc<Entry>) {
+        assert_eq!(entry.index, self.last_index_and_term().0 + 1, "the log must be contiguous");
         if let Command::SetMembership(members) = &entry.command {
             self.memberships.push((entry.index, members.clone()));
         }
@@ -149,6 +150,11 @@ impl RaftLog {
         members: &Membership,
         write_id: u64,
     ) -> bool {
+        assert!(
+            index >= self.commit_index,
+            "snapshot {index} is below commit index {}",
+            self.commit_index
+        );
         let has_entry = self.term(index) == Some(term);
         // Stop counting discarded entries as persisted: the disk holds the old log until the
         // snapshot write completes.
@@ -180,6 +186,7 @@ impl RaftLog {
 
     /// Removes the uncommitted entries from index `from` on, which conflict with the leader's log.
     pub fn truncate(&mut self, from: Index) {
+        assert!(from > self.commit_index, "cannot truncate committed entry {from}");
         while let Some(entry) = self.entries.pop_back_if(|entry| entry.index >= from) {
             self.in_memory_bytes -= entry_size_bytes(&entry);
         }
@@ -235,9 +242,29 @@ impl RaftLog {
         self.commit_index
     }
 
-    /// Advances the commit index to `index`, but not past the last entry.
+    /// Advances the commit index to `index`, which must be in the log. Ignores a lower index.
     pub fn commit(&mut self, index: Index) {
-        self.commit_index = self.commit_index.max(index.min(self.last_index_and_term().0));
+        let last_index = self.last_index_and_term().0;
+        assert!(index <= last_index, "cannot commit entry {index}: the log ends at {last_index}");
+        self.commit_index = self.commit_index.max(index);
+    }
+
+    /// Panics unless the log's positions are in order.
+    pub fn assert_invariants(&self) {
+        let RaftLog { applied_index, commit_index, persisted_index, compaction_index, .. } = *self;
+        let evicted_index = self.preceding_index_and_term.0;
+        let last_index = self.last_index_and_term().0;
+        assert!(evicted_index <= applied_index, "unapplied entry {evicted_index} was evicted");
+        assert!(applied_index <= commit_index, "uncommitted entry {applied_index} was applied");
+        assert!(
+            compaction_index <= commit_index,
+            "uncommitted entry {compaction_index} was compacted"
+        );
+        assert!(commit_index <= last_index, "committed entry {commit_index} is not in the log");
+        assert!(
+            persisted_index < self.first_unwritten_index,
+            "entry {persisted_index} counts as durable before its write"
+        );
     }
 
     /// Returns the newly committed entries and marks them as applied. If they change the

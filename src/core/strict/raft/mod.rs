@@ -16,6 +16,8 @@
 //! and [`Action::Apply`] delivers them exactly once, in order. A read confirmed by ReadIndex sees
 //! every write acknowledged before the read began.
 //!
+//! A broken local invariant causes a panic, also in release builds. A peer's message never does.
+//!
 //! | module | contents |
 //! | --- | --- |
 //! | `log` | the in-memory tail of the log |
@@ -24,6 +26,7 @@
 //! | `leader` | replication, commitment, ReadIndex, quiescence |
 //! | `progress` | per-follower replication state, quorums |
 //! | `membership` | membership changes, leadership transfer |
+//! | `violation` | detection of messages that no correct member sends |
 //! | `tests` | model checking, randomized runs, planted bugs |
 
 mod election;
@@ -34,6 +37,7 @@ mod membership;
 mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
+mod violation;
 
 use std::sync::Arc;
 
@@ -43,6 +47,7 @@ use self::follower::FollowerState;
 use self::leader::LeaderState;
 use self::log::RaftLog;
 pub use self::log::entry_size_bytes as size_bytes;
+pub use self::violation::ProtocolViolation;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
@@ -147,6 +152,8 @@ pub enum Action {
     /// until `member` catches up. The follower's runtime must fetch a snapshot and call
     /// [`Raft::install_snapshot`].
     NeedsSnapshot { member: Member },
+    /// Log and count a message that was rejected because no correct member sends it.
+    ReportViolation { from: Member, violation: ProtocolViolation },
 }
 
 /// A Raft message between two members of a group.
@@ -329,6 +336,13 @@ impl Raft {
     ) {
         self.now_ms = now_ms;
         let from = self.identify_sender(from);
+        if from == self.me {
+            // This member addressed the message to its node's previous store.
+            return;
+        }
+        if let Err(violation) = self.check_message(from, &message) {
+            return self.reject_message(from, violation, actions);
+        }
         let Message { term, body } = message;
         if let MessageBody::RequestVote { last_log, pre_vote, transfer } = body {
             self.on_request_vote(from, term, last_log, (pre_vote, transfer), actions);
@@ -586,6 +600,7 @@ impl Raft {
         }
         self.replicate(actions);
         self.send_append_response(actions);
+        self.log.assert_invariants();
     }
 
     /// Requests one disk write for the changed hard state and all new entries.

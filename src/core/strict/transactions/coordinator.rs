@@ -129,6 +129,8 @@ pub struct Coordinator {
     /// True if the client may retry the transaction with the same request id.
     has_idempotency_key: bool,
     is_client_retry: bool,
+    /// True if the client supplied the time of its first attempt.
+    has_client_timestamp: bool,
     txn: TransactionAttempt,
     attempt_number: u32,
     phase: CoordinatorPhase,
@@ -161,6 +163,7 @@ impl Coordinator {
             is_read_only: transaction.is_read_only(),
             has_idempotency_key: attempt.digest != 0,
             is_client_retry: !attempt.is_first,
+            has_client_timestamp: attempt.sent_us != 0,
             txn: TransactionAttempt {
                 request_id: attempt.request_id,
                 digest: attempt.digest,
@@ -252,6 +255,7 @@ impl Coordinator {
             is_read_only: false,
             has_idempotency_key: false,
             is_client_retry: false,
+            has_client_timestamp: false,
             txn,
             attempt_number: 0,
             phase: CoordinatorPhase::Finished,
@@ -305,6 +309,9 @@ impl Coordinator {
                     self.on_existing_decision(*decision, env, actions)
                 }
                 Response::TransactionStatus(None) => self.begin_attempt(env, actions),
+                Response::Rejected(Rejection::DedupRecordExpired) => {
+                    self.finish_with(response, actions)
+                }
                 _ => self.finish_with(self.indeterminate_response(), actions),
             },
             (StepKind::Heartbeat, CoordinatorPhase::WritingIntents) => {
@@ -333,6 +340,11 @@ impl Coordinator {
             }
             _ => {}
         }
+        assert!(
+            self.has_responded || !self.is_finished(),
+            "{:?} ended without a response",
+            self.txn
+        );
     }
 
     /// Handles the client deadline, the retry backoff and the heartbeat timer.
@@ -408,11 +420,13 @@ impl Coordinator {
         timeout_ms: u64,
         actions: &mut Vec<CoordinatorAction>,
     ) {
+        // Have the leader check the client's timestamp when it looks for a retry's outcome.
+        let is_first = !(step_kind == StepKind::QueryStatus && self.has_client_timestamp);
         let request = Request {
             partition,
             key,
             kind: RequestKind::TransactionStep(Box::new(step)),
-            attempt: self.request_attempt(request_id),
+            attempt: RequestAttempt { is_first, ..self.request_attempt(request_id) },
         };
         let step_id = StepId { attempt_number: self.attempt_number, step_kind };
         actions.push(CoordinatorAction::SendRequest {

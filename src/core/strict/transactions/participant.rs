@@ -180,17 +180,28 @@ fn query_status(
     context: &EvaluationContext<'_>,
 ) -> Evaluation {
     let status_response = |decision| Evaluation::Respond(Response::TransactionStatus(decision));
+    let is_below_horizon = txn.started_us < context.dedup_horizon_us;
+    let may_admit_by_age = context.dedup_complete_since_us.is_some();
     match decode_record(context.item) {
         Some(decision) if requester == StatusRequester::Coordinator => {
             status_response(Some(Box::new(decision)))
         }
         Some(decision) => status_response(Some(Box::new(decision.status_only()))),
+        // The later steps of a client's retry would pass as recent requests, so reject it here.
+        None if requester == StatusRequester::Coordinator
+            && !request.attempt.is_first
+            && is_below_horizon
+            && may_admit_by_age =>
+        {
+            Evaluation::Respond(Response::Rejected(Rejection::DedupRecordExpired))
+        }
         None if requester != StatusRequester::BlockedWriter => status_response(None),
         // Report an old transaction without a record as aborted. The transaction can no longer
         // commit, and the record of a committed transaction always outlives its write intents.
         // The horizon alone is not enough: early eviction advances it, and the coordinator of
         // another client attempt may have a later timestamp than this intent.
-        None if txn.started_us < context.dedup_horizon_us
+        None if is_below_horizon
+            && !may_admit_by_age
             && txn.started_us < context.now_us.saturating_sub(RECORD_RETENTION_US) =>
         {
             status_response(Some(Box::new(TransactionRecord::aborted(txn))))
@@ -315,6 +326,7 @@ mod tests {
                 is_expired: false,
                 dedup_record: None,
                 dedup_horizon_us: now_us - DEDUP_RETENTION_US / 10,
+                dedup_complete_since_us: None,
                 now_us,
                 next_version: Version(1),
                 module_run: None,

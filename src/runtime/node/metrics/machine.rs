@@ -32,8 +32,8 @@ pub fn protocol_metrics(counters: &Counters) -> Vec<MetricFamily> {
     families
 }
 
-/// Returns the gauges of the node's Raft groups.
-pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 4] {
+/// Returns the metrics of the node's Raft groups.
+pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 5] {
     let metrics = machine.strict_metrics();
     let replica_lags = metrics.replica_lag_ms.iter().filter_map(|(node, lag_ms)| {
         let member = machine.membership().member(*node)?;
@@ -48,6 +48,11 @@ pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 4] {
             "Local replicas whose store commits are failing or stalled",
             metrics.store_fault_count,
         ),
+        MetricFamily {
+            name: "kinfold_strict_invalid_messages_total",
+            help: "Peer messages that were rejected because no correct node sends them",
+            samples: MetricSamples::Counter(vec![(Vec::new(), metrics.invalid_message_count)]),
+        },
         MetricFamily {
             name: "kinfold_strict_replica_lag_seconds",
             help: "How long each follower has been missing an entry that this node committed",

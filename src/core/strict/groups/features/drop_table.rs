@@ -16,12 +16,10 @@ use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::range::KeyRange;
 
 use crate::entry::{Command, Index, TableDrop};
-use crate::evaluate::DEDUP_RETENTION_US;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group::RaftGroup;
 use crate::groups::group_core::GroupCore;
 use crate::groups::local_groups::LocalGroups;
-use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{RangeScan, RequestKind, Response, ScanProjection, WriteOutcome};
 use crate::storage::{
@@ -328,10 +326,9 @@ fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> 
         (dropped_tables.next_to_purge(), dropped_tables.last_drop_us());
     let is_backing_off = purge.retry_at_ms.is_some_and(|retry_ms| ctx.now_ms() < retry_ms);
     let table_to_purge = table_to_purge.filter(|_| !is_backing_off);
-    let expire_before_us =
-        (ctx.cluster_time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
+    let expire_before_us = ctx.dedup_expiry_limit_us;
     let should_expire_dedup_records =
-        expire_before_us > last_drop_us && last_drop_us >= core.proposed_dedup_horizon_us;
+        expire_before_us > last_drop_us && last_drop_us >= core.dedup_horizon.before_us();
     if table_to_purge.is_none() && !should_expire_dedup_records {
         return Some(false);
     }

@@ -238,7 +238,7 @@ impl IntentTracker {
             }
             Evaluation::NeedsDedupExpiry { until_us } => {
                 core.propose_dedup_expiry(ctx.now_ms(), until_us);
-                if core.proposed_dedup_horizon_us >= until_us {
+                if core.dedup_horizon.before_us() >= until_us {
                     return Some(pending_request);
                 }
                 core.park_request(ctx, pending_request);

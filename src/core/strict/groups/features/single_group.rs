@@ -215,7 +215,7 @@ fn evaluate_and_propose(
             &transaction_reads.stored_rows,
         )
     };
-    let EvaluatedTransaction { writes, responses, is_rejected, observed_index } =
+    let EvaluatedTransaction { mut writes, responses, is_rejected, observed_index } =
         match evaluated_txn {
             Ok(evaluated_txn) => evaluated_txn,
             Err(rejection) => return reject(ctx, &pending_request, rejection),
@@ -231,6 +231,9 @@ fn evaluate_and_propose(
     }
     if writes.iter().any(|write| adds_value(write)) && proposer.core.is_out_of_space(ctx) {
         return reject(ctx, &pending_request, StallCause::DiskFull.into());
+    }
+    for write in &mut writes {
+        proposer.core.dedup_horizon.raise_timestamp(&mut Arc::make_mut(write).dedup_record);
     }
     let command = Command::WriteBatch(writes.clone());
     let Some(index) = proposer.propose_command(ctx, command, &writes) else {

@@ -20,7 +20,7 @@ use crate::groups::messages::MemberReply;
 use crate::groups::requests::operations::{LoadedRequest, PendingValidation};
 use crate::groups::requests::read_index::{BatchedRead, TermChangeCount};
 use crate::groups::requests::response_queue::ReadRound;
-use crate::groups::requests::{evaluation_context, is_expired, reject, scan};
+use crate::groups::requests::{dedup, evaluation_context, is_expired, reject, scan};
 use crate::request::{Item, Rejection, RequestKind, StallCause, StrictRequestId, Version};
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;
@@ -372,7 +372,16 @@ impl RaftGroup {
             if is_planted(PlantedBug::DedupExpiredLocally) {
                 current.dedup_horizon_us = 0;
             }
-            match evaluate::evaluate(request, &current) {
+            let evaluation = evaluate::evaluate(request, &current);
+            if matches!(evaluation, Evaluation::Expired | Evaluation::NeedsDedupExpiry { .. })
+                && let Some(row) = dedup::extend_transaction_record(ctx, &request.key, latest_item)
+            {
+                if self.proposer().propose_row(ctx, &request.key, row) {
+                    continue;
+                }
+                break;
+            }
+            match evaluation {
                 Evaluation::Expired => {
                     if !self.proposer().propose_expiry(ctx, &request.key, latest_item) {
                         break;

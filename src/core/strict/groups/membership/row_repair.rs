@@ -24,7 +24,9 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::messages::{MemberReply, SnapshotMessage};
 use crate::groups::requests::reject;
 use crate::request::{Item, Rejection, RequestKind};
-use crate::storage::{SnapshotUpdate, StorageResult, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{
+    SnapshotUpdate, StorageFailure, StorageResult, StrictStoreReply, StrictStoreRequest,
+};
 
 /// How long a member waits for a row before trying another replica, in milliseconds.
 const FETCH_TIMEOUT_MS: u64 = 1_000;
@@ -247,7 +249,7 @@ impl RowRepairer {
             repair.last_error = reason;
             return repair.waiting_requests.push(pending_request);
         }
-        reject(ctx, &pending_request, Rejection::Storage(reason));
+        reject(ctx, &pending_request, Rejection::Storage(StorageFailure::Other(reason)));
         let now_ms = ctx.now_ms();
         let cannot_repair = self.repair.as_ref().is_some_and(|repair| match &key {
             Some(key) => repair.recently_repaired.contains_key(key),
@@ -286,7 +288,11 @@ impl RowRepairer {
         if cannot_repair && !repair.corrupt_keys.is_empty() {
             let reason = repair.last_error.clone();
             for pending_request in repair.take_waiting_requests(None) {
-                reject(ctx, &pending_request, Rejection::Storage(reason.clone()));
+                reject(
+                    ctx,
+                    &pending_request,
+                    Rejection::Storage(StorageFailure::Other(reason.clone())),
+                );
             }
         }
         let rpc_id = (ctx.rng)();

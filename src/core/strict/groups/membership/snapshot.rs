@@ -29,6 +29,7 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::membership::row_repair::RowRepairer;
 use crate::groups::messages::SnapshotMessage;
 use crate::groups::requests::dedup::DedupUsage;
+use crate::groups::requests::dedup_horizon::DedupHorizon;
 use crate::groups::requests::overlay::WriteOverlay;
 use crate::raft;
 use crate::storage::{
@@ -593,10 +594,12 @@ impl SnapshotReceiver {
         let mut state = None;
         let mut raft_write_id = None;
         if is_first {
+            // Check this first: once Raft has moved its log, the store must follow.
+            if !transfer.are_old_items_deleted {
+                return false;
+            }
             let installed = env.core.raft.install_snapshot(page.state.applied, &page.state.members);
-            let Some((rpc_id, keeps_log_tail)) =
-                installed.filter(|_| transfer.are_old_items_deleted)
-            else {
+            let Some((rpc_id, keeps_log_tail)) = installed else {
                 return false;
             };
             transfer.buffered_entries.retain(|entry| entry.index > applied);
@@ -605,7 +608,7 @@ impl SnapshotReceiver {
             transfer.submitted_index = applied;
             env.core.commit_index = env.core.commit_index.max(applied);
             env.core.state = page.state.clone();
-            env.core.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
+            env.core.dedup_horizon = DedupHorizon::new(page.state.dedup_horizon_us, ctx.now_ms());
             ctx.purge_scheduler.schedule_purge(env.core.id);
             env.core.overlay = WriteOverlay::new(page.state.version_offset);
             raft_write_id = Some(rpc_id);

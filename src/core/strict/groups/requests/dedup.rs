@@ -9,15 +9,18 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_causality::id::Partition;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::DedupRecord;
-use crate::evaluate::DEDUP_RETENTION_US;
+use crate::evaluate::MAX_TIMESTAMP_SKEW_US;
 use crate::groups::ControlMessage;
 use crate::groups::context::GroupContext;
 use crate::groups::group::RaftGroup;
-use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
-use crate::request::WriteOutcome;
+use crate::groups::requests::{DEDUP_EXPIRY_AGE_US, DEDUP_EXPIRY_INTERVAL_US};
+use crate::request::{Item, WriteOutcome};
+use crate::storage::StoredGroup;
+use crate::transactions::{TRANSACTION_RECORD_TABLE, participant};
 
 /// The limit on the total size of a node's deduplication records.
 ///
@@ -32,9 +35,6 @@ const BUCKET_WIDTH_US: u64 = 5_000_000;
 /// Records younger than this many microseconds are retained regardless of size, so that a leader
 /// with a fast clock does not reject a fresh request as too old.
 const MIN_RETENTION_US: u64 = 10_000_000;
-/// The age at which a deduplication record is overdue for expiry, in microseconds. Writes trigger
-/// expiry before this age, so only an idle group has older records.
-const MAX_RECORD_AGE_US: u64 = DEDUP_RETENTION_US + 2 * DEDUP_EXPIRY_INTERVAL_US;
 /// How often a node checks its deduplication tables, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 1_000;
 
@@ -46,32 +46,19 @@ pub(crate) struct DedupUsage {
 }
 
 impl DedupUsage {
-    /// Creates the usage tracker at startup, without reading the stored deduplication records.
-    /// Assumes that the newest record is [`MAX_RECORD_AGE_US`] newer than the expiry cutoff
-    /// `dedup_horizon_us`; any later write would have advanced the cutoff.
-    pub fn from_horizon(dedup_horizon_us: u64) -> Self {
-        let newest_record_us = dedup_horizon_us.checked_add(MAX_RECORD_AGE_US);
-        let newest_record_us = newest_record_us.filter(|_| dedup_horizon_us != 0);
-        DedupUsage {
-            bytes_by_time_bucket: newest_record_us
-                .iter()
-                .map(|timestamp_us| (timestamp_us / BUCKET_WIDTH_US, 0))
-                .collect(),
-            total_bytes: 0,
-        }
+    /// Creates the usage tracker without reading the stored deduplication records. Assumes that a
+    /// group with log entries has records as recent as `now_us`.
+    pub fn at_startup(stored_group: &StoredGroup, now_us: u64) -> Self {
+        let bucket = (stored_group.applied.0 > 0).then_some((now_us / BUCKET_WIDTH_US, 0));
+        DedupUsage { bytes_by_time_bucket: bucket.into_iter().collect(), total_bytes: 0 }
     }
 
-    /// Returns the time before which deduplication records should be expired, or `None` if no
-    /// record is older than [`MAX_RECORD_AGE_US`]. Requests first sent before the returned time
-    /// will be rejected as too old. It is therefore the end of a time bucket that holds records: a
-    /// cutoff computed from a fast clock alone could lie in the future and reject new requests.
-    fn overdue_horizon(&self, time_us: u64) -> Option<u64> {
-        let buckets_older_than = |age_us| {
-            self.bytes_by_time_bucket.range(..time_us.saturating_sub(age_us) / BUCKET_WIDTH_US)
-        };
-        buckets_older_than(MAX_RECORD_AGE_US).next()?;
-        let (last_overdue_bucket, _) =
-            buckets_older_than(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US).next_back()?;
+    /// Returns the end of the last time bucket before `limit_us` that holds records, or `None` if
+    /// no record is overdue. Writes trigger expiry earlier, so only idle groups have such records.
+    fn overdue_horizon(&self, limit_us: u64) -> Option<u64> {
+        let buckets_before = |time_us| self.bytes_by_time_bucket.range(..time_us / BUCKET_WIDTH_US);
+        buckets_before(limit_us.saturating_sub(DEDUP_EXPIRY_INTERVAL_US)).next()?;
+        let (last_overdue_bucket, _) = buckets_before(limit_us).next_back()?;
         Some((last_overdue_bucket + 1) * BUCKET_WIDTH_US)
     }
 
@@ -121,21 +108,23 @@ impl DedupLimiter {
         }
         self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
         for group in groups.values_mut().filter(|group| group.core.is_leader) {
-            if let Some(before_us) = group.dedup_usage.overdue_horizon(ctx.cluster_time_us) {
+            if let Some(before_us) = group.dedup_usage.overdue_horizon(ctx.dedup_expiry_limit_us) {
                 expire_before(group, ctx, before_us);
             }
         }
         let group_sizes = groups.values().map(|group| group.dedup_usage.total_bytes);
-        let mut bytes: usize = group_sizes.sum();
-        if bytes <= self.max_bytes {
+        if group_sizes.sum::<usize>() <= self.max_bytes {
             return;
         }
+        // Records from a clock that was ahead cannot be evicted, and must not displace all others.
+        let last_bucket = (ctx.cluster_time_us + MAX_TIMESTAMP_SKEW_US) / BUCKET_WIDTH_US;
         let mut buckets: BTreeMap<u64, usize> = BTreeMap::new();
-        for (bucket, bytes) in
-            (groups.values()).flat_map(|group| &group.dedup_usage.bytes_by_time_bucket)
-        {
-            *buckets.entry(*bucket).or_default() += bytes;
+        for group in groups.values() {
+            for (bucket, bytes) in group.dedup_usage.bytes_by_time_bucket.range(..=last_bucket) {
+                *buckets.entry(*bucket).or_default() += bytes;
+            }
         }
+        let mut bytes: usize = buckets.values().sum();
         let mut before_us = 0;
         for (bucket, bucket_bytes) in buckets {
             if bytes > self.max_bytes {
@@ -170,10 +159,26 @@ fn request_dedup_expiry(group: &mut RaftGroup, ctx: &mut GroupContext, before_us
 /// the leader. Records younger than [`MIN_RETENTION_US`] are retained.
 pub(crate) fn expire_before(group: &mut RaftGroup, ctx: &mut GroupContext, before_us: u64) {
     let before_us = before_us.min(ctx.cluster_time_us.saturating_sub(MIN_RETENTION_US));
-    if group.core.is_leader && before_us > group.core.proposed_dedup_horizon_us {
+    if group.core.is_leader && before_us > group.core.dedup_horizon.before_us() {
         group.core.propose_dedup_expiry(ctx.now_ms(), before_us);
         group.execute_actions(ctx);
     }
+}
+
+/// Returns an expired transaction record with a later expiry time, if the transaction may be young
+/// enough to be retried. Returns `None` if the row can be deleted or is not a transaction record.
+pub(crate) fn extend_transaction_record(
+    ctx: &GroupContext,
+    key: &ItemKey,
+    row: Option<&Item>,
+) -> Option<Item> {
+    let row = row.filter(|_| key.table() == TRANSACTION_RECORD_TABLE)?;
+    let started_us = participant::decode_record(Some(row))?.started_us;
+    let delay_us = DEDUP_EXPIRY_AGE_US + DEDUP_EXPIRY_INTERVAL_US;
+    let expires_at_us = Some(started_us.max(ctx.cluster_time_us).saturating_add(delay_us));
+    let is_young = started_us >= ctx.dedup_expiry_limit_us
+        && !is_planted(PlantedBug::TransactionRecordExpiresEarly);
+    is_young.then(|| Item { expires_at_us, ..row.clone() })
 }
 
 #[cfg(test)]
@@ -181,16 +186,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clock_far_ahead_does_not_move_horizon_past_newest_record() {
-        let dedup_horizon_us = 1_000 * BUCKET_WIDTH_US;
-        let newest_record_us = dedup_horizon_us + MAX_RECORD_AGE_US;
-        let usage = DedupUsage::from_horizon(dedup_horizon_us);
-        assert_eq!(usage.overdue_horizon(newest_record_us + DEDUP_RETENTION_US), None);
-        assert_eq!(usage.overdue_horizon(u64::MAX), Some(newest_record_us + BUCKET_WIDTH_US));
-        // Nothing expires in a group that was never written to (cutoff 0) or that the member has
-        // left (cutoff `u64::MAX`).
-        for dedup_horizon_us in [0, u64::MAX] {
-            assert_eq!(DedupUsage::from_horizon(dedup_horizon_us).overdue_horizon(u64::MAX), None);
-        }
+    fn idle_group_does_not_move_horizon_past_newest_record() {
+        let usage = DedupUsage { bytes_by_time_bucket: [(1_000, 0)].into(), total_bytes: 0 };
+        let bucket_end_us = 1_001 * BUCKET_WIDTH_US;
+        assert_eq!(usage.overdue_horizon(bucket_end_us), None);
+        assert_eq!(usage.overdue_horizon(u64::MAX), Some(bucket_end_us));
+        assert_eq!(DedupUsage::default().overdue_horizon(u64::MAX), None);
     }
 }

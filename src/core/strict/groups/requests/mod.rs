@@ -8,11 +8,13 @@
 //! | `response_queue` | responses that wait for a commit or a ReadIndex round |
 //! | `read_index` | ReadIndex batched across groups |
 //! | `dedup` | expiry and size limit of deduplication tables |
+//! | `dedup_horizon` | which requests are too old to deduplicate |
 //! | `operations` | operations that run in a data type module |
 //! | `scan` | range scans |
 //! | `wait_queue` | FIFO queues of the writes to contended items |
 
 pub(super) mod dedup;
+pub(super) mod dedup_horizon;
 pub(super) mod operations;
 pub(super) mod overlay;
 pub(super) mod proposer;
@@ -24,7 +26,7 @@ pub(super) mod wait_queue;
 
 use kinfold_causality::id::ItemKey;
 
-use crate::evaluate::EvaluationContext;
+use crate::evaluate::{DEDUP_RETENTION_US, EvaluationContext};
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::features::expiry::LeaseTracker;
 use crate::groups::group_core::GroupCore;
@@ -35,6 +37,9 @@ use crate::transactions::intent::is_intent;
 /// enough that the extra log entries are negligible, and frequent enough that each expiry removes
 /// few records.
 pub(super) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
+/// The age at which a deduplication record expires, in microseconds. Includes a margin for clock
+/// skew, so that no record expires early by another leader's clock.
+pub(super) const DEDUP_EXPIRY_AGE_US: u64 = DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US;
 
 /// Returns true if the item exists and its TTL has expired.
 pub(super) fn is_expired(
@@ -61,11 +66,15 @@ pub(super) fn evaluation_context<'a>(
     key: &ItemKey,
     item: Option<&'a Item>,
 ) -> EvaluationContext<'a> {
+    let horizon = &core.dedup_horizon;
+    let may_be_ahead = horizon.before_us() > ctx.dedup_expiry_limit_us;
     EvaluationContext {
         item,
         is_expired: is_expired(leases, ctx, key, item),
         dedup_record: None,
-        dedup_horizon_us: core.proposed_dedup_horizon_us,
+        dedup_horizon_us: horizon.before_us(),
+        dedup_complete_since_us: may_be_ahead
+            .then(|| horizon.complete_since_us(ctx.now_ms(), ctx.cluster_time_us)),
         now_us: ctx.cluster_time_us,
         next_version: core.next_version(),
         module_run: None,

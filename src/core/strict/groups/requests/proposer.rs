@@ -7,7 +7,6 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::derived::rows::internal_write;
 use crate::entry::{Change, Command, Index, Write};
-use crate::evaluate::DEDUP_RETENTION_US;
 use crate::groups::commits::CommitPipeline;
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::features::derived::PendingDerivations;
@@ -133,22 +132,29 @@ impl Proposer<'_> {
     /// Proposes to expire deduplication records past their retention, at most once per
     /// [`DEDUP_EXPIRY_INTERVAL_US`].
     pub fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
-        // Add a margin for clock skew, so that no record expires early by another leader's clock.
-        let before_us =
-            (ctx.cluster_time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
-        if before_us >= self.core.proposed_dedup_horizon_us.saturating_add(DEDUP_EXPIRY_INTERVAL_US)
-        {
+        let (horizon, limit_us) = (&self.core.dedup_horizon, ctx.dedup_expiry_limit_us);
+        if limit_us >= horizon.before_us().saturating_add(DEDUP_EXPIRY_INTERVAL_US) {
+            self.core.propose_dedup_expiry(ctx.now_ms(), limit_us);
+        } else if let Some(before_us) = horizon.due_step_us(ctx.now_ms(), ctx.cluster_time_us) {
             self.core.propose_dedup_expiry(ctx.now_ms(), before_us);
         }
+    }
+
+    /// Proposes to store an internal row as given. Returns false under backpressure.
+    pub fn propose_row(&mut self, ctx: &GroupContext, key: &ItemKey, row: Item) -> bool {
+        let change = Change::Restore(Box::new(row));
+        let write = internal_write(key.clone(), change, ctx.cluster_time_us);
+        self.propose_write(ctx, write, Vec::new()).is_some()
     }
 
     /// Proposes a write and its derived rows as one log entry. Returns `None` under backpressure.
     fn propose_write(
         &mut self,
         ctx: &GroupContext,
-        write: Write,
+        mut write: Write,
         mut rows: Vec<Arc<Write>>,
     ) -> Option<Index> {
+        self.core.dedup_horizon.raise_timestamp(&mut write.dedup_record);
         let write = Arc::new(write);
         if rows.is_empty() {
             let command = Command::Write(write.clone());

@@ -39,10 +39,6 @@ const MAX_REDIRECTS: u32 = 3;
 /// immediately, but an idle node accepts a request of any size.
 const MAX_PENDING_BYTES: usize = 256 << 20;
 
-/// The minimum interval between log lines about responses that do not match their request, in
-/// milliseconds. A faulty peer sends such a response for every retry.
-const MISMATCH_LOG_INTERVAL_MS: u64 = 10_000;
-
 /// The source of a routed request, to which the response is delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestOrigin {
@@ -117,8 +113,6 @@ pub(crate) struct RequestRouter {
     /// the last known leader. For a hosted group, it is the peer that last relayed a request
     /// successfully.
     leader_cache: BTreeMap<Partition, NodeId>,
-    /// The earliest time for the next log line about a response that does not match its request.
-    next_mismatch_log_ms: u64,
 }
 
 impl RequestRouter {
@@ -132,7 +126,6 @@ impl RequestRouter {
             last_rpc_id: first_rpc_id,
             pending_bytes: 0,
             leader_cache: BTreeMap::new(),
-            next_mismatch_log_ms: 0,
         }
     }
 
@@ -372,7 +365,7 @@ impl RequestRouter {
         };
         if routed_request.sent_to != Some(from) {
             self.insert_with_id(rpc_id, routed_request);
-            return self.report_mismatch(env, from);
+            return env.ctx.report_invalid_message(from, "the response does not match its request");
         }
         match reply {
             MemberReply::Response(response)
@@ -384,7 +377,7 @@ impl RequestRouter {
                 routed_request.timer_due_ms =
                     routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
                 self.insert(routed_request);
-                self.report_mismatch(env, from);
+                env.ctx.report_invalid_message(from, "the response does not match its request");
             }
             MemberReply::Response(response) => {
                 let partition = routed_request.request.partition;
@@ -454,18 +447,6 @@ impl RequestRouter {
         routed_request.may_have_applied |= !has_failed;
         routed_request.unanswered_attempts.retain(|other| *other != attempt);
         self.insert_with_id(rpc_id, routed_request);
-    }
-
-    /// Logs that a response did not match its request, at most once per [`MISMATCH_LOG_INTERVAL_MS`].
-    fn report_mismatch(&mut self, env: &mut RouterEnv<'_>, from: NodeId) {
-        let now_ms = env.ctx.now_ms();
-        if now_ms >= self.next_mismatch_log_ms {
-            self.next_mismatch_log_ms = now_ms + MISMATCH_LOG_INTERVAL_MS;
-            env.ctx.log_fault(format!(
-                "node {from} sent a response that does not match its request; ignoring it and \
-                 retrying. This is a bug: please report it with that node's version"
-            ));
-        }
     }
 
     /// Schedules a retry, preferably on another node, for a request that the transport could not

@@ -137,12 +137,12 @@ fn dedup_records_of_dropped_table_expire_after_retention() {
         dedup_record_count(&cluster) > Some(ITEM_COUNT as usize),
         "records are retained for ten minutes"
     );
-    // Restart all nodes: the deduplication records must still expire afterwards.
+    // Restart all nodes: the deduplication records must expire one retention period later.
     for node in 0..3 {
         cluster.crash(node);
         cluster.start(node);
     }
-    cluster.run_until(cluster.now_ms + 3 * 60_000);
+    cluster.run_until(cluster.now_ms + 13 * 60_000);
     assert_eq!(dedup_record_count(&cluster), Some(0));
     let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);

@@ -16,7 +16,7 @@ use super::clients::key;
 use super::derived::derivation;
 use super::outages::{call_node, call_with_key, is_success, item_value, put, three_node_cluster};
 use super::rng::Rng;
-use super::test_cluster::{SimulationConfig, TestCluster, node_id};
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, node_id};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};
 use crate::groups::messages::MemberReply;
@@ -178,7 +178,7 @@ fn random_request(rng: &mut Rng) -> Request {
         }
         6 => RequestKind::Restore {
             item: Box::new(Item {
-                version: Version(super::test_cluster::START_TIME_US + rng.below(1 << 30)),
+                version: Version(START_TIME_US + rng.below(1 << 30)),
                 value: "restored".into(),
                 content_type: "text/plain".into(),
                 expires_at_us: None,
@@ -373,29 +373,32 @@ fn transaction_record_with_too_few_responses_yields_an_unknown_outcome() {
 }
 
 #[test]
-fn transaction_record_from_the_far_future_expires() {
-    for started_us in [u64::MAX - 1, u64::MAX] {
+fn transaction_record_from_the_future_does_not_block_writes() {
+    for started_us in [START_TIME_US + 3_600_000_000, u64::MAX - 1, u64::MAX] {
         let mut cluster = three_node_cluster();
         let txn = store_transaction_record(&mut cluster, started_us, None);
-        cluster.advance_wall_clocks(3_600_000);
-        cluster.run_until(cluster.now_ms + 5_000);
-        assert!(
-            !cluster.nodes[0].store.groups[&txn.record_partition]
-                .items
-                .contains_key(&txn.record_key())
-        );
-        // Send a write, which makes the leader check whether old deduplication records are due to
-        // expire.
-        call_node(
-            &mut cluster,
-            1,
-            &RequestKind::IndexTask(Box::new(IndexTask::RepairEntry {
-                index: KeyPrefix([0; 8]),
-                stale_entry: None,
-            })),
-            1_000,
-        );
+        cluster.run_until(cluster.now_ms + 21 * 60_000);
+        let replica = &cluster.nodes[0].store.groups[&txn.record_partition];
+        assert!(replica.items.contains_key(&txn.record_key()), "a retry still needs the record");
+        assert!(replica.state.dedup_horizon_us < cluster.now(0).wall_us);
+        assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
     }
+}
+
+#[test]
+fn second_leader_is_rejected_logged_and_counted() {
+    let mut cluster = three_node_cluster();
+    cluster.mutator = Some(Mutator::new(0, 0));
+    for _ in 0..3 {
+        let mut message = message_from(&cluster, 2);
+        message.raft.push((Partition(0), append_entries_message(0, &[])));
+        cluster.step(0, Event::Peer { from: node_id(2), message });
+    }
+    let metrics = cluster.nodes[0].groups.as_ref().expect("the node runs").metrics();
+    assert_eq!((metrics.invalid_message_count, metrics.leader_count), (3, 1));
+    let [fault] = &cluster.logged_faults[..] else { panic!("{:?}", cluster.logged_faults) };
+    assert!(fault.contains("term 1 already has another leader"), "{fault}");
+    assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
 }
 
 #[test]

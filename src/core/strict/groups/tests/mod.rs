@@ -9,6 +9,7 @@ mod apply_batch;
 mod audit;
 mod bootstrap;
 mod clients;
+mod clock_steps;
 mod compaction;
 mod contention;
 mod corruption;

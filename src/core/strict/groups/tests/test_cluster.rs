@@ -370,7 +370,7 @@ impl TestCluster {
                 Effect::Fault { text } => {
                     self.log_trace(|| format!("node {node} reports: {text}"));
                     assert!(self.allows_divergence || !text.contains("items differ"), "{text}");
-                    assert!(self.mutator.is_some() || !text.contains("does not match"), "{text}");
+                    assert!(self.mutator.is_some() || !text.contains("invalid message"), "{text}");
                     self.logged_faults.push(text);
                 }
             }

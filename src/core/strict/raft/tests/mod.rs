@@ -10,4 +10,5 @@ mod randomized;
 pub(crate) mod samples;
 mod simulation;
 mod transcripts;
+mod violations;
 mod witness;

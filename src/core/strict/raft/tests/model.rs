@@ -310,6 +310,8 @@ impl State {
                 }
                 // The model never compacts logs.
                 Action::NeedsSnapshot { .. } => {}
+                // Only planted bugs cause these, and the model must detect them by their effects.
+                Action::ReportViolation { .. } => {}
             }
         }
         let node = Arc::make_mut(&mut self.nodes[node_index]);

@@ -526,6 +526,9 @@ impl RaftSimulation {
                     let delay_ms = self.random_below(5);
                     self.schedule(delay_ms, node_index, Event::EntriesFetched { from });
                 }
+                Action::ReportViolation { from, violation } => self.invariants.check(false, || {
+                    format!("the message from {from:?} was rejected: {violation}")
+                }),
                 Action::NeedsSnapshot { member } => self.on_needs_snapshot(node_index, member),
             }
         }

@@ -13,6 +13,7 @@ use crate::request::{
     Response, ScanProjection, StrictRequestId, Version, WriteOutcome,
 };
 use crate::standby::batch::GroupBatch;
+use crate::storage::StorageFailure;
 use crate::transactions::{self, StatusRequester, Transaction, TransactionStep};
 
 pub(super) const TABLE: TableId = TableId(0x0102_0304_0506_0708);
@@ -137,7 +138,7 @@ fn rejections() -> Vec<Rejection> {
         Rejection::IdempotencyKeyReused,
         Rejection::Overloaded,
         Rejection::NotReady("why".into()),
-        Rejection::Storage("why".into()),
+        Rejection::Storage(StorageFailure::Other("why".into())),
         Rejection::ModuleFailed("why".into()),
         Rejection::Quarantined("why".into()),
         Rejection::CursorExpired,

@@ -159,6 +159,14 @@ impl Coordinator {
         env: &mut CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
     ) {
+        assert_eq!(self.phase, CoordinatorPhase::WritingIntents, "an attempt is decided only once");
+        assert!(
+            proposed_decision != ProposedDecision::Commit
+                || self.intents.iter().all(|intent| matches!(intent, IntentStatus::Acquired(_))),
+            "{:?} cannot commit without all its write intents",
+            self.txn
+        );
+
         // Do not store transient rejections, such as a lost quorum, in the transaction record: a
         // retry may succeed.
         let is_transient = |intent: &IntentStatus| matches!(intent, IntentStatus::Rejected(reason) if !matches!(reason, Response::Written { .. }));
@@ -313,6 +321,11 @@ impl Coordinator {
         env: &mut CoordinatorEnv<'_>,
         actions: &mut Vec<CoordinatorAction>,
     ) {
+        assert!(
+            !(is_committed && should_retry),
+            "{:?} is committed and cannot run again",
+            self.txn
+        );
         let may_have_intent = |position: &usize| {
             let intent = self.intents.get(*position);
             // After a commit, resolve all items, since another coordinator may have written their

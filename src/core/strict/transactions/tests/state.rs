@@ -278,6 +278,7 @@ impl State {
             is_expired,
             dedup_record: record.map(|record| &record.0),
             dedup_horizon_us: self.dedup_horizon_us,
+            dedup_complete_since_us: None,
             now_us: if self.dedup_horizon_us == 0 { START_US } else { AFTER_EXPIRY_US },
             next_version: Version(self.last_item_version + 1),
             module_run: None,
