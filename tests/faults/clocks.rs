@@ -122,7 +122,7 @@ fn fast_clock_does_not_expire_items_early() {
 
 /// Starts one node, and returns it with a function that steps its clock and waits for the effect.
 fn node_with_adjustable_clock(tables: &str) -> (Cluster, impl Fn(&Cluster, i64)) {
-    let tables = format!("{tables}\n[tables.probe]\nreconciler = \"lww\"\n");
+    let tables = format!("{tables}\n[tables.probe]\nn = 1\nreconciler = \"lww\"\n");
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml(&tables));
     let shim = FaultShim::attach(&cluster.nodes[0], cluster.dir());
     cluster.start_all();
@@ -172,8 +172,8 @@ fn items_created_during_a_step_keep_later_writes() {
         return;
     }
     let (cluster, set_years_ahead) = node_with_adjustable_clock(
-        "[tables.hits]\nreconciler = \"counter\"\nexpire_after = \"1h\"\n\n\
-         [tables.sessions]\nreconciler = \"lww\"\nexpire_after = \"1h\"\n",
+        "[tables.hits]\nn = 1\nreconciler = \"pn-counter\"\nexpire_after = \"1h\"\n\n\
+         [tables.sessions]\nn = 1\nreconciler = \"lww\"\nexpire_after = \"1h\"\n",
     );
     let node = cluster.client(0);
     let (counter, session) = (item_url("hits", "a"), item_url("sessions", "a"));

@@ -49,7 +49,7 @@ pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 5] {
             metrics.store_fault_count,
         ),
         MetricFamily {
-            name: "kinfold_strict_invalid_messages_total",
+            name: "kinfold_strict_invalid_messages",
             help: "Peer messages that were rejected because no correct node sends them",
             samples: MetricSamples::Counter(vec![(Vec::new(), metrics.invalid_message_count)]),
         },
