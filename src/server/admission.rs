@@ -20,7 +20,7 @@ use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::membership::admission::{
     AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
 };
-use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
+use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
 use kinfold_cluster::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
 use kinfold_node::Node;
 use kinfold_protocol::effect::Address;
@@ -42,10 +42,6 @@ pub const DIR_LOCATION_RECORD: &str = "place";
 /// Store metadata key for the format version of the release that created the data directory.
 /// Release 0.1 did not write it.
 pub const INITIAL_FORMAT_RECORD: &str = "born";
-/// Store metadata key of a flag: whether this node should leave its single-node cluster if its seed
-/// nodes turn out to belong to another cluster. Written at bootstrap; absent in releases up to 0.2.
-pub const JOINS_SEED_CLUSTER_RECORD: &str = "yields";
-const JOINS_SEED_CLUSTER_YES: &str = "yes";
 /// Store metadata key for the id and name of a cluster created from a copied data directory with
 /// `--as-new-cluster`.
 pub const FORKED_CLUSTER_RECORD: &str = "apart";
@@ -69,14 +65,6 @@ pub struct ForkedCluster {
     pub name: String,
 }
 
-impl StartupState {
-    /// Returns "yes" if this node may leave its cluster for that of its seed nodes, and "no"
-    /// otherwise. Stored under [`JOINS_SEED_CLUSTER_RECORD`].
-    pub fn joins_seed_cluster(&self) -> &'static str {
-        if self.is_pinned_to_cluster { "no" } else { JOINS_SEED_CLUSTER_YES }
-    }
-}
-
 /// The state from which a node starts once its peers have confirmed that it may join the cluster.
 pub struct StartupState {
     /// Membership state that overrides the record in the store, if set.
@@ -94,25 +82,21 @@ pub struct StartupState {
     /// The node's identity and membership state as read from the data directory at startup, for
     /// comparison with its peers' records.
     pub stored_identity: Option<StoredIdentity>,
+    /// The metadata records to store before the node contacts a peer.
+    pub records: Vec<(&'static str, Vec<u8>)>,
     pub original_dir_location: String,
     /// Whether kinfold 0.1 created the data directory.
     pub created_by_v0_1: bool,
 }
 
 /// Metadata read from the data directory before the store is opened.
-struct DataDirState {
-    membership: Option<MembershipRecord>,
-    heartbeat_lease: Option<HeartbeatLease>,
+struct DataDir {
+    state: DataDirState,
     forked_cluster: Option<ForkedCluster>,
-    /// Whether the node abandons its single-node cluster to join the cluster of its seeds. `None`
-    /// if not recorded.
-    joins_seed_cluster: Option<bool>,
     /// The path and inode at which the data directory was created, if recorded.
     original_dir_location: Option<String>,
     current_dir_location: String,
     created_by_v0_1: bool,
-    /// Whether a full disk prevented the node from saving its metadata before it stopped.
-    disk_was_full: bool,
 }
 
 /// Checks with peers whether this node may join the cluster, at startup and periodically
@@ -127,10 +111,8 @@ pub struct AdmissionController {
     /// The result of a periodic check of whether this node may stay in the cluster. Applied once
     /// the running node has stopped.
     pending_decision: Option<AdmissionDecision>,
-    /// Whether to keep the strict (Raft) tables of a stale data directory. True if the directory
-    /// holds their only replica, or if a full disk explains the staleness.
-    should_keep_strict_tables: bool,
-    /// See [`AdmissionCheck::disk_was_full`].
+    /// See [`AdmissionCheck::disk_was_full`]. Outlives the marker file, because a peer may report
+    /// the outdated lease only after the node has started.
     disk_was_full: bool,
 }
 
@@ -143,75 +125,52 @@ fn dir_location(dir: &Path) -> String {
     format!("{}#{inode}", path.display())
 }
 
-fn read_data_dir(dir: &Path) -> anyhow::Result<DataDirState> {
+fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
     let records = sqlite::peek_metadata(dir)?;
     let membership = records.get(MEMBERSHIP_RECORD).map(|bytes| {
         Machine::decode_membership_record(bytes)
             .with_context(|| format!("the membership record in {} cannot be used", dir.display()))
     });
     let record_text = |name| records.get(name).and_then(|bytes| std::str::from_utf8(bytes).ok());
-    Ok(DataDirState {
-        membership: membership.transpose()?,
-        heartbeat_lease: records
-            .get(LEASE_RECORD)
-            .and_then(|bytes| HeartbeatLease::from_bytes(bytes)),
+    Ok(DataDir {
+        state: DataDirState::new(
+            membership.transpose()?,
+            |name| records.get(name).cloned(),
+            sqlite::has_disk_full_marker(dir),
+        ),
         forked_cluster: record_text(FORKED_CLUSTER_RECORD)
             .and_then(|record_text| serde_json::from_str(record_text).ok()),
-        joins_seed_cluster: record_text(JOINS_SEED_CLUSTER_RECORD)
-            .map(|record_text| record_text == JOINS_SEED_CLUSTER_YES),
         original_dir_location: record_text(DIR_LOCATION_RECORD).map(str::to_owned),
         current_dir_location: dir_location(dir),
-        disk_was_full: sqlite::has_disk_full_marker(dir),
         created_by_v0_1: !records.is_empty() && !records.contains_key(INITIAL_FORMAT_RECORD),
     })
 }
 
-impl DataDirState {
+impl DataDir {
     /// Turns a copied data directory into a new cluster. Returns false if the directory was already
     /// forked under `name`.
     fn fork_cluster(&mut self, name: &str) -> anyhow::Result<bool> {
-        let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
+        let cluster = self.state.membership.as_ref().and_then(|membership| membership.cluster);
         let is_same_fork =
             |fork: &ForkedCluster| fork.name == name && Some(fork.cluster) == cluster;
         if self.forked_cluster.as_ref().is_some_and(is_same_fork) {
             return Ok(false);
         }
         let was_forked =
-            self.membership.as_mut().is_some_and(|membership| membership.fork_cluster(name));
+            self.state.membership.as_mut().is_some_and(|membership| membership.fork_cluster(name));
         anyhow::ensure!(
             was_forked,
             "--as-new-cluster {name} requires a copy of a node's data directory, but this \
              directory belongs to no cluster; omit the option, or check data_dir"
         );
-        let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
+        let cluster = self.state.membership.as_ref().and_then(|membership| membership.cluster);
         self.forked_cluster =
             cluster.map(|cluster| ForkedCluster { cluster, name: name.to_owned() });
         Ok(true)
     }
 
-    /// Returns whether the node must stay in its stored cluster even if its seed nodes belong to
-    /// another one. True if any of these holds:
-    ///
-    /// - The cluster has had other members, or has strict tables.
-    /// - The cluster was bootstrapped without other seed nodes.
-    /// - The data directory does not record how the cluster was bootstrapped. Staying is the safe
-    ///   default, because merging clusters cannot be undone.
-    fn is_pinned_to_cluster(&self) -> bool {
-        let membership = self.membership.as_ref();
-        let had_other_members = membership.is_some_and(|membership| membership.members.len() > 1);
-        let has_strict_tables =
-            membership.is_some_and(|membership| membership.catalog.has_strict_tables());
-        had_other_members || has_strict_tables || self.joins_seed_cluster != Some(true)
-    }
-
-    /// Returns whether the cluster's replication factor is 1.
-    fn has_single_replica(&self) -> bool {
-        let layout = self.membership.as_ref().and_then(|membership| membership.layouts.last());
-        layout.is_some_and(|layout| layout.replicas() == 1)
-    }
-
     fn is_forked(&self) -> bool {
-        let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
+        let cluster = self.state.membership.as_ref().and_then(|membership| membership.cluster);
         self.forked_cluster.as_ref().is_some_and(|fork| Some(fork.cluster) == cluster)
     }
 }
@@ -249,7 +208,6 @@ impl AdmissionController {
             clock,
             incarnation,
             pending_decision: None,
-            should_keep_strict_tables: false,
             disk_was_full: false,
         }
     }
@@ -304,6 +262,19 @@ impl AdmissionController {
         &mut self,
         placeholder: &mut StartupPlaceholder<'_>,
     ) -> anyhow::Result<StartupState> {
+        loop {
+            if let Some(startup_state) = self.admit_data_dir(placeholder).await? {
+                return Ok(startup_state);
+            }
+        }
+    }
+
+    /// Runs the admission check and prepares the data directory. Returns `None` if the node has
+    /// abandoned its cluster, and must repeat the check as an empty node.
+    async fn admit_data_dir(
+        &mut self,
+        placeholder: &mut StartupPlaceholder<'_>,
+    ) -> anyhow::Result<Option<StartupState>> {
         let dir = self.config.node.data_dir.clone();
         let mut dir_state = tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??;
         let was_dir_moved = dir_state
@@ -311,17 +282,15 @@ impl AdmissionController {
             .as_ref()
             .is_some_and(|original_location| *original_location != dir_state.current_dir_location);
         self.incarnation.moved = was_dir_moved;
-        self.disk_was_full |= dir_state.disk_was_full;
-        self.should_keep_strict_tables |= dir_state.disk_was_full || dir_state.has_single_replica();
+        self.disk_was_full |= dir_state.state.disk_was_full;
+        dir_state.state.disk_was_full = self.disk_was_full;
         let mut is_newly_forked = false;
         if let Some(name) = self.config.node.as_new_cluster.clone() {
             is_newly_forked = dir_state.fork_cluster(&name)?;
         }
-        let stored_identity = dir_state
-            .membership
-            .as_ref()
-            .map(|membership| StoredIdentity::from_record(membership, dir_state.heartbeat_lease));
-        let removed_membership = dir_state.membership.clone().filter(|membership| {
+        let stored_identity = dir_state.state.stored_identity();
+        let is_pinned = dir_state.state.is_pinned_to_cluster(&self.identity);
+        let removed_membership = dir_state.state.membership.clone().filter(|membership| {
             let is_removed =
                 |stored_identity: &StoredIdentity| stored_identity.status == MemberStatus::Removed;
             membership.node == self.identity.node
@@ -336,7 +305,7 @@ impl AdmissionController {
         let status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
-            is_pinned_to_cluster: dir_state.is_forked() || dir_state.is_pinned_to_cluster(),
+            is_pinned_to_cluster: dir_state.is_forked() || is_pinned,
         };
         placeholder.serve_admission_queries(status);
         // Report why the node may not join the cluster, unless the node has left or was removed:
@@ -346,7 +315,7 @@ impl AdmissionController {
                 placeholder.report_rejection(fault, dir_state.created_by_v0_1);
             }
         };
-        let standalone_flags = (dir_state.is_forked(), dir_state.is_pinned_to_cluster());
+        let standalone_flags = (dir_state.is_forked(), is_pinned);
         let (decision, responses) = self
             .wait_until_admitted(stored_identity.as_ref(), standalone_flags, report_rejection)
             .await;
@@ -356,24 +325,24 @@ impl AdmissionController {
         let self_aliases: Vec<Address> =
             admission_check.own_address_aliases(&responses).cloned().collect();
         let seeds = self.resolve_seed_aliases(&self_aliases);
-        let has_cluster = stored_identity
-            .as_ref()
-            .is_some_and(|stored_identity| stored_identity.cluster.is_some());
-        let stays_in_cluster = has_cluster && !matches!(decision, AdmissionDecision::Join { .. });
-        if let Some(membership) = dir_state.membership.as_ref().filter(|_| stays_in_cluster) {
+        let plan = dir_state.state.plan_startup(&decision).expect("the node was admitted");
+        let stays_in_cluster = expected_cluster.is_some() && plan.items != ItemsAction::Import;
+        if let Some(membership) = dir_state.state.membership.as_ref().filter(|_| stays_in_cluster) {
             placeholder.serve_early_queries(status, membership.members.clone());
         }
-        let has_seeds = seeds.iter().any(|seed| *seed != self.identity.address);
+        self.execute_plan(plan, &decision, expected_cluster).await?;
+        if plan.items == ItemsAction::Import {
+            return Ok(None);
+        }
+        let identity = self.identity(&seeds);
+        let overrides_membership = is_newly_forked || plan.items == ItemsAction::Rebuild;
         let mut startup_state = StartupState {
-            is_pinned_to_cluster: if has_cluster {
-                dir_state.is_pinned_to_cluster()
-            } else {
-                !has_seeds
-            },
-            membership: dir_state.membership.take().filter(|_| is_newly_forked),
+            is_pinned_to_cluster: dir_state.state.is_pinned_to_cluster(&identity),
+            records: dir_state.state.startup_records(&identity),
+            membership: dir_state.state.membership.take().filter(|_| overrides_membership),
             seeds,
             has_found_cluster: decision.has_found_cluster(&responses),
-            is_data_dir_stale: decision == AdmissionDecision::Start { is_stale: true },
+            is_data_dir_stale: plan.has_lost_data(),
             forked_cluster: dir_state.forked_cluster.take().filter(|_| is_forked),
             stored_identity,
             original_dir_location: dir_state
@@ -382,7 +351,6 @@ impl AdmissionController {
                 .unwrap_or(dir_state.current_dir_location),
             created_by_v0_1: dir_state.created_by_v0_1,
         };
-        self.apply_decision(decision, &mut startup_state).await?;
         if let Some(stored_identity) =
             startup_state.stored_identity.as_mut().filter(|_| startup_state.is_data_dir_stale)
         {
@@ -390,7 +358,7 @@ impl AdmissionController {
             // not report the data directory as stale again.
             stored_identity.lease = None;
         }
-        Ok(startup_state)
+        Ok(Some(startup_state))
     }
 
     /// Queries peers until this node may join the cluster, and returns the decision and the peers'
@@ -445,66 +413,48 @@ impl AdmissionController {
         self.identity.seeds.iter().map(canonicalize).collect()
     }
 
-    /// Applies the decision on how this node joins the cluster. Moves outdated data, or the
-    /// data of an abandoned cluster, into a subdirectory.
-    async fn apply_decision(
+    /// Moves outdated data, or the data of an abandoned cluster, into a subdirectory.
+    async fn execute_plan(
         &self,
-        decision: AdmissionDecision,
-        startup_state: &mut StartupState,
+        plan: StartupPlan,
+        decision: &AdmissionDecision,
+        cluster: Option<ClusterId>,
     ) -> anyhow::Result<()> {
         let node = &self.identity.name;
-        match decision {
-            AdmissionDecision::Start { is_stale: true } => {
+        let dir = self.config.node.data_dir.clone();
+        match plan.items {
+            ItemsAction::Keep => {}
+            ItemsAction::Resync => {
                 tracing::warn!(
                     %node,
                     "data directory is older than its peers expect (it is an older copy, or the disk was full); rebuilding from peers, no action needed"
                 );
-                if !self.should_keep_strict_tables {
+                if !plan.keeps_strict_tables {
                     self.quarantine_strict_data().await?;
                 }
             }
-            AdmissionDecision::DiscardAndRebuild { staleness_us } => {
-                let dir = self.config.node.data_dir.clone();
-                let membership =
-                    tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??.membership;
-                let quarantine_dir =
+            ItemsAction::Rebuild => {
+                let aside =
                     self.quarantine_data(&format!("outdated-{:016x}", self.incarnation.id)).await?;
-                if self.should_keep_strict_tables {
-                    let (dir, quarantine_dir) =
-                        (self.config.node.data_dir.clone(), quarantine_dir.clone());
-                    tokio::task::spawn_blocking(move || {
-                        sqlite::restore_strict_store(&dir, &quarantine_dir)
-                    })
-                    .await??;
-                }
                 tracing::error!(
-                    %node,
-                    hours = staleness_us / 3_600_000_000,
-                    aside = %quarantine_dir.display(),
+                    %node, ?decision, aside = %aside.display(),
                     "data directory predates tombstones that may have been purged. Its items are set aside and the node is rebuilding from peers; delete them when the rebuild has finished"
                 );
-                startup_state.membership = membership;
-                startup_state.is_data_dir_stale = true;
+                if plan.keeps_strict_tables {
+                    tokio::task::spawn_blocking(move || sqlite::restore_strict_store(&dir, &aside))
+                        .await??;
+                }
             }
-            AdmissionDecision::Join { address, peer_cluster: theirs } => {
-                // The node joins the cluster of its seeds as a new member.
-                startup_state.is_pinned_to_cluster = false;
-                let own_cluster_id = startup_state
-                    .stored_identity
-                    .take()
-                    .and_then(|stored_identity| stored_identity.cluster);
-                let own_cluster_id = own_cluster_id
-                    .map_or_else(String::new, |own_cluster_id| own_cluster_id.to_string());
-                let quarantine_dir = self
-                    .quarantine_data(&format!("{ABANDONED_CLUSTER_DIR_PREFIX}{own_cluster_id}"))
+            ItemsAction::Import => {
+                let cluster = cluster.context("the data directory has no cluster to leave")?;
+                let aside = self
+                    .quarantine_data(&format!("{ABANDONED_CLUSTER_DIR_PREFIX}{cluster}"))
                     .await?;
                 tracing::warn!(
-                    %node, %address, %theirs, ours = %own_cluster_id,
-                    aside = %quarantine_dir.display(),
+                    %node, ?decision, ours = %cluster, aside = %aside.display(),
                     "this node formed a single-node cluster, but its seed belongs to another cluster; joining that cluster and importing the local items"
                 );
             }
-            _ => {}
         }
         Ok(())
     }
@@ -542,7 +492,7 @@ impl AdmissionController {
         loop {
             tokio::time::sleep(interval).await;
             if node.is_strict_outdated() {
-                self.should_keep_strict_tables = false;
+                self.disk_was_full = false;
                 self.pending_decision = Some(AdmissionDecision::Start { is_stale: true });
                 return;
             }

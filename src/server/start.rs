@@ -274,14 +274,11 @@ async fn persist_startup_records(
     startup_state: &StartupState,
     is_new_node: bool,
 ) -> anyhow::Result<()> {
-    let mut records = vec![
+    let mut records = startup_state.records.clone();
+    records.extend([
         (MEMBERSHIP_RECORD, membership),
         (admission::DIR_LOCATION_RECORD, startup_state.original_dir_location.clone().into_bytes()),
-        (
-            admission::JOINS_SEED_CLUSTER_RECORD,
-            startup_state.joins_seed_cluster().as_bytes().to_vec(),
-        ),
-    ];
+    ]);
     if let Some(fork) = &startup_state.forked_cluster {
         records.push((admission::FORKED_CLUSTER_RECORD, serde_json::to_vec(fork)?));
     }

@@ -54,6 +54,7 @@ mod peer_reports;
 mod placement;
 mod proximity;
 mod readiness;
+pub mod startup;
 #[cfg(test)]
 mod tests;
 

@@ -2,8 +2,8 @@
 //! cluster.
 
 use kinfold_cluster::catalog::Catalog;
+use kinfold_cluster::membership::MembershipFault;
 use kinfold_cluster::membership::admission::{PeerReport, StoredIdentity};
-use kinfold_cluster::membership::{MemberStatus, MembershipFault};
 
 use crate::Node;
 
@@ -22,22 +22,7 @@ impl Node {
     /// Returns the node's current identity, with the incarnation and lease that were stored at
     /// startup.
     pub fn identity_record(&self, startup_record: Option<&StoredIdentity>) -> StoredIdentity {
-        let machine = self.machine.lock();
-        let membership = machine.membership();
-        let local_member = membership.local_member();
-        let peers = membership.members().filter(|member| {
-            member.node != local_member.node && member.status != MemberStatus::Removed
-        });
-        StoredIdentity {
-            node: local_member.node,
-            cluster: membership.cluster(),
-            status: local_member.status,
-            address: None,
-            join_incarnation: local_member.join_incarnation,
-            incarnation: startup_record.map_or(0, |record| record.incarnation),
-            peer_addresses: peers.map(|member| member.address.clone()).collect(),
-            lease: startup_record.and_then(|record| record.lease),
-        }
+        self.machine.lock().membership().running_identity(startup_record)
     }
 
     /// Returns whether the node has detected that its strict-table data is stale (restored from a

@@ -11,8 +11,8 @@ use kinfold_causality::id::NodeId;
 use kinfold_cluster::membership::admission::{
     AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
 };
-use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
-use kinfold_cluster::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
+use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
+use kinfold_cluster::membership::{MembershipFault, MembershipRecord, NodeIdentity};
 use kinfold_protocol::effect::{Address, StoreRequest};
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_store::Store;
@@ -58,6 +58,11 @@ impl Simulation {
         }
         let mut report = machine.peer_report(&self.nodes[from].identity.name);
         report.life = Some(self.process_instance(target));
+        if !report.would_join.is_empty()
+            && self.read_data_dir(target).is_pinned_to_cluster(&sim_node.identity)
+        {
+            report.would_join.clear();
+        }
         QueryOutcome::Report(Box::new(report))
     }
 
@@ -89,32 +94,74 @@ impl Simulation {
         prior_state: Option<&'a StoredIdentity>,
         is_serving: bool,
     ) -> AdmissionCheck<'a> {
+        let dir_state = self.read_data_dir(node);
         AdmissionCheck {
             identity,
             process: self.process_instance(node),
             stored_identity: prior_state,
             is_forked: false,
-            is_standalone: self.machine(node).is_some_and(Machine::has_strict_groups),
-            disk_was_full: self.nodes[node].disk.was_full_since_lease,
+            is_standalone: dir_state.is_pinned_to_cluster(identity)
+                || self.machine(node).is_some_and(Machine::has_strict_groups),
+            disk_was_full: dir_state.disk_was_full,
             tombstone_grace_us: self.settings.repair.tombstone_grace_ms.saturating_mul(1_000),
             now_us: self.now(node).wall_us,
             is_serving,
         }
     }
 
-    fn load_membership_state(
-        &self,
-        node: usize,
-    ) -> (Option<MembershipRecord>, Option<HeartbeatLease>) {
-        let read_record = |name| {
-            let store = &self.nodes[node].disk.store;
-            store.read_metadata(name).expect("the in-memory store cannot fail")
-        };
-        let persisted_membership = read_record(MEMBERSHIP_RECORD).map(|bytes| {
+    fn read_record(&self, node: usize, name: &str) -> Option<Vec<u8>> {
+        self.nodes[node].disk.store.read_metadata(name).expect("the in-memory store cannot fail")
+    }
+
+    fn write_record(&mut self, node: usize, name: &'static str, bytes: Vec<u8>) {
+        let request = StoreRequest::PutMeta { name, bytes: bytes.into() };
+        execute_sync(&*self.nodes[node].disk.store, request)
+            .expect("the in-memory store cannot fail");
+        self.on_metadata_write(node, name);
+    }
+
+    fn read_data_dir(&self, node: usize) -> DataDirState {
+        let membership = self.read_record(node, MEMBERSHIP_RECORD).map(|bytes| {
             Machine::decode_membership_record(&bytes).expect("the membership record is valid")
         });
-        let lease = read_record(LEASE_RECORD).and_then(|bytes| HeartbeatLease::from_bytes(&bytes));
-        (persisted_membership, lease)
+        let was_full = self.nodes[node].disk.was_full_since_lease;
+        DataDirState::new(membership, |name| self.read_record(node, name), was_full)
+    }
+
+    /// Prepares the disk of a stopped node, and returns the membership state to start with.
+    fn execute_plan(
+        &mut self,
+        node: usize,
+        plan: StartupPlan,
+        mut dir_state: DataDirState,
+    ) -> Option<MembershipRecord> {
+        let name = self.trace_name(node);
+        match plan.items {
+            ItemsAction::Keep | ItemsAction::Resync if plan.keeps_strict_tables => {}
+            ItemsAction::Keep | ItemsAction::Resync => self.reset_strict_store(node),
+            ItemsAction::Rebuild => {
+                self.trace_event(None, || format!("{name} discards its outdated data"));
+                let new_disk = SimDisk::new(self.rng.next_u64());
+                let old_disk = std::mem::replace(&mut self.nodes[node].disk, new_disk);
+                if plan.keeps_strict_tables {
+                    self.nodes[node].disk.replace_strict_file(&old_disk.store)
+                } else {
+                    self.strict_store_resets += u64::from(!self.strict_items.is_empty())
+                }
+            }
+            ItemsAction::Import => {
+                self.trace_event(None, || format!("{name} abandons its cluster"));
+                self.wipe_disk(node);
+                dir_state = self.read_data_dir(node);
+            }
+        }
+        for (name, bytes) in dir_state.startup_records(&self.nodes[node].identity) {
+            self.write_record(node, name, bytes);
+        }
+        if plan.has_lost_data() {
+            dir_state.membership.iter_mut().for_each(MembershipRecord::mark_data_lost);
+        }
+        dir_state.membership
     }
 
     /// Runs the admission check of a starting node. Returns the membership state to start with, or
@@ -127,49 +174,18 @@ impl Simulation {
             self.schedule(ADMISSION_INTERVAL_MS, SimEvent::RetryAdmission { node, incarnation });
             return None;
         }
-        let (mut persisted_membership, lease) = self.load_membership_state(node);
-        let stored_identity = persisted_membership
-            .as_ref()
-            .map(|persisted_membership| StoredIdentity::from_record(persisted_membership, lease));
+        let dir_state = self.read_data_dir(node);
+        let stored_identity = dir_state.stored_identity();
         let identity = self.nodes[node].identity.clone();
         let decision = self.run_admission_check(
             node,
             &self.admission_request(node, &identity, stored_identity.as_ref(), false),
         );
+        if let Some(plan) = dir_state.plan_startup(&decision) {
+            return Some(self.execute_plan(node, plan, dir_state));
+        }
         let name = self.trace_name(node);
         match decision {
-            AdmissionDecision::Start { is_stale } => {
-                if let Some(persisted_membership) =
-                    persisted_membership.as_mut().filter(|_| is_stale)
-                {
-                    persisted_membership.mark_data_lost();
-                }
-                // Discard the Raft state of a node whose data directory is out of date. Keep the
-                // state if the cause was a full disk, because the node acknowledged no Raft log
-                // entries while the disk was full.
-                if is_stale && !self.nodes[node].disk.was_full_since_lease {
-                    self.reset_strict_store(node);
-                }
-                Some(persisted_membership)
-            }
-            AdmissionDecision::DiscardAndRebuild { .. } => {
-                self.trace_event(None, || format!("{name} discards its outdated data"));
-                let incarnation = self.rng.next_u64();
-                let old_disk =
-                    std::mem::replace(&mut self.nodes[node].disk, SimDisk::new(incarnation));
-                if old_disk.was_full_since_lease {
-                    self.nodes[node].disk.replace_strict_file(&old_disk.store)
-                } else {
-                    self.strict_store_resets += u64::from(!self.strict_items.is_empty())
-                }
-                persisted_membership.iter_mut().for_each(MembershipRecord::mark_data_lost);
-                Some(persisted_membership)
-            }
-            AdmissionDecision::Join { .. } => {
-                self.trace_event(None, || format!("{name} abandons its single-node cluster"));
-                self.wipe_disk(node);
-                Some(None)
-            }
             AdmissionDecision::Wait(fault) => {
                 self.trace_event(None, || format!("{name} waits: {fault}"));
                 let incarnation = self.nodes[node].incarnation;
@@ -190,7 +206,7 @@ impl Simulation {
                 }
                 None
             }
-            AdmissionDecision::QueryMore(_) => unreachable!("all peers were queried"),
+            _ => unreachable!("all peers were queried, and the node was not admitted"),
         }
     }
 
@@ -201,11 +217,7 @@ impl Simulation {
         let Some(machine) = self.machine(node) else {
             return;
         };
-        let (name, bytes) = (MEMBERSHIP_RECORD, machine.encode_membership_record().into());
-        let store = &*self.nodes[node].disk.store;
-        execute_sync(store, StoreRequest::PutMeta { name, bytes })
-            .expect("the in-memory store cannot fail");
-        self.on_metadata_write(node, name);
+        self.write_record(node, MEMBERSHIP_RECORD, machine.encode_membership_record());
     }
 
     /// Retries the start of a node that failed the cluster admission check, unless the node has
@@ -220,7 +232,7 @@ impl Simulation {
     }
 
     /// Checks again whether a running node may be a cluster member. A rejected node is stopped. A
-    /// node that must join another cluster is wiped and restarted.
+    /// node that must join another cluster is restarted.
     pub(super) fn recheck_admission(&mut self, node: usize) {
         let uptime_ms = self.now_ms - self.nodes[node].started_ms;
         if !self.rechecks_admission || !uptime_ms.is_multiple_of(ADMISSION_INTERVAL_MS) {
@@ -229,21 +241,7 @@ impl Simulation {
         let Some(machine) = &self.nodes[node].machine else {
             return;
         };
-        let membership = machine.membership();
-        let local_member = membership.local_member();
-        let other_members = membership.members().filter(|member| {
-            member.node != local_member.node && member.status != MemberStatus::Removed
-        });
-        let stored_identity = StoredIdentity {
-            node: local_member.node,
-            cluster: membership.cluster(),
-            status: local_member.status,
-            address: None,
-            join_incarnation: local_member.join_incarnation,
-            incarnation: 0,
-            peer_addresses: other_members.map(|member| member.address.clone()).collect(),
-            lease: None,
-        };
+        let stored_identity = machine.membership().running_identity(None);
         let identity = self.nodes[node].identity.clone();
         let admission_request =
             self.admission_request(node, &identity, Some(&stored_identity), true);
@@ -251,7 +249,6 @@ impl Simulation {
             AdmissionDecision::Reject(_) => self.terminate(node, false),
             AdmissionDecision::Join { .. } => {
                 self.terminate(node, false);
-                self.wipe_disk(node);
                 self.start(node);
             }
             _ => {}
