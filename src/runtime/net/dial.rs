@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::tls::{InvalidHostName, TlsClient};
@@ -50,10 +50,15 @@ impl DialTarget {
         &self.address
     }
 
-    /// Connects to the target. Fails with [`io::ErrorKind::TimedOut`] after `connect_timeout`.
+    /// Connects to the target. Fails with [`io::ErrorKind::TimedOut`] after `connect_timeout`,
+    /// and with [`io::ErrorKind::HostUnreachable`] if the address cannot be resolved.
     pub async fn dial(&self, connect_timeout: Duration) -> io::Result<Stream> {
         let connect = async {
-            let stream = TcpStream::connect(&self.address).await?;
+            let addresses: Vec<SocketAddr> = lookup_host(&self.address)
+                .await
+                .map_err(|error| io::Error::new(io::ErrorKind::HostUnreachable, error))?
+                .collect();
+            let stream = TcpStream::connect(&addresses[..]).await?;
             stream.set_nodelay(true)?;
             match &self.tls_client {
                 None => Ok(Stream::plain(stream)),

@@ -68,16 +68,12 @@ pub async fn request_peer_report(
 ) -> QueryOutcome {
     match timeout(QUERY_TIMEOUT, fetch_report(identity, address, has_cluster)).await {
         Ok(Ok(Some(report))) => QueryOutcome::Report(Box::new(report)),
-        Ok(Err(error)) if is_peer_absent(&error) => QueryOutcome::ConnectionRefused,
+        // Only a refusal proves that no process runs there. A running peer's name can fail to resolve.
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            QueryOutcome::ConnectionRefused
+        }
         Ok(Ok(None) | Err(_)) | Err(_) => QueryOutcome::NoResponse,
     }
-}
-
-/// Returns true if the connection was refused or the host name does not resolve.
-fn is_peer_absent(error: &io::Error) -> bool {
-    // Detect DNS failures by their message, because they have no dedicated `ErrorKind`.
-    error.kind() == ErrorKind::ConnectionRefused
-        || error.raw_os_error().is_none() && error.to_string().contains("lookup address")
 }
 
 async fn fetch_report(
@@ -197,5 +193,24 @@ async fn send_http_request(
         biased;
         response = &mut round_trip => response,
         _closed = &mut driver => round_trip.await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::connector::PeerTls;
+
+    #[tokio::test]
+    async fn dns_failure_is_neither_an_absent_peer_nor_a_tls_failure() {
+        let mut identity = TransportIdentity::new("a", "127.0.0.1:1");
+        // The resolver rejects an empty label without sending a query.
+        let outcome = request_peer_report(&identity, &"b..invalid:1".into(), true).await;
+        assert_eq!(outcome, QueryOutcome::NoResponse);
+
+        let tls = PeerTls::new(None, false);
+        identity.tls = Some(tls.clone());
+        let outcome = request_peer_report(&identity, &"localhost:no-port".into(), true).await;
+        assert_eq!((outcome, tls.plaintext_fallback_count()), (QueryOutcome::NoResponse, 0));
     }
 }
