@@ -427,7 +427,7 @@ impl AdmissionController {
             ItemsAction::Resync => {
                 tracing::warn!(
                     %node,
-                    "data directory is older than its peers expect (it is an older copy, or the disk was full); rebuilding from peers, no action needed"
+                    "data directory is older than its peers expect (it is an older copy); rebuilding from peers, no action needed"
                 );
                 if !plan.keeps_strict_tables {
                     self.quarantine_strict_data().await?;

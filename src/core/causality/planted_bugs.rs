@@ -114,6 +114,12 @@ pub enum PlantedBug {
     /// Planted bug: a node that formed a single-node cluster never abandons that cluster to join
     /// the existing one.
     SingletonClusterNeverJoins,
+    /// Planted bug: a node gossips the heartbeats of a lease that has not reached its disk.
+    LeaseUsedBeforeSync,
+    /// Planted bug: a provisional cluster with several members never rejoins the original cluster.
+    ProvisionalClusterNeverRejoins,
+    /// Planted bug: a provisional cluster yields to a cluster that was formed after it.
+    OriginalClusterYields,
     /// Planted bug: a scan page includes item keys from one replica beyond the key range that the
     /// other replicas returned.
     ShortRead,

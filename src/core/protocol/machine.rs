@@ -285,7 +285,9 @@ impl Machine {
         let clock_offset_us = self.cluster.membership.median_clock_offset_us(self.node_state.now);
         self.node_state.clock.set_offset(clock_offset_us);
         self.handle_liveness_changes();
-        self.heartbeat_lease.tick(io!(self));
+        if let Some(lease) = self.heartbeat_lease.tick(io!(self)) {
+            self.cluster.membership.on_lease_stored(lease);
+        }
         if !self.cluster.membership.can_participate() {
             // This node is excluded from the cluster, so skip all other work.
             return;

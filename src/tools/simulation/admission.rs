@@ -292,8 +292,12 @@ impl Simulation {
 }
 
 #[cfg(test)]
+mod disk_stall_tests;
+
+#[cfg(test)]
 mod tests {
     use kinfold_causality::context::Context;
+    use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
     use kinfold_protocol::machine::RepairSettings;
     use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
@@ -356,8 +360,9 @@ mod tests {
         assert_eq!(replicas_after_restart(sim), 3);
     }
 
-    /// Returns a cluster in which n0 and n1 are down after their disks were full. n1 has been outdated
-    /// for longer than the tombstone grace period. Each needs the other for a table with two replicas.
+    /// Returns a cluster in which n0 and n1 are down after their disks were full under release 0.4.
+    /// n1 has been outdated for longer than the tombstone grace period. Each needs the other for a
+    /// table with two replicas.
     fn cluster_with_two_outdated_nodes() -> Simulation {
         let repair = RepairSettings { tombstone_grace_ms: 20_000, ..FAST_REPAIR };
         let settings = SimSettings { repair, mixed_versions: false, ..SimSettings::fault_free(3) };
@@ -369,6 +374,9 @@ mod tests {
         }
         for node in [0, 1] {
             sim.crash(node);
+            let lease = sim.read_data_dir(node).stored_identity().and_then(|stored| stored.lease);
+            let legacy_lease = HeartbeatLease { heartbeat: 4, ..lease.expect("a lease") };
+            sim.write_record(node, LEASE_RECORD, legacy_lease.to_bytes());
             sim.nodes[node].disk.is_full = false;
         }
         sim.run(5_000);
@@ -394,13 +402,11 @@ mod tests {
         assert!(sim.run_until(60_000, Simulation::is_stable), "{:?}", sim.instability_reason());
     }
 
-    /// Tests a limitation documented in `docs/guarantees.md`: a node discards its data if its disk
-    /// was full for longer than the tombstone grace period.
     #[test]
-    fn data_is_discarded_after_disk_full_longer_than_gc_grace() {
+    fn data_is_kept_after_disk_full_longer_than_gc_grace() {
         let mut sim = cluster_with_unreplicated_write();
         sim.nodes[0].disk.is_full = true;
         sim.run(LONG_WAIT_MS);
-        assert_eq!(replicas_after_restart(sim), 0);
+        assert_eq!(replicas_after_restart(sim), 3);
     }
 }

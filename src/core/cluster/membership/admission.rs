@@ -174,7 +174,7 @@ pub struct AdmissionCheck<'a> {
     /// Whether the node bootstrapped its cluster with no other seeds configured. Such a cluster is
     /// separate on purpose, so the node never abandons that cluster to join another.
     pub is_standalone: bool,
-    /// Whether a full disk kept the node from renewing its heartbeat lease.
+    /// See [`DataDirState::disk_was_full`](super::startup::DataDirState::disk_was_full).
     pub disk_was_full: bool,
     /// Minimum age of a tombstone before it may be purged.
     pub tombstone_grace_us: u64,

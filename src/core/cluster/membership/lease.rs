@@ -1,26 +1,29 @@
 //! Heartbeat leases, which detect a data directory that was restored from an old copy.
 //!
 //! A copy taken while a node ran looks like the directory of a node that crashed. A node therefore
-//! persists an upper bound on its heartbeat counter, a few heartbeats in advance. If a peer has
-//! seen a higher heartbeat, the directory is stale.
+//! persists an upper bound on its heartbeat counter. If a peer has seen a higher heartbeat, the
+//! directory is stale.
 //!
-//! Guarantees: a node's heartbeats stay within its lease, except while the disk rejects writes or
-//! during a burst of changes. A copy is detected if it is more than a few seconds old.
+//! Each lease covers a block of heartbeats that is too large to run out. Every few seconds, the node
+//! stores the lease for the next block, and skips to that block once the write is durable. The high
+//! bits of a heartbeat therefore count the leases on disk. Peers of every release relay them.
+//!
+//! Guarantees: heartbeats stay within the stored lease, even while the disk is stalled or full. A
+//! copy is detected once a peer has seen a heartbeat of a later lease.
 
 use serde::{Deserialize, Serialize};
 
-/// Name of the store's metadata record for the heartbeat lease. Older releases ignore it.
+use super::Membership;
+
+/// Name of the store's metadata record for the heartbeat lease. Release 0.1 ignores it.
 pub const LEASE_RECORD: &str = "lease";
-/// Minimum number of heartbeat counter values that a node reserves on disk in advance (four seconds
-/// at the default interval). Reserving more would save disk writes, but would hide a restore from a
-/// recent copy of the data directory.
-const MIN_LEASE_HEARTBEATS: u64 = 4;
-/// Minimum time span of the heartbeat counter values reserved on disk. The reservation is renewed
-/// halfway through, so this leaves a slow disk time to write even with a short gossip interval.
-const MIN_LEASE_DURATION_MS: u64 = 2_000;
-/// Number of heartbeat counter values reserved on disk at shutdown, large enough that the
-/// reservation needs no renewal before the process exits.
-const SHUTDOWN_LEASE_HEARTBEATS: u64 = 10_000;
+/// Number of heartbeats in a lease. At one per second, a lease lasts for over a century.
+const LEASE_HEARTBEATS: u64 = 1 << 32;
+/// Minimum number of heartbeats between renewals. Renewing less often would save disk writes, but
+/// would hide a restore from a recent copy of the data directory.
+const MIN_RENEWAL_HEARTBEATS: u64 = 3;
+/// Minimum time between renewals, which limits disk writes if the gossip interval is short.
+const MIN_RENEWAL_INTERVAL_MS: u64 = 1_000;
 
 /// A persisted upper bound on the heartbeats that a node may announce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -34,29 +37,30 @@ pub struct HeartbeatLease {
 }
 
 impl HeartbeatLease {
-    /// Returns a renewed reservation of heartbeat counter values, or `None` if at least half of the
-    /// previous reservation is still unused.
+    /// Returns the lease to store next, or `None` if `stored_lease` is recent enough. `current` has
+    /// the node's present incarnation, heartbeat and time.
     pub fn renew_if_due(
-        previous_lease: Option<HeartbeatLease>,
+        stored_lease: Option<HeartbeatLease>,
         interval_ms: u64,
-        current_lease: HeartbeatLease,
+        current: HeartbeatLease,
     ) -> Option<HeartbeatLease> {
-        let heartbeats_ahead = MIN_LEASE_HEARTBEATS.max(MIN_LEASE_DURATION_MS / interval_ms.max(1));
-        let is_sufficient = |previous_lease: HeartbeatLease| {
-            previous_lease.incarnation == current_lease.incarnation
-                && previous_lease.heartbeat >= current_lease.heartbeat + heartbeats_ahead / 2
+        let renew_after = MIN_RENEWAL_HEARTBEATS.max(MIN_RENEWAL_INTERVAL_MS / interval_ms.max(1));
+        let is_recent = |lease: HeartbeatLease| {
+            lease.incarnation == current.incarnation
+                && current.heartbeat < lease.first_heartbeat() + renew_after
         };
-        (!previous_lease.is_some_and(is_sufficient))
-            .then_some(current_lease.extended_by(heartbeats_ahead))
+        let heartbeat = current.first_heartbeat() + 2 * LEASE_HEARTBEATS - 1;
+        (!stored_lease.is_some_and(is_recent)).then_some(HeartbeatLease { heartbeat, ..current })
     }
 
-    /// Returns the final lease to write at a clean shutdown.
-    pub fn for_shutdown(current_lease: HeartbeatLease) -> HeartbeatLease {
-        current_lease.extended_by(SHUTDOWN_LEASE_HEARTBEATS)
+    fn first_heartbeat(self) -> u64 {
+        self.heartbeat - self.heartbeat % LEASE_HEARTBEATS
     }
 
-    fn extended_by(self, heartbeats_ahead: u64) -> HeartbeatLease {
-        HeartbeatLease { heartbeat: self.heartbeat + heartbeats_ahead, ..self }
+    /// Returns whether release 0.4 or earlier wrote this lease. Those releases reserved only a few
+    /// heartbeats, and exceeded them if the disk rejected the renewal.
+    pub(super) fn is_legacy(self) -> bool {
+        self.heartbeat < LEASE_HEARTBEATS
     }
 
     /// Encodes the lease as JSON, so that later releases can add fields.
@@ -68,5 +72,13 @@ impl HeartbeatLease {
     /// is treated as having no lease.
     pub fn from_bytes(bytes: &[u8]) -> Option<HeartbeatLease> {
         serde_json::from_slice(bytes).ok()
+    }
+}
+
+impl Membership {
+    /// Advances this node's heartbeat to the block of `lease`, which must be durable.
+    pub fn on_lease_stored(&mut self, lease: HeartbeatLease) {
+        let local_member = self.local_member_mut();
+        local_member.heartbeat = local_member.heartbeat.max(lease.first_heartbeat());
     }
 }

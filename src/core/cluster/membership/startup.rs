@@ -17,7 +17,7 @@ pub struct DataDirState {
     pub membership: Option<MembershipRecord>,
     lease: Option<HeartbeatLease>,
     joins_seed_cluster: bool,
-    /// Whether a full disk kept the node from renewing its heartbeat lease.
+    /// Whether the node last ran release 0.4 or earlier with a full disk, and so exceeded its lease.
     pub disk_was_full: bool,
 }
 
@@ -62,7 +62,7 @@ impl DataDirState {
             lease,
             joins_seed_cluster: read_record(JOINS_SEED_CLUSTER_RECORD)
                 .is_some_and(|bytes| bytes == JOINS_SEED_CLUSTER_YES),
-            disk_was_full: has_disk_full_marker,
+            disk_was_full: has_disk_full_marker && lease.is_some_and(HeartbeatLease::is_legacy),
         }
     }
 

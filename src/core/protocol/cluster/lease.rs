@@ -1,6 +1,7 @@
 //! Durably reserves ranges of heartbeat numbers before the node gossips them. See
 //! [`membership::lease`](kinfold_cluster::membership::lease) for the rationale.
 
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
 
 use crate::effect::StoreRequest;
@@ -9,48 +10,50 @@ use crate::io::{Io, Job};
 /// Renews this node's durable reservation of heartbeat numbers.
 #[derive(Default)]
 pub(crate) struct HeartbeatLeaseRenewer {
-    lease: Option<HeartbeatLease>,
+    stored_lease: Option<HeartbeatLease>,
+    /// The lease that is being written. There is at most one, so a stalled disk builds no backlog.
+    pending_lease: Option<HeartbeatLease>,
     /// The incarnation and heartbeat at which the lease was last checked.
     last_checked_heartbeat: (u64, u64),
-    /// Whether this node has already submitted its last heartbeat lease to the store before
-    /// shutting down.
-    has_final_lease: bool,
 }
 
 impl HeartbeatLeaseRenewer {
-    /// Renews the on-disk reservation of heartbeat numbers if it is running out. During shutdown,
-    /// writes one final reservation while the store is still open.
-    pub fn tick(&mut self, io: &mut Io<'_>) {
+    /// Starts a renewal if one is due. Returns the newest lease whose heartbeats may be gossiped, or
+    /// `None` until the first is stored.
+    pub fn tick(&mut self, io: &mut Io<'_>) -> Option<HeartbeatLease> {
+        if self.pending_lease.is_none() && !io.is_draining {
+            self.renew_if_due(io);
+        }
+        if is_planted(PlantedBug::LeaseUsedBeforeSync) {
+            return self.pending_lease;
+        }
+        self.stored_lease
+    }
+
+    fn renew_if_due(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let local_member = membership.local_member();
-        let current_lease = HeartbeatLease {
+        let current = HeartbeatLease {
             incarnation: local_member.incarnation,
             heartbeat: local_member.heartbeat,
             alive_us: io.now.wall_us,
         };
-        let heartbeat_version = (current_lease.incarnation, current_lease.heartbeat);
-        if self.has_final_lease
-            || heartbeat_version == self.last_checked_heartbeat && !io.is_draining
-        {
+        let heartbeat_version = (current.incarnation, current.heartbeat);
+        if heartbeat_version == self.last_checked_heartbeat {
             return;
         }
         self.last_checked_heartbeat = heartbeat_version;
-        self.has_final_lease = io.is_draining;
-        let next_lease = if io.is_draining {
-            Some(HeartbeatLease::for_shutdown(current_lease))
-        } else {
-            HeartbeatLease::renew_if_due(self.lease, membership.gossip_interval_ms(), current_lease)
-        };
-        if let Some(lease) = next_lease {
-            self.lease = next_lease;
+        let interval_ms = membership.gossip_interval_ms();
+        self.pending_lease = HeartbeatLease::renew_if_due(self.stored_lease, interval_ms, current);
+        if let Some(lease) = self.pending_lease {
             let request =
                 StoreRequest::PutMeta { name: LEASE_RECORD, bytes: lease.to_bytes().into() };
             io.store(Job::Lease, request);
         }
     }
 
-    /// Handles a failed lease write by retrying at the next heartbeat.
-    pub fn on_write_failed(&mut self) {
-        self.lease = None;
+    /// Handles the result of a lease write. A failed write is retried at the next heartbeat.
+    pub fn on_write_finished(&mut self, is_stored: bool) {
+        self.stored_lease = self.pending_lease.take().filter(|_| is_stored).or(self.stored_lease);
     }
 }

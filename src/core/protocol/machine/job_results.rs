@@ -97,7 +97,7 @@ impl Machine {
             }
             Job::HintDrop => self.hints.on_hints_deleted(io!(self)),
             Job::HintCount => self.hints.on_counts_loaded(reply),
-            Job::Lease if reply.is_err() => self.heartbeat_lease.on_write_failed(),
+            Job::Lease => self.heartbeat_lease.on_write_finished(reply.is_ok()),
             Job::PersistMembership { revision } if reply.is_ok() => {
                 let now_ms = self.node_state.now.monotonic_ms;
                 let gossip_effects = self.cluster.membership.on_persisted(revision, now_ms);
@@ -116,7 +116,7 @@ impl Machine {
                 self.idempotency_expiry.on_keys_expired(io!(self), &reply)
             }
             Job::RecordSyncPoints if reply.is_err() => self.change_log.on_sync_point_write_failed(),
-            Job::Lease | Job::PersistMembership { .. } | Job::RecordSyncPoints => {}
+            Job::PersistMembership { .. } | Job::RecordSyncPoints => {}
         }
     }
 

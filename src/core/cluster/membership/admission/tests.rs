@@ -306,28 +306,25 @@ fn forks_with_same_name_get_same_cluster_id() {
 }
 
 #[test]
-fn lease_is_renewed_before_it_expires() {
+fn each_lease_covers_the_next_block_of_heartbeats() {
     let lease_at = |incarnation, heartbeat| HeartbeatLease { incarnation, heartbeat, alive_us: 1 };
     let first_lease =
         HeartbeatLease::renew_if_due(None, 1_000, lease_at(5, 0)).expect("the first lease is due");
-    assert_eq!(first_lease, lease_at(5, 4));
-    assert_eq!(HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(5, 2)), None);
-    assert_eq!(
-        HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(5, 3)),
-        Some(lease_at(5, 7))
-    );
-    assert_eq!(
-        HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(6, 0)),
-        Some(lease_at(6, 4))
-    );
-    // With a short gossip interval (100 ms), each persisted lease covers more heartbeats, so that a
-    // slow disk can keep up.
-    assert_eq!(HeartbeatLease::renew_if_due(None, 100, lease_at(5, 0)), Some(lease_at(5, 20)));
-    assert!(HeartbeatLease::for_shutdown(lease_at(5, 0)).heartbeat > 1_000);
+    let block = 1 << 32;
+    assert_eq!(first_lease, lease_at(5, 2 * block - 1));
+    for (interval_ms, incarnation, used_count, is_due) in
+        [(1_000, 5, 2, false), (1_000, 5, 3, true), (1_000, 6, 0, true), (100, 5, 9, false)]
+    {
+        let current = lease_at(incarnation, block + used_count);
+        assert_eq!(
+            HeartbeatLease::renew_if_due(Some(first_lease), interval_ms, current),
+            is_due.then_some(lease_at(incarnation, 3 * block - 1))
+        );
+    }
     // Unknown fields from a later release are ignored, and a corrupt lease counts as absent.
     assert_eq!(HeartbeatLease::from_bytes(&first_lease.to_bytes()), Some(first_lease));
     let with_extra_field = br#"{"incarnation":5,"heartbeat":4,"alive_us":1,"mood":"fine"}"#;
-    assert_eq!(HeartbeatLease::from_bytes(with_extra_field), Some(first_lease));
+    assert_eq!(HeartbeatLease::from_bytes(with_extra_field), Some(lease_at(5, 4)));
     assert_eq!(HeartbeatLease::from_bytes(b"{"), None);
 }
 
