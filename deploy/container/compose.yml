@@ -33,6 +33,7 @@ services:
       KINFOLD_NAME: a
       KINFOLD_ADVERTISE: a:8101
       KINFOLD_SEEDS: *seeds
+      KINFOLD_REQUIRE_ALL_SEEDS: "true"
     volumes: ["a:/var/lib/kinfold"]
     ports: ["127.0.0.1:8101:8101"]
   b:
@@ -41,6 +42,7 @@ services:
       KINFOLD_NAME: b
       KINFOLD_ADVERTISE: b:8101
       KINFOLD_SEEDS: *seeds
+      KINFOLD_REQUIRE_ALL_SEEDS: "true"
     volumes: ["b:/var/lib/kinfold"]
     ports: ["127.0.0.1:8102:8101"]
   c:
@@ -49,6 +51,7 @@ services:
       KINFOLD_NAME: c
       KINFOLD_ADVERTISE: c:8101
       KINFOLD_SEEDS: *seeds
+      KINFOLD_REQUIRE_ALL_SEEDS: "true"
     volumes: ["c:/var/lib/kinfold"]
     ports: ["127.0.0.1:8103:8101"]
 

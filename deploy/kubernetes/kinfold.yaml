@@ -107,6 +107,10 @@ spec:
             # Three seeds are enough for any cluster size: new nodes discover the rest through them.
             - name: KINFOLD_SEEDS
               value: kinfold-0.kinfold-peers:8101,kinfold-1.kinfold-peers:8101,kinfold-2.kinfold-peers:8101
+            # Keeps a pod with an empty volume from creating a second cluster. At the first start, all
+            # three seeds must be running.
+            - name: KINFOLD_REQUIRE_ALL_SEEDS
+              value: "true"
             # To spread replicas across zones (Kubernetes 1.35 or later), uncomment:
             # - name: KINFOLD_ZONE
             #   valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}

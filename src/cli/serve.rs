@@ -113,6 +113,10 @@ pub struct NodeArgs {
     /// Seed nodes to contact; the first one bootstraps the cluster [default: this node]
     #[arg(long, env = "KINFOLD_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',')]
     seeds: Option<Vec<String>>,
+    /// Bootstrap a cluster only after all seeds have responded [default: false]
+    #[arg(long, env = "KINFOLD_REQUIRE_ALL_SEEDS", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    require_all_seeds: Option<bool>,
     /// Share of the data relative to other nodes [default: 1]
     #[arg(long, env = "KINFOLD_WEIGHT")]
     weight: Option<f64>,
@@ -145,6 +149,7 @@ impl From<NodeArgs> for NodeSettings {
             seeds: args
                 .seeds
                 .map(|seeds| seeds.into_iter().filter(|seed| !seed.is_empty()).collect()),
+            require_all_seeds: args.require_all_seeds,
             weight: args.weight,
             zone: args.zone,
             durability: args.durability.map(|durability| match durability {

@@ -98,6 +98,8 @@ pub struct NodeConfig {
     /// The seed nodes, each as `host:port`. If empty, the node bootstraps a single-node cluster
     /// that others can join.
     pub seeds: Vec<Address>,
+    /// Whether the first seed bootstraps a cluster only after all other seeds have responded.
+    pub require_all_seeds: bool,
     /// The node's share of the data relative to other nodes, from 0.001 to 1,000.
     pub weight: f64,
     /// The node's failure zone. Replicas are placed in distinct zones where possible.
@@ -202,6 +204,7 @@ pub struct NodeSettings {
     pub advertise: Option<String>,
     pub data_dir: Option<PathBuf>,
     pub seeds: Option<Vec<String>>,
+    pub require_all_seeds: Option<bool>,
     pub weight: Option<f64>,
     pub zone: Option<String>,
     pub durability: Option<Durability>,
@@ -217,6 +220,7 @@ impl NodeSettings {
             advertise: self.advertise.or(other.advertise),
             data_dir: self.data_dir.or(other.data_dir),
             seeds: self.seeds.or(other.seeds),
+            require_all_seeds: self.require_all_seeds.or(other.require_all_seeds),
             weight: self.weight.or(other.weight),
             zone: self.zone.or(other.zone),
             durability: self.durability.or(other.durability),
@@ -231,6 +235,7 @@ impl NodeSettings {
             "advertise" => self.advertise.is_some(),
             "data_dir" => self.data_dir.is_some(),
             "seeds" => self.seeds.is_some(),
+            "require_all_seeds" => self.require_all_seeds.is_some(),
             "weight" => self.weight.is_some(),
             "zone" => self.zone.is_some(),
             "durability" => self.durability.is_some(),
@@ -533,6 +538,7 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
         advertise,
         data_dir,
         seeds,
+        require_all_seeds: settings.require_all_seeds.unwrap_or(false),
         weight,
         zone: zone.into(),
         durability: settings.durability.unwrap_or_default(),

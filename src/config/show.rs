@@ -63,6 +63,7 @@ impl Config {
             "advertise": node.advertise.as_deref(),
             "data_dir": node.data_dir,
             "seeds": node.seeds.iter().map(|seed| &**seed).collect::<Vec<_>>(),
+            "require_all_seeds": node.require_all_seeds,
             "weight": node.weight,
             "zone": *node.zone,
             "durability": node.durability,

@@ -21,7 +21,9 @@ use kinfold_cluster::membership::admission::{
     AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
 };
 use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
-use kinfold_cluster::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
+use kinfold_cluster::membership::{
+    BootstrapOptions, MemberStatus, MembershipFault, MembershipRecord, NodeIdentity,
+};
 use kinfold_node::Node;
 use kinfold_protocol::effect::Address;
 use kinfold_protocol::format;
@@ -31,6 +33,7 @@ use kinfold_transport::http::{self, peer_report};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use super::abandoned_stores;
 use super::connections::ConnectionRouter;
 use super::peer_gate::AdmissionStatus;
 use super::placeholder::StartupPlaceholder;
@@ -45,9 +48,6 @@ pub const INITIAL_FORMAT_RECORD: &str = "born";
 /// Store metadata key for the id and name of a cluster created from a copied data directory with
 /// `--as-new-cluster`.
 pub const FORKED_CLUSTER_RECORD: &str = "apart";
-/// Name prefix of directories that hold the data of an abandoned cluster until its items are
-/// imported into the current cluster.
-pub const ABANDONED_CLUSTER_DIR_PREFIX: &str = "left-cluster-";
 /// Delay before a starting node asks its peers again whether it may join the cluster, after a
 /// temporary rejection.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,6 +73,7 @@ pub struct StartupState {
     pub seeds: Vec<Address>,
     /// Whether a peer reported that it belongs to a cluster.
     pub has_found_cluster: bool,
+    pub bootstrap_options: BootstrapOptions,
     /// Whether the data directory is older than the state that peers last saw from this node.
     pub is_data_dir_stale: bool,
     pub forked_cluster: Option<ForkedCluster>,
@@ -92,6 +93,7 @@ pub struct StartupState {
 /// Metadata read from the data directory before the store is opened.
 struct DataDir {
     state: DataDirState,
+    abandoned_clusters: Vec<ClusterId>,
     forked_cluster: Option<ForkedCluster>,
     /// The path and inode at which the data directory was created, if recorded.
     original_dir_location: Option<String>,
@@ -126,6 +128,8 @@ fn dir_location(dir: &Path) -> String {
 }
 
 fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
+    let dir_error = || format!("cannot use the data directory {}", dir.display());
+    abandoned_stores::recover(dir).with_context(dir_error)?;
     let records = sqlite::peek_metadata(dir)?;
     let membership = records.get(MEMBERSHIP_RECORD).map(|bytes| {
         Machine::decode_membership_record(bytes)
@@ -138,6 +142,7 @@ fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
             |name| records.get(name).cloned(),
             sqlite::has_disk_full_marker(dir),
         ),
+        abandoned_clusters: abandoned_stores::clusters(dir).with_context(dir_error)?,
         forked_cluster: record_text(FORKED_CLUSTER_RECORD)
             .and_then(|record_text| serde_json::from_str(record_text).ok()),
         original_dir_location: record_text(DIR_LOCATION_RECORD).map(str::to_owned),
@@ -233,6 +238,7 @@ impl AdmissionController {
         AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster: None,
+            expected_origin: None,
             is_pinned_to_cluster: startup_state.forked_cluster.is_some()
                 || startup_state.is_pinned_to_cluster,
         }
@@ -302,12 +308,14 @@ impl AdmissionController {
         if let Some(membership) = removed_membership {
             placeholder.report_removal(&self.identity, membership, dir_state.created_by_v0_1).await;
         }
+        let origin = stored_identity.as_ref().and_then(|stored| stored.origin.clone());
         let status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
+            expected_origin: origin.clone(),
             is_pinned_to_cluster: dir_state.is_forked() || is_pinned,
         };
-        placeholder.serve_admission_queries(status);
+        placeholder.serve_admission_queries(status.clone());
         // Report why the node may not join the cluster, unless the node has left or was removed:
         // such a node already reports its removal.
         let report_rejection = |fault: MembershipFault| {
@@ -331,7 +339,9 @@ impl AdmissionController {
             placeholder.serve_early_queries(status, membership.members.clone());
         }
         self.execute_plan(plan, &decision, expected_cluster).await?;
-        if plan.items == ItemsAction::Import {
+        if let AdmissionDecision::Join { address, .. } = decision {
+            // The configured seeds may all belong to the abandoned cluster.
+            self.identity.seeds.push(address);
             return Ok(None);
         }
         let identity = self.identity(&seeds);
@@ -342,6 +352,11 @@ impl AdmissionController {
             membership: dir_state.state.membership.take().filter(|_| overrides_membership),
             seeds,
             has_found_cluster: decision.has_found_cluster(&responses),
+            bootstrap_options: BootstrapOptions {
+                require_all_seeds: self.config.node.require_all_seeds,
+                abandoned_clusters: dir_state.abandoned_clusters,
+                origin,
+            },
             is_data_dir_stale: plan.has_lost_data(),
             forked_cluster: dir_state.forked_cluster.take().filter(|_| is_forked),
             stored_identity,
@@ -447,12 +462,12 @@ impl AdmissionController {
             }
             ItemsAction::Import => {
                 let cluster = cluster.context("the data directory has no cluster to leave")?;
-                let aside = self
-                    .quarantine_data(&format!("{ABANDONED_CLUSTER_DIR_PREFIX}{cluster}"))
-                    .await?;
+                let task =
+                    tokio::task::spawn_blocking(move || abandoned_stores::abandon(&dir, cluster));
+                let aside = task.await??;
                 tracing::warn!(
                     %node, ?decision, ours = %cluster, aside = %aside.display(),
-                    "this node formed a single-node cluster, but its seed belongs to another cluster; joining that cluster and importing the local items"
+                    "this node's cluster was provisional, and a seed belongs to another cluster; joining that cluster and importing the local items"
                 );
             }
         }
@@ -516,11 +531,17 @@ impl AdmissionController {
                 // Query one random peer per round, which covers all peers over time.
                 let peer_index = rng.next_u64() as usize % addresses.len().max(1);
                 addresses = addresses.into_iter().skip(peer_index).take(1).collect();
+                // A provisional cluster must stop serving as soon as the original one is back.
+                addresses.extend(stored_identity.missing_seeds().cloned());
             }
             let mut responses = QueryOutcomes::new();
             let mut decision =
                 query_peers(&self.peer_identity, &admission_check, addresses, &mut responses).await;
-            if decision != (AdmissionDecision::Start { is_stale: false }) {
+            let is_conclusive = matches!(
+                decision,
+                AdmissionDecision::Start { is_stale: false } | AdmissionDecision::Join { .. }
+            );
+            if !is_conclusive {
                 // A single peer may be wrong, so query all the others before stopping this node.
                 let mut remaining_addresses = admission_check.initial_addresses();
                 remaining_addresses.retain(|address| !responses.contains_key(address));

@@ -6,6 +6,7 @@
 //! requests get up to [`DRAIN_TIMEOUT`] to finish, and the store closes cleanly. If an fsync fails,
 //! the process exits with [`EXIT_FAILED_SYNC`] before it responds to any client.
 
+mod abandoned_stores;
 mod admission;
 pub mod connections;
 mod directory;

@@ -9,18 +9,21 @@ use std::sync::{Arc, Weak};
 use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::membership::Member;
 use kinfold_cluster::membership::admission::{PeerReport, ProcessInstance};
+use kinfold_cluster::membership::origin::ClusterOrigin;
 use kinfold_node::Node;
 use kinfold_transport::http::{HttpTransport, TransportIdentity, peer_report};
 use tokio::sync::watch;
 
 /// The status that a node reports to a peer that is checking whether it may join the cluster (the
 /// admission check).
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct AdmissionStatus {
     pub incarnation: ProcessInstance,
     /// The cluster id recorded in the node's data directory. Set only while the node is still
     /// checking whether it may join that cluster.
     pub expected_cluster: Option<ClusterId>,
+    /// The stored origin of `expected_cluster`.
+    pub expected_origin: Option<ClusterOrigin>,
     /// Whether the node never abandons its cluster to join another one.
     pub is_pinned_to_cluster: bool,
 }
@@ -67,6 +70,7 @@ impl Reporter {
         let mut report = node.upgrade()?.peer_report(name);
         report.life = Some(status.incarnation);
         report.cluster = report.cluster.or(status.expected_cluster);
+        report.origin = report.origin.or_else(|| status.expected_origin.clone());
         let id = NodeId::from_name(name);
         let stored_member = stored_members.iter().find(|member| member.node == id);
         report.known = report.known.or(stored_member.map(Member::report));

@@ -35,7 +35,7 @@ use kinfold_transport::DeliverFn;
 use kinfold_transport::http::HttpTransport;
 
 use super::admission::{self, AdmissionController, StartupState};
-use super::{EXIT_FAILED_SYNC, directory, health_warnings, rejoin, reload};
+use super::{EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload};
 use crate::config::{Config, Durability};
 
 /// Gives the node access to WASM modules through the on-disk registry and the sandbox.
@@ -350,6 +350,7 @@ pub(super) async fn start(
         clock.now(),
         Box::new(move || rng.next_u64()),
     );
+    machine.set_bootstrap_options(startup_state.bootstrap_options.clone());
     machine.set_repair_settings(reload::repair_settings(config));
     let (machine, raft_effects) = load_raft_state(machine, store.clone()).await?;
     initial_effects.extend(raft_effects);
@@ -373,7 +374,8 @@ pub(super) async fn start(
     };
     let node = Node::new(config.node.name.clone(), machine, services);
     node.set_security_status(admission.secrets().security_status());
-    let transport = start_with_transport(config, admission, &node, &address, initial_effects);
+    let transport =
+        start_with_transport(config, admission, startup_state, &node, &address, initial_effects);
     node.propose_built_ins(built_in_modules).await?;
     node.apply_config_tables(reload::config_tables(config)?)
         .await
@@ -384,7 +386,9 @@ pub(super) async fn start(
     let (name, weak_node) = (config.node.name.to_string(), Arc::downgrade(&node));
     tokio::spawn(exit_if_data_dir_lost(name, data_dir.clone(), weak_node));
     tokio::spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
-    tokio::spawn(rejoin::import_abandoned_stores(node.clone(), data_dir));
+    let stores_to_import = abandoned_stores::pending(&data_dir)?;
+    node.set_importing(!stores_to_import.is_empty());
+    tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));
     tokio::spawn(table_names::run_name_sync(Arc::downgrade(&node)));
     Ok(NodeComponents { node, store, transport, workers, metrics })
 }
@@ -394,6 +398,7 @@ pub(super) async fn start(
 fn start_with_transport(
     config: &Config,
     admission: &AdmissionController,
+    startup_state: &StartupState,
     node: &Arc<Node>,
     address: &str,
     initial_effects: Vec<Effect>,
@@ -404,7 +409,8 @@ fn start_with_transport(
             Some(node) => node.step_with_inbox(inputs),
             None => inputs.clear(),
         });
-    let identity = admission.secrets().identity(&config.node.name, address);
+    let mut identity = admission.secrets().identity(&config.node.name, address);
+    identity.abandoned_clusters.clone_from(&startup_state.bootstrap_options.abandoned_clusters);
     // Set a stored cluster id before the first handshake. If the id changes during a handshake, the
     // peer rejects this node as unauthenticated.
     if let Some(cluster) = node.peer_report(&config.node.name).cluster {

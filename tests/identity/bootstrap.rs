@@ -20,6 +20,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
     first_seed.wipe_data();
     first_seed.start();
     first_seed.wait_ready();
+    let provisional_id = first_seed.try_cluster_status().expect("a status")["cluster"].clone();
     // Writes that the wiped seed accepts before it finds the old cluster must survive.
     for table in ["mine", "gone"] {
         let path = format!("/v1/tables/{table}");
@@ -51,9 +52,14 @@ fn wiped_first_seed_rejoins_existing_cluster() {
         });
         assert_eq!(node.members(), ["a", "b", "c"]);
     }
-    // A table that the old cluster had dropped stays dropped.
+    // A table that the old cluster had dropped stays dropped. Its items move to a new table.
     first_seed.http().get(&item_url("gone", "k")).assert_error(404, "no_such_table");
-    wait_for_log(first_seed, "values were not imported");
+    wait_for_log(first_seed, "imported the items");
+    let new_table = format!("gone-from-{}", provisional_id.as_str().expect("an id"));
+    assert_eq!(
+        first_seed.http().get(&item_url(&new_table, "k")).assert_status(200).text(),
+        "taken"
+    );
     for (url, expiry) in expiries {
         let response = first_seed.http().get(&url);
         assert_eq!(

@@ -7,6 +7,7 @@ mod bootstrap;
 mod cloned_cluster;
 mod node_names;
 mod outdated_directory;
+mod provisional_cluster;
 mod rejected_startup;
 
 use std::collections::BTreeMap;

@@ -57,6 +57,19 @@ impl Endpoint {
           "type": ["string", "null"],
           "description": "The cluster's id, assigned at bootstrap."
         },
+        "provisional": {
+          "type": "object",
+          "description": [
+            "Present while seeds that did not respond at bootstrap have not joined. If one of them",
+            "belongs to an earlier cluster, all members rejoin that cluster."
+          ],
+          "properties": {"missing_seeds": {"type": "array", "items": {"type": "string"}}},
+          "required": ["missing_seeds"]
+        },
+        "importing": {
+          "type": "boolean",
+          "description": "Present while this node imports the items of a provisional cluster."
+        },
         "partitions": {"type": "integer", "description": "How many partitions the ring has."},
         "layout_version": {"type": "integer"},
         "layout_read": {
@@ -161,6 +174,13 @@ async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult 
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
+    let missing_seeds = node.missing_seeds();
+    if !missing_seeds.is_empty() {
+        document["provisional"] = json!({"missing_seeds": missing_seeds});
+    }
+    if node.is_importing() {
+        document["importing"] = json!(true);
+    }
     if let Some(strict) = strict {
         document["strict"] = strict::status_to_json(&strict);
     }

@@ -18,8 +18,8 @@
 //! - A member removed by an operator during a network partition cannot be distinguished from one
 //!   that was dead.
 //! - If the first seed is wiped and no other seed responds within the seed timeout, it bootstraps a
-//!   second cluster, because that looks exactly like a first start. It abandons that cluster when
-//!   the two meet.
+//!   second cluster, because that looks exactly like a first start. That cluster is
+//!   [provisional](origin), and its members abandon it when the two meet.
 //!
 //! Submodules: `bootstrap` discovers or creates a cluster. `gossip` exchanges state (Dynamo,
 //! section 4.8.1; push-pull as in Demers et al., *Epidemic algorithms*, PODC 1987), and `merge`
@@ -50,6 +50,7 @@ mod history;
 pub mod lease;
 mod member;
 mod merge;
+pub mod origin;
 mod peer_reports;
 mod placement;
 mod proximity;
@@ -58,6 +59,7 @@ pub mod startup;
 #[cfg(test)]
 mod tests;
 
+pub use bootstrap::BootstrapOptions;
 use bootstrap::BootstrapState;
 use clock::ClockFilter;
 pub use data_sync::SyncGoal;
@@ -159,6 +161,7 @@ pub struct Membership {
     identity: NodeIdentity,
     timing: GossipTiming,
     cluster: Option<ClusterId>,
+    origin: Option<origin::ClusterOrigin>,
     bootstrap: BootstrapState,
     /// All members, including this node.
     members: BTreeMap<NodeId, Member>,
@@ -226,6 +229,7 @@ impl Membership {
         members.insert(node, local_member);
         let catalog_digest = CatalogDigest::of(&catalog);
         let mut membership = Membership {
+            origin: None,
             bootstrap: BootstrapState::new(&identity),
             detector: FailureDetector::new(timing.gossip_interval_ms),
             gossip: gossip::GossipSchedule::new(round_seed),
@@ -274,6 +278,7 @@ impl Membership {
             if self.cluster.is_none() {
                 self.discover_cluster(now_ms, now_us, rng);
             } else if self.bootstrap.is_durable() {
+                self.update_missing_seeds();
                 self.propose_layout_if_due(now_ms);
                 self.advance_changes_of_n();
                 self.run_gossip_round(now_ms, now_us, rng);
@@ -294,7 +299,7 @@ impl Membership {
         now_ms: u64,
         now_us: u64,
     ) -> Vec<MembershipEffect> {
-        if self.may_gossip() {
+        if self.may_gossip() && !self.is_from_abandoned_cluster(&message) {
             match message {
                 GossipMessage::Digest(digest) => self.on_digest(from, *digest, now_ms, now_us),
                 GossipMessage::Delta(delta) => self.on_delta(from, *delta, now_ms, now_us),

@@ -105,6 +105,7 @@ pub(super) enum Job {
     PersistMembership {
         revision: u64,
     },
+    PersistOrigin,
     Lease,
     /// Updates the store's change log retention.
     SetChangeRetention,

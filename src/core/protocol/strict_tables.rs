@@ -341,7 +341,7 @@ impl StrictTables {
         (!unresponsive_seeds.is_empty()).then(|| {
             format!(
                 "strict tables are bootstrapped only after all seeds respond, because a seed may \
-                 already have some; start {}, or remove them from this node's `seeds` and \
+                 already have some; start {}, or remove them from the first seed's `seeds` and \
                  restart it",
                 unresponsive_seeds.join(" and ")
             )

@@ -225,6 +225,7 @@ pub struct Node {
     shutdown_announced: AtomicBool,
     /// Whether an operator has drained the node, which directs clients to other nodes.
     is_drained: AtomicBool,
+    is_importing: AtomicBool,
     /// Handle for spawning tasks from store and sandbox threads, which are outside the Tokio
     /// runtime.
     runtime: tokio::runtime::Handle,
@@ -301,6 +302,7 @@ impl Node {
             config_generation: tokio::sync::Mutex::default(),
             shutdown_announced: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
+            is_importing: AtomicBool::new(false),
             runtime,
             is_single_threaded,
             admin_lock: tokio::sync::Mutex::default(),

@@ -88,6 +88,8 @@ pub struct TransportIdentity {
     pub address: Address,
     /// The cluster id, set once when the node joins or bootstraps a cluster. Shared by all clones.
     pub cluster: Arc<OnceLock<ClusterId>>,
+    /// The clusters whose messages are rejected even before this node has joined another.
+    pub abandoned_clusters: Vec<ClusterId>,
     /// The minimum wire format version that the cluster's catalog requires. Shared by all clones.
     pub min_format_version: Arc<AtomicU32>,
     /// The authentication required from peers.
@@ -104,6 +106,7 @@ impl TransportIdentity {
             node: NodeId::from_name(name),
             address: Arc::from(address),
             cluster: Arc::default(),
+            abandoned_clusters: Vec::new(),
             min_format_version: Arc::new(AtomicU32::new(format::FIRST_VERSION)),
             peer_auth: PeerAuthenticator::default(),
             tls: None,

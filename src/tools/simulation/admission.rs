@@ -4,15 +4,17 @@
 //! unchanged. Peer queries take no simulated time and use no random numbers, so they do not affect
 //! runs without identity faults.
 //!
-//! Unlike the server, the simulator does not migrate the data of an accidental single-node cluster
-//! when its node joins the real one.
+//! Unlike the server, the simulator does not migrate the data of a provisional cluster when its
+//! nodes join the original one.
 
-use kinfold_causality::id::NodeId;
+use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::membership::admission::{
     AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
 };
 use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
-use kinfold_cluster::membership::{MembershipFault, MembershipRecord, NodeIdentity};
+use kinfold_cluster::membership::{
+    BootstrapOptions, MembershipFault, MembershipRecord, NodeIdentity,
+};
 use kinfold_protocol::effect::{Address, StoreRequest};
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_store::Store;
@@ -24,6 +26,9 @@ use crate::{SimEvent, Simulation, address};
 /// Interval between checks of whether a node may be a cluster member. Applies to running nodes and
 /// to nodes waiting to start.
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
+/// Metadata record with the ids of the clusters that a node has abandoned. The server reads them from
+/// the names of subdirectories.
+const ABANDONED_RECORD: &str = "abandoned";
 
 impl Simulation {
     fn process_instance(&self, node: usize) -> ProcessInstance {
@@ -151,7 +156,11 @@ impl Simulation {
             }
             ItemsAction::Import => {
                 self.trace_event(None, || format!("{name} abandons its cluster"));
+                let cluster = dir_state.membership.and_then(|record| record.cluster);
+                let mut ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
+                ids.extend(cluster.expect("the node has a cluster").0.to_be_bytes());
                 self.wipe_disk(node);
+                self.write_record(node, ABANDONED_RECORD, ids);
                 dir_state = self.read_data_dir(node);
             }
         }
@@ -181,6 +190,9 @@ impl Simulation {
             node,
             &self.admission_request(node, &identity, stored_identity.as_ref(), false),
         );
+        if let AdmissionDecision::Join { address, .. } = &decision {
+            self.nodes[node].identity.seeds.push(address.clone());
+        }
         if let Some(plan) = dir_state.plan_startup(&decision) {
             return Some(self.execute_plan(node, plan, dir_state));
         }
@@ -212,12 +224,21 @@ impl Simulation {
 
     /// Persists a starting node's incarnation number before the number is gossiped, as the server
     /// does. Otherwise, at the next start, peers would know a higher number than the disk, which
-    /// would look like a rollback of the data directory.
+    /// would look like a rollback of the data directory. Also loads the stored bootstrap options.
     pub(super) fn persist_incarnation(&mut self, node: usize) {
         let Some(machine) = self.machine(node) else {
             return;
         };
         self.write_record(node, MEMBERSHIP_RECORD, machine.encode_membership_record());
+
+        let ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
+        let ids = ids.as_chunks().0.iter().map(|id| ClusterId(u64::from_be_bytes(*id)));
+        let options = BootstrapOptions {
+            require_all_seeds: false,
+            abandoned_clusters: ids.collect(),
+            origin: self.read_data_dir(node).stored_identity().and_then(|stored| stored.origin),
+        };
+        self.nodes[node].machine.as_mut().expect("the node is up").set_bootstrap_options(options);
     }
 
     /// Retries the start of a node that failed the cluster admission check, unless the node has
@@ -293,6 +314,8 @@ impl Simulation {
 
 #[cfg(test)]
 mod disk_stall_tests;
+#[cfg(test)]
+mod provisional_tests;
 
 #[cfg(test)]
 mod tests {

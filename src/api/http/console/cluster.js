@@ -73,13 +73,20 @@ function summarizeCluster(cluster) {
       `${pluralize(cluster.under_replicated, 'partition')} on this node ${cluster.under_replicated === 1 ? 'is' : 'are'} under-replicated.`,
     );
   }
+  if (cluster.provisional) {
+    sentences.push(
+      `The cluster is provisional: it was bootstrapped without ${cluster.provisional.missing_seeds.join(', ')}, which may belong to an earlier cluster.`,
+    );
+  }
+  if (cluster.importing) sentences.push('This node is importing the items of its former cluster.');
   sentences.push(isRebalancing ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
   // The API returns lower-case clauses, as the CLI prints them. Turn each into a sentence.
   const strictWarnings = cluster.strict?.says ?? [];
   sentences.push(
     ...strictWarnings.map((clause) => `${clause.charAt(0).toUpperCase()}${clause.slice(1)}.`),
   );
-  const isDegraded = isRebalancing || hints > 0 || strictWarnings.length > 0;
+  const mayLackItems = cluster.provisional || cluster.importing;
+  const isDegraded = mayLackItems || isRebalancing || hints > 0 || strictWarnings.length > 0;
   const severity = down.length > 0 ? 'bad' : isDegraded ? 'warn' : 'good';
   return { severity: /** @type {'good' | 'warn' | 'bad'} */ (severity), text: sentences.join(' ') };
 }

@@ -13,7 +13,7 @@
  * @typedef {{
  *   node: string, cluster?: string | null, partitions?: number, layout_version: number,
  *   layout_read: number, members: Member[], under_replicated: number, strays: number,
- *   transfers: Transfer[],
+ *   transfers: Transfer[], provisional?: { missing_seeds: string[] }, importing?: boolean,
  *   strict?: { says: string[] },
  * }} Cluster
  *

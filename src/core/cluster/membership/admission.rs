@@ -26,11 +26,14 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::lease::HeartbeatLease;
+use super::origin::ClusterOrigin;
 use super::{
     Address, MemberStatus, MembershipFault, MembershipRecord, NodeIdentity, layout_fingerprint,
 };
 use crate::format;
 use crate::layout::{Layout, PlacementCandidate};
+
+mod provisional;
 
 /// Maximum number of seed and member addresses that a starting node queries to verify its identity.
 /// A few responses are enough, and each query costs a connection.
@@ -93,6 +96,12 @@ pub struct PeerReport {
     /// Whether other fully synced members hold all data assigned to the queried node.
     #[serde(default)]
     pub could_refill: bool,
+    /// How the responder's cluster was bootstrapped, if the responder knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<ClusterOrigin>,
+    /// The clusters that the responder has abandoned to join another.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub abandoned: Vec<ClusterId>,
 }
 
 /// The result of querying one address for a peer report.
@@ -101,7 +110,7 @@ pub enum QueryOutcome {
     Report(Box<PeerReport>),
     /// No process listens at the address.
     ConnectionRefused,
-    /// The query timed out, or the response could not be parsed.
+    /// The address did not resolve, the query timed out, or the response could not be parsed.
     NoResponse,
 }
 
@@ -122,12 +131,17 @@ pub struct StoredIdentity {
     pub peer_addresses: Vec<Address>,
     /// The persisted upper bound on the heartbeat counter that the node has gossiped, if any.
     pub lease: Option<HeartbeatLease>,
+    pub origin: Option<ClusterOrigin>,
 }
 
 impl StoredIdentity {
     /// Extracts the node's identity from its membership record. `lease` is the persisted upper
     /// bound on the node's heartbeat counter.
-    pub fn from_record(record: &MembershipRecord, lease: Option<HeartbeatLease>) -> Self {
+    pub fn from_record(
+        record: &MembershipRecord,
+        lease: Option<HeartbeatLease>,
+        origin: Option<ClusterOrigin>,
+    ) -> Self {
         let local_member = record.members.iter().find(|member| member.node == record.node);
         let peers = record
             .members
@@ -144,7 +158,14 @@ impl StoredIdentity {
             // Ignore a heartbeat lease from an earlier incarnation: the node may since have run
             // release 0.1, which does not renew leases.
             lease: lease.filter(|lease| lease.incarnation == record.incarnation),
+            // A forked directory still has the origin of the cluster that it was copied from.
+            origin: origin.filter(|origin| Some(origin.cluster) == record.cluster),
         }
+    }
+
+    /// Returns the seeds whose absence makes the node's cluster provisional.
+    pub fn missing_seeds(&self) -> impl Iterator<Item = &Address> {
+        self.origin.iter().flat_map(|origin| &origin.missing_seeds)
     }
 
     /// Returns whether a peer has seen a higher heartbeat counter from this node than the upper
@@ -194,8 +215,8 @@ pub enum AdmissionDecision {
     /// The directory is so old that tombstones may have been purged since. Move its items aside and
     /// rebuild from the other members.
     DiscardAndRebuild { staleness_us: u64 },
-    /// Abandon this single-node cluster and join a seed's cluster, keeping the data that clients
-    /// wrote.
+    /// Abandon this provisional or single-node cluster and join the one at `address`, keeping the
+    /// data that clients wrote.
     Join { address: Address, peer_cluster: ClusterId },
     /// Do not start yet, and retry: the fault may be transient.
     Wait(MembershipFault),
@@ -218,10 +239,12 @@ impl AdmissionCheck<'_> {
         let stored_identity = self.stored_identity.into_iter();
         let previous_address =
             stored_identity.clone().filter_map(|stored_identity| stored_identity.address.as_ref());
+        let missing_seeds = stored_identity.clone().flat_map(StoredIdentity::missing_seeds);
         let members =
             stored_identity.flat_map(|stored_identity| stored_identity.peer_addresses.iter());
         let mut seen_addresses = BTreeSet::from([&self.identity.address]);
-        let addresses = previous_address.chain(&self.identity.seeds).chain(members);
+        let addresses =
+            previous_address.chain(&self.identity.seeds).chain(missing_seeds).chain(members);
         let addresses = addresses.filter(|address| seen_addresses.insert(*address)).cloned();
         addresses.take(MAX_QUERIED_ADDRESSES).collect()
     }
@@ -350,6 +373,11 @@ impl AdmissionCheck<'_> {
         if self.is_forked {
             return None;
         }
+        let origin = stored_identity.origin.as_ref();
+        let rejoin = self.find_original_cluster(stored_identity, outcomes);
+        if rejoin.is_some() || origin.is_some_and(ClusterOrigin::is_provisional) {
+            return rejoin;
+        }
         let is_cluster_peer = |report: &PeerReport| {
             report.cluster == Some(local_cluster) && !self.is_own_report(report)
         };
@@ -362,6 +390,13 @@ impl AdmissionCheck<'_> {
                 continue;
             };
             let (local_address, address) = (&self.identity.address, address.clone());
+            // A provisional cluster is the one that yields.
+            let provisional_origin = report.origin.as_ref().filter(|other| other.is_provisional());
+            if origin.zip(provisional_origin).is_some_and(|(own, other)| {
+                own.predates(other) || report.would_join.contains(local_address)
+            }) {
+                continue;
+            }
             if is_only_member && !has_live_peer && self.identity.seeds.contains(&address) {
                 // If both nodes would join each other, the cluster with the smaller id survives.
                 let peer_would_join = report.would_join.contains(local_address);

@@ -7,7 +7,8 @@
 //! With the seed list a, b, c on every node:
 //!
 //! - a starts first: its connections are refused, and it bootstraps after `seed_timeout_ms`. The
-//!   others join when they start.
+//!   cluster is [provisional](super::origin) until the others join. With `require_all_seeds`, a
+//!   waits for them instead.
 //! - a starts last: b and c report no cluster, so a bootstraps immediately and notifies them, and
 //!   they join.
 //! - a crashes while bootstrapping: the cluster was not announced before it was durable, so a
@@ -23,6 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::{ClusterId, NodeId};
 
+use super::origin::ClusterOrigin;
 use super::{
     Address, GossipMessage, MAX_MEMBERS, MAX_SEEDS, Membership, MembershipEffect, NodeIdentity,
     NotReadyReason,
@@ -34,6 +36,17 @@ const TRACKED_REQUESTS_PER_SEED: usize = 4;
 /// Number of unanswered requests after which the node's readiness status reports a seed as
 /// unresponsive.
 const MISSED_RESPONSE_THRESHOLD: u32 = 3;
+
+/// The settings and stored state that determine which cluster a node may create or join.
+#[derive(Clone, Debug, Default)]
+pub struct BootstrapOptions {
+    /// Whether the node bootstraps a cluster only after every seed has reported that it has none.
+    pub require_all_seeds: bool,
+    /// The clusters that the node has abandoned. Their remaining members still invite it back.
+    pub abandoned_clusters: Vec<ClusterId>,
+    /// The stored origin of the node's cluster.
+    pub origin: Option<ClusterOrigin>,
+}
 
 /// The state of cluster discovery and bootstrap on this node.
 #[derive(Debug)]
@@ -61,6 +74,8 @@ pub(super) struct BootstrapState {
     has_waiting_seeds: bool,
     expect_joins_until_ms: u64,
     seed_timeout_ms: u64,
+    require_all_seeds: bool,
+    abandoned_clusters: Vec<ClusterId>,
 }
 
 #[derive(Debug)]
@@ -76,6 +91,8 @@ enum SeedStatus {
     Unknown,
     Unreachable,
     NoCluster,
+    /// The seed responded as a member of this node's cluster.
+    Member,
     /// The seed address resolves to this node.
     LocalNode,
 }
@@ -111,6 +128,8 @@ impl BootstrapState {
             has_waiting_seeds: false,
             expect_joins_until_ms: 0,
             seed_timeout_ms: 0,
+            require_all_seeds: false,
+            abandoned_clusters: Vec::new(),
         }
     }
 
@@ -174,6 +193,25 @@ impl BootstrapState {
         self.record_seed_status(round, SeedStatus::NoCluster);
     }
 
+    /// Records that the seed polled in `round`, if any, is in this node's cluster.
+    pub(super) fn on_member_response(&mut self, round: u64) {
+        self.record_seed_status(round, SeedStatus::Member);
+    }
+
+    /// Returns whether a member has responded at this seed address, which it need not advertise.
+    pub(super) fn is_member_alias(&self, address: &Address) -> bool {
+        self.seeds.iter().any(|seed| {
+            seed.address == *address
+                && matches!(seed.status, SeedStatus::Member | SeedStatus::LocalNode)
+        })
+    }
+
+    fn seeds_without_response(&self) -> impl Iterator<Item = &Address> {
+        let has_no_response =
+            |seed: &&Seed| matches!(seed.status, SeedStatus::Unknown | SeedStatus::Unreachable);
+        self.seeds.iter().filter(has_no_response).map(|seed| &seed.address)
+    }
+
     /// Records a node that wants to join before this node has a cluster.
     pub(super) fn on_join_request(&mut self, from: NodeId, address: &Address) {
         if self.waiting_nodes.len() < MAX_MEMBERS || self.waiting_nodes.contains_key(&from) {
@@ -211,6 +249,8 @@ impl BootstrapState {
         let waited_ms = now_ms.saturating_sub(self.started_ms.unwrap_or(now_ms));
         let all_seeds_resolved = self.seeds.iter().all(|seed| match seed.status {
             SeedStatus::NoCluster | SeedStatus::LocalNode => true,
+            SeedStatus::Member => false,
+            _ if self.require_all_seeds => false,
             SeedStatus::Unreachable => waited_ms >= self.seed_timeout_ms,
             SeedStatus::Unknown => waited_ms >= 2 * self.seed_timeout_ms,
         });
@@ -219,11 +259,15 @@ impl BootstrapState {
 
     /// Returns the not-ready reason of a node that is still discovering its cluster.
     pub(super) fn not_ready_reason(&self) -> NotReadyReason {
+        let missing_seeds: Vec<&str> = self.seeds_without_response().map(|seed| &**seed).collect();
+        if self.is_first_seed && self.require_all_seeds && !missing_seeds.is_empty() {
+            return NotReadyReason::AwaitingSeeds { seeds: missing_seeds.join(", ") };
+        }
         let status = |status| self.seeds.iter().any(|seed| seed.status == status);
         let is_unresponsive = |seed: &Seed| match seed.status {
             SeedStatus::Unreachable | SeedStatus::LocalNode => true,
             SeedStatus::Unknown => seed.missed_responses >= MISSED_RESPONSE_THRESHOLD,
-            SeedStatus::NoCluster => false,
+            SeedStatus::NoCluster | SeedStatus::Member => false,
         };
         if let Some(first_seed) = self.first_seed.clone().filter(|_| status(SeedStatus::NoCluster))
         {
@@ -238,21 +282,42 @@ impl BootstrapState {
 }
 
 impl Membership {
-    /// Returns the seeds that have not responded and are not members, and so may belong to an
-    /// existing cluster. Always empty if this node is not the first seed, or if the cluster has at
-    /// least as many members as seeds.
+    /// Applies `options`. Must be called before the first message is delivered.
+    pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
+        // A node that has abandoned a cluster knows that another one exists.
+        self.bootstrap.require_all_seeds =
+            options.require_all_seeds || !options.abandoned_clusters.is_empty();
+        self.bootstrap.abandoned_clusters = options.abandoned_clusters;
+        if let Some(origin) = options.origin {
+            self.merge_origin(origin);
+        }
+    }
+
+    /// Returns the clusters that this node has abandoned to join another.
+    pub fn abandoned_clusters(&self) -> &[ClusterId] {
+        &self.bootstrap.abandoned_clusters
+    }
+
+    pub(super) fn is_from_abandoned_cluster(&self, message: &GossipMessage) -> bool {
+        let cluster = match message {
+            GossipMessage::Digest(digest) => digest.cluster,
+            GossipMessage::Delta(delta) => delta.cluster,
+        };
+        self.cluster.is_none()
+            && cluster.is_some_and(|cluster| self.abandoned_clusters().contains(&cluster))
+    }
+
+    /// Returns the seeds that may belong to an earlier cluster. If the cluster's origin is unknown,
+    /// only the first seed reports any, and only while there are fewer members than seeds.
     pub fn unresponsive_seeds(&self) -> Vec<&Address> {
+        if self.origin.is_some() {
+            return self.missing_seeds().collect();
+        }
         let bootstrap = &self.bootstrap;
         if !bootstrap.is_first_seed || self.members.len() > bootstrap.seed_addresses().count() {
             return Vec::new();
         }
-        let is_member =
-            |seed: &Seed| self.members.values().any(|member| member.address == seed.address);
-        let is_unresponsive =
-            |seed: &Seed| matches!(seed.status, SeedStatus::Unknown | SeedStatus::Unreachable);
-        let seeds = bootstrap.seeds.iter();
-        let unresponsive_seeds = seeds.filter(|seed| is_unresponsive(seed) && !is_member(seed));
-        unresponsive_seeds.map(|seed| &seed.address).collect()
+        bootstrap.seeds_without_response().filter(|seed| !self.has_seed_joined(seed)).collect()
     }
 
     /// Polls the seeds when due, and bootstraps a cluster if none exists and this node is the first
@@ -274,7 +339,19 @@ impl Membership {
             }
         }
         if self.bootstrap.should_bootstrap(now_ms) {
-            self.bootstrap_cluster(ClusterId(rng()));
+            self.bootstrap_cluster(ClusterId(rng()), now_us);
+        }
+    }
+
+    /// Polls the seeds of a provisional cluster that no member advertises. They may be aliases.
+    pub(super) fn poll_unidentified_seeds(&mut self, now_us: u64) {
+        if self.missing_seeds().next().is_none() {
+            return;
+        }
+        for index in 0..self.bootstrap.seeds.len() {
+            if !self.has_seed_joined(&self.bootstrap.seeds[index].address) {
+                self.poll_seed(index, now_us);
+            }
         }
     }
 
@@ -294,8 +371,14 @@ impl Membership {
     }
 
     /// Bootstraps a new cluster. It is announced only once it is durable.
-    fn bootstrap_cluster(&mut self, cluster: ClusterId) {
+    fn bootstrap_cluster(&mut self, cluster: ClusterId, now_us: u64) {
         self.cluster = Some(cluster);
+        self.origin = Some(ClusterOrigin {
+            cluster,
+            bootstrap_node: self.identity.node,
+            bootstrapped_at_us: now_us,
+            missing_seeds: self.bootstrap.seeds_without_response().cloned().collect(),
+        });
         let bootstrap_node = self.candidate_of(self.local_member());
         let NodeIdentity { partitions, replicas, .. } = self.identity;
         self.bootstrap.has_bootstrapped = true;

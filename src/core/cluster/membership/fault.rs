@@ -88,6 +88,11 @@ pub enum NotReadyReason {
          its own list"
     )]
     NoClusterYet { first_seed: Address },
+    #[error(
+        "no cluster is bootstrapped until all seeds respond (require_all_seeds); start {seeds}, or \
+         correct the seed list"
+    )]
+    AwaitingSeeds { seeds: String },
     #[error("storing the newly bootstrapped cluster")]
     Bootstrapping,
     #[error("the cluster is forming: members wait for the next layout")]

@@ -14,7 +14,7 @@
 //! message, so it is never a member without one.
 //!
 //! Guarantees: merging is commutative, associative and idempotent, so message loss, duplication and
-//! reordering only delay convergence. Two nodes in sync exchange just two messages, of about 40
+//! reordering only delay convergence. Two nodes in sync exchange just two messages, of about 45
 //! bytes per member. A regular round goes to one random live peer; a change is pushed to three
 //! immediately, and each of them forwards it. State from another cluster is never merged.
 
@@ -26,6 +26,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 use serde::{Deserialize, Serialize};
 
+use super::origin::ClusterOrigin;
 use super::{
     Address, CatalogSource, HeartbeatState, MAX_LAYOUTS, MAX_MEMBERS, Member, Membership,
     MembershipEffect, MembershipFault,
@@ -123,6 +124,12 @@ pub struct GossipDelta {
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub entry_digests: Option<Vec<EntryDigest>>,
+    /// How the sender's cluster was bootstrapped, if the sender knows.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub origin: Option<ClusterOrigin>,
 }
 
 /// Identifies the gossip digest that a delta responds to.
@@ -277,6 +284,7 @@ impl Membership {
                 message,
             });
         }
+        self.poll_unidentified_seeds(now_us);
         let contact_all = std::mem::take(&mut self.gossip.contact_all_seeds);
         let contact_one_seed = is_regular_round_due
             && (peers.is_empty() || rng().is_multiple_of(ROUNDS_PER_SEED_CONTACT));
@@ -453,6 +461,12 @@ impl Membership {
         if !self.check_or_join_cluster(from, &delta, in_reply_to, now_ms) {
             return;
         }
+        if let Some(origin) = delta.origin {
+            self.merge_origin(origin);
+        }
+        if let Some(ack) = in_reply_to {
+            self.bootstrap.on_member_response(ack.round);
+        }
         for member in delta.members {
             self.merge_member(member, now_ms);
         }
@@ -576,6 +590,7 @@ impl Membership {
             catalog: None,
             requested: RequestedState::default(),
             entry_digests: None,
+            origin: self.origin.clone(),
         }
     }
 

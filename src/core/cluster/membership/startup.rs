@@ -4,6 +4,7 @@
 
 use super::admission::{AdmissionDecision, StoredIdentity};
 use super::lease::{HeartbeatLease, LEASE_RECORD};
+use super::origin::{ClusterOrigin, ORIGIN_RECORD};
 use super::{Membership, MembershipRecord, NodeIdentity};
 
 /// Store metadata key of a flag: whether this node should leave its single-node cluster if its seed
@@ -16,6 +17,7 @@ const JOINS_SEED_CLUSTER_YES: &[u8] = b"yes";
 pub struct DataDirState {
     pub membership: Option<MembershipRecord>,
     lease: Option<HeartbeatLease>,
+    origin: Option<ClusterOrigin>,
     joins_seed_cluster: bool,
     /// Whether the node last ran release 0.4 or earlier with a full disk, and so exceeded its lease.
     pub disk_was_full: bool,
@@ -60,6 +62,8 @@ impl DataDirState {
         DataDirState {
             membership,
             lease,
+            origin: read_record(ORIGIN_RECORD)
+                .and_then(|bytes| serde_json::from_slice(&bytes).ok()),
             joins_seed_cluster: read_record(JOINS_SEED_CLUSTER_RECORD)
                 .is_some_and(|bytes| bytes == JOINS_SEED_CLUSTER_YES),
             disk_was_full: has_disk_full_marker && lease.is_some_and(HeartbeatLease::is_legacy),
@@ -68,11 +72,15 @@ impl DataDirState {
 
     /// Returns the identity to compare with the peers' records, or `None` for an empty directory.
     pub fn stored_identity(&self) -> Option<StoredIdentity> {
-        Some(StoredIdentity::from_record(self.membership.as_ref()?, self.lease))
+        Some(StoredIdentity::from_record(
+            self.membership.as_ref()?,
+            self.lease,
+            self.origin.clone(),
+        ))
     }
 
     /// Returns whether the node must stay in its cluster even if its seeds belong to another one.
-    /// True if any of these holds:
+    /// This does not apply to a provisional cluster. True if any of these holds:
     ///
     /// - The cluster has had other members, or has strict tables.
     /// - The cluster was, or will be, bootstrapped without other seeds.
@@ -92,7 +100,9 @@ impl DataDirState {
     /// Returns the metadata records to store, before the membership record, when the node starts.
     pub fn startup_records(&self, identity: &NodeIdentity) -> Vec<(&'static str, Vec<u8>)> {
         let flag = if self.is_pinned_to_cluster(identity) { b"no" } else { JOINS_SEED_CLUSTER_YES };
-        vec![(JOINS_SEED_CLUSTER_RECORD, flag.to_vec())]
+        let mut records = vec![(JOINS_SEED_CLUSTER_RECORD, flag.to_vec())];
+        records.extend(self.origin.as_ref().map(|origin| (ORIGIN_RECORD, origin.to_bytes())));
+        records
     }
 
     /// Returns the steps that execute `decision`, or `None` if the node may not start.
@@ -131,6 +141,7 @@ impl Membership {
             incarnation: at_startup.map_or(0, |identity| identity.incarnation),
             peer_addresses: self.peers().map(|member| member.address.clone()).collect(),
             lease: at_startup.and_then(|identity| identity.lease),
+            origin: self.origin.clone(),
         }
     }
 }

@@ -22,6 +22,8 @@ impl ClusterView {
             oldest: membership.catalog().min_format_version(),
             could_refill: member_record.is_some() && self.can_rebuild(node),
             known: member_record,
+            origin: membership.cluster().and(membership.origin().cloned()),
+            abandoned: membership.abandoned_clusters().to_vec(),
         }
     }
 

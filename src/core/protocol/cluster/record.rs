@@ -1,5 +1,7 @@
 //! The membership record: the cluster state that a node persists across restarts.
 
+use kinfold_cluster::membership::origin::ORIGIN_RECORD;
+
 use super::ClusterView;
 use crate::effect::StoreRequest;
 use crate::format::record;
@@ -18,6 +20,11 @@ impl ClusterView {
 impl Io<'_> {
     /// Writes the membership record to the store. `revision` is reported back once it is durable.
     pub fn persist_membership(&mut self, revision: u64) {
+        // Write the origin first: without it, a provisional cluster would count as confirmed.
+        if let Some(origin) = self.cluster.membership.origin() {
+            let bytes = origin.to_bytes().into();
+            self.store(Job::PersistOrigin, StoreRequest::PutMeta { name: ORIGIN_RECORD, bytes });
+        }
         let request = StoreRequest::PutMeta {
             name: MEMBERSHIP_RECORD,
             bytes: self.cluster.encode_membership_record().into(),

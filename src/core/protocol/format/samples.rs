@@ -24,6 +24,7 @@ use kinfold_cluster::catalog::{
     QuorumSize, TableDefinition,
 };
 use kinfold_cluster::layout::{Layout, PlacementCandidate};
+use kinfold_cluster::membership::origin::ClusterOrigin;
 use kinfold_cluster::membership::{
     DigestAck, GossipDelta, GossipDigest, HeartbeatState, Member, MemberStatus, MembershipRecord,
     RequestedState,
@@ -438,6 +439,12 @@ pub fn all_message_kinds() -> Vec<Message> {
                 catalog_entries: [7, u64::MAX].into(),
             },
             entry_digests: Some(vec![(7, 8)]),
+            origin: Some(ClusterOrigin {
+                cluster: ClusterId(5),
+                bootstrap_node: NodeId::from_name("a"),
+                bootstrapped_at_us: 500_000,
+                missing_seeds: [Arc::from("127.0.0.1:8103")].into(),
+            }),
         })),
         Message::FetchModule { digest: Digest::of(b"module") },
         module_transfer_message(3),

@@ -9,7 +9,7 @@ use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_cluster::access::SecurityStatus;
 use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::membership::admission::PeerReport;
-use kinfold_cluster::membership::{LeaveError, MembershipFault, RemoveError};
+use kinfold_cluster::membership::{BootstrapOptions, LeaveError, MembershipFault, RemoveError};
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::groups::{GroupMetrics, UnderReplicated};
 use kinfold_strict::storage::StoredNode;
@@ -233,6 +233,12 @@ impl Machine {
     /// before the first [`Machine::step`].
     pub fn exclude_from_cluster(&mut self, fault: MembershipFault) {
         self.cluster.membership.deny_admission(fault);
+    }
+
+    /// Restricts the clusters that this node may create or join. Must be called before the first
+    /// [`Machine::step`].
+    pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
+        self.cluster.membership.set_bootstrap_options(options);
     }
 
     /// Loads the persisted Raft state. Must be called before the first [`Machine::step`].

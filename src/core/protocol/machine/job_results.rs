@@ -116,7 +116,7 @@ impl Machine {
                 self.idempotency_expiry.on_keys_expired(io!(self), &reply)
             }
             Job::RecordSyncPoints if reply.is_err() => self.change_log.on_sync_point_write_failed(),
-            Job::PersistMembership { .. } | Job::RecordSyncPoints => {}
+            Job::PersistOrigin | Job::PersistMembership { .. } | Job::RecordSyncPoints => {}
         }
     }
 

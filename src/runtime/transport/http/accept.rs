@@ -39,7 +39,7 @@ enum ReadError {
     Frame(#[from] FrameError),
     #[error("connection closed in the middle of a frame")]
     TruncatedFrame,
-    #[error("this node joined a different cluster after the handshake")]
+    #[error("this node has left the peer's cluster, or joined a different one after the handshake")]
     ClusterMismatch,
     #[error("the peer authenticated with a secret that is no longer in this node's secret_file")]
     SecretRevoked,
@@ -236,10 +236,11 @@ impl MessageReader {
                 };
             }
             self.received_bytes.fetch_add(bytes_read as u64, Ordering::Relaxed);
-            if let (Some(local_cluster), Some(peer_cluster)) =
-                (self.shared.cluster(), self.peer_cluster)
-                && local_cluster != peer_cluster
-            {
+            let is_other_cluster = |peer_cluster| match self.shared.cluster() {
+                Some(local_cluster) => local_cluster != peer_cluster,
+                None => self.shared.identity.abandoned_clusters.contains(&peer_cluster),
+            };
+            if self.peer_cluster.is_some_and(is_other_cluster) {
                 return Err(ReadError::ClusterMismatch);
             }
             if !self.auth_state.is_valid(&self.shared.identity.peer_auth) {

@@ -128,6 +128,8 @@ fn legacy_report(name: &str) -> PeerReport {
         oldest: format::FIRST_VERSION,
         known: None,
         could_refill: false,
+        origin: None,
+        abandoned: Vec::new(),
     }
 }
 

@@ -35,6 +35,7 @@ fn stored_identity() -> StoredIdentity {
         incarnation: 5,
         peer_addresses: vec!["10.0.0.2:1".into()],
         lease: Some(HeartbeatLease { incarnation: 5, heartbeat: 100, alive_us: 60_000_000 }),
+        origin: None,
     }
 }
 
@@ -61,6 +62,8 @@ fn report_from_b(member: Option<MemberReport>) -> PeerReport {
         oldest: format::FIRST_VERSION,
         known: member,
         could_refill: true,
+        origin: None,
+        abandoned: Vec::new(),
     }
 }
 
