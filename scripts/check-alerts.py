@@ -69,6 +69,7 @@ class Scenario:
         for bound, share in (("0.02", 0.95), ("0.1", 1), ("0.5", 1), ("+Inf", 1)):
             add("kinfold_store_commit_seconds_bucket", lambda minute, share=share: 6000 * minute * share, le=bound)
         add("kinfold_store_log_bytes", 300e6)
+        add("kinfold_exchange_failing_partitions", lambda minute: minute % 10 // 9)
         add("kinfold_exchange_age_seconds", lambda minute: minute % 2 * 60)
         add("kinfold_changes_behind_seconds", 0, table="feed")
         add("kinfold_reconciler_quarantined", 0, name="cart-union")
@@ -281,6 +282,11 @@ def clock_skew(scenario):
 @case(150, "ExchangeStopped instance=b")
 def anti_entropy_stalled(scenario):
     scenario.set("kinfold_exchange_age_seconds", lambda minute: 60 * minute, instance="b")
+
+
+@case(90, "ExchangeFailing instance=b")
+def anti_entropy_failing(scenario: Scenario) -> None:
+    scenario.set("kinfold_exchange_failing_partitions", 2, instance="b")
 
 
 @case(90, "ExpiryBehind instance=b")

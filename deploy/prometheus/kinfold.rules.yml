@@ -193,6 +193,13 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} has not run anti-entropy for {{ $value | humanizeDuration }}"
+      - alert: KinfoldExchangeFailing
+        expr: "kinfold_exchange_failing_partitions > 0"
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} keeps failing to repair {{ $value }} partitions"
       - alert: KinfoldExpiryBehind
         expr: "kinfold_expired_items_behind_seconds > 3600"
         for: 10m

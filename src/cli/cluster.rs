@@ -272,7 +272,9 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
             cell(&transfer["partitions"]),
         ))?;
     }
-    for line in array_field(&response["strict"], "says") {
+    for line in
+        array_field(response, "warnings").iter().chain(array_field(&response["strict"], "says"))
+    {
         output.line(&cell(line))?;
     }
     for line in security_summary(array_field(response, "members")) {

@@ -5,6 +5,7 @@
 
 mod recover;
 mod strict;
+mod warnings;
 
 use std::future::ready;
 use std::sync::Arc;
@@ -22,9 +23,6 @@ use crate::lookup_errors::no_such_table;
 use crate::problem::Problem;
 use crate::query::Query;
 use crate::{ApiRequest, ApiResult, path};
-
-/// Maximum number of tables named in a warning. The rest are only counted.
-const MAX_TABLES_IN_WARNING: usize = 8;
 
 impl Endpoint {
     /// Returns the cluster status as seen by this node.
@@ -65,6 +63,10 @@ impl Endpoint {
           ],
           "properties": {"missing_seeds": {"type": "array", "items": {"type": "string"}}},
           "required": ["missing_seeds"]
+        },
+        "warnings": {
+          "type": "array", "items": {"type": "string"},
+          "description": "Present if repairs keep failing, `n` is changing or `w` cannot be met."
         },
         "importing": {
           "type": "boolean",
@@ -174,6 +176,10 @@ async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult 
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
+    let warnings = warnings::status_warnings(node, view.members.len());
+    if !warnings.is_empty() {
+        document["warnings"] = json!(warnings);
+    }
     let missing_seeds = node.missing_seeds();
     if !missing_seeds.is_empty() {
         document["provisional"] = json!({"missing_seeds": missing_seeds});
@@ -261,7 +267,7 @@ impl Endpoint {
 async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     // Compute the warnings before this node's status changes to leaving.
-    let warnings = decommission_warnings(node);
+    let warnings = warnings::decommission_warnings(node);
     node.leave().await?;
     let change = format!("members: {} leaves", node.name());
     audit::record_change(request, node.name(), &change);
@@ -322,54 +328,6 @@ fn drain(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     audit::record_change(request, node.name(), &change);
     let document = json!({"node": node.name(), "status": status});
     Ok(crate::json_response(StatusCode::OK, &document))
-}
-
-/// Returns warnings for tables whose replication factor (N) or write quorum (W) exceeds the number
-/// of nodes left after this node leaves.
-fn decommission_warnings(node: &Node) -> Vec<String> {
-    let view = node.cluster_view();
-    let is_remaining = |member: &&MemberView| {
-        matches!(member.status, "up" | "joining") && *member.node != *node.name()
-    };
-    let remaining_node_count = view.members.iter().filter(is_remaining).count();
-    let tables = node.tables();
-    let mut under_replicated_tables: Vec<&str> = Vec::new();
-    let mut unwritable_tables: Vec<&str> = Vec::new();
-    for (name, table) in tables.iter() {
-        let n = table.definition.n;
-        if n as usize > remaining_node_count {
-            under_replicated_tables.push(name);
-        }
-        // Strict tables stay writable, because their Raft groups shrink to the number of nodes.
-        let below_write_quorum =
-            table.definition.w.resolve(n).unwrap_or(n) as usize > remaining_node_count;
-        if below_write_quorum && !table.definition.is_strict() {
-            unwritable_tables.push(name);
-        }
-    }
-    let format_names = |tables: &[&str]| {
-        let listed_names = tables[..tables.len().min(MAX_TABLES_IN_WARNING)].join(", ");
-        match tables.len().saturating_sub(MAX_TABLES_IN_WARNING) {
-            0 => listed_names,
-            omitted_count => format!("{listed_names} and {omitted_count} more"),
-        }
-    };
-    let mut warnings = Vec::new();
-    if !under_replicated_tables.is_empty() {
-        warnings.push(format!(
-            "{remaining_node_count} nodes remain, and these tables have a larger n: {}; their items will have \
-             fewer replicas",
-            format_names(&under_replicated_tables)
-        ));
-    }
-    if !unwritable_tables.is_empty() {
-        warnings.push(format!(
-            "writes to these tables need more than the {remaining_node_count} remaining nodes, and will be \
-             rejected: {}; lower their n or w",
-            format_names(&unwritable_tables)
-        ));
-    }
-    warnings
 }
 
 impl Endpoint {

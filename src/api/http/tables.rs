@@ -496,8 +496,9 @@ async fn check_impact_on_items(
     }
     Ok((old_definition.n != definition.n).then(|| {
         format!(
-            "n goes from {} to {} while the table holds items: until their replicas have moved, \
-             some seconds for a small table, reads may miss items",
+            "n goes from {} to {} while the table holds items: keep all nodes up until \
+             `kinfold cluster status` shows 0 under-replicated partitions. If a node runs a release \
+             before 0.5, reads may miss items until then",
             old_definition.n, definition.n
         )
     }))

@@ -645,7 +645,8 @@ impl Node {
         }
         let now_us = self.services.clock.now().wall_us;
         for (name, (item, records)) in &records {
-            if item.written_us + PUBLISH_GRACE_PERIOD_US < now_us {
+            // The record may be from a clock that was ahead.
+            if item.written_us.abs_diff(now_us) > PUBLISH_GRACE_PERIOD_US {
                 self.apply_name_record(name, records).await?;
             }
         }

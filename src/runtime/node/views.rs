@@ -111,6 +111,16 @@ impl Node {
         self.services.store.largest_row_bytes(table)
     }
 
+    /// Returns the name of each member on which repairs keep failing, and the number of partitions.
+    pub fn failing_repairs(&self) -> Vec<(Arc<str>, u32)> {
+        let machine = self.machine.lock();
+        let members = machine.membership().members();
+        members
+            .filter(|member| member.status != MemberStatus::Removed && member.failing_repairs > 0)
+            .map(|member| (member.name.clone(), member.failing_repairs))
+            .collect()
+    }
+
     /// Returns this node's view of the cluster.
     pub fn cluster_view(&self) -> ClusterView {
         let machine = self.machine.lock();

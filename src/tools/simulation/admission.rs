@@ -234,7 +234,7 @@ impl Simulation {
         let ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
         let ids = ids.as_chunks().0.iter().map(|id| ClusterId(u64::from_be_bytes(*id)));
         let options = BootstrapOptions {
-            require_all_seeds: false,
+            require_all_seeds: self.settings.setup.requires_all_seeds,
             abandoned_clusters: ids.collect(),
             origin: self.read_data_dir(node).stored_identity().and_then(|stored| stored.origin),
         };

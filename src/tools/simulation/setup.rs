@@ -38,6 +38,8 @@ pub enum SeedList {
 pub struct Setup {
     pub table_source: TableSource,
     pub seed_list: SeedList,
+    /// Whether the first seed bootstraps only after all other seeds have responded.
+    pub requires_all_seeds: bool,
     /// If not 0, the nodes start in random order, at most this far apart.
     pub max_start_gap_ms: u64,
     /// Additional delay of messages that carry members or layouts.
@@ -60,6 +62,7 @@ impl Setup {
             membership_delay_ms: rng.choose(&DELAYS_MS),
             catalog_delay_ms: rng.choose(&DELAYS_MS),
             module_delay_ms: rng.choose(&DELAYS_MS),
+            requires_all_seeds: rng.choose(&[false, false, true]),
         }
     }
 

@@ -78,6 +78,7 @@ function summarizeCluster(cluster) {
       `The cluster is provisional: it was bootstrapped without ${cluster.provisional.missing_seeds.join(', ')}, which may belong to an earlier cluster.`,
     );
   }
+  for (const warning of cluster.warnings ?? []) sentences.push(`Warning: ${warning}.`);
   if (cluster.importing) sentences.push('This node is importing the items of its former cluster.');
   sentences.push(isRebalancing ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
   // The API returns lower-case clauses, as the CLI prints them. Turn each into a sentence.
@@ -85,8 +86,8 @@ function summarizeCluster(cluster) {
   sentences.push(
     ...strictWarnings.map((clause) => `${clause.charAt(0).toUpperCase()}${clause.slice(1)}.`),
   );
-  const mayLackItems = cluster.provisional || cluster.importing;
-  const isDegraded = mayLackItems || isRebalancing || hints > 0 || strictWarnings.length > 0;
+  const hasWarning = cluster.provisional || cluster.importing || cluster.warnings;
+  const isDegraded = hasWarning || isRebalancing || hints > 0 || strictWarnings.length > 0;
   const severity = down.length > 0 ? 'bad' : isDegraded ? 'warn' : 'good';
   return { severity: /** @type {'good' | 'warn' | 'bad'} */ (severity), text: sentences.join(' ') };
 }

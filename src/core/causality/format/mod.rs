@@ -9,7 +9,7 @@
 //! | 4 | 0.2 | table settings encoded by name, the catalog encoded per entry, a response to undecodable messages |
 //! | 5 | 0.3 | reads that look up an idempotency key; deduplication of operations applied on several nodes; one generic peer request/response pair |
 //! | 6 | 0.4 | strict group messages report a full disk; status reports include replica health |
-//! | 7 | 0.5 | key ranges in comparisons of Merkle leaves; members report failing repairs |
+//! | 7 | 0.5 | key ranges in comparisons of Merkle leaves; gossip carries failing repairs and the cluster's origin |
 //!
 //! Guarantees:
 //!

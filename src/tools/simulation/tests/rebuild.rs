@@ -298,3 +298,65 @@ fn request_is_not_failed_by_a_coordinator_that_lacks_the_table() {
     sim.execute_effects(0, effects);
     write_items(&mut sim, 0, 2);
 }
+
+fn assert_all_items_are_readable(sim: &mut Simulation, node: usize, r: u32) {
+    let read = |request| ItemRequest { r, strict_quorum: true, ..request };
+    for response in request_items(sim, node, read) {
+        assert!(matches!(response, Response::Siblings { .. }), "n{node}: {response:?}");
+    }
+}
+
+#[test]
+fn reads_use_the_old_primaries_through_restarts_until_the_new_ones_have_the_items() {
+    assert_detects(PlantedBug::NewPrimariesReadEarly, || {
+        let mut sim = start_cluster(1, settings(3));
+        set_table(&mut sim, 1);
+        sim.run(1_000);
+        write_items(&mut sim, 0, 1);
+        sim.nodes[2].disk.is_full = true;
+        set_table(&mut sim, 3);
+        for node in [0, 1] {
+            sim.run(SETTLE_MS);
+            sim.crash(node);
+            sim.start(node);
+            sim.run(SETTLE_MS);
+            assert_all_items_are_readable(&mut sim, 2, 1);
+            assert_all_items_are_readable(&mut sim, node, 3);
+            assert!(!is_healthy(&sim, node));
+        }
+        sim.nodes[2].disk.is_full = false;
+        assert!(sim.run_until(TIMEOUT_MS, |sim| is_healthy(sim, 0)));
+        (0..3).for_each(|node| assert_has_items(&sim, node, 3));
+    });
+}
+
+#[test]
+fn lowering_n_keeps_the_writes_that_the_remaining_primary_has_missed() {
+    assert_detects(PlantedBug::NewPrimariesReadEarly, || {
+        let mut sim = start_cluster(1, settings(3));
+        set_table(&mut sim, 3);
+        sim.run(1_000);
+        sim.nodes[2].disk.is_full = true;
+        write_items(&mut sim, 0, 2);
+        set_table(&mut sim, 1);
+        sim.run(SETTLE_MS);
+        assert_all_items_are_readable(&mut sim, 2, 1);
+        sim.nodes[2].disk.is_full = false;
+        assert!(sim.run_until(TIMEOUT_MS, |sim| is_healthy(sim, 0)));
+        assert_has_items(&sim, 2, 1);
+    });
+}
+
+#[test]
+fn repairs_that_keep_failing_show_on_every_node_until_they_succeed() {
+    let mut sim = start_cluster(1, SimSettings { repair: crate::FAST_REPAIR, ..settings(3) });
+    set_table(&mut sim, 3);
+    sim.run(1_000);
+    sim.nodes[2].disk.is_full = true;
+    write_items(&mut sim, 0, 2);
+    assert!(sim.run_until(TIMEOUT_MS, |sim| (0..3).all(|node| !is_healthy(sim, node))));
+    assert!((0..3).any(|node| machine(&sim, node).counters().failing_repairs > 0));
+    sim.nodes[2].disk.is_full = false;
+    assert!(sim.run_until(TIMEOUT_MS, |sim| (0..3).all(|node| is_healthy(sim, node))));
+    assert_has_items(&sim, 2, 3);
+}
