@@ -460,9 +460,14 @@ impl Machine {
     /// Advances the transfer of partition data to this node, and gossips the layout version once
     /// the transfer is complete.
     fn advance_rebuild(&mut self) {
-        let Some(RebuildProgress { goal, incomplete_partitions, stage }) =
-            self.rebuild.tick(io!(self), self.tree_builder.trees(), &self.modules)
-        else {
+        let is_deleting_rows =
+            self.misplaced_handoff.is_deleting_rows() || self.hints.is_deleting_rows();
+        let Some(RebuildProgress { goal, incomplete_partitions, stage }) = self.rebuild.tick(
+            io!(self),
+            self.tree_builder.trees(),
+            &self.modules,
+            is_deleting_rows,
+        ) else {
             return;
         };
         self.cluster.set_incomplete_partitions(goal, incomplete_partitions);

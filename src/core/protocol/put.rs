@@ -337,6 +337,11 @@ impl QuorumWrite {
             None => {
                 self.replicas[index].status = ReplicaWriteStatus::HintedLocally;
                 actions.push(PutAction::StoreLocalHint { primary });
+                if !self.strict_quorum {
+                    // The coordinator, which acknowledged first, is now this primary's fallback.
+                    let (_, local_sets) = &mut self.acked_nodes[0];
+                    *local_sets = local_sets.union(self.replicas[index].replica_sets);
+                }
             }
         }
     }

@@ -197,6 +197,7 @@ struct WriteModel {
     w: usize,
     strict: bool,
     me: NodeId,
+    down: Vec<NodeId>,
     in_flight: Vec<(NodeId, Option<NodeId>)>,
     durable: Vec<(NodeId, Option<NodeId>)>,
     hinted: Vec<NodeId>,
@@ -208,10 +209,14 @@ impl WriteModel {
     /// stored the write.
     fn is_quorum_met(&self, nodes_with_write: &[(NodeId, Option<NodeId>)]) -> bool {
         self.replica_sets.iter().enumerate().all(|(layout_index, replica_set)| {
+            let is_coordinator_fallback = !self.replica_sets.concat().contains(&self.me)
+                || replica_set
+                    .iter()
+                    .any(|node| self.down.contains(node) || self.hinted.contains(node));
             let counts_toward_quorum = |node: NodeId, covered_primary: Option<NodeId>| {
                 replica_set.contains(&node)
                     || !self.strict
-                        && (node == self.me
+                        && (node == self.me && is_coordinator_fallback
                             || covered_primary.is_some_and(|p| replica_set.contains(&p)))
             };
             let mut counted_nodes: Vec<NodeId> = vec![];
@@ -287,6 +292,7 @@ proptest! {
             w,
             strict,
             me,
+            down: nodes(&down),
             in_flight: vec![],
             durable: vec![],
             hinted: local_hints,

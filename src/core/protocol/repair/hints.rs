@@ -221,6 +221,11 @@ impl HintedHandoff {
         }
     }
 
+    /// Returns whether the store is deleting delivered hints, possibly with their rows.
+    pub fn is_deleting_rows(&self) -> bool {
+        self.deletes_in_flight > 0
+    }
+
     /// Handles a completed hint deletion. The next batch is loaded only after all deletions finish;
     /// otherwise the same hints would be loaded again.
     pub fn on_hints_deleted(&mut self, io: &mut Io<'_>) {

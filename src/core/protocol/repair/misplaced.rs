@@ -5,12 +5,12 @@
 //! Guarantees:
 //!
 //! - A misplaced row is deleted only after every primary has stored its state durably, and only if
-//!   it has not changed since.
+//!   it has not changed since and is still misplaced.
 //! - No row is moved during a layout change or while one of its primaries is down.
 //! - One batch is in flight at a time, and each is followed by a delay proportional to the bytes
 //!   moved.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::limits::Limit;
@@ -83,6 +83,8 @@ pub(crate) struct MisplacedHandoff {
     /// The partition and replication factor of the latest handoff attempt. Partitions take turns,
     /// so that a failing handoff cannot starve the others.
     last_attempted_tree: Option<(Partition, ReplicationFactor)>,
+    /// The ids of the deletions that the store has not finished. They can outlast their handoff.
+    pending_deletions: BTreeSet<u64>,
 }
 
 impl MisplacedHandoff {
@@ -90,6 +92,11 @@ impl MisplacedHandoff {
     pub fn is_handing_off(&self, partition: Partition) -> bool {
         let matches_partition = |handoff: &PartitionHandoff| handoff.partition == partition;
         self.handoff.as_ref().is_some_and(matches_partition)
+    }
+
+    /// Returns whether the store is deleting rows that were handed off.
+    pub fn is_deleting_rows(&self) -> bool {
+        !self.pending_deletions.is_empty()
     }
 
     /// Returns whether no handoff is in progress.
@@ -212,6 +219,7 @@ impl MisplacedHandoff {
 
     /// Advances the handoff with the store's reply to the request identified by `step_id`.
     pub fn on_store_reply(&mut self, io: &mut Io<'_>, step_id: u64, reply: StoreResult) {
+        self.pending_deletions.remove(&step_id);
         let handoff = self.handoff.as_ref().filter(|handoff| handoff.step_id == step_id);
         let Some((stage, deadline_ms)) =
             handoff.map(|handoff| (handoff.stage, handoff.deadline_ms))
@@ -344,6 +352,13 @@ impl MisplacedHandoff {
             return;
         };
         let partition = handoff.partition;
+        // A change of the layout or of `n` may have made this node a primary again.
+        let is_misplaced = |(key, _): &(ItemKey, StateHash)| {
+            io.cluster.is_misplaced(partition, io.cluster.replication_factor_of(key.table()))
+        };
+        if !handoff.items.iter().all(is_misplaced) {
+            return self.end_handoff(io);
+        }
         let items = handoff.items.clone();
         let skip_confirmation = is_planted(PlantedBug::MisplacedRowDroppedEarly);
         let primary = handoff.pending_primaries.front().copied().filter(|_| !skip_confirmation);
@@ -358,6 +373,7 @@ impl MisplacedHandoff {
             }
             // Every primary has confirmed the batch, so delete the local rows.
             None => {
+                self.pending_deletions.insert(step_id);
                 let request = StoreRequest::DeleteRows { partition, items, hints: true };
                 io.store(Job::MisplacedHandoff(step_id), request);
             }

@@ -225,11 +225,15 @@ impl Rebuild {
     }
 
     /// Advances the fetching of this node's missing data. Returns any progress to report.
+    ///
+    /// No fetch starts while a handoff `is_deleting_rows`, because the Merkle trees still have those
+    /// rows, and this node may need them again.
     pub fn tick(
         &mut self,
         io: &mut Io<'_>,
         trees: &MerkleTrees,
         modules: &ModuleTracker,
+        is_deleting_rows: bool,
     ) -> Option<RebuildProgress> {
         let cluster = io.cluster;
         let is_outdated = |layout_sync: &LayoutSync| {
@@ -240,7 +244,10 @@ impl Rebuild {
         if self.layout_sync.as_ref().is_some_and(is_outdated) {
             self.end_layout_sync();
         }
-        if self.layout_sync.is_none() && cluster.membership.version_to_sync().is_some() {
+        if self.layout_sync.is_none()
+            && !is_deleting_rows
+            && cluster.membership.version_to_sync().is_some()
+        {
             self.layout_sync = self.plan_layout_sync(io);
         }
         self.drop_obsolete_tasks(io);

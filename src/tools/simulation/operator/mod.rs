@@ -159,7 +159,7 @@ impl Operator {
         let deadline_ms = self.sim.now_ms + STEP_TIMEOUT_MS;
         while let Some(problem) = find_problem(&mut self.sim) {
             if self.sim.now_ms >= deadline_ms {
-                return Err(format!("the operator waited in vain: {problem}"));
+                return Err(format!("the step timed out: {problem}"));
             }
             self.clients.step(&mut self.sim)?;
         }

@@ -55,7 +55,7 @@ impl Procedure {
 }
 
 impl Operator {
-    /// Carries out a procedure.
+    /// Executes a procedure.
     pub(super) fn follow(&mut self, procedure: Procedure) -> Outcome {
         for table in 0..EVENTUAL_TABLES.len() {
             if procedure.loses_a_disk() && self.tables[table].1.n == 1 {

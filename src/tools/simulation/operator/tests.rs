@@ -24,6 +24,15 @@ fn healthy_status_is_true_after_every_procedure() {
     }
 }
 
+/// With these seeds, a node becomes a primary again while it is handing off the partition's rows.
+#[test]
+fn handoff_does_not_delete_rows_that_are_needed_again() {
+    for seed in [124, 216] {
+        let plan = SimulationPlan::from_seed(seed, Tempo::Hectic).with_operator(seed);
+        assert_eq!(crate::explore::run_seed(seed, plan).violation, None, "seed {seed}");
+    }
+}
+
 #[test]
 #[ignore = "full tier"]
 fn operator_detects_planted_bugs() {
