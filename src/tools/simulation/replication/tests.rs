@@ -78,5 +78,5 @@ fn detects_checkpoint_ahead_of_applied_changes() {
 #[test]
 #[ignore = "full tier"]
 fn detects_fetch_from_stale_replica() {
-    assert_detected(PlantedBug::ReplicationAcceptsStaleRead, "partition");
+    assert_detected(PlantedBug::ReplicationAcceptsStaleRead, "slow-disk,disk-full,read-errors");
 }
