@@ -4,7 +4,7 @@
 //! its failure only as long as the simulator consumes random numbers in the same order, so each bug
 //! also has a dedicated test next to its fix.
 
-use crate::faults::FaultSet;
+use crate::faults::{FaultKind, FaultSet};
 use crate::plan::{SimulationPlan, Tempo};
 
 /// Arbitrary seeds to run with stress timing (`Tempo::Hectic`).
@@ -12,9 +12,15 @@ pub const HECTIC_SEEDS: std::ops::Range<u64> = 0..24;
 pub const CALM_SEEDS: std::ops::Range<u64> = 0..4;
 /// Arbitrary seeds to run with an operator.
 const OPERATOR_SEEDS: std::ops::Range<u64> = 0..40;
-/// Seeds that trigger rare faults: a cloned node, a disk that ignores fsync, and a rollback to a
-/// disk snapshot (without and with a strict table).
-const RARE_FAULT_SEEDS: [u64; 4] = [30, 31, 4_285, 4_569];
+/// Seeds to run with a fault that few random plans inject. The last one has a strict table.
+const RARE_FAULT_SEEDS: [(u64, FaultKind); 4] = [
+    (30, FaultKind::ClonedNode),
+    (31, FaultKind::LyingDisk),
+    (4_285, FaultKind::SnapshotRollback),
+    (4_569, FaultKind::SnapshotRollback),
+];
+/// Simulated duration of those runs, which exceeds the age of any restored snapshot.
+const RARE_FAULT_DURATION_MS: u64 = 18_000;
 /// Simulated duration of each run in `CALM_SEEDS`.
 const CALM_DURATION_MS: u64 = 180_000;
 
@@ -193,10 +199,13 @@ fn operator_plan(seed: u64) -> (u64, SimulationPlan) {
 
 /// Returns the seeds and plans that every build runs.
 pub fn plans() -> Vec<(u64, SimulationPlan)> {
-    let mut plans: Vec<(u64, SimulationPlan)> = HECTIC_SEEDS
-        .chain(RARE_FAULT_SEEDS)
-        .map(|seed| (seed, SimulationPlan::from_seed(seed, Tempo::Hectic)))
-        .collect();
+    let mut plans: Vec<(u64, SimulationPlan)> =
+        HECTIC_SEEDS.map(|seed| (seed, SimulationPlan::from_seed(seed, Tempo::Hectic))).collect();
+    plans.extend(RARE_FAULT_SEEDS.map(|(seed, fault)| {
+        let faults = FaultSet::from_kinds(&[fault, FaultKind::Loss, FaultKind::Partition]);
+        let plan = SimulationPlan::from_seed(seed, Tempo::Hectic).with_faults(faults);
+        (seed, SimulationPlan { duration_ms: RARE_FAULT_DURATION_MS, ..plan })
+    }));
     plans.extend(CALM_SEEDS.map(|seed| {
         let duration_ms = CALM_DURATION_MS;
         let plan = SimulationPlan::from_seed(seed, Tempo::Calm);
@@ -218,7 +227,6 @@ mod tests {
     use super::*;
     use crate::coverage::format_counts;
     use crate::explore::{RunResult, replay_command, run_seed};
-    use crate::faults::FaultKind;
 
     /// A small set of seeds for the default test tier that together exercise every check.
     const QUICK_SEEDS: [u64; 6] = [2, 3, 5, 10, 24, 31];
