@@ -23,7 +23,8 @@ fn dir_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             files.extend(dir_contents(&path));
-        } else {
+        } else if path.extension().is_none_or(|extension| extension != "code") {
+            // `Node::start` itself adds the `.code` files that other tests have compiled meanwhile.
             let bytes = fs::read(&path).expect("a file");
             files.insert(path, bytes);
         }
