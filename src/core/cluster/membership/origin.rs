@@ -1,6 +1,6 @@
 //! How a cluster was bootstrapped, and whether it is still provisional.
 //!
-//! A first seed with an empty disk cannot tell a first start from an outage of the other seeds. A
+//! To a first seed with an empty disk, an outage of the other seeds looks like a first start. A
 //! cluster that it bootstraps without a response from all of them is *provisional*: a missing seed
 //! may belong to the original cluster. The [admission check](super::admission) then makes every
 //! member rejoin that one.

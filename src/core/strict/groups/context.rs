@@ -241,7 +241,7 @@ pub(crate) struct GroupContext {
     /// The cluster's time, in microseconds since the Unix epoch.
     pub cluster_time_us: u64,
     /// The deduplication records of requests first sent before this time are old enough to expire,
-    /// even if the clocks have just been stepped. It is 0 while the node cannot tell.
+    /// even if the clocks have just been stepped. It is 0 while that time is unknown.
     pub dedup_expiry_limit_us: u64,
     /// When the groups were last loaded from the store.
     pub loaded_ms: u64,

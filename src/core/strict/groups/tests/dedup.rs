@@ -84,7 +84,7 @@ fn idle_group_expires_dedup_records_and_quiesces() {
         }
         cluster.run_until(cluster.now_ms + MINUTE_MS / 2);
         assert_eq!(record_counts(&cluster), [1; 3]);
-        // A restarted node cannot tell the age of its records, so their retention starts again.
+        // A restarted node does not know the age of its records, so their retention starts again.
         cluster.run_until(cluster.now_ms + if should_restart { 12 } else { 3 } * MINUTE_MS);
         assert_eq!(record_counts(&cluster), [0; 3]);
         let messages_before = cluster.message_count;
