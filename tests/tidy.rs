@@ -8,14 +8,15 @@ use std::path::{Path, PathBuf};
 /// Each crate in `src/`, and the workspace crates that it depends on. The other layers may use every
 /// crate in `src/core`, so their entries omit those.
 const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("api/dynamodb", &["api", "node"]),
-    ("api/http", &["base", "client", "node", "reconcile"]),
+    ("api/dynamodb", &["api", "jobs", "node"]),
+    ("api/http", &["base", "client", "jobs", "node", "reconcile"]),
     ("core/attributes", &[]),
     ("core/causality", &[]),
     ("core/cluster", &["attributes", "causality"]),
     ("core/protocol", &["causality", "cluster", "strict"]),
     ("core/strict", &["attributes", "causality"]),
     ("runtime/base", &[]),
+    ("runtime/jobs", &["base", "node"]),
     ("runtime/laws", &[]),
     ("runtime/net", &[]),
     ("runtime/node", &["base", "reconcile", "store", "transport"]),

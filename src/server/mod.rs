@@ -27,10 +27,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use kinfold_api::Api;
-use kinfold_api::access::signing_secrets;
 use kinfold_api::replication::Replicator;
 use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
+use kinfold_jobs::{Runner, maintenance};
 use kinfold_net::Listener;
 use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, gauge};
@@ -144,7 +144,8 @@ async fn serve(
         peer_gate.serve_queries(node, admission.admission_status(&startup_state));
         peer_gate.accept_connections(components.transport.clone());
         let secrets = admission.secrets();
-        let api = build_api(&config, &components, &peer_gate, secrets, &startup_state, &clock);
+        let (api, _jobs) =
+            build_api(&config, &components, &peer_gate, secrets, &startup_state, &clock);
         let stop_tx = router.route_to(api);
         if run_admitted_node(node, &mut admission, &startup_state, &mut shutdown, &reloads).await {
             router.stop_accepting().await;
@@ -156,7 +157,7 @@ async fn serve(
     }
 }
 
-/// Builds the HTTP and DynamoDB APIs of a started node, and starts their background tasks.
+/// Builds the HTTP and DynamoDB APIs of a started node, and starts its jobs.
 fn build_api(
     config: &Config,
     components: &NodeComponents,
@@ -164,9 +165,10 @@ fn build_api(
     secrets: &Arc<NodeSecrets>,
     startup_state: &StartupState,
     clock: &Arc<dyn Clock>,
-) -> Arc<Api> {
+) -> (Arc<Api>, Runner) {
     let NodeComponents { node, metrics, transport, .. } = components;
     let access_control = secrets.access_control(startup_state.created_by_v0_1);
+    let jobs = maintenance::start(node, access_control.secrets.clone());
     let replicator = Replicator::new(node, access_control.secrets.clone());
     replicator.start();
     let metric_sources = (secrets.clone(), clock.clone(), transport.clone(), replicator.clone());
@@ -178,16 +180,13 @@ fn build_api(
         families
     }));
     tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
-    if let Some(secrets) = access_control.secrets.clone() {
-        tokio::spawn(signing_secrets::reencrypt_loop(Arc::downgrade(node), secrets));
-    }
     node.set_emulator(config.node.is_emulator);
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_gate.handler())
         .with_idle_timeout(config.serving.idle_timeout)
-        .with_dynamodb(kinfold_dynamodb::start(node))
+        .with_dynamodb(kinfold_dynamodb::handler(node))
         .with_replicator(replicator)
         .with_access_control(access_control);
-    Arc::new(api)
+    (Arc::new(api), jobs)
 }
 
 /// Waits until a running node must stop. Returns true after a shutdown request and the stop delay,

@@ -10,9 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context as _;
+use kinfold_base::backoff::Backoff;
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::id::{ClusterId, ItemKey, Partition, TableId};
 use kinfold_causality::siblings::SiblingSet;
@@ -36,16 +36,14 @@ const PAGE_ROWS: usize = 64;
 const PAGE_BYTES: usize = 4 << 20;
 /// Timeout for writing one row, in milliseconds.
 const WRITE_TIMEOUT_MS: u64 = 10_000;
-/// Delay before the first retry. Retries never end, because the old store may have the only copy.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Limit of the exponential backoff, so that the import resumes soon after an outage.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Retries never end, because the old store may have the only copy. The delays stay short, so that
+/// the import resumes soon after an outage.
+const RETRY_DELAYS: Backoff = Backoff::from_millis(250, 5_000);
 
 /// Imports the items of `stores`. Returns early if the node shuts down.
 pub async fn import_abandoned_stores(node: Arc<Node>, stores: Vec<AbandonedStore>) {
     for store in stores {
-        let mut retry_delay = MIN_RETRY_DELAY;
-        loop {
+        for retry_delay in RETRY_DELAYS {
             if node.is_shutting_down() {
                 return;
             }
@@ -57,7 +55,6 @@ pub async fn import_abandoned_stores(node: Arc<Node>, stores: Vec<AbandonedStore
                     path = %store.path.display(),
                     "the import from this node's former cluster is incomplete and will be retried; keep the directory: {error:#}"
                 );
-                retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
             }
             tokio::time::sleep(retry_delay).await;
         }

@@ -17,7 +17,7 @@ use kinfold_base::logging;
 use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo};
 use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
 use kinfold_node::metrics::Metrics;
-use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices, table_names};
+use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
@@ -389,7 +389,6 @@ pub(super) async fn start(
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
     node.set_importing(!stores_to_import.is_empty());
     tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));
-    tokio::spawn(table_names::run_name_sync(Arc::downgrade(&node)));
     Ok(NodeComponents { node, store, transport, workers, metrics })
 }
 

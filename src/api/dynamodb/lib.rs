@@ -76,14 +76,7 @@ struct DynamoDbService {
     is_started: AtomicBool,
 }
 
-/// Starts the background tasks and returns the node's DynamoDB request handler.
-pub fn start(node: &Arc<Node>) -> Arc<dyn DynamoDbHandler> {
-    tokio::spawn(tables::expiry::run_ttl_backfill(Arc::downgrade(node)));
-    tokio::spawn(streams::lifecycle::run_stream_cleanup(Arc::downgrade(node)));
-    handler(node)
-}
-
-/// Returns the node's DynamoDB request handler without starting background tasks.
+/// Returns the node's DynamoDB request handler.
 pub fn handler(node: &Arc<Node>) -> Arc<dyn DynamoDbHandler> {
     Arc::new(DynamoDbService {
         request_ids: wire::RequestIdGenerator::new(node),

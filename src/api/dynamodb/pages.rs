@@ -12,17 +12,16 @@ use std::time::Duration;
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::schema::Index;
 use kinfold_attributes::{Attributes, json, size_of_item};
-use kinfold_causality::id::{ItemKey, RingPosition};
+use kinfold_causality::id::{ItemKey, Partition, RingPosition};
 use kinfold_causality::range::KeyRange;
 use kinfold_node::Node;
+use kinfold_node::strict_client::{GroupPage, PageOptions, Pager};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::index::{self as stored_index, IndexEntry};
-use kinfold_strict::request::{
-    Item, RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, Version,
-};
+use kinfold_strict::request::{Item, RequestKind, ScanProjection, Version};
 use tokio::time::Instant;
 
-use crate::context::{DynamoTable, response_error, strict_request};
+use crate::context::{DynamoTable, REQUEST_TIMEOUT_MS, strict_request};
 use crate::error::{self, Result};
 use crate::key_condition::KeyCondition;
 use crate::keys::{ItemLocation, key_attributes};
@@ -38,7 +37,7 @@ const MAX_PAGE_DURATION: Duration = Duration::from_secs(2);
 const MAX_BYTES_PER_ROUND: u32 = 2 << 20;
 /// Maximum number of partitions scanned in parallel. Parallelism grows up to this limit while
 /// partitions return few rows.
-const MAX_PARALLEL_PARTITIONS: u32 = 64;
+const MAX_PARALLEL_PARTITIONS: usize = 64;
 /// Number of table items fetched per batch when resolving secondary index entries. At the maximum
 /// item size, a batch is 25 MB.
 const ITEM_FETCH_BATCH_SIZE: usize = 64;
@@ -76,8 +75,7 @@ pub struct Paginator<'s> {
 
 #[derive(Debug, Default)]
 pub struct Page {
-    /// The page's items, each with its expiry time in microseconds since the Unix epoch.
-    pub items: Vec<(Attributes, Option<u64>)>,
+    pub items: Vec<Attributes>,
     pub bytes: usize,
     /// The key attributes of the last item read, for `LastEvaluatedKey`.
     pub last_key: Option<Attributes>,
@@ -102,7 +100,7 @@ impl ScanTarget {
         let (index, stored_index) = index.ok_or_else(|| error::no_index(name))?;
         let keys = index.keys.clone();
         node.index_read_barrier(table.id, &stored_index).await.map_err(error::internal)?;
-        let index = match node.backfill_progress(&table, &stored_index).await {
+        let index = match node.strict().backfill_progress(&table, &stored_index).await {
             Ok(None) => Some((index, stored_index)),
             Ok(Some(_)) => return Err(error::index_backfilling(name)),
             Err(rejection) => return Err(error::internal(rejection)),
@@ -241,21 +239,22 @@ impl Paginator<'_> {
     /// Reads the next page and advances the paginator.
     pub async fn next_page(&mut self, node: &Node) -> Result<Page> {
         let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
-        while !self.partitions.is_empty() {
-            let partitions = self.partitions.clone().take(parallelism as usize);
-            let remaining_items = self.limit - page.items.len();
-            let requests = partitions.map(|partition| {
-                self.target.table.partition_request(
-                    partition,
-                    self.scan_request(partition, remaining_items, parallelism),
-                )
-            });
-            let responses = node.execute_strict_batch(requests.collect()).await;
+        let groups = self.partitions.clone().map(Partition);
+        let mut pager = Pager::new(self.target.table.id, self.range.clone(), groups)
+            .after(self.start_after.clone());
+        while !pager.is_done() {
+            let options = PageOptions {
+                groups: parallelism,
+                rows: (self.limit - page.items.len()).min(1 << 16),
+                bytes: MAX_BYTES_PER_ROUND,
+                projection: ScanProjection::Values,
+                reverse: self.reverse,
+                background: self.background,
+                timeout_ms: REQUEST_TIMEOUT_MS,
+            };
             parallelism = (parallelism * 4).min(MAX_PARALLEL_PARTITIONS);
-            for response in responses {
-                let Response::ScanPage(RangeScanPage { items, resume_after }) = response else {
-                    return Err(response_error(response));
-                };
+            for result in pager.next_in_order(node.strict(), options).await {
+                let GroupPage { items, resume_after, .. } = result?;
                 let mut rows = &items[..];
                 while !rows.is_empty() {
                     let count =
@@ -270,36 +269,13 @@ impl Paginator<'_> {
                 }
                 self.start_after = resume_after;
                 if self.start_after.is_some() {
-                    // This partition has more rows. Discard the responses of later partitions to
-                    // keep the results in order.
                     parallelism = 1;
-                    break;
+                } else {
+                    self.partitions.next();
                 }
-                self.partitions.next();
             }
         }
         Ok(page)
-    }
-
-    /// Builds the scan request for the rest of `partition`. The byte budget is split among the
-    /// `parallelism` partitions of this round.
-    fn scan_request(
-        &self,
-        partition: u32,
-        remaining_items: usize,
-        parallelism: u32,
-    ) -> RequestKind {
-        let parallelism = parallelism.min(self.partitions.end() - self.partitions.start() + 1);
-        let after = self.start_after.iter().filter(|_| partition == *self.partitions.start());
-        RequestKind::Scan(RangeScan {
-            range: after
-                .fold(self.range.clone(), |range, key| range.advance_past(key, self.reverse)),
-            reverse: self.reverse,
-            limit: remaining_items.min(1 << 16) as u32,
-            max_bytes: MAX_BYTES_PER_ROUND / parallelism,
-            projection: ScanProjection::Values,
-            background: self.background,
-        })
     }
 
     /// Appends the items of `rows` to `page`, stopping when the page is full.
@@ -331,7 +307,7 @@ impl Paginator<'_> {
                 item.retain(|name, _| target.table.shape().is_projected(index, name));
             }
             page.bytes += size_of_item(&item);
-            page.items.push((item, stored_item.expires_at_us));
+            page.items.push(item);
             page.has_more = page.items.len() >= self.limit || page.bytes >= MAX_PAGE_BYTES;
             if page.has_more {
                 break;

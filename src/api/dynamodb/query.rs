@@ -166,7 +166,7 @@ impl ScanParams {
         let is_consistent = self.read_options.is_consistent;
         match target.index() {
             Some(index) if paginator.fetch_all_attributes => {
-                let items = page.items.iter().map(|(item, _)| item);
+                let items = page.items.iter();
                 self.capacity.record_read_with_fetches(table, index, items, is_consistent);
             }
             index => self.capacity.record_read(table, index, page.bytes, is_consistent),
@@ -176,7 +176,7 @@ impl ScanParams {
 
     /// Returns the items of `page` that match the filter expression.
     pub fn filtered_items<'p>(&'p self, page: &'p Page) -> impl Iterator<Item = &'p Attributes> {
-        let items = page.items.iter().map(|(item, _)| item);
+        let items = page.items.iter();
         items.filter(|item| self.filter.as_ref().is_none_or(|filter| filter.evaluate(item)))
     }
 

@@ -20,11 +20,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::schema::StreamSettings;
 use kinfold_cluster::access::Action;
+use kinfold_jobs::maintenance::stream_cleanup::visible_streams;
 use kinfold_strict::request::{ChangeQueryStart, Version};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use self::lifecycle::visible_streams;
 use self::records::format_record;
 use self::shard::Shard;
 use crate::context::{DynamoTable, RequestContext};

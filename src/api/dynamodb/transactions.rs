@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::{Attributes, size_of_item};
-use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_node::strict_client::SystemTable;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
     Condition, ExpiryPolicy, Rejection, RequestAttempt, RequestKind, Response,
@@ -82,11 +82,10 @@ impl IdempotencyToken {
     }
 
     fn put_if_absent(&self, context: &RequestContext<'_>) -> TransactionPart {
+        let record = context.node.strict().record(SystemTable::TransactionTokens, self.id);
         TransactionPart {
-            partition: context.node.partition("", &self.id),
-            // Store the token in a hidden system table. System tables have an empty name and a
-            // number: 1 is the table name registry, and 2 holds idempotency tokens.
-            key: ItemKey::new(TableId::from_name("", 2), &self.id, None),
+            partition: record.partition,
+            key: record.key,
             kind: RequestKind::Put {
                 value: Bytes::copy_from_slice(&self.request_hash),
                 content_type: "application/octet-stream".into(),

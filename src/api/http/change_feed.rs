@@ -257,7 +257,7 @@ impl ChangeFeedReader {
             let lacks_position = cursor.sources.iter().any(|source| source.position.log_id == 0);
             let groups: Vec<Partition> = (0..node.partition_count()).map(Partition).collect();
             if lacks_position && expires_at_us <= node.cluster_time_us()
-                || node.may_have_untracked_gap(&self.table, &groups, expires_at_us).await?
+                || node.strict().may_have_untracked_gap(&self.table, &groups, expires_at_us).await?
             {
                 return Err(Rejection::CursorExpired);
             }

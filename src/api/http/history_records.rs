@@ -68,12 +68,12 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
         .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, "the table keeps no history"))?;
     let (key_prefix, body) = (history.key_prefix, request.body.read(MAX_BODY_BYTES).await?);
     let bytes = match serde_json::from_slice::<Vec<Option<Version>>>(&body) {
-        Ok(positions) => {
-            postcard::to_stdvec(&node.read_history_records(&table, key_prefix, &positions).await?)
-        }
+        Ok(positions) => postcard::to_stdvec(
+            &node.strict().read_history_records(&table, key_prefix, &positions).await?,
+        ),
         Err(_) if body.is_empty() => {
-            let end_positions = node.history_barrier(&table, key_prefix).await?;
-            let complete_since_us = node.history_complete_since_us(&table).await?;
+            let end_positions = node.strict().history_barrier(&table, key_prefix).await?;
+            let complete_since_us = node.strict().history_complete_since_us(&table).await?;
             postcard::to_stdvec(&HistoryWatermark { key_prefix, end_positions, complete_since_us })
         }
         Err(error) => return Err(Problem::bad_request(error)),

@@ -118,7 +118,7 @@ async fn handle(
         Ok((Scan::from_range(table.clone(), scan_range, &query, is_streaming)?, index))
     };
     let (scan, index) = parse_request().map_err(|problem| or_not_ready(node, problem))?;
-    if let Some(built_partitions) = node.backfill_progress(&table, &index).await? {
+    if let Some(built_partitions) = node.strict().backfill_progress(&table, &index).await? {
         let partition_count = node.partition_count();
         let detail = format_args!(
             "{} has indexed {built_partitions} of {partition_count} partitions so far; retry \

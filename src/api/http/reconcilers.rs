@@ -17,7 +17,9 @@ use kinfold_cluster::catalog::{
     Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
     ModuleKind, ReconcilerDefinition, table_spec,
 };
-use kinfold_node::{LastFailure, MigrationStatus, ModuleHealth, Node, UploadOptions};
+use kinfold_jobs::Cluster;
+use kinfold_jobs::maintenance::module_migration::{MigrationStatus, migration_statuses};
+use kinfold_node::{LastFailure, ModuleHealth, Node, UploadOptions};
 use serde_json::{Value, json};
 
 use crate::lookup_errors::require_catalog;
@@ -232,11 +234,11 @@ fn migrations_to_json(
 }
 
 /// Handles `GET /v1/reconcilers`.
-async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+async fn list(node: &Arc<Node>, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     require_catalog(node)?;
     let catalog = node.catalog();
-    let migrations = node.migration_statuses().await;
+    let migrations = migration_statuses(&Cluster::new(node)).await;
     let health_by_module = logs::redacted_health(node, request.caller);
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
@@ -251,7 +253,7 @@ async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 /// Handles `GET`, `PUT` and `DELETE /v1/reconcilers/{name}`.
-async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+async fn handle(node: &Arc<Node>, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let name = path::decode_string(name)?;
     match request.parts.method {
         Method::PUT => put(node, name, request).await,
@@ -260,7 +262,7 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
     }
 }
 
-async fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
+async fn get(node: &Arc<Node>, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["digest"])?;
     require_catalog(node)?;
     let catalog = node.catalog();
@@ -286,7 +288,7 @@ async fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> Api
                 definition,
             );
             document["migrations"] =
-                migrations_to_json(node, &node.migration_statuses().await, &name);
+                migrations_to_json(node, &migration_statuses(&Cluster::new(node)).await, &name);
             crate::json_response(StatusCode::OK, &document)
         }
         Some(_) => {

@@ -403,7 +403,9 @@ impl Scan {
             limiter.large_item_budget.reserve(largest_item_bytes, &mut timeout_ms).await?;
         page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
         let page = match &self.index {
-            Some(index) => Box::pin(node.query_index(&self.table, index, page_request)).await,
+            Some(index) => {
+                Box::pin(node.strict().query_index(&self.table, index, page_request)).await
+            }
             None => node.scan_page(page_request).await,
         };
         Ok((page?, reservation))

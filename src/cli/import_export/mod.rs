@@ -21,13 +21,13 @@ mod target;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::ValueEnum;
 use hyper::StatusCode;
 use hyper::header::HeaderName;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_api::dynamodb::BEARER_AUTH_PATH;
+use kinfold_base::backoff::Backoff;
 use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
 use serde_json::Value;
@@ -35,10 +35,9 @@ use serde_json::Value;
 use super::error::{CliError, expect_success};
 use super::output::{Output, cell};
 
-/// Maximum number of attempts for a retryable request. The backoff doubles each time, for a total
-/// of about 30 seconds.
-const MAX_ATTEMPTS: u32 = 9;
-const INITIAL_BACKOFF: Duration = Duration::from_millis(125);
+/// Maximum number of retries of a request, which take about 30 seconds in total.
+const MAX_RETRIES: usize = 8;
+const RETRY_DELAYS: Backoff = Backoff::from_millis(125, 16_000);
 
 /// The file format of an import or export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -65,10 +64,10 @@ async fn retry_with_backoff<T, F>(mut send: impl FnMut() -> F) -> Result<T, CliE
 where
     F: Future<Output = Result<T, CliError>>,
 {
-    for attempt in 1..MAX_ATTEMPTS {
+    for delay in RETRY_DELAYS.take(MAX_RETRIES) {
         match send().await {
             Err(error) if error.exit_code() == super::error::EXIT_UNAVAILABLE => {
-                tokio::time::sleep(INITIAL_BACKOFF * (1 << (attempt - 1))).await;
+                tokio::time::sleep(delay).await;
             }
             result => return result,
         }

@@ -1,5 +1,5 @@
-//! Routes the peer requests for diagnostics that each node keeps in memory: module logs and hot
-//! keys.
+//! Routes the peer requests for diagnostics that each node keeps in memory: module logs, hot keys
+//! and the status of jobs.
 //!
 //! The runtime owns the data and the timeout. The state machine only routes a request and its
 //! response.
@@ -9,12 +9,13 @@ use kinfold_causality::time::Now;
 
 use crate::effect::{Effect, RequestId};
 use crate::hot_keys::{HotKeysReport, HotKeysRequest};
+use crate::jobs::{JobStatus, JobsRequest};
 use crate::machine::{Machine, io};
 use crate::message::MessageId;
 use crate::module_logs::{LogEntry, ModuleLogRequest};
 use crate::rpc::PeerResponse;
 
-/// The format version that introduced every [`DiagnosticsRequest`].
+/// The format version that introduced [`DiagnosticsRequest`].
 pub const DIAGNOSTICS_FORMAT_VERSION: u32 = 6;
 
 /// A request for one node's diagnostics.
@@ -22,6 +23,14 @@ pub const DIAGNOSTICS_FORMAT_VERSION: u32 = 6;
 pub enum DiagnosticsRequest {
     ModuleLogs(ModuleLogRequest),
     HotKeys(HotKeysRequest),
+    Jobs(JobsRequest),
+}
+
+impl DiagnosticsRequest {
+    /// Returns the format version that a peer needs for this request.
+    pub fn format_version(&self) -> u32 {
+        if matches!(self, DiagnosticsRequest::Jobs(_)) { 7 } else { DIAGNOSTICS_FORMAT_VERSION }
+    }
 }
 
 /// The response to the [`DiagnosticsRequest`] variant of the same name.
@@ -29,6 +38,7 @@ pub enum DiagnosticsRequest {
 pub enum DiagnosticsResponse {
     ModuleLogs(Vec<LogEntry>),
     HotKeys(HotKeysReport),
+    Jobs(Vec<JobStatus>),
 }
 
 impl From<DiagnosticsResponse> for PeerResponse {
@@ -36,12 +46,13 @@ impl From<DiagnosticsResponse> for PeerResponse {
         match response {
             DiagnosticsResponse::ModuleLogs(entries) => PeerResponse::ModuleLogs(Ok(entries)),
             DiagnosticsResponse::HotKeys(report) => PeerResponse::HotKeys(Ok(report)),
+            DiagnosticsResponse::Jobs(jobs) => PeerResponse::Jobs(Ok(jobs)),
         }
     }
 }
 
 impl Machine {
-    /// Sends `query` to `peer`, which must support [`DIAGNOSTICS_FORMAT_VERSION`]. The result is an
+    /// Sends `query` to `peer`, which must support its format version. The result is an
     /// [`Effect::Diagnostics`].
     pub fn request_diagnostics(
         &mut self,
@@ -54,6 +65,7 @@ impl Machine {
         let id = match query {
             DiagnosticsRequest::ModuleLogs(query) => io!(self).send_request(peer, request, query),
             DiagnosticsRequest::HotKeys(query) => io!(self).send_request(peer, request, query),
+            DiagnosticsRequest::Jobs(query) => io!(self).send_request(peer, request, query),
         };
         (id, std::mem::take(&mut self.node_state.effects))
     }

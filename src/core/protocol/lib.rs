@@ -100,6 +100,7 @@ pub mod hint;
 pub mod hot_keys;
 mod io;
 mod item;
+pub mod jobs;
 pub mod strict_tables;
 pub use cluster::ReadinessError;
 pub use item::rendering::render_with_module;

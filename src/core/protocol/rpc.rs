@@ -20,7 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
-use crate::{anti_entropy, changes, format, hot_keys, module_logs, replication_reports, scan};
+use crate::{
+    anti_entropy, changes, format, hot_keys, jobs, module_logs, replication_reports, scan,
+};
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
 /// handler and response callbacks.
@@ -168,4 +170,7 @@ peer_rpcs! {
     /// Sent to all members by the node that serves a request for a table's hot keys.
     #[serde(serialize_with = "format::only_since::<6, _, _>")]
     HotKeys(hot_keys::HotKeysRequest) -> hot_keys::HotKeysReport,
+    /// Sent to all members by the node that serves a request for the status of jobs.
+    #[serde(serialize_with = "format::only_since::<7, _, _>")]
+    Jobs(jobs::JobsRequest) -> Vec<jobs::JobStatus>,
 }

@@ -1,6 +1,7 @@
 //! Utilities shared by all crates: clocks and random numbers, logging, shared file descriptors,
-//! text decoding, the cluster secret and request signing.
+//! retry delays, text decoding, the cluster secret and request signing.
 
+pub mod backoff;
 pub mod clock;
 pub mod logging;
 pub mod secret;

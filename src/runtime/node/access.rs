@@ -4,10 +4,18 @@
 
 use std::time::Duration;
 
-use kinfold_cluster::access::SecurityStatus;
+use kinfold_base::secret::Secrets;
 use kinfold_cluster::access::limits::{BucketCharge, LimitExceeded};
+use kinfold_cluster::access::{KeyId, OneTimePad, SecurityStatus};
 
 use crate::{Node, lock};
+
+/// Derives the one-time pads that encrypt an access key's signing secret, one pad per cluster
+/// secret.
+pub fn signing_secret_pads(secrets: &Secrets, id: KeyId) -> Vec<OneTimePad> {
+    let encryption_pads = secrets.sign(&[b"kinfold signing secret", &id.0]);
+    secrets.raw_fingerprints().into_iter().zip(encryption_pads).collect()
+}
 
 impl Node {
     /// Returns the time since any peer was last heard from, or `None` in a single-node cluster.

@@ -215,7 +215,7 @@ impl Node {
         self.step(Input::PublishCatalogChange { request, change, timeout_ms });
         let outcome = outcome.await;
         if let Some((name, previous)) = changed_table {
-            self.sync_changed_history(&name, previous.as_deref(), timeout_ms).await;
+            self.strict().sync_changed_history(&name, previous.as_deref(), timeout_ms).await;
         }
         if let Some(table) = change_feed_table {
             self.start_change_feed(&table, timeout_ms).await;

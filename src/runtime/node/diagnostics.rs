@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::membership::MemberStatus;
-use kinfold_protocol::diagnostics::{
-    DIAGNOSTICS_FORMAT_VERSION, DiagnosticsRequest, DiagnosticsResponse,
-};
+use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use kinfold_protocol::effect::{Address, RequestId};
+use kinfold_protocol::jobs::{JobStatus, JobsRequest};
 use kinfold_protocol::message::{Message, MessageId};
 use tokio::sync::oneshot;
 
@@ -29,7 +28,37 @@ pub struct MissingNodes {
     pub outdated: Vec<Arc<str>>,
 }
 
+/// Returns the status of the jobs that run on a node.
+pub type JobSource = Box<dyn Fn() -> Vec<JobStatus> + Send + Sync>;
+
 impl Node {
+    /// Connects the node's job runner. Panics if the node already has one.
+    pub fn set_job_source(&self, source: JobSource) {
+        assert!(self.job_source.set(source).is_ok(), "a node has one job runner");
+    }
+
+    /// Returns the status of the jobs that run on this node.
+    pub fn local_jobs(&self) -> Vec<JobStatus> {
+        self.job_source.get().map(|source| source()).unwrap_or_default()
+    }
+
+    /// Returns the jobs of all members with the name of their node, those that need attention first.
+    /// Each peer has `timeout` to respond.
+    pub async fn jobs(&self, timeout: Duration) -> (Vec<(Arc<str>, JobStatus)>, MissingNodes) {
+        let mut all_jobs = Vec::new();
+        let query = DiagnosticsRequest::Jobs(JobsRequest);
+        let missing = self.collect_diagnostics(query, timeout, |node, response| {
+            if let DiagnosticsResponse::Jobs(jobs) = response {
+                all_jobs.extend(jobs.into_iter().map(|job| (node.clone(), job)));
+            }
+        });
+        let missing = missing.await;
+        all_jobs.sort_by_cached_key(|(node, job)| {
+            (job.state, job.name.clone(), job.subject.clone(), node.clone())
+        });
+        (all_jobs, missing)
+    }
+
     /// Runs `query` on every member, including this node, and calls `on_response` with each
     /// member's name and response. Each peer has `timeout` to respond.
     pub(super) async fn collect_diagnostics(
@@ -43,7 +72,7 @@ impl Node {
             if member.status == MemberStatus::Removed || member.name == self.name {
                 continue;
             }
-            if member.wire_version < DIAGNOSTICS_FORMAT_VERSION {
+            if member.wire_version < query.format_version() {
                 missing.outdated.push(member.name.clone());
             } else {
                 peers.push((member.node, member.name.clone()));
@@ -111,6 +140,7 @@ impl Node {
 
     fn local_diagnostics(&self, query: &DiagnosticsRequest) -> DiagnosticsResponse {
         match query {
+            DiagnosticsRequest::Jobs(_) => DiagnosticsResponse::Jobs(self.local_jobs()),
             DiagnosticsRequest::ModuleLogs(query) => {
                 DiagnosticsResponse::ModuleLogs(self.local_module_logs(&query.digests))
             }

@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_base::backoff::Backoff;
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::SiblingSet;
@@ -45,9 +46,8 @@ pub const MAX_DURATION: Duration = Duration::from_secs(600);
 const SCAN_PAGE_SIZE: u32 = 512;
 /// Total number of failed page reads retried per dry run: enough for a restarting node, but bounded
 /// if a node stays down.
-const MAX_RETRIES: u32 = 20;
-/// Delay before a failed page read is retried.
-const PAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRIES: usize = 20;
+const RETRY_DELAYS: Backoff = Backoff::from_millis(100, 200);
 /// Maximum throttling delay between two page reads.
 const MAX_PAGE_DELAY: Duration = Duration::from_millis(100);
 /// Minimum duration of the merge thread's throttling sleep. Shorter sleeps are imprecise, so they
@@ -187,7 +187,7 @@ impl Node {
             item_limit,
             is_upload,
             progress: Arc::new(progress),
-            retries_left: MAX_RETRIES,
+            retry_delays: RETRY_DELAYS.take(MAX_RETRIES),
         };
         self.runtime.spawn(async move {
             let mut report = report;
@@ -370,7 +370,7 @@ struct DryRunScanner {
     item_limit: u64,
     is_upload: bool,
     progress: Arc<watch::Sender<DryRunProgress>>,
-    retries_left: u32,
+    retry_delays: std::iter::Take<Backoff>,
 }
 
 impl DryRunScanner {
@@ -528,11 +528,8 @@ impl DryRunScanner {
                 Err(Rejection::NoSuchTable) => return Err(AdminError::NoSuchTable),
                 Err(error) => {
                     tracing::debug!(partition = partition.0, %error, "dry run failed to read a page");
-                    let Some(retries_left) = self.retries_left.checked_sub(1) else {
-                        return Ok(None);
-                    };
-                    self.retries_left = retries_left;
-                    tokio::time::sleep(PAGE_RETRY_DELAY).await;
+                    let Some(delay) = self.retry_delays.next() else { return Ok(None) };
+                    tokio::time::sleep(delay).await;
                 }
             }
         }

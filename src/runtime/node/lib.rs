@@ -35,7 +35,6 @@ mod lifecycle;
 mod local_modules;
 mod machine_lock;
 pub mod metrics;
-mod migration;
 mod module_logs;
 mod no_modules;
 mod recovery;
@@ -44,6 +43,7 @@ mod replication_support;
 mod requests;
 mod standby;
 mod strict;
+pub mod strict_client;
 mod strict_scans;
 pub mod table_names;
 mod task_failures;
@@ -59,15 +59,15 @@ use bytes::Bytes;
 use tokio::runtime::RuntimeFlavor;
 use tokio::sync::oneshot;
 
+pub use access::signing_secret_pads;
 pub use admin::{AdminError, UploadOptions, UploadResult};
 pub use config_modules::ConfigModule;
 pub use config_tables::ConfigTables;
-pub use diagnostics::MissingNodes;
+pub use diagnostics::{JobSource, MissingNodes};
 pub use history::HistoryEvent;
 pub use hot_keys::{ClusterHotKeys, HotKey, KeyAccess};
 pub use lifecycle::NotReadyError;
 use machine_lock::MachineLock;
-pub use migration::{MigrationProgress, MigrationStatus};
 pub use module_logs::ClusterModuleLog;
 pub use no_modules::NoModules;
 pub use recovery::RecoveryResult;
@@ -184,6 +184,7 @@ pub struct Node {
     /// The transport to peers. Set later by [`Node::start`], because creating the transport
     /// requires the node.
     transport: OnceLock<Arc<dyn Transport>>,
+    job_source: OnceLock<JobSource>,
     inbox: Arc<Inbox>,
     /// Response channels of in-flight item requests on eventually consistent tables.
     pending_item_requests: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
@@ -278,6 +279,7 @@ impl Node {
             rate_limits: Mutex::default(),
             hot_key_tracker: Mutex::default(),
             transport: OnceLock::new(),
+            job_source: OnceLock::new(),
             inbox: Arc::default(),
             pending_item_requests: Mutex::default(),
             pending_catalog_changes: Mutex::default(),
@@ -560,6 +562,11 @@ impl Node {
     /// Returns the node's configured name.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the node's metrics registry.
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.services.metrics
     }
 
     /// Returns the current tables without locking the state machine.

@@ -5,6 +5,8 @@
 
 use std::sync::atomic::Ordering;
 
+use kinfold_cluster::membership::MemberStatus;
+
 use crate::Node;
 
 /// The reason why a node is not ready for clients.
@@ -59,6 +61,20 @@ impl Node {
     pub(super) fn serving_health(&self) -> Result<(), NotReadyError> {
         self.readiness()?;
         Ok(self.machine.lock().traffic_readiness()?)
+    }
+
+    /// Returns whether the node is ready to run jobs. With `as_leader`, it must also be the
+    /// maintenance leader: the live, fully joined member with the lowest id in a cluster that has
+    /// Raft groups. Two nodes may briefly both be the leader.
+    pub fn may_run_jobs(&self, as_leader: bool) -> bool {
+        let machine = self.machine.lock();
+        let members = machine.membership().members();
+        let candidates = members
+            .filter(|member| member.status == MemberStatus::Up && machine.is_up(member.node));
+        let is_leader = machine.has_strict_groups()
+            && candidates.map(|member| member.node).min()
+                == Some(machine.membership().local_member().node);
+        machine.readiness().is_ok() && (is_leader || !as_leader)
     }
 
     /// Permanently fails the load balancer check ahead of shutdown. Requests are still served.

@@ -11,6 +11,7 @@
 //! keys are never labels.
 
 mod access;
+mod jobs;
 pub mod legacy_format;
 mod machine;
 mod requests;
@@ -35,6 +36,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use self::access::UnauthorizedCounter;
+pub use self::jobs::job_metrics;
 pub use self::machine::{protocol_metrics, strict_metrics};
 pub use self::requests::EndpointKind;
 use self::requests::RequestMetrics;

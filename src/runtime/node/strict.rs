@@ -15,6 +15,7 @@ use kinfold_strict::groups::{Degradation, UnderReplicated};
 use kinfold_strict::request::{Rejection, Response};
 use tokio::sync::oneshot;
 
+use crate::strict_client::StrictClient;
 use crate::{Node, lock};
 
 /// Maximum wait for Raft leadership transfers at shutdown. Far longer than a transfer takes, but
@@ -68,6 +69,11 @@ fn shutting_down_response() -> Response {
 }
 
 impl Node {
+    /// Returns the client for the node's own requests to the Raft groups.
+    pub fn strict(&self) -> StrictClient<'_> {
+        StrictClient(self)
+    }
+
     /// Starts a request on a strict table immediately, and returns a future for its response.
     pub fn execute_strict(
         &self,

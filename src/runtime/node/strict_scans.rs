@@ -14,19 +14,17 @@ use kinfold_protocol::effect::{
 };
 use kinfold_protocol::message::{Rejection, Response, ValueResponse};
 use kinfold_protocol::render_with_module;
-use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
-use kinfold_strict::request::{
-    Item, RangeScan, RangeScanPage, Rejection as StrictRejection, RequestKind,
-    Response as StrictResponse, ScanProjection, size_bytes,
-};
+use kinfold_protocol::strict_tables::conversions;
+use kinfold_strict::request::{Item, Rejection as StrictRejection, ScanProjection, size_bytes};
 
 use crate::Node;
+use crate::strict_client::{GroupPage, PageOptions, Pager};
 
 /// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
 pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;
 /// Maximum number of partitions scanned in parallel. Each partition gets an equal part of the
 /// page's size limit.
-const MAX_SCAN_FAN_OUT: u32 = 64;
+const MAX_SCAN_FAN_OUT: usize = 64;
 /// Time after which a non-empty page is returned even if it is not full, so that the client sees
 /// progress.
 const PAGE_TIME_BUDGET_MS: u64 = 1_000;
@@ -70,6 +68,9 @@ impl Node {
         // If the scan covers one partition, return the first non-empty read as the page, so that
         // the page is a consistent snapshot.
         let is_single_partition = request.position.partition.0 == last_partition;
+        let groups = (request.position.partition.0..=last_partition).map(Partition);
+        let mut pager = Pager::new(table.id, request.range.clone(), groups)
+            .after(request.position.after.clone());
         let mut builder = PageBuilder {
             cursor: request.position.clone(),
             items: Vec::new(),
@@ -83,27 +84,14 @@ impl Node {
             if elapsed_ms >= builder.request.timeout_ms {
                 return Err(self.quorum_unmet_error());
             }
-            let batch_start = builder.cursor.partition.0;
-            let batch_end = last_partition.min(batch_start.saturating_add(fan_out - 1));
-            let requests = (batch_start..=batch_end).map(|partition| {
-                let remaining_ms = builder.request.timeout_ms - elapsed_ms;
-                builder.partition_request(table, Partition(partition), fan_out, remaining_ms)
-            });
+            let options = builder.options(fan_out, builder.request.timeout_ms - elapsed_ms);
             let mut is_truncated = false;
-            for response in self.execute_strict_batch(requests.collect()).await {
-                let partition_page = match response {
-                    StrictResponse::ScanPage(partition_page) => partition_page,
-                    StrictResponse::Rejected(rejection) => {
-                        return Err(self.to_scan_rejection(rejection));
-                    }
-                    other => unreachable!("unexpected response to a scan: {other:?}"),
-                };
+            for result in pager.next_in_order(self.strict(), options).await {
+                let partition_page =
+                    result.map_err(|rejection| self.to_scan_rejection(rejection))?;
                 is_truncated = partition_page.resume_after.is_some();
                 if let PageProgress::Full(next_position) = builder.append(partition_page) {
                     return Ok(builder.finish(next_position));
-                }
-                if is_truncated {
-                    break;
                 }
             }
             let next_position =
@@ -173,47 +161,27 @@ impl Node {
 }
 
 impl PageBuilder {
-    /// Builds the scan request for the unread part of a partition.
-    fn partition_request(
-        &self,
-        table: &Table,
-        partition: Partition,
-        fan_out: u32,
-        timeout_ms: u64,
-    ) -> StrictItemRequest {
+    /// Returns the options for reading the rest of the page from `groups` partitions.
+    fn options(&self, groups: usize, timeout_ms: u64) -> PageOptions {
         let request = &self.request;
-        let after_key = self.cursor.after.as_ref();
-        let after_key = after_key.filter(|_| partition == self.cursor.partition);
-        let range = match after_key {
-            Some(after_key) => request.range.clone().advance_past(after_key, request.reverse),
-            None => request.range.clone(),
-        };
-        // If the page is full, still request one item, to find out whether more follow.
-        let remaining_items = request.limit.saturating_sub(self.items.len() as u32);
-        let scan = RangeScan {
-            range,
-            reverse: request.reverse,
-            limit: remaining_items.max(1),
-            max_bytes: MAX_PAGE_BYTES / fan_out,
+        PageOptions {
+            groups,
+            // If the page is full, still request one item, to find out whether more follow.
+            rows: (request.limit as usize).saturating_sub(self.items.len()).max(1),
+            bytes: MAX_PAGE_BYTES,
             projection: match (request.hash_only, request.raw) {
                 (true, _) => ScanProjection::Metadata,
                 (false, true) => ScanProjection::ValuesAndState,
                 (false, false) => ScanProjection::Values,
             },
+            reverse: request.reverse,
             background: request.low_priority,
-        };
-        StrictItemRequest {
-            partition,
-            // Use a placeholder item key: the Raft group reads only the table id from the key.
-            key: ItemKey::new(table.id, &[0], None),
-            kind: RequestKind::Scan(scan),
-            attempt: None,
             timeout_ms,
         }
     }
 
     /// Adds a partition's results to the page and advances the cursor.
-    fn append(&mut self, partition_page: RangeScanPage) -> PageProgress {
+    fn append(&mut self, partition_page: GroupPage) -> PageProgress {
         let partition = self.cursor.partition;
         for (key, item) in partition_page.items {
             if self.items.len() >= self.request.limit as usize {

@@ -14,29 +14,27 @@
 //! - An eventual table uses the reservation if a majority responds promptly, and is otherwise
 //!   created without one.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+mod sync;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::range::{KeyRange, SortKeyBounds};
+use kinfold_base::backoff::Backoff;
+use kinfold_causality::id::{Partition, TableId};
 use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
 use kinfold_protocol::effect::StoreError;
 use kinfold_protocol::message::Rejection as NodeRejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::request::{
-    Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
-    ScanProjection, StallCause, Version, WriteOutcome,
+    Condition, Item, Rejection, RequestKind, Response, StallCause, Version,
 };
 use serde_json::{Value, json};
 
-use crate::{AdminError, Node, TaskFailures};
+pub use self::sync::NameRegistry;
+use crate::strict_client::{SystemRecord, SystemTable, table_request};
+use crate::{AdminError, Node};
 
-/// Partition key shared by all table name reservation records, so that one Raft group stores them
-/// and one scan lists them.
-const NAMES_PARTITION_KEY: &[u8] = b"names";
 /// Maximum wait for the name reservation of an eventual table: long enough for one leader election.
 const EVENTUAL_RESERVATION_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of compare-and-set attempts on a contended table name.
@@ -46,25 +44,8 @@ const BACKGROUND_TIMEOUT_MS: u64 = 5_000;
 /// Maximum number of peers with which a node compares catalogs before it treats a table name as
 /// free. Gossip reaches one peer per round, so a majority of a large cluster would take minutes.
 const MAX_CATALOG_COMPARISONS: usize = 3;
-/// Delay between retries, such as of a table drop in the Raft groups that did not acknowledge it.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Interval at which the background task checks the catalog for changes.
-const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of catalog polls between unconditional syncs of the table name reservations. These syncs
-/// cover a node that crashed after reserving a name.
-const POLLS_PER_FULL_SYNC: u32 = 120;
-/// Time that a node has to add a table to the catalog after reserving the table's name. After that,
-/// the background task adds the table.
-const PUBLISH_GRACE_PERIOD_US: u64 = 60_000_000;
-/// Maximum number of name records read per scan page.
-const SCAN_PAGE_SIZE: u32 = 1_000;
-const SCAN_PAGE_BYTES: u32 = 1 << 20;
-
-/// Returns the id of the hidden table that stores table name reservations. That table's name is
-/// empty, so it cannot collide with a user table.
-fn registry_table_id() -> TableId {
-    TableId::from_name("", 1)
-}
+/// Delays between retries, such as of a table drop in the Raft groups that did not acknowledge it.
+const RETRY_DELAYS: Backoff = Backoff::from_millis(25, 100);
 
 /// An error in reserving or releasing a table name.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -236,9 +217,10 @@ impl Node {
         timeout_ms: u64,
     ) -> Result<(), AdminError> {
         self.ensure_ready()?;
+        let mut delays = RETRY_DELAYS;
         let wait = async {
             while self.check_catalog_compared().is_err() && self.catalog().table(name).is_none() {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(delays.next_delay()).await;
             }
         };
         let result = tokio::time::timeout(Duration::from_millis(timeout_ms), wait).await;
@@ -319,7 +301,7 @@ impl Node {
         let has_derived_rows =
             self.tables().get(&name).is_some_and(|table| table.creation_versions.is_some());
         let outcome = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await?;
-        // Drop the table's data and release its name. If this fails, `run_name_sync` or the next
+        // Drop the table's data and release its name. If this fails, a maintenance job or the next
         // creation of a table with this name finishes the cleanup.
         if is_strict {
             let table = TableId::from_name(&name, incarnation);
@@ -346,16 +328,11 @@ impl Node {
         table: TableId,
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
-        let mut remaining_groups: Vec<Partition> =
-            (0..self.partition_count()).map(Partition).collect();
+        let (mut remaining_groups, mut delays) = (self.strict().groups(), RETRY_DELAYS);
         loop {
-            let drop_request = |partition: &Partition| StrictItemRequest {
-                partition: *partition,
-                // Use a placeholder item key: the Raft group reads only the table id from the key.
-                key: ItemKey::new(table, &[0], None),
-                kind: RequestKind::DropTable,
-                attempt: None,
+            let drop_request = |group: &Partition| StrictItemRequest {
                 timeout_ms: self.remaining_ms(deadline_ms),
+                ..table_request(table, *group, RequestKind::DropTable)
             };
             let responses = self
                 .execute_strict_batch(remaining_groups.iter().map(drop_request).collect())
@@ -371,7 +348,7 @@ impl Node {
                     remaining_groups.len(),
                 )));
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(delays.next_delay()).await;
         }
     }
 
@@ -411,12 +388,12 @@ impl Node {
             // Read before writing, so that a missing quorum causes a definite failure instead of an
             // ambiguous one.
             let current_record = self.read_name_record(name, deadline_ms).await?;
-            let condition = match &current_record {
-                None => Condition::Absent,
+            let version = match &current_record {
+                None => None,
                 Some((version, record)) => {
                     self.apply_name_record(name, record).await?;
                     self.finish_interrupted_drop(name, record, deadline_ms).await?;
-                    Condition::VersionIn(vec![*version])
+                    Some(*version)
                 }
             };
             let catalog = self.catalog();
@@ -427,8 +404,10 @@ impl Node {
                 incarnation: catalog.next_generation(name, definition),
                 definition: Some(definition.clone()),
             };
-            if let Some(record_version) =
-                self.write_name_record(name, &new_record, condition, deadline_ms).await?
+            if let Some(record_version) = self
+                .name_record(name, deadline_ms)
+                .compare_and_set(version, new_record.encode())
+                .await?
             {
                 let previous_record = current_record.map(|(_, record)| record);
                 return Ok(ReservationOutcome::Reserved(Box::new(NameReservation {
@@ -471,16 +450,13 @@ impl Node {
 
     /// Restores the previous name record after table creation failed.
     async fn cancel_reservation(&self, name: &str, reservation: NameReservation) {
-        let condition = Condition::VersionIn(vec![reservation.record_version]);
-        let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+        let record = self.name_record(name, self.now_ms() + BACKGROUND_TIMEOUT_MS);
+        let version = reservation.record_version;
         let result = match reservation.previous_record {
             Some(previous) => {
-                self.write_name_record(name, &previous, condition, deadline_ms).await.map(drop)
+                record.compare_and_set(Some(version), previous.encode()).await.map(drop)
             }
-            None => self
-                .call_name_registry(name, RequestKind::Delete { condition }, deadline_ms)
-                .await
-                .map(drop),
+            None => record.delete(Condition::VersionIn(vec![version])).await,
         };
         if let Err(error) = result {
             tracing::warn!(table = name, %error, "failed to cancel a table name reservation");
@@ -496,17 +472,19 @@ impl Node {
         let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
         let released_record = NameRecord { incarnation, definition: None };
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let condition = match self.read_name_record(name, deadline_ms).await? {
-                None => Condition::Absent,
+            let version = match self.read_name_record(name, deadline_ms).await? {
+                None => None,
                 Some((_, record))
                     if record.incarnation > incarnation || record == released_record =>
                 {
                     return Ok(());
                 }
-                Some((version, _)) => Condition::VersionIn(vec![version]),
+                Some((version, _)) => Some(version),
             };
-            let new_version =
-                self.write_name_record(name, &released_record, condition, deadline_ms).await?;
+            let new_version = self
+                .name_record(name, deadline_ms)
+                .compare_and_set(version, released_record.encode())
+                .await?;
             if new_version.is_some() {
                 return Ok(());
             }
@@ -520,176 +498,13 @@ impl Node {
         name: &str,
         deadline_ms: u64,
     ) -> Result<Option<(Version, NameRecord)>, AdminError> {
-        match self.call_name_registry(name, RequestKind::Get, deadline_ms).await? {
-            Response::Item(Some(item)) => {
-                let record = NameRecord::decode(&item).map_err(AdminError::TableName)?;
-                Ok(Some((item.version, record)))
-            }
-            _ => Ok(None),
-        }
+        let Some(item) = self.name_record(name, deadline_ms).get().await? else { return Ok(None) };
+        Ok(Some((item.version, NameRecord::decode(&item).map_err(AdminError::TableName)?)))
     }
 
-    /// Writes a name record conditionally. Returns the new version, or `None` if the condition
-    /// failed.
-    async fn write_name_record(
-        &self,
-        name: &str,
-        record: &NameRecord,
-        condition: Condition,
-        deadline_ms: u64,
-    ) -> Result<Option<Version>, AdminError> {
-        let put_request = RequestKind::Put {
-            value: record.encode(),
-            content_type: "application/json".into(),
-            expiry: ExpiryPolicy::Never,
-            condition,
-        };
-        Ok(match self.call_name_registry(name, put_request, deadline_ms).await? {
-            Response::Written { outcome: WriteOutcome::Done { version }, .. } => Some(version),
-            _ => None,
-        })
-    }
-
-    /// Sends a request to the Raft group that stores the table names.
-    async fn call_name_registry(
-        &self,
-        name: &str,
-        request: RequestKind,
-        deadline_ms: u64,
-    ) -> Result<Response, AdminError> {
-        let sort_key = Some(name.as_bytes()).filter(|name| !name.is_empty());
-        let item = StrictItemRequest {
-            partition: self.partition("", NAMES_PARTITION_KEY),
-            key: ItemKey::new(registry_table_id(), NAMES_PARTITION_KEY, sort_key),
-            kind: request,
-            attempt: None,
-            timeout_ms: self.remaining_ms(deadline_ms),
-        };
-        match self.execute_strict(item).await {
-            Response::Rejected(rejection) => Err(rejection.into()),
-            response => Ok(response),
-        }
-    }
-}
-
-/// Periodically reconciles the table name reservations with the catalog, until the node is dropped.
-/// The two can differ if a table predates the Raft groups, or if a node crashed while creating or
-/// dropping a table.
-pub async fn run_name_sync(node: Weak<Node>) {
-    let mut last_synced_entries = Vec::new();
-    let mut polls_since_sync = 0;
-    let mut failures = TaskFailures::new("table_name_sync");
-    loop {
-        tokio::time::sleep(CATALOG_POLL_INTERVAL).await;
-        let Some(node) = node.upgrade() else { return };
-        let entries = node.catalog_name_entries();
-        polls_since_sync += 1;
-        if !node.is_maintenance_leader()
-            || entries == last_synced_entries && polls_since_sync < POLLS_PER_FULL_SYNC
-        {
-            continue;
-        }
-        let result = node.sync_name_records(&entries).await;
-        failures.record(&node, "all tables", &result);
-        if result.is_ok() {
-            (last_synced_entries, polls_since_sync) = (entries, 0);
-        }
-    }
-}
-
-/// A table name, its latest incarnation, and whether the table currently exists.
-type CatalogNameEntry = (Arc<str>, u64, bool);
-
-impl Node {
-    fn catalog_name_entries(&self) -> Vec<CatalogNameEntry> {
-        let catalog = self.catalog();
-        let entry = |name: &Arc<str>| {
-            let table_exists = catalog.table(name).is_some();
-            (name.clone(), catalog.generation(name), table_exists)
-        };
-        catalog.table_names().map(entry).collect()
-    }
-
-    async fn sync_name_records(&self, entries: &[CatalogNameEntry]) -> Result<(), AdminError> {
-        let records = self.scan_name_records().await?;
-        for (name, incarnation, table_exists) in entries {
-            let (version, stored_record) = match records.get(&**name) {
-                Some((item, records)) => (Some(item.version), Some(records)),
-                None => (None, None),
-            };
-            let recorded_incarnation =
-                stored_record.map_or(0, |stored_record| stored_record.incarnation);
-            let has_table =
-                stored_record.is_some_and(|stored_record| stored_record.definition.is_some());
-            if recorded_incarnation > *incarnation
-                || recorded_incarnation == *incarnation && has_table == *table_exists
-            {
-                continue;
-            }
-            if !table_exists {
-                if let Some(stored_record) = stored_record {
-                    let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-                    self.finish_interrupted_drop(name, stored_record, deadline_ms).await?;
-                }
-                self.release_name(name, *incarnation).await?;
-                continue;
-            }
-            let new_record = NameRecord {
-                incarnation: *incarnation,
-                definition: self.catalog().table(name).cloned(),
-            };
-            let condition =
-                version.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version]));
-            let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-            self.write_name_record(name, &new_record, condition, deadline_ms).await?;
-        }
-        let now_us = self.services.clock.now().wall_us;
-        for (name, (item, records)) in &records {
-            // The record may be from a clock that was ahead.
-            if item.written_us.abs_diff(now_us) > PUBLISH_GRACE_PERIOD_US {
-                self.apply_name_record(name, records).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads all table name reservation records, skipping any that cannot be decoded.
-    async fn scan_name_records(&self) -> Result<BTreeMap<String, (Item, NameRecord)>, AdminError> {
-        let mut records = BTreeMap::new();
-        let mut range = KeyRange::for_partition_key(
-            registry_table_id(),
-            NAMES_PARTITION_KEY,
-            &SortKeyBounds::default(),
-        );
-        loop {
-            let scan = RangeScan {
-                range: range.clone(),
-                reverse: false,
-                limit: SCAN_PAGE_SIZE,
-                max_bytes: SCAN_PAGE_BYTES,
-                projection: ScanProjection::Values,
-                background: true,
-            };
-            let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-            let response =
-                self.call_name_registry("", RequestKind::Scan(scan), deadline_ms).await?;
-            let Response::ScanPage(RangeScanPage { items, resume_after }) = response else {
-                return Ok(records);
-            };
-            for (key, item) in items {
-                let (_, _, name) = key.parts();
-                let name = String::from_utf8(name.unwrap_or_default()).unwrap_or_default();
-                match NameRecord::decode(&item) {
-                    Ok(record) => drop(records.insert(name, (item, record))),
-                    Err(error) => {
-                        tracing::warn!(table = name, %error, "skipping an unreadable name record")
-                    }
-                }
-            }
-            let Some(resume_after) = resume_after else {
-                return Ok(records);
-            };
-            range = range.advance_past(&resume_after, false);
-        }
+    fn name_record(&self, name: &str, deadline_ms: u64) -> SystemRecord<'_> {
+        self.strict()
+            .record(SystemTable::TableNames, name)
+            .with_timeout_ms(self.remaining_ms(deadline_ms))
     }
 }

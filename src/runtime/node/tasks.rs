@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use kinfold_base::clock::Stopwatch;
-use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::id::ClusterId;
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_protocol::effect::Input;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use crate::{Node, cluster_events, indexes, lock, migration};
+use crate::{Node, cluster_events, lock};
 
 /// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
 /// and an idle tick costs about a microsecond.
@@ -71,16 +71,12 @@ impl Inbox {
     }
 }
 
-/// Spawns the inbox, tick and maintenance tasks. `on_join` is called once the node belongs to
-/// a cluster.
+/// Spawns the inbox and tick tasks. `on_join` is called once the node belongs to a cluster.
 pub(super) fn start(
     inbox: Arc<Inbox>,
     node: Weak<Node>,
     on_join: impl Fn(ClusterId) + Send + 'static,
 ) {
-    tokio::spawn(indexes::run_index_backfill(node.clone()));
-    tokio::spawn(indexes::run_index_verification(node.clone()));
-    tokio::spawn(migration::run_migrations(node.clone()));
     let inbox_node = node.clone();
     tokio::spawn(restart_on_panic(move || process_inbox(inbox.clone(), inbox_node.clone())));
     // Wrap the callback in a mutex so that a restarted tick task can reuse the callback. The mutex
@@ -154,19 +150,6 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
                 has_reported_join = true;
             }
         }
-    }
-}
-
-impl Node {
-    /// Returns whether this node is ready and has the lowest id among the live nodes. That node
-    /// runs cluster-wide maintenance of strict tables.
-    pub fn is_maintenance_leader(&self) -> bool {
-        let machine = self.machine.lock();
-        let local_id = machine.membership().local_member().node;
-        let has_priority_over = |node: NodeId| node >= local_id || !machine.is_up(node);
-        machine.has_strict_groups()
-            && machine.readiness().is_ok()
-            && machine.membership().members().all(|member| has_priority_over(member.node))
     }
 }
 

@@ -100,6 +100,13 @@ pub struct PreferenceListEntry {
 }
 
 impl Node {
+    /// Returns the number of members that have left or were removed.
+    pub fn removed_member_count(&self) -> usize {
+        let machine = self.machine.lock();
+        let members = machine.membership().members();
+        members.filter(|member| member.status == MemberStatus::Removed).count()
+    }
+
     /// Returns the approximate total size of an item's siblings. Returns 0 unless the local store
     /// tracks the item as large.
     pub fn large_item_bytes(&self, key: &ItemKey) -> u64 {
@@ -291,6 +298,7 @@ impl Node {
             start_time_s: self.started_us as f64 / 1e6,
         });
         families.extend(metrics::process_metrics());
+        families.extend(metrics::job_metrics(&self.local_jobs()));
         families.extend(self.services.metrics.table_metrics(self.tables().values()));
         families.extend(metrics::protocol_metrics(&counters));
         families.extend(metrics::strict_metrics(&self.machine.lock()));

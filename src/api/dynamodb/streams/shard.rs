@@ -65,8 +65,11 @@ impl Shard<'_> {
                 return Ok(page);
             }
             let ChangeQueryStart::After(cursor) = start else { break };
-            let states =
-                self.node.history_trim_states(&self.table, &[Partition(self.partition)]).await;
+            let states = self
+                .node
+                .strict()
+                .history_trim_states(&self.table, &[Partition(self.partition)])
+                .await;
             let state = states.map_err(error::internal)?[0];
             let has_lost_records =
                 cursor < state.last_trimmed_change && state.trimmed_until_us >= self.start_us();
@@ -89,7 +92,8 @@ impl Shard<'_> {
         let expires_at_us = written_us + self.table.definition.history.unwrap_or_default() * 1_000;
         self.read(ChangeQueryStart::After(position), 1).await?;
         let groups = [Partition(self.partition)];
-        let may_have_gap = self.node.may_have_untracked_gap(&self.table, &groups, expires_at_us);
+        let may_have_gap =
+            self.node.strict().may_have_untracked_gap(&self.table, &groups, expires_at_us);
         if may_have_gap.await.map_err(error::internal)? { Err(error::trimmed()) } else { Ok(()) }
     }
 

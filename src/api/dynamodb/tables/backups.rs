@@ -79,8 +79,12 @@ pub async fn describe_continuous_backups(
 async fn describe(context: &RequestContext<'_>, table: &DynamoTable) -> Result<JsonObject> {
     let recovery = match table.definition.history {
         Some(retention_ms) if Some(retention_ms) != stream_retention_ms(table) => {
-            let complete_since_us =
-                context.node.history_complete_since_us(table).await.map_err(error::internal)?;
+            let complete_since_us = context
+                .node
+                .strict()
+                .history_complete_since_us(table)
+                .await
+                .map_err(error::internal)?;
             let now_us = context.node.cluster_time_us();
             let earliest_us =
                 complete_since_us.clamp(now_us.saturating_sub(retention_ms * 1_000), now_us);

@@ -100,7 +100,7 @@ async fn count_items(node: &Weak<Node>, table: &DynamoTable) -> Option<TableStat
                 return None;
             }
         };
-        for (item, _) in &page.items {
+        for item in &page.items {
             add(&mut stats.table, item);
             for index in &table.shape().indexes {
                 if let Some(entry) = table.shape().index_entry(index, item) {

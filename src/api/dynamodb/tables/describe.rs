@@ -136,7 +136,8 @@ pub async fn describe_table(
         let Some(stored_index) = derivations::index_definition(&table, &index.name) else {
             continue;
         };
-        if !matches!(context.node.backfill_progress(&table, &stored_index).await, Ok(None)) {
+        if !matches!(context.node.strict().backfill_progress(&table, &stored_index).await, Ok(None))
+        {
             backfilling_indexes.insert(&*index.name);
         }
     }

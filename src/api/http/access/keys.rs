@@ -25,7 +25,7 @@ use kinfold_node::Node;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{AuthFailure, Principal, audit, forbidden, signing_secrets, stale_keys_error};
+use super::{AuthFailure, Principal, audit, forbidden, stale_keys_error};
 use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
@@ -386,7 +386,7 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     };
     let secrets = request.caller.access_control.secrets.as_ref().filter(|_| key_request.aws);
     let signing = secrets.map(|secrets| {
-        (Secret(rng.bytes()), signing_secrets::encryption_pads(&secrets.get(), token.id))
+        (Secret(rng.bytes()), kinfold_node::signing_secret_pads(&secrets.get(), token.id))
     });
     let allow = key_request.allow.ok_or_else(|| {
         Problem::bad_request(

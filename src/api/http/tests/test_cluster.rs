@@ -1,72 +1,37 @@
-//! An in-process test cluster of real nodes with in-memory stores.
+//! An in-memory cluster with jobs, default tables and a manual clock, for tests over real sockets.
 //!
 //! Guarantees: the clock only advances when a test advances it, so nothing times out on its own. A
-//! single node is ready immediately. The merge modules are native Rust fakes, see [`modules`].
-
-pub mod modules;
+//! single node is ready immediately.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
 
-use kinfold_base::clock::{Clock, ManualClock, SeededRng};
-use kinfold_causality::id::NodeId;
+use kinfold_base::clock::ManualClock;
 use kinfold_cluster::catalog::{QuorumSize, TableDefinition};
-use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
-use kinfold_node::metrics::Metrics;
-use kinfold_node::{Node, NodeServices};
-use kinfold_protocol::effect::{Address, Input};
-use kinfold_protocol::machine::Machine;
-use kinfold_protocol::message::Message;
-use kinfold_store::memory::MemoryStore;
-use kinfold_transport::Transport;
+use kinfold_memory_cluster::{MemoryCluster, Setup};
+pub use kinfold_memory_cluster::{START_TIME_MS, modules};
+use kinfold_node::Node;
+use kinfold_protocol::effect::Input;
 
-use self::modules::FakeModules;
-
-/// The initial time of the test clock, in milliseconds since the Unix epoch.
-pub const START_TIME_MS: u64 = 1_700_000_000_000;
 /// The clock advances by this many milliseconds between checks of a wait condition.
 const CLOCK_STEP_MS: u64 = 20;
 /// Maximum number of times that `advance_until` advances the test clock before it panics.
 const MAX_CLOCK_STEPS: u32 = 10_000;
 
-/// An in-memory network between the nodes of a test cluster.
-struct TestNetwork {
-    nodes_by_address: Mutex<BTreeMap<Address, Weak<Node>>>,
-    is_partitioned: AtomicBool,
-}
-
-/// One node's connection to the test network.
-struct TestTransport {
-    network: Arc<TestNetwork>,
-    node: NodeId,
-}
-
-impl Transport for TestTransport {
-    fn send(&self, _: NodeId, address: &Address, message: Message) {
-        self.send_to_address(address, message);
-    }
-
-    fn send_to_address(&self, address: &Address, message: Message) {
-        let to = self.network.nodes_by_address.lock().unwrap().get(address).cloned();
-        let (from, is_partitioned) =
-            (self.node, self.network.is_partitioned.load(Ordering::Relaxed));
-        if let Some(to) = to.and_then(|to| to.upgrade()).filter(|_| !is_partitioned) {
-            // Deliver the message from a new task, because the sending node is still processing a
-            // state machine input.
-            tokio::spawn(async move { to.step(Input::Peer { from, message }) });
-        }
-    }
-}
-
-/// An in-process cluster with a manual clock.
+/// A cluster whose first node serves the test's HTTP requests.
 pub struct TestCluster {
-    /// The cluster's nodes. The first one serves the test's HTTP requests.
-    pub nodes: Vec<Arc<Node>>,
-    /// The metrics of the first node.
-    pub metrics: Arc<Metrics>,
+    cluster: MemoryCluster,
     pub clock: ManualClock,
-    network: Arc<TestNetwork>,
+}
+
+impl Deref for TestCluster {
+    type Target = MemoryCluster;
+
+    fn deref(&self) -> &MemoryCluster {
+        &self.cluster
+    }
 }
 
 /// Returns the tables that every test cluster starts with.
@@ -102,7 +67,7 @@ impl TestCluster {
     }
 
     /// Starts a cluster with these node names and waits until all nodes are ready.
-    pub async fn with_nodes(names: &[&str]) -> Self {
+    pub async fn with_nodes(names: &[&'static str]) -> Self {
         let cluster = TestCluster::start_isolated(names);
         cluster.set_partitioned(false);
         cluster
@@ -121,16 +86,19 @@ impl TestCluster {
     }
 
     /// Starts nodes that are partitioned from each other and have not formed a cluster yet.
-    pub fn start_isolated(names: &[&str]) -> Self {
+    pub fn start_isolated(names: &[&'static str]) -> Self {
         let clock = ManualClock::default();
         clock.advance_ms(START_TIME_MS);
-        let network = Arc::new(TestNetwork {
-            nodes_by_address: Mutex::default(),
-            is_partitioned: AtomicBool::new(true),
+        let cluster = MemoryCluster::new(Setup {
+            names: names.to_vec(),
+            partitions: 256,
+            latency: Duration::ZERO,
+            clock: Arc::new(clock.clone()),
+            on_start: Box::new(|node| Box::new(kinfold_jobs::maintenance::start(node, None))),
+            ..Setup::default()
         });
-        let started = names.iter().map(|name| start_node(name, names, &clock, &network));
-        let (nodes, mut metrics): (_, Vec<_>) = started.unzip();
-        TestCluster { nodes, metrics: metrics.swap_remove(0), clock, network }
+        cluster.set_partitioned(true);
+        TestCluster { cluster, clock }
     }
 
     /// Returns a table's definition from the first node's catalog, or `None` if there is no such
@@ -138,11 +106,6 @@ impl TestCluster {
     pub fn definition(&self, table: &str) -> Option<TableDefinition> {
         let tables = self.nodes[0].tables();
         tables.get(table).map(|table| table.definition.clone())
-    }
-
-    /// Partitions all nodes from each other, or heals the partition.
-    pub fn set_partitioned(&self, is_partitioned: bool) {
-        self.network.is_partitioned.store(is_partitioned, Ordering::Relaxed);
     }
 
     /// Advances the clock until `condition` is true for every node. Panics after `MAX_CLOCK_STEPS`
@@ -161,50 +124,4 @@ impl TestCluster {
         }
         panic!("condition not met after {MAX_CLOCK_STEPS} steps");
     }
-}
-
-/// Starts the node `name`, with all of `names` as its seed nodes.
-fn start_node(
-    name: &str,
-    names: &[&str],
-    clock: &ManualClock,
-    network: &Arc<TestNetwork>,
-) -> (Arc<Node>, Arc<Metrics>) {
-    let address = |name: &str| Address::from(format!("{name}:8101"));
-    let identity = NodeIdentity {
-        node: NodeId::from_name(name),
-        name: name.into(),
-        address: address(name),
-        weight_milli: 1000,
-        zone: format!("zone of {name}").into(),
-        wire_version: kinfold_protocol::format::NEWEST,
-        seeds: names.iter().copied().map(address).collect(),
-        partitions: 256,
-        replicas: 3,
-    };
-    let (node, listen_address) = (identity.node, identity.address.clone());
-    let mut rng = SeededRng::from_seed(node.0);
-    let incarnation = rng.next_u64();
-    let (machine, initial_outputs) = Machine::new(
-        identity,
-        GossipTiming::default(),
-        None,
-        incarnation,
-        clock.now(),
-        Box::new(move || rng.next_u64()),
-    );
-    let (fake_modules, metrics) = (Arc::new(FakeModules::default()), Arc::new(Metrics::new()));
-    let services = NodeServices {
-        clock: Arc::new(clock.clone()),
-        store: Arc::new(MemoryStore::new(incarnation)),
-        module_runner: fake_modules.clone(),
-        modules: fake_modules,
-        metrics: metrics.clone(),
-    };
-    let endpoint = TestTransport { network: network.clone(), node };
-    let node = Node::new(name.into(), machine, services);
-    node.start(Arc::new(endpoint), initial_outputs, |_| {});
-    let endpoint = Arc::downgrade(&node);
-    network.nodes_by_address.lock().unwrap().insert(listen_address, endpoint);
-    (node, metrics)
 }

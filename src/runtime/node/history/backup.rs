@@ -4,21 +4,18 @@
 //! its write intent is resolved. A backup that has read the items must therefore wait for those
 //! intents to be resolved.
 
-use std::time::Duration;
-
+use kinfold_base::backoff::Backoff;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::range::{KeyRange, SortKeyBounds};
 use kinfold_cluster::catalog::Table;
 use kinfold_protocol::message::Rejection;
 use kinfold_strict::derived::KeyPrefix;
 use kinfold_strict::request::{
-    ChangeBatch, ChangeQuery, ChangeQueryStart, RangeScanPage, RequestKind, Response,
-    ScanProjection, Version,
+    ChangeBatch, ChangeQuery, ChangeQueryStart, RequestKind, Response, Version,
 };
 use kinfold_strict::transactions::{TRANSACTION_RECORD_TABLE, participant};
 
-use crate::Node;
-use crate::indexes::{background_scan, table_request};
+use crate::strict_client::{PageOptions, Pager, StrictClient, table_request};
 
 /// Maximum number of transaction records or history records read from a Raft group per request.
 const SCAN_PAGE_SIZE: usize = 4_096;
@@ -29,7 +26,7 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// Maximum number of polls for unresolved write intents. The total wait exceeds the time needed to
 /// clean up after a crashed coordinator.
 const MAX_INTENT_POLLS: usize = 100;
-const INTENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const INTENT_POLL_DELAYS: Backoff = Backoff::from_millis(25, 100);
 
 fn history_request(prefix: KeyPrefix, start: ChangeQueryStart) -> RequestKind {
     let feed_request =
@@ -44,86 +41,71 @@ fn into_feed_page(response: Response) -> Option<ChangeBatch> {
     }
 }
 
-impl Node {
-    /// Scans the given key ranges for committed transactions that may still have write intents.
-    /// Returns a single-key range for each such transaction's record.
+impl StrictClient<'_> {
+    /// Scans `groups` for committed transactions that may still have write intents. Returns the key
+    /// of each one's record.
     async fn unresolved_transactions(
-        &self,
-        mut remaining_ranges: Vec<(Partition, KeyRange)>,
-    ) -> Result<Vec<(Partition, KeyRange)>, Rejection> {
-        let single_key_range = |key: &ItemKey| {
-            KeyRange::for_partition_key(
-                TRANSACTION_RECORD_TABLE,
-                &key.parts().1,
-                &SortKeyBounds::default(),
-            )
+        self,
+        groups: Vec<Partition>,
+        range: KeyRange,
+    ) -> Result<Vec<(Partition, ItemKey)>, Rejection> {
+        let mut pager = Pager::new(TRANSACTION_RECORD_TABLE, range, groups);
+        let options = PageOptions {
+            groups: MAX_CONCURRENT_GROUPS,
+            rows: SCAN_PAGE_SIZE,
+            ..PageOptions::default()
         };
-        let mut unresolved_ranges = Vec::new();
-        while !remaining_ranges.is_empty() {
-            let batch = remaining_ranges
-                .split_off(remaining_ranges.len().saturating_sub(MAX_CONCURRENT_GROUPS));
-            let scan_request = |(group, range): &(_, KeyRange)| {
-                table_request(
-                    TRANSACTION_RECORD_TABLE,
-                    *group,
-                    background_scan(range.clone(), SCAN_PAGE_SIZE, ScanProjection::Values),
-                )
-            };
-            let pages = self.scan_all(batch.iter().map(scan_request).collect()).await?;
-            for ((group, range), RangeScanPage { items, resume_after }) in
-                batch.into_iter().zip(pages)
-            {
-                let has_intents = |record| {
+        let mut unresolved = Vec::new();
+        while !pager.is_done() {
+            for page in pager.next(self, options).await? {
+                let records = page.items.into_iter().filter(|(_, record)| {
                     participant::decode_record(Some(record))
                         .is_some_and(|transaction| !transaction.unresolved_items.is_empty())
-                };
-                let pending_records = items.iter().filter(|(_, record)| has_intents(record));
-                unresolved_ranges
-                    .extend(pending_records.map(|(key, _)| (group, single_key_range(key))));
-                remaining_ranges
-                    .extend(resume_after.map(|key| (group, range.advance_past(&key, false))));
+                });
+                unresolved.extend(records.map(|(key, _)| (page.group, key)));
             }
         }
-        Ok(unresolved_ranges)
+        Ok(unresolved)
     }
 
     /// Returns one history position per Raft group. Every write committed before this call appears
     /// in the table's history at or before its group's position.
     pub async fn history_barrier(
-        &self,
+        self,
         table: &Table,
         prefix: KeyPrefix,
     ) -> Result<Vec<Version>, Rejection> {
-        let groups = self.all_groups();
-        let mut pending_ranges = groups
-            .iter()
-            .map(|group| (*group, KeyRange::for_table(TRANSACTION_RECORD_TABLE)))
-            .collect();
-        for _ in 0..MAX_INTENT_POLLS {
-            pending_ranges = self.unresolved_transactions(pending_ranges).await?;
-            if pending_ranges.is_empty() {
-                let requests = groups.iter().map(|group| {
-                    table_request(table.id, *group, history_request(prefix, ChangeQueryStart::Now))
-                });
-                return self
-                    .request_all(requests, |response| Some(into_feed_page(response)?.cursor))
+        let groups = self.groups();
+        let all_records = KeyRange::for_table(TRANSACTION_RECORD_TABLE);
+        let mut delays = INTENT_POLL_DELAYS.take(MAX_INTENT_POLLS);
+        for (group, key) in self.unresolved_transactions(groups.clone(), all_records).await? {
+            let record = KeyRange::for_partition_key(
+                TRANSACTION_RECORD_TABLE,
+                &key.parts().1,
+                &SortKeyBounds::default(),
+            );
+            while !self.unresolved_transactions(vec![group], record.clone()).await?.is_empty() {
+                let reason =
+                    "some transactions are not finished, since nodes of their items are down";
+                tokio::time::sleep(delays.next().ok_or(Rejection::NotReady(reason.to_owned()))?)
                     .await;
             }
-            tokio::time::sleep(INTENT_POLL_INTERVAL).await;
         }
-        let reason = "some transactions are not finished, since nodes of their items are down";
-        Err(Rejection::NotReady(reason.to_owned()))
+        let kind = history_request(prefix, ChangeQueryStart::Now);
+        let requests = groups.iter().map(|group| table_request(table.id, *group, kind.clone()));
+        self.request_all(requests.collect(), |response| Some(into_feed_page(response)?.cursor))
+            .await
     }
 
     /// Reads the history records after each group's position, until the response size limit is
     /// reached. Skips groups whose position is `None`.
     pub async fn read_history_records(
-        &self,
+        self,
         table: &Table,
         prefix: KeyPrefix,
         positions: &[Option<Version>],
     ) -> Result<Vec<(Partition, ChangeBatch)>, Rejection> {
-        let requested_groups = self.all_groups().into_iter().zip(positions);
+        let requested_groups = self.groups().into_iter().zip(positions);
         let requested_groups: Vec<_> =
             requested_groups.filter_map(|(group, position)| Some((group, (*position)?))).collect();
         let (mut pages, mut bytes) = (Vec::new(), 0);
@@ -136,7 +118,7 @@ impl Node {
                 )
             });
             for ((group, _), page) in
-                batch.iter().zip(self.request_all(requests, into_feed_page).await?)
+                batch.iter().zip(self.request_all(requests.collect(), into_feed_page).await?)
             {
                 bytes += page
                     .changes

@@ -12,24 +12,20 @@ use kinfold_protocol::strict_tables::derivations::history_definition;
 use kinfold_strict::derived::history::TrimState;
 use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, RequestKind, Response};
 
-use crate::Node;
-use crate::indexes::{background_request, table_request};
+use crate::strict_client::{StrictClient, background_request, table_request};
 
 /// The first format version whose leaders reject a cursor that has lost records.
 const TRIM_STATE_FORMAT_VERSION: u32 = 6;
 /// How long a table change waits for the Raft groups, in milliseconds: enough for a leader election.
 const MAX_SYNC_WAIT_MS: u64 = 5_000;
-/// Number of checks that all groups use a new retention period. A healthy group needs one commit.
-const MAX_RETENTION_POLLS: usize = 5;
-const RETENTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of Raft groups from which a record, which may be large, is read at the same time.
 const MAX_CONCURRENT_GROUPS: usize = 16;
 
-impl Node {
+impl StrictClient<'_> {
     /// Reads the trim state of a table's history from each group. A group without one is reported
     /// as untracked until now. The read makes the leader update a state that is out of date.
     pub async fn history_trim_states(
-        &self,
+        self,
         table: &Table,
         groups: &[Partition],
     ) -> Result<Vec<TrimState>, Rejection> {
@@ -39,7 +35,7 @@ impl Node {
             groups.iter().map(|group| background_request(*group, key.clone(), RequestKind::Get));
         let rows = self.get_all(requests.collect()).await?;
         let untracked = TrimState {
-            tracked_since_us: self.cluster_time_us(),
+            tracked_since_us: self.0.cluster_time_us(),
             has_untracked_past: true,
             ..TrimState::default()
         };
@@ -52,15 +48,15 @@ impl Node {
     /// Returns true if records with a TTL of `expires_at_us` or later may have been removed without
     /// the groups' leaders reporting it. That happens only under kinfold 0.3.
     pub async fn may_have_untracked_gap(
-        &self,
+        self,
         table: &Table,
         groups: &[Partition],
         expires_at_us: u64,
     ) -> Result<bool, Rejection> {
-        if expires_at_us > self.cluster_time_us() {
+        if expires_at_us > self.0.cluster_time_us() {
             return Ok(false);
         }
-        if !self.all_members_support(TRIM_STATE_FORMAT_VERSION) {
+        if !self.0.all_members_support(TRIM_STATE_FORMAT_VERSION) {
             return Ok(true);
         }
         let states = self.history_trim_states(table, groups).await?;
@@ -71,12 +67,12 @@ impl Node {
 
     /// Returns the time after which the table's history has every change, in microseconds since the
     /// Unix epoch. The time is never before the table's creation. Fails if the table has no history.
-    pub async fn history_complete_since_us(&self, table: &Table) -> Result<u64, Rejection> {
+    pub async fn history_complete_since_us(self, table: &Table) -> Result<u64, Rejection> {
         let (Some(history), Some(versions)) = (history_definition(table), &table.creation_versions)
         else {
             return Err(Rejection::CursorExpired);
         };
-        let groups = self.all_groups();
+        let groups = self.groups();
         self.sync_index_definitions(table, groups.clone(), None).await?;
         let states = self.history_trim_states(table, &groups).await?;
         let mut oldest_record_us = u64::MAX;
@@ -92,7 +88,7 @@ impl Node {
             for batch in groups.chunks(MAX_CONCURRENT_GROUPS) {
                 let requests =
                     batch.iter().map(|group| table_request(table.id, *group, kind.clone()));
-                let times_us = self.request_all(requests, first_time_us).await?;
+                let times_us = self.request_all(requests.collect(), first_time_us).await?;
                 oldest_record_us = times_us.into_iter().flatten().fold(oldest_record_us, u64::min);
             }
         }
@@ -102,19 +98,19 @@ impl Node {
     /// Waits until the Raft groups have logged a table's history definition, if it differs from
     /// that of `previous`. After a failure, index maintenance sends the definition instead.
     pub(crate) async fn sync_changed_history(
-        &self,
+        self,
         name: &str,
         previous: Option<&Table>,
         timeout_ms: u64,
     ) {
-        let Some(table) = self.tables().get(name).cloned() else { return };
+        let Some(table) = self.0.tables().get(name).cloned() else { return };
         if table.definition.history.is_none()
             || history_definition(&table) == previous.and_then(history_definition)
         {
             return;
         }
         let timeout = Duration::from_millis(timeout_ms.min(MAX_SYNC_WAIT_MS));
-        let mut groups = self.all_groups();
+        let mut groups = self.groups();
         if previous.is_none() {
             // A new table has no earlier writes, so one group is enough to record the start time.
             groups.truncate(1);
@@ -125,23 +121,13 @@ impl Node {
         }
     }
 
-    /// Makes every Raft group schedule trimming by the table's current retention period.
-    pub(crate) async fn apply_history_retention(&self, table: &Table) -> Result<(), Rejection> {
-        let Some(history) = history_definition(table) else { return Ok(()) };
-        for _ in 0..MAX_RETENTION_POLLS {
-            let states = self.history_trim_states(table, &self.all_groups()).await?;
-            if states.iter().all(|state| state.retention_us == history.retention_us)
-                || !self.all_members_support(TRIM_STATE_FORMAT_VERSION)
-                || self.tables().get(&table.name).and_then(|table| history_definition(table))
-                    != Some(history)
-            {
-                return Ok(());
-            }
-            tokio::time::sleep(RETENTION_POLL_INTERVAL).await;
-        }
-        Err(Rejection::NotReady(
-            "some partitions have not applied the history's retention period".to_owned(),
-        ))
+    /// Makes every Raft group schedule trimming by the table's current retention period. Returns
+    /// whether all of them already do.
+    pub async fn apply_history_retention(self, table: &Table) -> Result<bool, Rejection> {
+        let Some(history) = history_definition(table) else { return Ok(true) };
+        let states = self.history_trim_states(table, &self.groups()).await?;
+        Ok(states.iter().all(|state| state.retention_us == history.retention_us)
+            || !self.0.all_members_support(TRIM_STATE_FORMAT_VERSION))
     }
 }
 

@@ -14,11 +14,10 @@ use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_protocol::message::Rejection;
 use kinfold_strict::derived::index::SecondaryIndex;
 use kinfold_strict::derived::outbox::OutboxRecord;
-use kinfold_strict::request::{RangeScan, RequestKind, ScanProjection};
+use kinfold_strict::request::ScanProjection;
 
-use super::table_request;
 use crate::Node;
-use crate::strict_scans::MAX_PAGE_BYTES;
+use crate::strict_client::{PageOptions, Pager};
 
 /// Interval between checks for progress: about the duration of a delivery on a single node.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -48,7 +47,7 @@ impl Node {
         }
         let barrier = Box::pin(async {
             self.wait_for_running_transactions().await;
-            for group in self.all_groups() {
+            for group in self.strict().groups() {
                 self.flush_outbox(table, group).await?;
             }
             Ok(())
@@ -81,15 +80,11 @@ impl Node {
         group: Partition,
         reverse: bool,
     ) -> Result<Option<ItemKey>, Rejection> {
-        let scan = RequestKind::Scan(RangeScan {
-            range: OutboxRecord::key_range(),
-            reverse,
-            limit: 1,
-            max_bytes: MAX_PAGE_BYTES,
-            projection: ScanProjection::Metadata,
-            background: false,
-        });
-        let page = self.scan_all(vec![table_request(table, group, scan)]).await?.remove(0);
+        let projection = ScanProjection::Metadata;
+        let options =
+            PageOptions { projection, reverse, background: false, ..PageOptions::default() };
+        let mut pager = Pager::new(table, OutboxRecord::key_range(), [group]);
+        let page = pager.next(self.strict(), options).await?.remove(0);
         // If the record was deleted during the scan, the page is empty but more records may follow.
         Ok(page.items.into_iter().next().map(|(key, _)| key).or(page.resume_after))
     }

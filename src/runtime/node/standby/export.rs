@@ -3,14 +3,13 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::range::KeyRange;
 use kinfold_cluster::catalog::Table;
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::strict_tables::derivations::history_definition;
 use kinfold_strict::derived::{KeyPrefix, hidden_table_id};
 use kinfold_strict::request::{
-    ChangeBatch, ChangeQuery, ChangeQueryStart, Item, RangeScan, RequestKind, Response,
-    ScanProjection, StrictRequestId, Version, size_bytes,
+    ChangeBatch, ChangeQuery, ChangeQueryStart, Item, RequestKind, Response, ScanProjection,
+    StrictRequestId, Version, size_bytes,
 };
 use kinfold_strict::standby::batch::ItemChange;
 use kinfold_strict::standby::messages::{
@@ -19,7 +18,9 @@ use kinfold_strict::standby::messages::{
 use kinfold_strict::transactions::{TRANSACTION_RECORD_TABLE, TransactionStep, participant};
 
 use crate::Node;
-use crate::indexes::{background_request, read_batch_size, table_request};
+use crate::strict_client::{
+    PageOptions, Pager, background_request, read_batch_size, table_request,
+};
 
 /// No further history pages or scan pages are read for a response once they reach this size. Large
 /// enough that a round trip between sites takes less time than applying the response.
@@ -60,7 +61,7 @@ impl Node {
         };
         match request.history {
             None => {
-                for groups in self.all_groups().chunks(MAX_CONCURRENT_READS) {
+                for groups in self.strict().groups().chunks(MAX_CONCURRENT_READS) {
                     let starts = groups.iter().map(|group| (*group, ChangeQueryStart::Now));
                     let pages = self.history_pages(table.id, prefix, starts.collect()).await?;
                     let ends = pages.iter().map(|page| page.cursor);
@@ -93,7 +94,7 @@ impl Node {
             Response::Changes(page) => Some(page),
             _ => None,
         };
-        self.request_all(requests, page).await
+        self.strict().request_all(requests.collect(), page).await
     }
 
     /// Returns the version counter of each Raft group. Unlike a history read, this is linearizable.
@@ -104,11 +105,11 @@ impl Node {
             _ => None,
         };
         let mut versions = Vec::new();
-        for groups in self.all_groups().chunks(MAX_CONCURRENT_READS) {
+        for groups in self.strict().groups().chunks(MAX_CONCURRENT_READS) {
             let requests = groups
                 .iter()
                 .map(|group| table_request(hidden_table_id(table), *group, read.clone()));
-            versions.extend(self.request_all(requests, version).await?);
+            versions.extend(self.strict().request_all(requests.collect(), version).await?);
         }
         Ok(versions)
     }
@@ -124,7 +125,7 @@ impl Node {
         let ends = self.group_versions(table.id).await?;
         let is_behind =
             |(group, position): &(Partition, Version)| *position < ends[group.0 as usize];
-        let mut pending: VecDeque<_> = self.all_groups().into_iter().zip(positions).collect();
+        let mut pending: VecDeque<_> = self.strict().groups().into_iter().zip(positions).collect();
         pending.retain(is_behind);
         // Vary the first group, so that a backlog does not starve the others until they are trimmed.
         pending.rotate_left((response.started_us / 1_000) as usize % pending.len().max(1));
@@ -168,7 +169,7 @@ impl Node {
                 let key = ItemKey::new(TRANSACTION_RECORD_TABLE, &transaction.id.0, None);
                 background_request(*group, key, RequestKind::Get)
             });
-            let records = self.get_all(requests.collect()).await?;
+            let records = self.strict().get_all(requests.collect()).await?;
             for ((transaction, _), record) in chunk.iter().zip(records) {
                 if has_intents(record.as_ref()) {
                     unresolved.insert(*transaction);
@@ -182,30 +183,27 @@ impl Node {
     async fn export_scan(
         &self,
         table: &Table,
-        Scan { target, mut pending }: Scan,
+        Scan { target, pending }: Scan,
         response: &mut PullResponse,
     ) -> Result<(), Rejection> {
         let is_copy = target == ScanTarget::Items;
         let scanned_table = if is_copy { table.id } else { TRANSACTION_RECORD_TABLE };
         let mut bytes = 0;
-        while !pending.is_empty() && bytes < MAX_RESPONSE_BYTES {
-            let reads = pending.split_off(pending.len().saturating_sub(concurrent_pages(table)));
-            let requests = reads.iter().map(|(group, after)| {
-                let range = KeyRange::for_table(scanned_table);
-                let scan = RangeScan {
-                    range: after.iter().fold(range, |range, key| range.advance_past(key, false)),
-                    reverse: false,
-                    limit: MAX_PAGE_ROWS,
-                    max_bytes: MAX_PAGE_BYTES,
-                    projection: ScanProjection::ValuesAndState,
-                    // Clients cannot write while a promotion scans the transactions.
-                    background: is_copy,
-                };
-                table_request(scanned_table, *group, RequestKind::Scan(scan))
-            });
-            let pages = self.scan_all(requests.collect()).await?;
-            for ((group, _), page) in reads.into_iter().zip(pages) {
-                pending.extend(page.resume_after.map(|key| (group, Some(key))));
+        let mut pager = Pager::for_table(scanned_table, []);
+        // `Scan` lists the groups in reverse reading order.
+        pager.pending.extend(pending.into_iter().rev());
+        while !pager.is_done() && bytes < MAX_RESPONSE_BYTES {
+            let groups = concurrent_pages(table).min(pager.pending.len());
+            let options = PageOptions {
+                groups,
+                rows: MAX_PAGE_ROWS as usize,
+                bytes: groups as u32 * MAX_PAGE_BYTES,
+                projection: ScanProjection::ValuesAndState,
+                // Clients cannot write while a promotion scans the transactions.
+                background: is_copy,
+                ..PageOptions::default()
+            };
+            for page in pager.next(self.strict(), options).await? {
                 for (key, row) in page.items {
                     bytes += size_bytes(&key, &row);
                     if is_copy {
@@ -213,12 +211,13 @@ impl Node {
                     } else if has_intents(Some(&row))
                         && let Ok(id) = key.parts().1.try_into()
                     {
-                        let (id, record_partition) = (StrictRequestId(id), Some(group));
+                        let (id, record_partition) = (StrictRequestId(id), Some(page.group));
                         response.unresolved.insert(TransactionRef { id, record_partition });
                     }
                 }
             }
         }
+        let pending: Vec<_> = pager.pending.into_iter().rev().collect();
         response.scan = (!pending.is_empty()).then_some(Scan { target, pending });
         Ok(())
     }

@@ -8,19 +8,16 @@ use kinfold_cluster::catalog::Table;
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::derived::hidden_table_id;
-use kinfold_strict::request::{
-    Condition, ExpiryPolicy, RangeScan, RequestKind, Response, ScanProjection,
-};
+use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response, ScanProjection};
 use kinfold_strict::standby::batch::{BatchId, GroupBatch, ItemChange};
 
 use crate::Node;
-use crate::indexes::{background_request, table_request};
-use crate::strict_scans::MAX_PAGE_BYTES;
+use crate::strict_client::{PageOptions, Pager, background_request, table_request};
 
 /// Number of Raft groups written at the same time: a small part of a node's request limit.
 const MAX_CONCURRENT_GROUPS: usize = 512;
 /// Number of batches deleted at the same time. The leader reads each one first.
-const MAX_CONCURRENT_DELETES: u32 = 8;
+const MAX_CONCURRENT_DELETES: usize = 8;
 
 impl Node {
     fn redo_log_group(&self, standby_id: u64) -> Partition {
@@ -31,7 +28,7 @@ impl Node {
         let written = |response| matches!(response, Response::Written { .. }).then_some(());
         while !requests.is_empty() {
             let chunk = requests.split_off(requests.len().saturating_sub(MAX_CONCURRENT_GROUPS));
-            self.request_all(chunk.into_iter(), written).await?;
+            self.strict().request_all(chunk, written).await?;
         }
         Ok(())
     }
@@ -61,7 +58,7 @@ impl Node {
     ) -> Result<Option<Bytes>, Rejection> {
         let group = self.redo_log_group(id.standby_id);
         let get = background_request(group, id.row_key(table.id), RequestKind::Get);
-        Ok(self.get_all(vec![get]).await?.pop().flatten().map(|row| row.value))
+        Ok(self.strict().get_all(vec![get]).await?.pop().flatten().map(|row| row.value))
     }
 
     /// Deletes the batches before sequence number `end`, including those of stale workers.
@@ -72,25 +69,22 @@ impl Node {
         end: u64,
     ) -> Result<(), Rejection> {
         let group = self.redo_log_group(standby_id);
-        let scan = RequestKind::Scan(RangeScan {
-            range: BatchId::range_before(table.id, standby_id, end),
-            reverse: false,
-            limit: MAX_CONCURRENT_DELETES,
-            max_bytes: MAX_PAGE_BYTES,
+        let range = BatchId::range_before(table.id, standby_id, end);
+        let mut pager = Pager::new(hidden_table_id(table.id), range, [group]);
+        let options = PageOptions {
+            rows: MAX_CONCURRENT_DELETES,
             projection: ScanProjection::Metadata,
             background: false,
-        });
-        loop {
-            let request = table_request(hidden_table_id(table.id), group, scan.clone());
-            let page = self.scan_all(vec![request]).await?.pop().unwrap_or_default();
+            ..PageOptions::default()
+        };
+        while !pager.is_done() {
+            let page = pager.next(self.strict(), options).await?.remove(0);
             let deletes = page.items.into_iter().map(|(key, _)| {
                 background_request(group, key, RequestKind::Delete { condition: Condition::None })
             });
             self.write_all(deletes.collect()).await?;
-            if page.resume_after.is_none() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     /// Applies a committed batch, whose keys have the source's table id. All earlier batches must
@@ -119,7 +113,7 @@ impl Node {
 
     /// Sends a batch without changes to every Raft group, to raise its versions or to seal it.
     pub async fn broadcast_batch(&self, table: &Table, batch: GroupBatch) -> Result<(), Rejection> {
-        let (kind, groups) = (RequestKind::Replicate(Box::new(batch)), self.all_groups());
+        let (kind, groups) = (RequestKind::Replicate(Box::new(batch)), self.strict().groups());
         let requests = groups.into_iter().map(|group| table_request(table.id, group, kind.clone()));
         self.write_all(requests.collect()).await
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::scan::KeyRange;
-use kinfold_protocol::strict_tables::{StrictItemRequest, derivations};
-use kinfold_strict::derived::{IndexTask, hidden_table_id};
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::request::{RangeScan, RequestKind, Response as StrictResponse, ScanProjection};
 
 use super::*;
@@ -255,7 +255,7 @@ async fn index_is_added_dropped_and_rebuilt_on_populated_table() {
 }
 
 #[tokio::test]
-async fn inconsistent_index_is_repaired_and_dropped_with_its_table() {
+async fn index_is_dropped_with_its_table() {
     let server = serve_orders_table(json!({"indexes": {"by_colour": "/colour"}})).await;
     for key in ["a/1", "b/2", "c/3"] {
         put(&server, key, json!({"colour": "red"})).await;
@@ -264,19 +264,6 @@ async fn inconsistent_index_is_repaired_and_dropped_with_its_table() {
     wait_for_index_results(&server, lookup, &["1", "2", "3"]).await;
     let node = &server.cluster.nodes[0];
     let table = node.tables()["orders"].clone();
-    let index = derivations::index_definition(&table, "by_colour").expect("the index exists");
-    // Corrupt the index in two ways: remove an index entry, and remove an item but leave its entry.
-    let entries = scan_row_keys(&server, index.key_prefix.range(table.id)).await;
-    let item = (node.partition("orders", b"c"), ItemKey::new(table.id, b"c", Some(b"3")));
-    for (partition, key) in [entries[0].clone(), item] {
-        let (keys, revision) = (vec![key], u64::MAX);
-        let remove = RequestKind::IndexTask(Box::new(IndexTask::RemoveRows { keys, revision }));
-        execute_in_partition(&server, partition, remove).await;
-    }
-    wait_for_index_results(&server, lookup, &["2", "3"]).await;
-    assert_eq!(node.verify_indexes(&table).await, Ok(2));
-    wait_for_index_results(&server, lookup, &["1", "2"]).await;
-    assert_eq!(node.verify_indexes(&table).await, Ok(0));
     let delete_response = server.delete(&format!("{ORDERS_PATH}?confirm=orders"), &[]).await;
     assert_eq!(delete_response.status, 204);
     server.put(ORDERS_PATH, &[], r#"{"consistency":"strict"}"#).await;
@@ -326,7 +313,7 @@ async fn read_history(server: &TestServer, query: &str) -> TestResponse {
 
 async fn history_complete_since_us(server: &TestServer) -> u64 {
     let node = &server.cluster.nodes[0];
-    node.history_complete_since_us(&node.tables()["orders"]).await.expect("a history")
+    node.strict().history_complete_since_us(&node.tables()["orders"]).await.expect("a history")
 }
 
 #[tokio::test]

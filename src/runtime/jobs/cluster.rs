@@ -1,0 +1,112 @@
+//! The handle through which maintenance jobs use the cluster.
+
+use std::sync::Arc;
+
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Table, TableDefinition};
+use kinfold_node::strict_client::{PageOptions, Pager, StrictClient, read_batch_size};
+use kinfold_node::table_names::NameRegistry;
+use kinfold_node::{AdminError, Node, Tables};
+
+use crate::JobProgress;
+
+/// Timeout of a catalog change. Peers that miss the change get it through gossip.
+const PUBLISH_TIMEOUT_MS: u64 = 5_000;
+/// Maximum number of Raft groups that one step scans: enough to spread the work over the nodes.
+pub(crate) const MAX_CONCURRENT_GROUPS: usize = 16;
+/// Minimum number of times that a scan's progress advances. Groups that are scanned together finish
+/// together, and progress counts only finished groups.
+const MIN_PROGRESS_UPDATES: usize = 16;
+
+/// Gives a job the catalog, the cluster time and the Raft groups.
+#[derive(Clone)]
+pub struct Cluster(Arc<Node>);
+
+impl Cluster {
+    /// Creates a handle that sends its requests through `node`.
+    pub fn new(node: &Arc<Node>) -> Self {
+        Cluster(node.clone())
+    }
+
+    /// Returns the current tables.
+    pub fn tables(&self) -> Arc<Tables> {
+        self.0.tables()
+    }
+
+    /// Returns the current catalog.
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.0.catalog()
+    }
+
+    /// Returns the cluster time, in microseconds since the Unix epoch.
+    pub fn now_us(&self) -> u64 {
+        self.0.cluster_time_us()
+    }
+
+    /// Returns the client of the Raft groups.
+    pub fn strict(&self) -> StrictClient<'_> {
+        self.0.strict()
+    }
+
+    /// Returns the reservations of table names.
+    pub fn names(&self) -> NameRegistry<'_> {
+        NameRegistry::new(&self.0)
+    }
+
+    /// Returns the number of partitions, each of which has a Raft group.
+    pub fn partition_count(&self) -> u32 {
+        self.0.partition_count()
+    }
+
+    /// Returns whether the release of every member supports a format version.
+    pub fn supports(&self, format_version: u32) -> bool {
+        self.0.all_members_support(format_version)
+    }
+
+    /// Returns the number of members that have left or were removed.
+    pub fn removed_member_count(&self) -> usize {
+        self.0.removed_member_count()
+    }
+
+    /// Returns the fingerprints of the cluster secrets that any member still has.
+    pub fn secret_fingerprints(&self) -> Vec<u32> {
+        let members = self.0.cluster_view().members.into_iter();
+        let members = members.filter(|member| member.status != "removed");
+        members.flat_map(|member| member.security_status.secret_fingerprints).collect()
+    }
+
+    /// Applies a catalog change on a majority of the nodes.
+    pub async fn publish(&self, change: CatalogChange) -> Result<(), AdminError> {
+        self.0.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await.map(drop)
+    }
+
+    /// Replaces a table's definition, unless the table is gone or `edit` returns `None`.
+    pub async fn edit_table(
+        &self,
+        name: &str,
+        edit: impl FnOnce(&TableDefinition) -> Option<TableDefinition>,
+    ) -> Result<(), AdminError> {
+        let _lock = self.0.table_edit_lock().lock_owned().await;
+        let Some(table) = self.tables().get(name).cloned() else { return Ok(()) };
+        let Some(definition) = edit(&table.definition) else { return Ok(()) };
+        let base = Some(Box::new(table.definition.clone()));
+        self.publish(CatalogChange::SetTable { name: name.into(), definition, base }).await
+    }
+
+    /// Returns the options with which one step reads about `max_items` items of a scan, or fewer if
+    /// the items may be large.
+    pub fn batch_options(&self, table: &Table, pager: &Pager, max_items: usize) -> PageOptions {
+        let groups =
+            (self.partition_count() as usize / MIN_PROGRESS_UPDATES).min(pager.pending.len());
+        let groups = groups.clamp(1, MAX_CONCURRENT_GROUPS);
+        let rows = read_batch_size(table).min(max_items).div_ceil(groups);
+        PageOptions { groups, rows, ..PageOptions::default() }
+    }
+
+    /// Returns the progress of work that consists of `count` scans of all groups. `pager` belongs to
+    /// scan number `index`, counted from zero.
+    pub fn scan_progress(&self, pager: &Pager, index: usize, count: usize) -> JobProgress {
+        let groups = u64::from(self.partition_count());
+        let done = ((index as u64 + 1) * groups).saturating_sub(pager.pending.len() as u64);
+        JobProgress { done, total: count as u64 * groups }
+    }
+}

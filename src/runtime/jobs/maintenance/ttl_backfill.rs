@@ -1,0 +1,134 @@
+//! Updates the expiry times of a DynamoDB table's items after its TTL setting has changed.
+//!
+//! Guarantees: no item is deleted under an earlier setting, because Raft leaders check the current
+//! one. An item that cannot be updated does not stop the scan. It is retried afterwards, and the job
+//! fails for as long as the item does.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, bail};
+use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction};
+use kinfold_attributes::json::parse_item;
+use kinfold_attributes::schema::Schema;
+use kinfold_causality::id::Partition;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::strict_client::{GroupPage, Pager, SystemTable, background_request};
+use kinfold_strict::request::{Rejection, RequestKind, Response, WriteOutcome};
+use serde::{Deserialize, Serialize};
+
+use crate::{Cluster, JobProgress, Step, TableJob};
+
+/// Time after a TTL setting change during which writes may still use the old setting. Expiry times
+/// are updated immediately, and again after this delay.
+const TTL_PROPAGATION_US: u64 = 15_000_000;
+/// Number of items checked per step: enough to share commits.
+const BATCH_SIZE: usize = 256;
+
+/// The position of the job.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct TtlBackfill {
+    pager: Option<Pager>,
+    /// Whether the scan began after the setting had reached all nodes.
+    is_final: bool,
+    /// The groups with items that the first scan could not update.
+    failed_groups: BTreeSet<Partition>,
+    /// Whether `pager` is the second scan, which covers those groups.
+    is_retry: bool,
+}
+
+fn has_propagated(cluster: &Cluster, schema: &Schema) -> bool {
+    cluster.now_us() > schema.expiry_changed_us + TTL_PROPAGATION_US
+}
+
+impl TableJob for TtlBackfill {
+    const NAME: &'static str = "ttl_backfill";
+
+    fn revision(cluster: &Cluster, Table { definition, .. }: &Table) -> Option<String> {
+        let schema = definition.schema.as_ref().filter(|schema| schema.expiry_changed_us > 0)?;
+        (definition.restoring.is_none() && definition.standby.is_none())
+            .then(|| format!("{}/{}", schema.expiry_changed_us, has_propagated(cluster, schema)))
+    }
+
+    async fn step(&mut self, cluster: &Cluster, table: &Table) -> anyhow::Result<Step> {
+        let schema = table.definition.schema.as_ref().context("not a DynamoDB table")?;
+        let strict = cluster.strict();
+        let marker = strict.record(SystemTable::TtlBackfills, &*table.name);
+        let marker_value = [table.id.0, schema.expiry_changed_us].map(u64::to_be_bytes).concat();
+        let Some(pager) = &mut self.pager else {
+            let is_complete =
+                marker.get().await?.is_some_and(|marker| marker.value == marker_value);
+            self.is_final = has_propagated(cluster, schema);
+            self.pager = Some(Pager::for_table(table.id, strict.groups()));
+            return Ok(if is_complete { Step::Done } else { Step::Continue });
+        };
+        let pages = pager.next(strict, cluster.batch_options(table, pager, BATCH_SIZE)).await?;
+        for (group, error) in update_items(cluster, schema, pages).await? {
+            if self.is_retry {
+                bail!(error);
+            }
+            self.failed_groups.insert(group);
+        }
+        if pager.is_done() {
+            *pager = Pager::for_table(table.id, std::mem::take(&mut self.failed_groups));
+            self.is_retry = true;
+        }
+        if !pager.is_done() {
+            return Ok(Step::Continue);
+        }
+        if self.is_final {
+            marker.put(marker_value.into()).await?;
+        }
+        Ok(Step::Done)
+    }
+
+    fn progress(&self, cluster: &Cluster, _: &Table) -> Option<JobProgress> {
+        Some(cluster.scan_progress(self.pager.as_ref()?, 0, 1))
+    }
+}
+
+/// Corrects the expiry times in `pages`. Returns the group and the error of each item that failed.
+async fn update_items(
+    cluster: &Cluster,
+    schema: &Schema,
+    pages: Vec<GroupPage>,
+) -> Result<Vec<(Partition, String)>, Rejection> {
+    let write = ItemWrite {
+        schema: schema.shape.clone(),
+        condition: None,
+        action: WriteAction::RecomputeExpiry,
+        return_values: ReturnValues::Nothing,
+        returns_capacity: false,
+    };
+    let (write, now_us) = (RequestKind::DynamoDbWrite(write.encode().into()), cluster.now_us());
+    let mut requests = Vec::new();
+    for page in pages {
+        let outdated = page.items.into_iter().filter(|(_, item)| {
+            !parse_item(&item.value).is_ok_and(|attributes| {
+                schema.shape.has_correct_expiry(&attributes, item.expires_at_us, now_us)
+            })
+        });
+        requests
+            .extend(outdated.map(|(key, _)| background_request(page.group, key, write.clone())));
+    }
+    let mut failures = Vec::new();
+    for (response, request) in
+        cluster.strict().execute(requests.clone()).await.into_iter().zip(requests)
+    {
+        let reason = match response {
+            Response::Written {
+                outcome: WriteOutcome::OperationRejected { reason, .. }, ..
+            } => reason.to_string(),
+            Response::Rejected(
+                rejection @ (Rejection::ValueRejected(_) | Rejection::ModuleFailed(_)),
+            ) => rejection.to_string(),
+            Response::Rejected(rejection) => return Err(rejection),
+            _ => continue,
+        };
+        // The status omits the key, because it needs no permission to read the table.
+        tracing::debug!(key = ?request.key, reason, "failed to update an item's expiry time");
+        let group = request.partition;
+        failures
+            .push((group, format!("an item in partition {} cannot be updated: {reason}", group.0)));
+    }
+    Ok(failures)
+}

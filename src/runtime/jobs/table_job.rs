@@ -1,0 +1,123 @@
+//! Jobs that run once per revision of a table, and save their position after each step.
+//!
+//! Guarantees: after an error, a panic or a change of leader, a job resumes from its last completed
+//! step. A former leader may overwrite the position with an older one, which only repeats work.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use anyhow::Context;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::strict_client::SystemTable;
+use kinfold_strict::request::Condition;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::{Cluster, Job, JobProgress, Policy, Step};
+
+/// A job for strict tables. The implementing type is its position, and the default is the start.
+pub trait TableJob:
+    Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+    /// See [`Job::NAME`].
+    const NAME: &'static str;
+    /// See [`Job::POLICY`].
+    const POLICY: Policy = Policy::DEFAULT;
+
+    /// Identifies the work that `table` needs, if any. The job starts again when this changes.
+    fn revision(cluster: &Cluster, table: &Table) -> Option<String>;
+
+    /// Like [`Job::step`], but the changes that a failed step makes to the position are discarded.
+    fn step(
+        &mut self,
+        cluster: &Cluster,
+        table: &Table,
+    ) -> impl Future<Output = anyhow::Result<Step>> + Send;
+
+    /// See [`Job::progress`].
+    fn progress(&self, cluster: &Cluster, table: &Table) -> Option<JobProgress>;
+}
+
+/// Runs a [`TableJob`] as a [`Job`].
+pub(crate) struct PerTable<J>(Cluster, PhantomData<J>);
+
+/// A position, and the one that its record has.
+pub(crate) struct Positions<J> {
+    current: J,
+    saved: J,
+}
+
+impl<J: TableJob> PerTable<J> {
+    pub fn new(cluster: Cluster) -> Self {
+        PerTable(cluster, PhantomData)
+    }
+
+    fn revision(&self, table: &Table) -> Option<String> {
+        let revision = J::revision(&self.0, table)?;
+        // `kinfold cluster recover` removes members, and may lose writes that a position covers.
+        Some(format!("{:016x}/{}/{revision}", table.id.0, self.0.removed_member_count()))
+    }
+
+    /// Returns the table's current definition, or `None` if the target is outdated.
+    fn table(&self, (name, revision): &(Arc<str>, String)) -> Option<Arc<Table>> {
+        let table = self.0.tables().get(name)?.clone();
+        (self.revision(&table)? == *revision).then_some(table)
+    }
+}
+
+impl<J: TableJob> Job for PerTable<J> {
+    const NAME: &'static str = J::NAME;
+    const POLICY: Policy = J::POLICY;
+    type Target = (Arc<str>, String);
+    type State = Option<Positions<J>>;
+
+    fn targets(&self) -> BTreeMap<String, Self::Target> {
+        let target = |table: &Arc<Table>| {
+            Some((table.name.to_string(), (table.name.clone(), self.revision(table)?)))
+        };
+        self.0.tables().values().filter_map(target).collect()
+    }
+
+    async fn step(&self, target: &Self::Target, state: &mut Self::State) -> anyhow::Result<Step> {
+        let Some(table) = self.table(target) else {
+            return Ok(Step::Blocked("the table has changed".to_owned()));
+        };
+        // Records are keyed by name, so that those of dropped tables do not accumulate.
+        let (name, revision) = target;
+        let record =
+            self.0.strict().record(SystemTable::JobPositions, format!("{}/{name}", J::NAME));
+        let Positions { current, saved } = match state {
+            Some(positions) => positions,
+            None => {
+                let item = record.get().await.context("failed to load the position")?;
+                // Another release may have saved a position that this one cannot decode.
+                let saved: J = item
+                    .and_then(|item| serde_json::from_slice::<(String, J)>(&item.value).ok())
+                    .filter(|(saved_revision, _)| saved_revision == revision)
+                    .map_or_else(J::default, |(_, position)| position);
+                state.insert(Positions { current: saved.clone(), saved })
+            }
+        };
+        let mut next = current.clone();
+        let step = next.step(&self.0, &table).await?;
+        if step == Step::Done {
+            if *saved != J::default() {
+                record.delete(Condition::None).await.context("failed to delete the position")?;
+            }
+            return Ok(step);
+        }
+        // Advance even if the position cannot be saved: the job may be freeing a full disk.
+        *current = next;
+        if current != saved {
+            let value = serde_json::to_vec(&(revision, &*current))?;
+            record.put(value.into()).await.context("failed to save the position")?;
+            saved.clone_from(current);
+        }
+        Ok(step)
+    }
+
+    fn progress(&self, target: &Self::Target, state: &Self::State) -> Option<JobProgress> {
+        state.as_ref()?.current.progress(&self.0, &*self.table(target)?)
+    }
+}

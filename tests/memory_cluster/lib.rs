@@ -1,0 +1,255 @@
+//! A cluster of real nodes in one process, with in-memory stores and an in-memory network.
+//!
+//! By default the nodes follow Tokio's clock, so a test with `#[tokio::test(start_paused = true)]`
+//! runs in virtual time. The modules are native Rust fakes, see [`modules`].
+
+pub mod modules;
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kinfold_base::clock::{Clock, ManualClock, Now, SeededRng};
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+use kinfold_node::{Node, NodeServices};
+use kinfold_protocol::effect::{Address, Input, StoreRequest};
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_protocol::message::Message;
+use kinfold_store::Store;
+use kinfold_store::memory::MemoryStore;
+use kinfold_transport::Transport;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use self::modules::FakeModules;
+
+/// The initial time of the clocks, in milliseconds since the Unix epoch.
+pub const START_TIME_MS: u64 = 1_700_000_000_000;
+/// Time limit of [`wait_until`], which exceeds every timeout and retry interval of a node.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Checks `condition` every millisecond until it holds. Panics with `description` on timeout.
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    assert!(timeout(WAIT_TIMEOUT, wait).await.is_ok(), "timed out waiting until {description}");
+}
+
+/// Tokio's clock, with an offset of the wall-clock time that a test can advance.
+#[derive(Clone)]
+pub struct VirtualClock {
+    started_at: Instant,
+    pub wall_offset: ManualClock,
+}
+
+impl Default for VirtualClock {
+    fn default() -> Self {
+        VirtualClock { started_at: Instant::now(), wall_offset: ManualClock::default() }
+    }
+}
+
+impl Clock for VirtualClock {
+    fn now(&self) -> Now {
+        let monotonic_ms = self.started_at.elapsed().as_millis() as u64 + 1;
+        Now {
+            wall_us: (START_TIME_MS + monotonic_ms) * 1_000 + self.wall_offset.now().wall_us,
+            monotonic_ms,
+        }
+    }
+}
+
+/// Starts what runs beside a node, such as its jobs. The result is dropped when the node is killed.
+pub type OnStart = Box<dyn Fn(&Arc<Node>) -> Box<dyn Any + Send + Sync> + Send + Sync>;
+
+/// The configuration of a cluster.
+pub struct Setup {
+    pub names: Vec<&'static str>,
+    pub partitions: u32,
+    /// The delay of each message.
+    pub latency: Duration,
+    pub seed: u64,
+    pub clock: Arc<dyn Clock>,
+    pub on_start: OnStart,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Setup {
+            names: vec!["a", "b", "c"],
+            partitions: 4,
+            latency: Duration::from_millis(2),
+            seed: 0,
+            clock: Arc::new(VirtualClock::default()),
+            on_start: Box::new(|_| Box::new(())),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Network {
+    /// The queue of each running node, with the time at which each message was sent.
+    inboxes: Mutex<BTreeMap<Address, mpsc::UnboundedSender<(Instant, Input)>>>,
+    is_partitioned: AtomicBool,
+}
+
+/// One process's connection to the network.
+struct Endpoint {
+    network: Arc<Network>,
+    node: NodeId,
+    is_killed: AtomicBool,
+}
+
+impl Transport for Endpoint {
+    fn send(&self, _: NodeId, address: &Address, message: Message) {
+        self.send_to_address(address, message);
+    }
+
+    fn send_to_address(&self, address: &Address, message: Message) {
+        if !self.is_killed.load(Ordering::Relaxed)
+            && !self.network.is_partitioned.load(Ordering::Relaxed)
+            && let Some(inbox) = self.network.inboxes.lock().unwrap().get(address)
+        {
+            drop(inbox.send((Instant::now(), Input::Peer { from: self.node, message })));
+        }
+    }
+}
+
+/// What a node keeps on disk, and what it loses when it is killed.
+struct Host {
+    store: Arc<MemoryStore>,
+    modules: Arc<FakeModules>,
+    process: Option<(Arc<Endpoint>, Box<dyn Any + Send + Sync>)>,
+}
+
+/// A cluster whose nodes can be killed and restarted.
+pub struct MemoryCluster {
+    /// The latest process of each node, in the order of [`Setup::names`].
+    pub nodes: Vec<Arc<Node>>,
+    hosts: Vec<Host>,
+    network: Arc<Network>,
+    rng: SeededRng,
+    setup: Setup,
+}
+
+fn address(name: &str) -> Address {
+    format!("{name}:8101").into()
+}
+
+impl MemoryCluster {
+    /// Starts the nodes, which have not formed a cluster yet.
+    pub fn new(setup: Setup) -> Self {
+        let (rng, network) = (SeededRng::from_seed(setup.seed), Arc::default());
+        let mut cluster =
+            MemoryCluster { nodes: Vec::new(), hosts: Vec::new(), network, rng, setup };
+        for index in 0..cluster.setup.names.len() {
+            let store = Arc::new(MemoryStore::new(cluster.rng.next_u64()));
+            cluster.hosts.push(Host { store, modules: Arc::default(), process: None });
+            let node = cluster.start_process(index);
+            cluster.nodes.push(node);
+        }
+        cluster
+    }
+
+    /// Starts a cluster with the built-in modules, and waits until it is ready.
+    pub async fn start(setup: Setup) -> Self {
+        let cluster = MemoryCluster::new(setup);
+        wait_until("the cluster is ready", async || cluster.is_ready()).await;
+        cluster.nodes[0].propose_built_ins(modules::built_in_modules()).await.expect("modules");
+        cluster
+    }
+
+    /// Returns whether every node is ready, and sees all nodes as serving members.
+    pub fn is_ready(&self) -> bool {
+        self.nodes.iter().all(|node| {
+            node.load_balancer_readiness().is_ok()
+                && node.serving_members().len() == self.nodes.len()
+        })
+    }
+
+    /// Partitions all nodes from each other, or heals the partition.
+    pub fn set_partitioned(&self, is_partitioned: bool) {
+        self.network.is_partitioned.store(is_partitioned, Ordering::Relaxed);
+    }
+
+    /// Crashes a node. Nothing that its remaining tasks do reaches the network or its disk.
+    pub fn kill(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let (endpoint, _) = host.process.take().expect("the node is running");
+        endpoint.is_killed.store(true, Ordering::Relaxed);
+        self.network.inboxes.lock().unwrap().remove(&address(self.setup.names[index]));
+        let disk = MemoryStore::new(0);
+        disk.restore(host.store.snapshot());
+        host.store = Arc::new(disk);
+        self.nodes[index].begin_shutdown();
+    }
+
+    /// Starts a killed node from its disk.
+    pub fn restart(&mut self, index: usize) {
+        assert!(self.hosts[index].process.is_none(), "the node is running");
+        self.nodes[index] = self.start_process(index);
+    }
+
+    fn start_process(&mut self, index: usize) -> Arc<Node> {
+        let (Setup { names, clock, latency, .. }, host) = (&self.setup, &mut self.hosts[index]);
+        let (name, store, latency) = (names[index], host.store.clone(), *latency);
+        let identity = NodeIdentity {
+            node: NodeId::from_name(name),
+            name: name.into(),
+            address: address(name),
+            weight_milli: 1000,
+            zone: format!("zone of {name}").into(),
+            wire_version: kinfold_protocol::format::NEWEST,
+            seeds: names.iter().copied().map(address).collect(),
+            partitions: self.setup.partitions,
+            replicas: 3,
+        };
+        let endpoint = Arc::new(Endpoint {
+            network: self.network.clone(),
+            node: identity.node,
+            is_killed: false.into(),
+        });
+        let record = store.read_metadata(MEMBERSHIP_RECORD).expect("a readable store");
+        let mut rng = SeededRng::from_seed(self.rng.next_u64());
+        let (mut machine, mut effects) = Machine::new(
+            identity,
+            GossipTiming::default(),
+            record.map(|bytes| Machine::decode_membership_record(&bytes).expect("a valid record")),
+            store.incarnation(),
+            clock.now(),
+            Box::new(move || rng.next_u64()),
+        );
+        effects
+            .extend(machine.load_raft_state(store.load_strict_state().expect("a readable store")));
+        let bytes = machine.encode_membership_record().into();
+        store.submit(StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes }, Box::new(drop));
+        let services = NodeServices {
+            clock: clock.clone(),
+            store,
+            module_runner: host.modules.clone(),
+            modules: host.modules.clone(),
+            metrics: Arc::default(),
+        };
+        let node = Node::new(name.into(), machine, services);
+        let (inbox, mut messages) = mpsc::unbounded_channel();
+        self.network.inboxes.lock().unwrap().insert(address(name), inbox);
+        let receiver = Arc::downgrade(&node);
+        tokio::spawn(async move {
+            while let Some((sent_at, input)) = messages.recv().await {
+                if sent_at.elapsed() < latency {
+                    sleep_until(sent_at + latency).await;
+                }
+                let Some(node) = receiver.upgrade() else { return };
+                node.step(input);
+            }
+        });
+        node.start(endpoint.clone(), effects, |_| {});
+        host.process = Some((endpoint, (self.setup.on_start)(&node)));
+        node
+    }
+}
