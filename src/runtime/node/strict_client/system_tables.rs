@@ -25,7 +25,8 @@ pub enum SystemTable {
     Migrations,
     /// The definitions and checkpoints of replications between clusters.
     Replications,
-    /// The position of each unfinished job, by job and table name. Losing one only repeats work.
+    /// The position of each unfinished job, by `job/table`. Losing one only repeats work. It shares
+    /// the id of `Migrations`, because 0.4 leaders accept no writes to a new system table.
     JobPositions,
 }
 
@@ -36,9 +37,8 @@ impl SystemTable {
             SystemTable::TableNames => ("", 1),
             SystemTable::TransactionTokens => ("", 2),
             SystemTable::TtlBackfills => ("", 3),
-            SystemTable::Migrations => ("/migrations", 1),
+            SystemTable::Migrations | SystemTable::JobPositions => ("/migrations", 1),
             SystemTable::Replications => ("/replications", 1),
-            SystemTable::JobPositions => ("/jobs", 1),
         }
     }
 
