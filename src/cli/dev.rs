@@ -367,9 +367,10 @@ async fn announce_and_wait(
         }
         Ok::<_, CliError>(sites)
     };
+    let mut shutdown = std::pin::pin!(serve::shutdown_signal());
     let sites = tokio::select! {
         ready = startup => ready?,
-        signal = serve::shutdown_signal() => return signal,
+        signal = &mut shutdown => return signal,
     };
     if output.json {
         let mut summary = sites[0].to_json();
@@ -381,7 +382,7 @@ async fn announce_and_wait(
     } else {
         output.line(&announcement(&sites, data_dir, args))?;
     }
-    serve::shutdown_signal().await
+    shutdown.await
 }
 
 /// Returns the text that is printed at startup.

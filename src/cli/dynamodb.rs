@@ -173,6 +173,7 @@ async fn import_seed(
     args: &DynamoDbArgs,
     temp_dir: Option<&Path>,
     seed_dir: &Path,
+    shutdown: impl Future<Output = Result<(), CliError>>,
 ) -> Result<bool, CliError> {
     let tables = seed::discover(seed_dir)?;
     let listener = serve::bind((Ipv4Addr::LOCALHOST, 0).into())?;
@@ -191,7 +192,7 @@ async fn import_seed(
     };
     tokio::select! {
         result = async { tokio::try_join!(node, import) } => result.map_err(node_error)?.1.map(|()| true),
-        Ok(()) = serve::shutdown_signal() => Ok(false),
+        signal = shutdown => signal.map(|()| false),
     }
 }
 
@@ -203,8 +204,9 @@ pub async fn run(global_args: &GlobalArgs, args: DynamoDbArgs) -> Result<(), Cli
     }
     let temp_dir = args.data_dir.is_none().then(create_temp_dir).transpose()?;
     let temp_dir = temp_dir.as_ref().map(tempfile::TempDir::path);
+    let mut shutdown = Box::pin(serve::shutdown_signal());
     if let Some(seed_dir) = &args.import
-        && !import_seed(&args, temp_dir, seed_dir).await?
+        && !import_seed(&args, temp_dir, seed_dir, &mut shutdown).await?
     {
         return Ok(());
     }
@@ -212,7 +214,7 @@ pub async fn run(global_args: &GlobalArgs, args: DynamoDbArgs) -> Result<(), Cli
     let (config, endpoint) = node_config(&args, temp_dir, listener.address())?;
     let output = global_args.output();
     let stop_signal = async {
-        if serve::shutdown_signal().await.is_ok() {
+        if shutdown.await.is_ok() {
             serve::exit_on_second_signal();
         }
     };

@@ -172,6 +172,7 @@ pub async fn run(global_args: &GlobalArgs, args: ServeArgs) -> Result<(), CliErr
     raise_file_limit();
     let listener = bind(config.node.listen)?;
     let name = config.node.name.clone();
+    let mut signal = std::pin::pin!(listen_for_shutdown(exits_on_hangup()));
     announce(&global_args.output(), &config, listener.address())?;
     let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
     let stop_rx = async move {
@@ -181,7 +182,6 @@ pub async fn run(global_args: &GlobalArgs, args: ServeArgs) -> Result<(), CliErr
     let (config_sender, reloads) = watch::channel(config.clone());
     let reload_task = tokio::spawn(reload_on_hangup(args.config_args, config_sender));
     let mut node = std::pin::pin!(run_node(config, listener, stop_rx, reloads));
-    let mut signal = std::pin::pin!(listen_for_shutdown(exits_on_hangup()));
     let node_error = |source| CliError::Node { node: name.to_string(), source };
     tokio::select! {
         result = &mut node => return result.map_err(node_error),
@@ -325,9 +325,10 @@ fn log_reload(changed_keys: &[String]) {
     }
 }
 
-/// Completes on SIGINT, SIGTERM or, unless it is ignored, SIGHUP.
-pub async fn shutdown_signal() -> Result<(), CliError> {
-    listen_for_shutdown(!is_signal_ignored(libc::SIGHUP)).await
+/// Completes on SIGINT, SIGTERM or, unless it is ignored, SIGHUP. A command must call this once and
+/// keep the future: a signal is lost if it arrives between two such futures.
+pub fn shutdown_signal() -> impl Future<Output = Result<(), CliError>> {
+    listen_for_shutdown(!is_signal_ignored(libc::SIGHUP))
 }
 
 /// Returns a future that completes on a shutdown signal. The handlers are installed immediately,

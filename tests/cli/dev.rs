@@ -137,6 +137,34 @@ fn replication_commands_manage_two_secure_dev_sites() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn signal_during_the_announcement_stops_dev() {
+    use std::io::Write;
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixStream;
+
+    // A full output buffer blocks the command while it announces that it is ready.
+    let (mut reader, mut stdout) = UnixStream::pair().unwrap();
+    stdout.set_nonblocking(true).unwrap();
+    while stdout.write(&[0; 4096]).is_ok() {}
+    stdout.set_nonblocking(false).unwrap();
+    let mut child = cli_command("http://127.0.0.1:1", &["dev", "--nodes", "1", "--port-base", "0"])
+        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
+        .stdout(OwnedFd::from(stdout))
+        .spawn()
+        .expect("run command");
+    kill_on_exit(&child);
+    wait_until("the command writes to stdout", || {
+        let call = std::fs::read_to_string(format!("/proc/{}/syscall", child.id())).unwrap();
+        call.starts_with(&format!("{} 0x1 ", libc::SYS_write))
+    });
+    signals::terminate(&child);
+    std::thread::spawn(move || std::io::copy(&mut reader, &mut std::io::sink()));
+    assert_eq!(wait_for_child(&mut child).code(), Some(0));
+    cancel_kill_on_exit(&child);
+}
+
+#[test]
 fn dev_rejects_data_dir_of_larger_cluster() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("b")).unwrap();
