@@ -1,1 +1,148 @@
-//! Tests.
+//! Runs the runner and the real jobs on an in-memory cluster, in virtual time.
+
+mod maintenance;
+mod runner;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::range::KeyRange;
+use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
+use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
+use kinfold_node::Node;
+use kinfold_node::strict_client::{PageOptions, Pager};
+use kinfold_protocol::jobs::{JobState, JobStatus};
+use kinfold_strict::request::{Condition, ExpiryPolicy, Item, RequestKind};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::Cluster;
+
+/// Number of seeds per test, unless `KINFOLD_RUNS` sets another.
+const DEFAULT_RUNS: u64 = 3;
+
+/// Returns the seeds to test, which start at `KINFOLD_SEED`.
+fn seeds() -> impl Iterator<Item = u64> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
+    let first = number("KINFOLD_SEED").unwrap_or(0);
+    (first..first + number("KINFOLD_RUNS").unwrap_or(DEFAULT_RUNS))
+        .inspect(|seed| println!("seed {seed}"))
+}
+
+/// Returns a setup with all maintenance jobs. The seed selects the size and the latency.
+fn setup(seed: u64) -> Setup {
+    Setup {
+        names: ["a", "b", "c", "d"][..3 + seed as usize % 2].to_vec(),
+        partitions: [4, 1, 32][seed as usize % 3],
+        latency: Duration::from_millis(1 + seed * 7 % 20),
+        seed,
+        on_start: Box::new(|node| Box::new(crate::maintenance::start(node, None))),
+        ..Setup::default()
+    }
+}
+
+/// Returns a strict table's definition. Its large size limit makes a step read only eight items.
+fn definition(mut settings: Value) -> TableDefinition {
+    settings["consistency"] = json!("strict");
+    let definition = TableDefinition::from_json(settings.as_object().expect("settings").clone());
+    TableDefinition { max_value_bytes: 16 << 20, ..definition.expect("valid settings") }
+}
+
+/// Creates or replaces a table, and waits until all nodes have the change.
+async fn set_table(cluster: &MemoryCluster, name: &str, definition: TableDefinition) {
+    let node = &cluster.nodes[0];
+    let base = node.catalog().table(name).cloned().map(Box::new);
+    let change = CatalogChange::SetTable { name: name.into(), definition, base };
+    node.publish_catalog_change(change, 60_000).await.expect("the change is valid");
+    let is_known = async || cluster.nodes.iter().all(|other| other.tables() == node.tables());
+    wait_until("all nodes have the table", is_known).await;
+}
+
+fn put(value: Value) -> RequestKind {
+    let (value, content_type) = (value.to_string().into(), "application/json".into());
+    RequestKind::Put {
+        value,
+        content_type,
+        expiry: ExpiryPolicy::Never,
+        condition: Condition::None,
+    }
+}
+
+/// Sends `write` for the item with each of the numbers.
+async fn write_items(
+    node: &Node,
+    table: &str,
+    numbers: Range<u32>,
+    write: impl Fn(u32) -> RequestKind,
+) {
+    let table = &node.tables()[table];
+    for number in numbers {
+        let key = ItemKey::new(table.id, number.to_string().as_bytes(), None);
+        let request = vec![node.strict().item_request(table, &key, write(number))];
+        let is_written = async || node.strict().request_all(request.clone(), Some).await.is_ok();
+        wait_until("the item is written", is_written).await;
+    }
+}
+
+/// Reads all rows in `range`.
+async fn read_rows(node: &Node, range: KeyRange) -> Vec<(Partition, ItemKey, Item)> {
+    let mut pager =
+        Pager::new(range.first_table().expect("a table"), range, node.strict().groups());
+    let (options, mut rows) =
+        (PageOptions { groups: 32, rows: 10, ..PageOptions::default() }, Vec::new());
+    wait_until("the rows are read", async || {
+        for page in pager.next(node.strict(), options).await.unwrap_or_default() {
+            rows.extend(page.items.into_iter().map(|(key, item)| (page.group, key, item)));
+        }
+        pager.is_done()
+    })
+    .await;
+    rows
+}
+
+/// Waits until a job has a status that satisfies `condition`. Returns its node and the status.
+async fn wait_for_job(
+    cluster: &MemoryCluster,
+    name: &str,
+    condition: impl Fn(&JobStatus) -> bool,
+) -> (usize, JobStatus) {
+    let mut found = None;
+    wait_until(&format!("{name} has the expected status"), async || {
+        let mut nodes =
+            cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_shutting_down());
+        found = nodes.find_map(|(index, node)| {
+            Some((
+                index,
+                node.local_jobs().into_iter().find(|job| job.name == name && condition(job))?,
+            ))
+        });
+        found.is_some()
+    })
+    .await;
+    found.expect("a job")
+}
+
+/// Runs a job to its end, and kills its node after each step or during the following one. The job
+/// can finish only if each leader resumes where the previous one stopped.
+async fn finish_despite_crashes(cluster: &mut MemoryCluster, name: &str, seed: u64) {
+    /// Far more than the number of steps in any test.
+    const MAX_CRASHES: usize = 150;
+    let (mut rng, mut dead_node) = (SeededRng::from_seed(seed), None);
+    wait_for_job(cluster, name, |job| job.state.is_active()).await;
+    for crashes in 0..MAX_CRASHES {
+        let (leader, status) = wait_for_job(cluster, name, |job| job.steps > 0).await;
+        if let Some(node) = dead_node.take() {
+            cluster.restart(node);
+        }
+        if !status.state.is_active() {
+            assert!(crashes > 0, "no crash interrupted {status:?}");
+            return wait_until("the cluster is ready", async || cluster.is_ready()).await;
+        }
+        sleep(Duration::from_millis(rng.next_u64() % (1 + seed % 4 * 15))).await;
+        cluster.kill(leader);
+        dead_node = Some(leader);
+    }
+    panic!("{name} does not resume after a crash");
+}
