@@ -18,7 +18,7 @@ RULES = pathlib.Path(__file__).resolve().parent.parent / "deploy/prometheus"
 MINUTES = 360
 NODES = "abc"
 # The labels that identify the subject of an alert.
-SUBJECT_LABELS = ("instance", "node", "table", "name", "file", "replication")
+SUBJECT_LABELS = ("instance", "node", "table", "name", "file", "replication", "task")
 
 
 class Scenario:
@@ -76,6 +76,8 @@ class Scenario:
         add("kinfold_reconciler_regressed_items", 0, name="cart-union")
         add("kinfold_replication_lag_seconds", 0.4, replication="west", table="carts")
         add("kinfold_replication_failed", 0, replication="west", table="carts")
+        for task in ("index_backfill", "replication"):
+            add("kinfold_job_stalled_seconds", lambda minute: minute % 5 * 60, task=task, subject="carts")
         add("kinfold_certificate_days_left", 300)
         add("process_open_fds", 900)
         add("process_max_fds", 65536)
@@ -191,6 +193,11 @@ def fsync_hangs(scenario):
 @case(70, "IndexLag instance=b")
 def global_index_lags(scenario):
     scenario.set("kinfold_strict_index_lag_seconds", lambda minute: 60 * minute, instance="b")
+
+
+@case(75, "JobStuck task=index_backfill")
+def jobs_make_no_progress(scenario: Scenario) -> None:
+    scenario.set("kinfold_job_stalled_seconds", lambda minute: 60 * minute)
 
 
 @case(130, "LeadersUnbalanced instance=a")

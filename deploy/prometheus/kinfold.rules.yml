@@ -88,6 +88,13 @@ groups:
           severity: ticket
         annotations:
           summary: "Global index updates from {{ $labels.instance }} are {{ $value | humanizeDuration }} behind"
+      # Replication workers have their own alerts.
+      - alert: KinfoldJobStuck
+        expr: 'max by (job, task) (kinfold_job_stalled_seconds{task!="replication"}) > 600'
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The background job {{ $labels.task }} has made no progress for {{ $value | humanizeDuration }}"
       # Unused groups have no leader, so ignore small counts.
       - alert: KinfoldLeadersUnbalanced
         expr: |

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::Subcommand;
 use kinfold_base::logging;
@@ -10,12 +11,12 @@ use kinfold_client::{Client, Request};
 use serde_json::Value;
 
 use super::error::{CliError, expect_success};
-use super::output::{Output, array_field, cell};
+use super::output::{Output, array_field, cell, escape_controls};
 use super::{GlobalArgs, local_node};
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Show the cluster's members, as seen by one node
+    /// Show the cluster's members and unfinished background jobs, as seen by one node
     Status,
     /// Check whether a node is ready; exits with 0 if it is and 5 if not
     #[command(after_help = READY_HELP)]
@@ -83,7 +84,13 @@ pub async fn run(global_args: &GlobalArgs, command: ClusterCommand) -> Result<()
     let client = global_args.client()?;
     match command {
         ClusterCommand::Status => {
-            let response = expect_success(client.get("/v1/cluster").await?)?.json()?;
+            let (status, jobs) = tokio::join!(client.get("/v1/cluster"), client.get("/v1/jobs"));
+            let mut response: Value = expect_success(status?)?.json()?;
+            // A node has no list of jobs if it has not joined, or runs a release before 0.5.
+            let jobs = jobs.ok().and_then(|reply| reply.json::<Value>().ok()?.get("jobs").cloned());
+            if let Some((status, jobs)) = response.as_object_mut().zip(jobs) {
+                status.insert("jobs".to_owned(), jobs);
+            }
             print_status(&output, &response)
         }
         ClusterCommand::Ready => {
@@ -280,7 +287,31 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     for line in security_summary(array_field(response, "members")) {
         output.line(&line)?;
     }
-    Ok(())
+    let jobs = array_field(response, "jobs").iter();
+    let rows: Vec<_> =
+        jobs.filter(|job| job["state"] != "idle" && job["state"] != "done").map(job_row).collect();
+    if rows.is_empty() {
+        return Ok(());
+    }
+    output.line("")?;
+    output.table(
+        &["job", "subject", "node", "state", "progress", "remaining", "stalled", "last error"],
+        rows,
+    )
+}
+
+fn job_row(job: &Value) -> Vec<String> {
+    let [done, total] = ["done", "total"].map(|key| job["progress"][key].as_f64());
+    let percent =
+        done.zip(total).map(|(done, total)| format!("{}%", (100.0 * done / total).floor()));
+    let [remaining, stalled] = ["remaining_seconds", "stalled_seconds"].map(|key| {
+        let seconds = job[key].as_u64().filter(|seconds| *seconds > 0)?;
+        Some(humantime::format_duration(Duration::from_secs(seconds)).to_string())
+    });
+    let mut row = ["name", "subject", "node", "state"].map(|key| cell(&job[key])).to_vec();
+    row.extend([percent, remaining, stalled].map(|text| cell(&text.into())));
+    row.push(escape_controls(&cell(&job["last_error"])));
+    row
 }
 
 /// Returns one line per combination of authentication mode and secrets, or no lines if

@@ -46,6 +46,27 @@ test('locating an item shows its preference list and survives a reload', async (
   await check();
 });
 
+test('a failing job is shown with its progress and its error as text', async () => {
+  const { page, check } = await open(browser, a);
+  await page.getByText('No job reports unfinished work.').waitFor();
+  const job = {
+    name: 'index_backfill',
+    subject: 'orders',
+    node: 'b',
+    state: 'failing',
+    stalled_seconds: 90,
+    progress: { done: 1, total: 3 },
+    remaining_seconds: 7200,
+    last_error: '<b>full</b>',
+  };
+  const json = { jobs: [job], unreachable_nodes: ['c'], outdated_nodes: [] };
+  await page.route('**/v1/jobs', (route) => route.fulfill({ json }));
+  await page.getByText('No report from c.').waitFor();
+  const row = await page.getByRole('row', { name: 'index_backfill' }).textContent();
+  assert.match(row, /failing for 1 min33%2 h<b>full<\/b>$/u);
+  await check();
+});
+
 test('a hidden tab stops polling', async () => {
   const { page, check } = await open(browser, a);
   await page.getByText('All 3 nodes are up.').first().waitFor();

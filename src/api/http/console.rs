@@ -63,6 +63,7 @@ files![
     "indexes.js",
     "item.js",
     "items.js",
+    "jobs.js",
     "json.js",
     "main.js",
     "metrics.js",

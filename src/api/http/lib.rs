@@ -57,6 +57,7 @@ pub mod index_warnings;
 mod indexes;
 pub mod item_json;
 pub mod items;
+mod jobs;
 pub mod json_body;
 mod large_items;
 pub mod limiter;
@@ -138,6 +139,7 @@ impl Endpoint {
         Self::ROLLBACK,
         Self::MODULE_LOGS,
         Self::CLUSTER,
+        Self::JOBS,
         Self::LEAVE,
         Self::DRAIN,
         Self::MEMBER,

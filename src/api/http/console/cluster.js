@@ -3,6 +3,7 @@
  */
 import { fetchJson, isCancelled, hasDotSegment, nodes } from './api.js';
 import { announce, field, h, replaceIfChanged, replace, statusBadge, table } from './dom.js';
+import { renderJobs } from './jobs.js';
 import { renderNodeHealth } from './metrics.js';
 import { drawRing, partitionCounts, swatch } from './ring.js';
 import { pluralize, formatDuration, renderKey, formatNumber, encodeKey } from './text.js';
@@ -290,6 +291,7 @@ export function showCluster(view) {
   const { main, signal } = view;
   const status = h('div', { class: 'lead' }, 'Loading…');
   const members = h('div');
+  const jobs = h('div');
   const healthPanel = h('div');
   const ring = h('div');
   const ringSection = section(
@@ -302,7 +304,7 @@ export function showCluster(view) {
     ring,
   );
   ringSection.hidden = true;
-  replace(main, heading('Cluster'), status, members, ringSection, healthPanel);
+  replace(main, heading('Cluster'), status, members, jobs, ringSection, healthPanel);
   let layout = -1;
 
   void poll(signal, POLL_MS, async () => {
@@ -332,6 +334,9 @@ export function showCluster(view) {
     }
     await runOrShowError(healthPanel, 'Failed to load metrics', async () => {
       replaceIfChanged(healthPanel, await renderNodeHealth(cluster.node, signal));
+    });
+    await runOrShowError(jobs, 'Failed to load the background jobs', async () => {
+      replaceIfChanged(jobs, await renderJobs(signal));
     });
     return true;
   });

@@ -18,7 +18,10 @@ use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
 
 use crate::format::frame::{self, FrameError};
 use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
+use crate::jobs::{JobProgress, JobState, JobStatus, JobsRequest};
+use crate::message::{Message, MessageId};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
+use crate::rpc::{PeerRequest, PeerResponse};
 
 /// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
@@ -95,6 +98,26 @@ fn expiring_row() -> Row {
     Row { set: samples::expiring_set(), last_minted: None }
 }
 
+/// Returns the messages that need format 7, with a job in each state.
+fn job_messages() -> [Message; 2] {
+    use JobState::{Done, Failing, Idle, Running, Waiting};
+    let jobs = [Failing, Waiting, Running, Idle, Done].map(|state| JobStatus {
+        name: "n".into(),
+        subject: "s".into(),
+        state,
+        steps: 2,
+        progress: Some(JobProgress { done: 3, total: 4 }),
+        remaining_seconds: Some(5),
+        stalled_seconds: 6,
+        last_error: Some("e".into()),
+    });
+    let (id, response) = (MessageId(1), PeerResponse::Jobs(Ok(jobs.into())));
+    [
+        Message::PeerRequest { id, request: PeerRequest::Jobs(JobsRequest).into() },
+        Message::PeerResponse { id, response },
+    ]
+}
+
 /// Returns the name and encoding of every sample in this format version.
 fn encode_samples(version: u32) -> Vec<(String, String)> {
     let mut lines = Vec::new();
@@ -107,6 +130,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     if version >= 6 {
         messages.extend((600..).zip(release_0_4::messages()));
     }
+    messages.extend((700..).zip(job_messages()));
     for (index, message) in &messages {
         let mut frame = BytesMut::new();
         match frame::encode(message, version, &mut frame) {

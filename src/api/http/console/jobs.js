@@ -1,0 +1,45 @@
+/**
+ * The Cluster page's list of the background jobs that have unfinished work.
+ */
+import { fetchJson } from './api.js';
+import { h, statusBadge, table } from './dom.js';
+import { formatInterval, renderText } from './text.js';
+import { section } from './ui.js';
+
+/**
+ * @typedef {{ name: string, subject: string, node: string, state: string, stalled_seconds: number,
+ *   progress: { done: number, total: number } | null, remaining_seconds: number | null,
+ *   last_error: string | null }} Job
+ */
+
+const COLUMNS = ['Job', 'Subject', 'Node', 'State', 'Progress', 'Remaining', 'Last error'];
+
+/** @param {Job} job */
+function renderState({ state, stalled_seconds: seconds }) {
+  if (state === 'running') return statusBadge('good', state);
+  const text = `${state} for ${formatInterval(seconds * 1000)}`;
+  return statusBadge(state === 'failing' ? 'bad' : 'warn', text);
+}
+
+/** @param {AbortSignal} signal */
+export async function renderJobs(signal) {
+  /** @type {{ jobs: Job[], unreachable_nodes: string[], outdated_nodes: string[] }} */
+  const response = await fetchJson('v1/jobs', { signal });
+  const active = response.jobs.filter(({ state }) => state !== 'idle' && state !== 'done');
+  const rows = active.map((job) => [
+    job.name,
+    renderText(job.subject),
+    job.node,
+    renderState(job),
+    job.progress ? `${Math.floor((100 * job.progress.done) / job.progress.total)}%` : '–',
+    job.remaining_seconds === null ? '–' : formatInterval(job.remaining_seconds * 1000),
+    renderText(job.last_error ?? '–'),
+  ]);
+  const columns = COLUMNS.map((title) => ({ title }));
+  const missing = [...response.unreachable_nodes, ...response.outdated_nodes];
+  return section(
+    'Background jobs',
+    rows.length > 0 ? table('Jobs', columns, rows) : h('p', {}, 'No job reports unfinished work.'),
+    missing.length > 0 && h('p', { class: 'muted' }, `No report from ${missing.join(', ')}.`),
+  );
+}
