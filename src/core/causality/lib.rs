@@ -7,11 +7,12 @@
 //! Baquero, Almeida, Fonte, Gonçalves, 2010) and delta-state CRDTs (Almeida, Shoker, Baquero,
 //! 2016).
 //!
-//! Guarantees: this crate does no I/O, reads no clock and generates no random numbers. Replicas
+//! Guarantees: this crate does no I/O, reads no clock and has no source of entropy. Replicas
 //! that have seen the same writes encode to identical bytes ([`mod@format`]).
 
 pub mod context;
 pub mod dot;
+pub mod event_queue;
 pub mod evicted_keys;
 pub mod expiry;
 pub mod format;
@@ -21,6 +22,7 @@ pub mod limits;
 pub mod merkle;
 pub mod pending;
 pub mod planted_bugs;
+pub mod random;
 pub mod range;
 pub mod replica;
 pub mod restore;

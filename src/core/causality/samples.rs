@@ -1,12 +1,25 @@
-//! Row fixtures for tests in this and other crates. The server does not use them.
+//! Fixtures for tests in this and other crates. The server does not use them.
 
 use bytes::Bytes;
 
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
 use crate::id::NodeId;
+use crate::random::Rng;
 use crate::replica::{ClientWrite, MintParams, Row, plan_write};
 use crate::siblings::{SiblingSet, Version};
+
+impl Rng {
+    /// Returns a number in `min..=max`.
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max - min + 1)
+    }
+
+    /// Returns true with a probability of `permille` in 1,000.
+    pub fn chance(&mut self, permille: u64) -> bool {
+        self.below(1_000) < permille
+    }
+}
 
 /// Returns fixed test parameters for generating dots (write ids) on node 1.
 pub fn mint_params(fresh_epoch: u64) -> MintParams {

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::random::Rng;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::derived::hidden_table_id;
@@ -190,11 +191,8 @@ impl StrictTables {
             return;
         }
         let persisted_state = self.persisted_state.take().unwrap_or_default();
-        let mut seed = (io.rng)();
-        let rng = move || {
-            seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            splitmix64(seed)
-        };
+        let mut rng = Rng((io.rng)());
+        let rng = move || rng.next_u64();
         let groups = RaftGroups::new(io.me, persisted_state, io.now, Box::new(rng));
         self.groups = Some(Box::new(groups));
         let cluster = io.cluster;
@@ -619,12 +617,4 @@ fn respond(io: &mut Io<'_>, request_id: RequestId, response: Response) {
     }
     let response = Box::new(response);
     io.effects.push(Effect::Strict { request: request_id, response });
-}
-
-/// Applies the SplitMix64 output function to a counter (Steele et al., *Fast Splittable
-/// Pseudorandom Number Generators*, 2014).
-fn splitmix64(counter: u64) -> u64 {
-    let mixed_bits = (counter ^ (counter >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed_bits = (mixed_bits ^ (mixed_bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed_bits ^ (mixed_bits >> 31)
 }

@@ -81,6 +81,7 @@ use self::trace::Tracer;
 pub use self::violation::Violation;
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::dot::Dot;
+use kinfold_causality::event_queue::EventQueue;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_causality::time::Now;
@@ -200,9 +201,7 @@ struct SimNode {
 pub struct Simulation {
     settings: SimSettings,
     pub now_ms: u64,
-    /// Pending events, ordered by virtual time and then by scheduling order.
-    events: BTreeMap<(u64, u64), SimEvent>,
-    event_sequence: u64,
+    events: EventQueue<SimEvent>,
     /// Number of events processed so far.
     pub events_processed: u64,
     rng: SeededRng,
@@ -270,8 +269,7 @@ impl Simulation {
         let mut sim = Simulation {
             settings,
             now_ms: 0,
-            events: BTreeMap::new(),
-            event_sequence: 0,
+            events: EventQueue::default(),
             events_processed: 0,
             rng: SeededRng::from_seed(seed),
             nodes: Vec::new(),
@@ -361,8 +359,7 @@ impl Simulation {
     }
 
     fn schedule(&mut self, delay_ms: u64, event: SimEvent) {
-        self.event_sequence += 1;
-        self.events.insert((self.now_ms + delay_ms, self.event_sequence), event);
+        self.events.push(self.now_ms + delay_ms, event);
     }
 
     /// Records an invariant violation. Only the first is kept, because later ones are usually its
@@ -549,12 +546,7 @@ impl Simulation {
     /// Processes events until virtual time has advanced by `duration_ms`.
     pub fn run(&mut self, duration_ms: u64) {
         let until_ms = self.now_ms + duration_ms;
-        while let Some(entry) = self.events.first_entry() {
-            let at_ms = entry.key().0;
-            if at_ms > until_ms {
-                break;
-            }
-            let event = entry.remove();
+        while let Some((at_ms, event)) = self.events.pop_due(until_ms) {
             self.now_ms = at_ms;
             self.dispatch(event);
         }

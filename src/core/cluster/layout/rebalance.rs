@@ -16,6 +16,8 @@
 
 use std::collections::VecDeque;
 
+use kinfold_causality::random::Rng;
+
 use super::first_replicas;
 use super::shares::{FRACTION_BITS, PlacementPlan};
 
@@ -489,8 +491,5 @@ impl<'a> ReplicaAssignment<'a> {
 
 /// Hashes `value` with the SplitMix64 finalizer, as a deterministic substitute for random numbers.
 fn splitmix64(value: u64) -> u64 {
-    let mut value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
+    Rng(value).next_u64()
 }

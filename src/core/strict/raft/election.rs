@@ -45,7 +45,7 @@ impl Raft {
 
     /// Restarts the election timer with a random timeout.
     pub(super) fn reset_election_timer(&mut self) {
-        let timeout_ms = ELECTION_TIMEOUT_MS + self.random_below(ELECTION_TIMEOUT_MS);
+        let timeout_ms = ELECTION_TIMEOUT_MS + self.rng.below(ELECTION_TIMEOUT_MS);
         self.deadline_ms = self.can_campaign().then_some(self.now_ms + timeout_ms);
     }
 
@@ -54,19 +54,10 @@ impl Raft {
         // Delay the election if this member's replica is incomplete: as leader, the member could
         // not serve requests and would have to transfer leadership.
         let delay_ms = if self.has_full_state { 0 } else { FAST_ELECTION_TIMEOUT_MS };
-        let fast_deadline_ms = self.now_ms + delay_ms + self.random_below(FAST_ELECTION_TIMEOUT_MS);
+        let fast_deadline_ms = self.now_ms + delay_ms + self.rng.below(FAST_ELECTION_TIMEOUT_MS);
         let earliest_deadline_ms =
             self.deadline_ms.map_or(fast_deadline_ms, |deadline| deadline.min(fast_deadline_ms));
         self.deadline_ms = self.can_campaign().then_some(earliest_deadline_ms);
-    }
-
-    /// Returns a random number below `bound` (SplitMix64).
-    fn random_below(&mut self, bound: u64) -> u64 {
-        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed_bits = self.rng_state;
-        mixed_bits = (mixed_bits ^ (mixed_bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed_bits = (mixed_bits ^ (mixed_bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed_bits ^ (mixed_bits >> 31)) % bound
     }
 
     /// Returns true if this member is a voter. A removed voter may campaign until its removal is

@@ -50,6 +50,7 @@ pub use self::log::entry_size_bytes as size_bytes;
 pub use self::violation::ProtocolViolation;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::random::Rng;
 
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::storage::{HardState, StoredGroup};
@@ -261,8 +262,8 @@ pub struct Raft {
     now_ms: u64,
     /// When the election timeout expires or, on a leader, the next heartbeat is due.
     deadline_ms: Option<u64>,
-    /// The state of the random number generator for election timeouts.
-    rng_state: u64,
+    /// The random number generator for election timeouts.
+    rng: Rng,
     /// The number of elections started since the last contact with a leader.
     election_attempts: u32,
     /// True if a request is waiting for a leader, so this member campaigns even if a majority seems
@@ -278,11 +279,11 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Restores a member from its stored state. `rng_state` is a random seed.
+    /// Restores a member from its stored state. `seed` randomizes its election timeouts.
     ///
     /// A node learns that it has joined a group when it receives a message for that group. It then
     /// creates a member with empty [`membership`](StoredGroup::members), log and hard state.
-    pub fn new(me: Member, stored_group: &StoredGroup, now_ms: u64, rng_state: u64) -> Self {
+    pub fn new(me: Member, stored_group: &StoredGroup, now_ms: u64, seed: u64) -> Self {
         let mut raft = Raft {
             me,
             hard_state: stored_group.hard_state,
@@ -293,7 +294,7 @@ impl Raft {
             down_nodes: Vec::new(),
             now_ms,
             deadline_ms: None,
-            rng_state,
+            rng: Rng(seed),
             election_attempts: 0,
             needs_leader: false,
             removed_as_of: None,

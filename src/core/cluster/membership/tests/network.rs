@@ -3,9 +3,10 @@
 
 mod events;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 
+use kinfold_causality::event_queue::EventQueue;
+use kinfold_causality::random::Rng;
 use kinfold_causality::time::Now;
 
 use crate::membership::*;
@@ -27,18 +28,6 @@ pub struct NetworkFaults {
 impl Default for NetworkFaults {
     fn default() -> Self {
         NetworkFaults { loss_percent: 0, duplicate_percent: 0, max_delay_ms: 3 }
-    }
-}
-
-/// Returns a SplitMix64 random number generator.
-pub fn seeded_rng(seed: u64) -> impl FnMut() -> u64 {
-    let mut state = seed;
-    move || {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
     }
 }
 
@@ -76,10 +65,15 @@ pub fn joining_membership(name: &str, round_seed: u64) -> Membership {
 }
 
 enum SimulationEvent {
-    MessageArrived { from: NodeId, from_name: String, address: Address, bytes: Vec<u8> },
-    ConnectionRefused { name: String, incarnation: u64, to: NodeId, bytes: Vec<u8> },
-    RecordPersisted { name: String, incarnation: u64, revision: u64, bytes: Vec<u8> },
-    TransferCompleted { name: String, incarnation: u64, version: u64, digest: u128 },
+    MessageArrived { from: NodeId, address: Address, bytes: Vec<u8> },
+    Local { name: String, incarnation: u64, event: LocalEvent },
+}
+
+/// The result of a node's own I/O. It is dropped if the node has stopped in the meantime.
+enum LocalEvent {
+    ConnectionRefused { to: NodeId, round: Option<u64> },
+    RecordPersisted { revision: u64, bytes: Vec<u8> },
+    TransferCompleted { version: u64, digest: u128 },
 }
 
 struct SimulatedHost {
@@ -101,11 +95,9 @@ pub struct TestCluster {
     faults: NetworkFaults,
     disk_latency_ms: u64,
     transfer_duration_ms: u64,
-    rng: Box<dyn FnMut() -> u64>,
+    rng: Rng,
     hosts: BTreeMap<String, SimulatedHost>,
-    event_queue: BinaryHeap<Reverse<(u64, u64)>>,
-    events: BTreeMap<u64, SimulationEvent>,
-    next_event_id: u64,
+    events: EventQueue<SimulationEvent>,
     isolated_nodes: Vec<String>,
     reported_faults: Vec<(String, MembershipFault)>,
     sent_messages_and_bytes: (u64, u64),
@@ -118,11 +110,9 @@ impl TestCluster {
             faults,
             disk_latency_ms: DEFAULT_DISK_LATENCY_MS,
             transfer_duration_ms: 0,
-            rng: Box::new(seeded_rng(seed)),
+            rng: Rng(seed),
             hosts: BTreeMap::new(),
-            event_queue: BinaryHeap::new(),
-            events: BTreeMap::new(),
-            next_event_id: 0,
+            events: EventQueue::default(),
             isolated_nodes: Vec::new(),
             reported_faults: Vec::new(),
             sent_messages_and_bytes: (0, 0),
@@ -206,7 +196,7 @@ impl TestCluster {
     }
 
     pub fn start(&mut self, name: &str) {
-        let round_seed = (self.rng)();
+        let round_seed = self.rng.next_u64();
         let host = self.host(name);
         assert!(host.membership.is_none());
         let record = host.persisted_record.as_ref().map(|bytes| {
@@ -384,12 +374,7 @@ impl TestCluster {
     pub fn run_until(&mut self, until_ms: u64) {
         while self.now_ms < until_ms {
             self.now_ms += 1;
-            while let Some(&Reverse((at_ms, event_id))) = self.event_queue.peek() {
-                if at_ms > self.now_ms {
-                    break;
-                }
-                self.event_queue.pop();
-                let event = self.events.remove(&event_id).expect("queued with its number");
+            while let Some((_, event)) = self.events.pop_due(self.now_ms) {
                 self.handle_event(event);
             }
             if self.now_ms.is_multiple_of(TICK_MS) {

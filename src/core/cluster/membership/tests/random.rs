@@ -1,5 +1,6 @@
 //! Property tests of membership with random network faults, crashes and merge orders.
 
+use kinfold_causality::random::Rng;
 use proptest::prelude::*;
 
 use super::network::{self, NetworkFaults, TestCluster};
@@ -70,9 +71,9 @@ proptest! {
             membership.member(NodeId::from_name("b")).cloned()
         };
         let mut shuffled = entries.clone();
-        let mut rng = network::seeded_rng(seed);
+        let mut rng = Rng(seed);
         for index in (1..shuffled.len()).rev() {
-            shuffled.swap(index, (rng() % (index as u64 + 1)) as usize);
+            shuffled.swap(index, rng.below(index as u64 + 1) as usize);
         }
         prop_assert_eq!(merged(&entries), merged(&shuffled));
     }

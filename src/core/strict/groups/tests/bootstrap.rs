@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::random::Rng;
 
-use super::rng::Rng;
 use super::test_cluster::node_id;
 use crate::entry::Member;
 use crate::groups::membership::bootstrap::{

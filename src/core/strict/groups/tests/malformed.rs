@@ -9,13 +9,13 @@ use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction};
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, KeySchema};
 use kinfold_attributes::{Attributes, Value};
 use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::random::Rng;
 use kinfold_causality::range::KeyRange;
 use serde::de::DeserializeOwned;
 
 use super::clients::key;
 use super::derived::derivation;
 use super::outages::{call_node, call_with_key, is_success, item_value, put, three_node_cluster};
-use super::rng::Rng;
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, node_id};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};

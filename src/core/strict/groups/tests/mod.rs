@@ -24,7 +24,6 @@ mod operations;
 mod outages;
 mod point_in_time;
 mod recovery;
-pub(crate) mod rng;
 pub(crate) mod samples;
 mod scans;
 mod standby;
@@ -36,6 +35,7 @@ mod validation;
 mod witness;
 
 use kinfold_causality::planted_bugs::PlantedBug;
+pub(crate) use kinfold_causality::random as rng;
 
 use crate::linearizability;
 use crate::tests::{assert_bug_detected, seeded_tests};

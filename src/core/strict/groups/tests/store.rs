@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::random::Rng;
 
-use super::rng::Rng;
 use crate::entry::{DedupRecord, Entry, Index, Term};
 use crate::groups::requests::proposer::adds_value;
 use crate::in_memory::{ChangeRecords, GroupRows, scan_items};

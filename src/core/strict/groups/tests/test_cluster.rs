@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::event_queue::EventQueue;
 use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::random::Rng;
 use kinfold_causality::time::Now;
 
 use super::clients::{Clients, ScenarioEvent};
 use super::malformed::Mutator;
-use super::rng::Rng;
 use super::store::SimulatedStore;
 use crate::evaluate::OperationResult;
 use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups, StateUpdate};
@@ -169,9 +170,9 @@ pub struct TestCluster {
     pub now_ms: u64,
     /// Incremented at every event. Orders the operations in client histories.
     pub logical_time: u64,
-    event_queue: BTreeMap<(u64, u64), (usize, u64, NodeEvent)>,
+    event_queue: EventQueue<(usize, u64, NodeEvent)>,
     /// Pending client and fault-injection actions, ordered by time.
-    scheduled_actions: BTreeMap<(u64, u64), ScenarioEvent>,
+    scheduled_actions: EventQueue<ScenarioEvent>,
     pub nodes: Vec<SimulatedNode>,
     /// The nodes that partitions are assigned to.
     pub layout_nodes: Vec<usize>,
@@ -212,8 +213,8 @@ impl TestCluster {
             rng,
             now_ms: 1,
             logical_time: 0,
-            event_queue: BTreeMap::new(),
-            scheduled_actions: BTreeMap::new(),
+            event_queue: EventQueue::default(),
+            scheduled_actions: EventQueue::default(),
             nodes,
             layout_nodes: (0..config.nodes).collect(),
             members: (0..config.nodes).collect(),
@@ -246,14 +247,12 @@ impl TestCluster {
     pub fn schedule_event(&mut self, delay_ms: u64, node: usize, event: NodeEvent) {
         self.logical_time += 1;
         let incarnation = self.nodes[node].incarnation;
-        let queue_key = (self.now_ms + delay_ms, self.logical_time);
-        self.event_queue.insert(queue_key, (node, incarnation, event));
+        self.event_queue.push(self.now_ms + delay_ms, (node, incarnation, event));
     }
 
     pub fn schedule_action(&mut self, delay_ms: u64, action: ScenarioEvent) {
         self.logical_time += 1;
-        let queue_key = (self.now_ms + delay_ms, self.logical_time);
-        self.scheduled_actions.insert(queue_key, action);
+        self.scheduled_actions.push(self.now_ms + delay_ms, action);
     }
 
     /// Steps the wall clocks of all nodes forward.
@@ -450,23 +449,19 @@ impl TestCluster {
     /// Processes events and actions until virtual time reaches `until_ms`.
     pub fn run_until(&mut self, until_ms: u64) {
         loop {
-            let event_ms = self.event_queue.first_key_value().map(|((at_ms, _), _)| *at_ms);
-            let next_scheduled_action_at_ms =
-                self.scheduled_actions.first_key_value().map(|((at_ms, _), _)| *at_ms);
-            let next_ms = [event_ms, next_scheduled_action_at_ms].into_iter().flatten().min();
+            let due_ms = [self.event_queue.next_due_ms(), self.scheduled_actions.next_due_ms()];
+            let next_ms = due_ms.into_iter().flatten().min();
             let Some(next_ms) = next_ms.filter(|next_ms| *next_ms <= until_ms) else {
                 break;
             };
             self.now_ms = self.now_ms.max(next_ms);
             self.logical_time += 1;
-            if next_scheduled_action_at_ms == Some(next_ms) {
-                let (_, action) =
-                    self.scheduled_actions.pop_first().expect("an action is scheduled");
+            if let Some((_, action)) = self.scheduled_actions.pop_due(next_ms) {
                 self.handle_scenario_event(action);
                 continue;
             }
             let (_, (node, incarnation, event)) =
-                self.event_queue.pop_first().expect("an event is queued");
+                self.event_queue.pop_due(next_ms).expect("an event is queued");
             let paused_until_ms = self.nodes[node].paused_until_ms;
             if self.nodes[node].incarnation != incarnation {
                 continue;

@@ -416,7 +416,7 @@ fn can_affect_state(message: &Message, raft: &Raft) -> bool {
 fn normalize_time(mut raft: Raft) -> Raft {
     raft.now_ms = NOW_MS;
     raft.deadline_ms = None;
-    raft.rng_state = 0;
+    raft.rng.0 = 0;
     match &mut raft.role {
         Role::Follower(follower) => {
             follower.last_contact_ms = 0;

@@ -3,10 +3,11 @@
 
 mod snapshots;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::event_queue::EventQueue;
 use kinfold_causality::id::{ItemKey, NodeId, TableId};
 
 use super::disk::{DiskWrite, SimulatedDisk};
@@ -99,8 +100,7 @@ pub enum Event {
 pub struct RaftSimulation {
     pub now: u64,
     rng: u64,
-    events: BTreeMap<(u64, u64), (usize, u64, Event)>,
-    event_count: u64,
+    events: EventQueue<(usize, u64, Event)>,
     pub nodes: Vec<SimulatedNode>,
     /// The directed links, as sender and receiver, that drop all messages.
     pub failed_links: BTreeSet<(usize, usize)>,
@@ -127,8 +127,7 @@ impl RaftSimulation {
         let mut sim = RaftSimulation {
             now: 0,
             rng: seed,
-            events: BTreeMap::new(),
-            event_count: 0,
+            events: EventQueue::default(),
             nodes: Vec::new(),
             failed_links: BTreeSet::new(),
             loss_percent: 0,
@@ -196,9 +195,8 @@ impl RaftSimulation {
     }
 
     fn schedule(&mut self, delay_ms: u64, node: usize, event: Event) {
-        self.event_count += 1;
         let incarnation = self.nodes[node].incarnation;
-        self.events.insert((self.now + delay_ms, self.event_count), (node, incarnation, event));
+        self.events.push(self.now + delay_ms, (node, incarnation, event));
     }
 
     /// Starts a node's Raft member from the state on its disk.
@@ -350,13 +348,9 @@ impl RaftSimulation {
 
     /// Processes events until time `end_ms`, or until an invariant is violated.
     pub fn run_until(&mut self, end_ms: u64) {
-        while self.invariants.violation.is_none() {
-            let Some(next_event) =
-                self.events.first_entry().filter(|next_event| next_event.key().0 <= end_ms)
-            else {
-                break;
-            };
-            let ((time_ms, _), (node_index, incarnation, event)) = next_event.remove_entry();
+        while self.invariants.violation.is_none()
+            && let Some((time_ms, (node_index, incarnation, event))) = self.events.pop_due(end_ms)
+        {
             self.now = time_ms;
             let node = &self.nodes[node_index];
             if node.incarnation != incarnation && !matches!(event, Event::Message { .. })

@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::random::Rng;
 
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
-use crate::groups::tests::rng::Rng;
 use crate::raft::{Action, Message, MessageBody, Raft};
 use crate::storage::{HardState, StoredGroup};
 use crate::tests::seeded_tests;

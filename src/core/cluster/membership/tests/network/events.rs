@@ -21,7 +21,7 @@ impl TestCluster {
         let Some(node) = host.membership.as_mut().filter(|_| host.paused_until_ms <= now_ms) else {
             return;
         };
-        let effects = node.tick(now_ms, now_us, &mut self.rng);
+        let effects = node.tick(now_ms, now_us, &mut || self.rng.next_u64());
         // Send the failure detector's probes, as the protocol state machine would.
         let peers_to_probe = node.detector_mut().due_probes(now_ms).into_iter();
         let probes: Vec<(NodeId, Address)> = peers_to_probe
@@ -46,17 +46,14 @@ impl TestCluster {
             assert_eq!(layout.version(), version);
             (version, layout.digest())
         });
-        let incarnation = host.incarnation;
         if sync_target != host.transferring_layout {
             host.transferring_layout = sync_target;
             if let Some((version, digest)) = sync_target {
                 if transfer_ms == 0 {
                     effects.extend(node.on_synced(version, digest));
                 } else {
-                    let name = name.to_owned();
-                    let completion_event =
-                        SimulationEvent::TransferCompleted { name, incarnation, version, digest };
-                    self.schedule(transfer_ms, completion_event);
+                    let event = LocalEvent::TransferCompleted { version, digest };
+                    self.schedule(transfer_ms, name, event);
                 }
             }
         }
@@ -67,10 +64,10 @@ impl TestCluster {
         1_700_000_000_000_000 + self.now_ms * 1_000 + self.hosts[name].clock_skew_us
     }
 
-    pub(super) fn schedule(&mut self, after_ms: u64, event: SimulationEvent) {
-        self.event_queue.push(Reverse((self.now_ms + after_ms, self.next_event_id)));
-        self.events.insert(self.next_event_id, event);
-        self.next_event_id += 1;
+    fn schedule(&mut self, delay_ms: u64, name: &str, event: LocalEvent) {
+        let incarnation = self.hosts[name].incarnation;
+        let event = SimulationEvent::Local { name: name.into(), incarnation, event };
+        self.events.push(self.now_ms + delay_ms, event);
     }
 
     pub(super) fn execute_effects(&mut self, name: &str, effects: Vec<MembershipEffect>) {
@@ -83,19 +80,10 @@ impl TestCluster {
                     self.send(name, NodeId(0), address, &Message::Gossip(message));
                 }
                 MembershipEffect::Persist { revision } => {
-                    let host = &self.hosts[name];
-                    let node = host.membership.as_ref().expect("the node is running");
-                    let (incarnation, bytes) = (host.incarnation, encode(&node.to_record()));
-                    assert_eq!(node.revision(), revision);
-                    self.schedule(
-                        self.disk_latency_ms,
-                        SimulationEvent::RecordPersisted {
-                            name: name.into(),
-                            incarnation,
-                            revision,
-                            bytes,
-                        },
-                    );
+                    assert_eq!(self.node(name).revision(), revision);
+                    let bytes = encode(&self.node(name).to_record());
+                    let event = LocalEvent::RecordPersisted { revision, bytes };
+                    self.schedule(self.disk_latency_ms, name, event);
                 }
                 MembershipEffect::RenewIncarnation => self.host(name).incarnation_renewals += 1,
                 MembershipEffect::Fault(fault) => self.reported_faults.push((name.into(), fault)),
@@ -108,38 +96,32 @@ impl TestCluster {
 
     fn send(&mut self, name: &str, to: NodeId, address: Address, message: &Message) {
         let bytes = encode(message);
-        self.sent_messages_and_bytes = (
-            self.sent_messages_and_bytes.0 + 1,
-            self.sent_messages_and_bytes.1 + bytes.len() as u64,
-        );
+        self.sent_messages_and_bytes.0 += 1;
+        self.sent_messages_and_bytes.1 += bytes.len() as u64;
         let recipient_name = self.node_listening_at(&address);
-        let crosses_partition = |isolated_nodes: &[String]| {
-            let is_isolated = |name: &str| isolated_nodes.iter().any(|member| member == name);
-            recipient_name.as_deref().is_some_and(|other| is_isolated(name) != is_isolated(other))
-        };
-        if !self.isolated_nodes.is_empty() && crosses_partition(&self.isolated_nodes) {
+        let is_isolated = |name: &str| self.isolated_nodes.iter().any(|member| member == name);
+        if recipient_name.as_deref().is_some_and(|other| is_isolated(name) != is_isolated(other)) {
             return;
         }
-        let delay_ms = 1 + (self.rng)() % self.faults.max_delay_ms;
+        let delay_ms = self.rng.between(1, self.faults.max_delay_ms);
         if recipient_name.is_none() {
-            let incarnation = self.hosts[name].incarnation;
-            let failure =
-                SimulationEvent::ConnectionRefused { name: name.into(), incarnation, to, bytes };
-            self.schedule(delay_ms, failure);
-            return;
+            let round = match message {
+                Message::Gossip(GossipMessage::Digest(digest)) => Some(digest.round),
+                _ => None,
+            };
+            return self.schedule(delay_ms, name, LocalEvent::ConnectionRefused { to, round });
         }
         let from = self.hosts[name].identity.node;
-        let copy_count = 1 + usize::from((self.rng)() % 100 < self.faults.duplicate_percent);
+        let copy_count = 1 + usize::from(self.rng.below(100) < self.faults.duplicate_percent);
         for _ in 0..copy_count {
-            if (self.rng)() % 100 >= self.faults.loss_percent {
-                let delay_ms = 1 + (self.rng)() % self.faults.max_delay_ms;
+            if self.rng.below(100) >= self.faults.loss_percent {
+                let delay_ms = self.rng.between(1, self.faults.max_delay_ms);
                 let arrival = SimulationEvent::MessageArrived {
                     from,
-                    from_name: name.into(),
                     address: address.clone(),
                     bytes: bytes.clone(),
                 };
-                self.schedule(delay_ms, arrival);
+                self.events.push(self.now_ms + delay_ms, arrival);
             }
         }
     }
@@ -153,15 +135,14 @@ impl TestCluster {
     pub(super) fn handle_event(&mut self, event: SimulationEvent) {
         let now_ms = self.now_ms;
         match event {
-            SimulationEvent::MessageArrived { from, from_name, address, bytes } => {
+            SimulationEvent::MessageArrived { from, address, bytes } => {
                 let Some(name) = self.node_listening_at(&address) else {
                     return;
                 };
                 let paused_until_ms = self.hosts[&name].paused_until_ms;
                 if paused_until_ms > now_ms {
-                    let deferred_event =
-                        SimulationEvent::MessageArrived { from, from_name, address, bytes };
-                    self.schedule(paused_until_ms - now_ms + 1, deferred_event);
+                    let deferred_event = SimulationEvent::MessageArrived { from, address, bytes };
+                    self.events.push(paused_until_ms + 1, deferred_event);
                     return;
                 }
                 let message = postcard::from_bytes(&bytes).expect("the message decodes");
@@ -181,36 +162,23 @@ impl TestCluster {
                     Message::ProbeResponse => node.on_message_from(from, now_ms),
                 }
             }
-            SimulationEvent::ConnectionRefused { name, incarnation, to, bytes } => {
+            SimulationEvent::Local { name, incarnation, event } => {
                 let host = self.host(&name);
-                if let Some(node) =
-                    host.membership.as_mut().filter(|_| host.incarnation == incarnation)
-                {
-                    let round = match postcard::from_bytes(&bytes) {
-                        Ok(Message::Gossip(GossipMessage::Digest(digest))) => Some(digest.round),
-                        decoded => decoded.map(|_| None).expect("the message decodes"),
-                    };
-                    node.on_undelivered(to, round, now_ms);
-                }
-            }
-            SimulationEvent::RecordPersisted { name, incarnation, revision, bytes } => {
-                let host = self.host(&name);
-                if host.incarnation != incarnation || host.membership.is_none() {
-                    return;
-                }
-                host.persisted_record = Some(bytes);
-                let node = host.membership.as_mut().expect("the node is running");
-                let effects = node.on_persisted(revision, now_ms);
+                let is_current = host.incarnation == incarnation;
+                let Some(node) = host.membership.as_mut().filter(|_| is_current) else { return };
+                let effects = match event {
+                    LocalEvent::ConnectionRefused { to, round } => {
+                        return node.on_undelivered(to, round, now_ms);
+                    }
+                    LocalEvent::RecordPersisted { revision, bytes } => {
+                        host.persisted_record = Some(bytes);
+                        node.on_persisted(revision, now_ms)
+                    }
+                    LocalEvent::TransferCompleted { version, digest } => {
+                        node.on_synced(version, digest)
+                    }
+                };
                 self.execute_effects(&name, effects);
-            }
-            SimulationEvent::TransferCompleted { name, incarnation, version, digest } => {
-                let host = self.host(&name);
-                if let Some(node) =
-                    host.membership.as_mut().filter(|_| host.incarnation == incarnation)
-                {
-                    let effects = node.on_synced(version, digest);
-                    self.execute_effects(&name, effects);
-                }
             }
         }
     }
