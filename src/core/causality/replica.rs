@@ -90,6 +90,22 @@ pub struct ClientWrite {
     pub next_release: Option<Arc<str>>,
 }
 
+impl ClientWrite {
+    /// Creates a write without an idempotency key or a TTL, at cluster time 0.
+    pub fn new(client_context: Context, value: Option<Bytes>, content_type: Arc<str>) -> Self {
+        ClientWrite {
+            client_context,
+            value,
+            content_type,
+            idempotency: None,
+            expires_at_us: None,
+            now_us: 0,
+            #[cfg(feature = "next-release")]
+            next_release: None,
+        }
+    }
+}
+
 /// A change to one row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mutation {

@@ -29,13 +29,8 @@ pub fn mint_params(fresh_epoch: u64) -> MintParams {
 /// Returns the delta of a blind write on another node.
 pub fn peer_delta(counter: u64, value: &'static str) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(99), epoch: Epoch(9) }, counter };
-    let version = Version {
-        value: Some(Bytes::from_static(value.as_bytes())),
-        content_type: "text/plain".into(),
-        written_at_us: 500,
-        origin_dot: None,
-        expires: None,
-    };
+    let version =
+        Version::new(Some(Bytes::from_static(value.as_bytes())), "text/plain".into(), 500);
     SiblingSet::delta(&Context::new(), dot, version)
 }
 
@@ -48,16 +43,11 @@ pub fn row_from_writes(writes: Vec<(bool, bool, u64, String)>) -> Row {
             row.set.sync(&peer_delta(counter, "theirs"));
             continue;
         }
-        let write = ClientWrite {
-            client_context: if has_read { row.set.context().clone() } else { Context::new() },
-            value: (!value.is_empty()).then(|| Bytes::from(value)),
-            content_type: "text/plain".into(),
-            idempotency: None,
-            expires_at_us: None,
-            now_us: 0,
-            #[cfg(feature = "next-release")]
-            next_release: None,
-        };
+        let write = ClientWrite::new(
+            if has_read { row.set.context().clone() } else { Context::new() },
+            (!value.is_empty()).then(|| Bytes::from(value)),
+            "text/plain".into(),
+        );
         row = plan_write(row, &write, &mint_params(5)).0;
     }
     row

@@ -408,13 +408,8 @@ mod tests {
         let mut set = SiblingSet::new();
         for &counter in counters {
             let actor = Actor { node: NodeId(9), epoch: Epoch(1) };
-            let version = Version {
-                value: Some(bytes::Bytes::from_static(b"v")),
-                content_type: "text/plain".into(),
-                written_at_us: counter,
-                origin_dot: None,
-                expires: None,
-            };
+            let version =
+                Version::new(Some(bytes::Bytes::from_static(b"v")), "text/plain".into(), counter);
             set.put(&Context::new(), Dot { actor, counter }, version);
         }
         set

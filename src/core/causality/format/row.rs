@@ -368,13 +368,8 @@ mod tests {
             let mut set = SiblingSet::new();
             for ((value, written_at_us), counter) in versions.iter().zip(1..) {
                 let actor = Actor { node: NodeId(9), epoch: Epoch(1) };
-                let version = Version {
-                    value: value.map(Bytes::from_static),
-                    content_type: "".into(),
-                    written_at_us: *written_at_us,
-                    origin_dot: None,
-                    expires: None,
-                };
+                let version =
+                    Version::new(value.map(Bytes::from_static), "".into(), *written_at_us);
                 set.put(&Context::new(), Dot { actor, counter }, version);
             }
             let row = Row { last_minted: None, set };

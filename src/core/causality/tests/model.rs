@@ -104,14 +104,11 @@ impl CausalityModel {
                     if blind { Default::default() } else { self.client_tokens[client].clone() };
                 let mint_params = self.mint_params(node);
                 let newest_us = self.rows[node].set.newest_us().max(token.newest_us());
-                let write = ClientWrite {
-                    client_context: token.clone(),
-                    value: (!delete).then(|| Bytes::from_static(b"v")),
-                    content_type: "text/plain".into(),
-                    idempotency: None,
-                    expires_at_us: None,
-                    now_us: 0,
-                };
+                let write = ClientWrite::new(
+                    token.clone(),
+                    (!delete).then(|| Bytes::from_static(b"v")),
+                    "text/plain".into(),
+                );
                 let outcome =
                     self.mutate(node, Mutation::Write { write, mint_params, limits: NO_LIMITS });
                 let MutationOutcome::Written(written) = outcome else {
@@ -295,14 +292,8 @@ fn stored_merge_supersedes_only_its_inputs() {
         .apply_step(&Step::Write { client: 1, node: 1, blind: true, delete: false })
         .expect("a write");
     let mint_params = model.mint_params(0);
-    let write = ClientWrite {
-        client_context: Context::new(),
-        value: Some(Bytes::from_static(b"x")),
-        content_type: "text/plain".into(),
-        idempotency: None,
-        expires_at_us: None,
-        now_us: 0,
-    };
+    let write =
+        ClientWrite::new(Context::new(), Some(Bytes::from_static(b"x")), "text/plain".into());
     let (planned_row, written) = plan_write(model.rows[0].clone(), &write, &mint_params);
     let newest_us = planned_row.set.siblings().map(|(_, version)| version.written_at_us).max();
     let newest_dot = planned_row
@@ -339,13 +330,11 @@ fn merge_result_inherits_dot_of_newest_input() {
     let make_sibling = |node, written_at_us| {
         let actor = crate::dot::Actor { node: NodeId(node), epoch: Epoch(1) };
         let dot = Dot { actor, counter: 1 };
-        let version = crate::siblings::Version {
-            value: Some(Bytes::from_static(b"v")),
-            content_type: "text/plain".into(),
+        let version = crate::siblings::Version::new(
+            Some(Bytes::from_static(b"v")),
+            "text/plain".into(),
             written_at_us,
-            origin_dot: None,
-            expires: None,
-        };
+        );
         (dot, SiblingSet::delta(&Context::new(), dot, version))
     };
     let ((newest_dot, newer_set), (_, older_set)) = (make_sibling(1, 20), make_sibling(2, 10));

@@ -15,13 +15,8 @@ use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
 #[test]
 fn new_epoch_is_used_when_counter_may_be_stale() {
     let limits = NO_LIMITS;
-    let make_write = |client_context: Context| ClientWrite {
-        client_context,
-        value: Some(Bytes::from_static(b"v")),
-        content_type: "text/plain".into(),
-        idempotency: None,
-        expires_at_us: None,
-        now_us: 0,
+    let make_write = |client_context: Context| {
+        ClientWrite::new(client_context, Some(Bytes::from_static(b"v")), "text/plain".into())
     };
     let mint_params = |incarnation, epoch| MintParams {
         node: NodeId(1),
@@ -70,14 +65,7 @@ fn sibling_limit_rejects_blind_write_but_allows_resolving_write() {
         epoch += 1;
         let mint_params =
             MintParams { node: NodeId(1), incarnation: 1, now_us: 5, fresh_epoch: Epoch(epoch) };
-        let client_write = ClientWrite {
-            client_context,
-            value: None,
-            content_type: "".into(),
-            idempotency: None,
-            expires_at_us: None,
-            now_us: 0,
-        };
+        let client_write = ClientWrite::new(client_context, None, "".into());
         apply(row, Mutation::Write { write: client_write, mint_params, limits })
     };
     for _ in 0..3 {
@@ -177,14 +165,7 @@ fn total_sibling_size_is_limited_to_one_message() {
     let mut row = None;
     let mut write = |epoch| {
         let mutation = Mutation::Write {
-            write: ClientWrite {
-                client_context: Context::new(),
-                value: Some(value.clone()),
-                content_type: "".into(),
-                idempotency: None,
-                expires_at_us: None,
-                now_us: 0,
-            },
+            write: ClientWrite::new(Context::new(), Some(value.clone()), "".into()),
             mint_params: MintParams {
                 node: NodeId(1),
                 incarnation: 1,

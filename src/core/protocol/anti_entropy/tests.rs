@@ -219,13 +219,7 @@ fn key(number: u32) -> ItemKey {
 /// Returns a sibling set with one value of `bytes` bytes, written by `node`.
 fn sibling_set(node: u64, counter: u64, bytes: usize) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(node), epoch: Epoch(9) }, counter };
-    let version = Version {
-        value: Some(Bytes::from(vec![b'v'; bytes])),
-        content_type: "text/plain".into(),
-        written_at_us: counter,
-        origin_dot: None,
-        expires: None,
-    };
+    let version = Version::new(Some(Bytes::from(vec![b'v'; bytes])), "text/plain".into(), counter);
     SiblingSet::delta(&Context::new(), dot, version)
 }
 

@@ -280,13 +280,7 @@ fn module_info(module_content: &str) -> ModuleInfo {
 fn row_with_siblings() -> Row {
     let make_sibling = |counter| {
         let actor = Actor { node: NodeId::from_name("a"), epoch: Epoch(counter) };
-        let version = Version {
-            value: Some(Bytes::from(counter.to_string())),
-            content_type: "a/b".into(),
-            written_at_us: 1,
-            origin_dot: None,
-            expires: None,
-        };
+        let version = Version::new(Some(Bytes::from(counter.to_string())), "a/b".into(), 1);
         SiblingSet::delta(&Context::new(), Dot { actor, counter: 1 }, version)
     };
     let mut set = make_sibling(1);

@@ -191,13 +191,7 @@ mod tests {
             let node = NodeId::from_name("b");
             let epoch = Epoch(7);
             let dot = Dot { actor: Actor { node, epoch }, counter: row_index as u64 + 1 };
-            let version = Version {
-                value: Some(Bytes::from(vec![0; value_bytes])),
-                content_type: "a/b".into(),
-                written_at_us: 1,
-                origin_dot: None,
-                expires: None,
-            };
+            let version = Version::new(Some(Bytes::from(vec![0; value_bytes])), "a/b".into(), 1);
             let table = kinfold_causality::id::TableId(1);
             let set = SiblingSet::delta(&Context::new(), dot, version);
             (ItemKey::new(table, key.as_bytes(), None), set)

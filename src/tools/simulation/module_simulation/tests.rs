@@ -208,13 +208,11 @@ fn double_counting_counter_diverges() {
             if let Some(operation) = &request.operation {
                 sum += parse_numbers(&[ModuleSibling {
                     dot: operation.dot,
-                    version: kinfold_causality::siblings::Version {
-                        value: Some(operation.body.clone()),
-                        content_type: "".into(),
-                        written_at_us: 0,
-                        origin_dot: None,
-                        expires: None,
-                    },
+                    version: kinfold_causality::siblings::Version::new(
+                        Some(operation.body.clone()),
+                        "".into(),
+                        0,
+                    ),
                 }])[0];
             }
             let state = Bytes::from(sum.to_string());

@@ -109,13 +109,7 @@ fn write_test_items(sim: &mut Simulation, item_count: usize) -> BTreeMap<usize, 
 /// Returns a sibling set with a value that no client wrote, for inserting directly into a store.
 fn injected_version(counter: u64) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(77), epoch: Epoch(7) }, counter };
-    let version = Version {
-        value: Some(Bytes::from_static(b"strange")),
-        content_type: "text/plain".into(),
-        written_at_us: 5,
-        origin_dot: None,
-        expires: None,
-    };
+    let version = Version::new(Some(Bytes::from_static(b"strange")), "text/plain".into(), 5);
     SiblingSet::delta(&Context::new(), dot, version)
 }
 

@@ -56,16 +56,7 @@ impl Replica {
 
     /// Deletes the item, using this replica's causal context. Returns the delta to replicate.
     fn delete(&mut self) -> SiblingSet {
-        let write = ClientWrite {
-            client_context: self.row.set.context().clone(),
-            value: None,
-            content_type: "".into(),
-            idempotency: None,
-            expires_at_us: None,
-            now_us: 0,
-            #[cfg(feature = "next-release")]
-            next_release: None,
-        };
+        let write = ClientWrite::new(self.row.set.context().clone(), None, "".into());
         let (row, write_result) = plan_write(self.row.clone(), &write, &self.mint_params());
         self.row = row;
         write_result.delta

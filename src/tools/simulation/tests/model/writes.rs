@@ -29,14 +29,11 @@ impl ReplicationModel {
         down_nodes: &[usize],
     ) {
         let client = session.map(|session| state.sessions[session].clone()).unwrap_or_default();
-        let client_write = ClientWrite {
-            client_context: client.causal_context.clone(),
-            value: (!is_delete).then(|| Bytes::from_static(b"v")),
-            content_type: "".into(),
-            idempotency: None,
-            expires_at_us: None,
-            now_us: 0,
-        };
+        let client_write = ClientWrite::new(
+            client.causal_context.clone(),
+            (!is_delete).then(|| Bytes::from_static(b"v")),
+            "".into(),
+        );
         let primaries: Vec<NodeId> = (0..PRIMARIES).map(id).collect();
         let fallbacks = (PRIMARIES..NODES).map(id);
         let is_up = |node: NodeId| !down_nodes.contains(&index(node));
