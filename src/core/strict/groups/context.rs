@@ -18,18 +18,18 @@ use super::features::expiry::{ExpirySweep, TtlSettings};
 use super::features::intents::InternalRequest;
 use super::features::outbox::OutboxLoad;
 use super::full_disks::FullDisks;
+use super::group::leader_reads::LeaderRead;
 use super::membership::bootstrap::{self, BootstrapDecision};
 use super::membership::snapshot::SnapshotSlots;
 use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::operations::{LoadedRequest, OperationCall, PendingValidation};
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
-use super::requests::response_queue::ReadRound;
 use super::requests::wait_queue::Turn;
 use super::{ControlMessage, Effect, ForwardedRequest, Message, Topology};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
 use crate::raft;
-use crate::request::{self, Item, Request, RequestKind, Response, StrictRequestId, Version};
+use crate::request::{self, Item, Request, RequestKind, Response, Version};
 use crate::storage::{Commit, StorageError, StrictStoreReply, StrictStoreRequest};
 use crate::validation::WriteRules;
 
@@ -122,42 +122,11 @@ pub(crate) enum Job {
     /// state is durable.
     SaveBootstrap(bootstrap::OutgoingMessages),
     Commit(Partition, Box<PendingCommit>),
-    /// Reads an item for a client. The result is valid only if the Raft group's leadership has not
-    /// changed since the read began.
-    Get {
-        leadership_epoch: u64,
-        /// The ReadIndex round to wait for, or `None` if the read uses batched ReadIndex.
-        read_round: Option<ReadRound>,
-        pending_request: PendingRequest,
-    },
-    /// Reads a key range for a client. `committed_txns` holds the transactions known to have
-    /// committed before the read began.
-    Scan {
-        leadership_epoch: u64,
-        read_round: ReadRound,
-        pending_request: PendingRequest,
-        committed_txns: BTreeSet<StrictRequestId>,
-    },
-    /// Reads a page of the leader's outbox of undelivered global index updates.
-    ReadOutbox {
+    /// Reads from the store for a group's leader.
+    LeaderRead {
         group: Partition,
         leadership_epoch: u64,
-    },
-    /// Reads the trim state or the oldest records of a table's history, in order to trim it.
-    TrimHistory {
-        group: Partition,
-        leadership_epoch: u64,
-        table: TableId,
-    },
-    /// Reads a batch of the change feed or of a table's history.
-    ReadChanges {
-        leadership_epoch: u64,
-        pending_request: PendingRequest,
-    },
-    /// Reads the item and deduplication record needed to evaluate a write.
-    ReadForWrite {
-        leadership_epoch: u64,
-        pending_request: PendingRequest,
+        read: LeaderRead,
     },
     /// Reads the item at this position of a single-group transaction.
     ReadTransactionPart {
@@ -170,14 +139,6 @@ pub(crate) enum Job {
     FetchEntries {
         group: Partition,
         from: Index,
-    },
-    /// Reads the next items of a dropped table, in order to delete them. Holds the client's drop
-    /// request, if one is waiting.
-    ScanDroppedTable {
-        group: Partition,
-        leadership_epoch: u64,
-        table: TableId,
-        pending_request: Option<PendingRequest>,
     },
     /// Deletes expired deduplication records, and change records of dropped tables.
     CollectGarbage,

@@ -3,6 +3,7 @@
 //! The submodules dispatch events to the features. Features cannot access the private fields.
 
 mod features;
+pub(super) mod leader_reads;
 mod replica;
 mod requests;
 

@@ -6,6 +6,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::context::{GroupContext, Job, PendingRequest, RequestSender};
+use super::group::leader_reads::LeaderRead;
 use super::group::send_responses;
 use super::messages::{ControlMessage, MemberReply};
 use super::requests::dedup_horizon::DedupHorizon;
@@ -77,14 +78,15 @@ impl GroupCore {
             && self.is_out_of_space(ctx)
     }
 
-    /// Submits a store read. Until the read's handler calls `end_read`, newer writes stay in memory
-    /// so that they can be merged into the result.
+    /// Submits a store read. Until its reply has been handled, newer writes stay in memory so that
+    /// they can be merged into the result.
     pub fn submit_read(
         &mut self,
         ctx: &mut GroupContext,
         read_request: StrictStoreRequest,
-        job: Job,
+        read: LeaderRead,
     ) {
+        let job = Job::LeaderRead { group: self.id, leadership_epoch: self.leadership_epoch, read };
         self.overlay.begin_read(ctx.submit_to_store(read_request, job));
     }
 

@@ -5,6 +5,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use super::RaftGroups;
 use super::context::{GroupContext, Job, PendingRequest};
 use super::features::{audit, expiry};
+use super::group::leader_reads::LeaderRead;
 use super::membership::row_repair;
 use super::messages::{MemberReply, SnapshotMessage};
 use crate::entry::Index;
@@ -16,35 +17,11 @@ impl Job {
     /// Returns the group if this job reads items for a client, and `None` otherwise.
     fn client_read_group(&self) -> Option<Partition> {
         match self {
-            Job::Get { pending_request, .. }
-            | Job::Scan { pending_request, .. }
-            | Job::ReadChanges { pending_request, .. }
-            | Job::ReadForWrite { pending_request, .. }
+            Job::LeaderRead { read: LeaderRead::Client(pending_request, _), .. }
             | Job::StaleRead(pending_request) => Some(pending_request.request.partition),
             Job::ReadTransactionPart { group, .. } => Some(*group),
             _ => None,
         }
-    }
-
-    /// Returns the reply to use when a job hits corrupt data other than item rows.
-    fn reply_for_corruption(&self, reason: String) -> StorageResult {
-        match self {
-            // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
-            Job::FetchEntries { .. } => Ok(StrictStoreReply::Entries(Vec::new())),
-            Job::ReadOutbox { .. } | Job::TrimHistory { .. } => {
-                Ok(StrictStoreReply::Unreadable(reason))
-            }
-            _ => Err(StorageError::Corrupt(reason)),
-        }
-    }
-
-    /// Returns true if corruption found by this job should start a row repair from other replicas.
-    /// False for a single-group transaction: it is retried with one request per item, and those
-    /// requests start the repair.
-    fn reads_rows(&self) -> bool {
-        let is_for_peer = matches!(self, Job::ReadSnapshotPage { .. } | Job::ReadRowForPeer { .. });
-        let is_transaction = matches!(self, Job::ReadTransactionPart { .. });
-        is_for_peer || (self.client_read_group().is_some() && !is_transaction)
     }
 }
 
@@ -80,24 +57,27 @@ impl RaftGroups {
                 items.for_each(|item| intent::raise_versions(item, min_version));
             }
         }
-        let reply = match reply {
-            Ok(StrictStoreReply::Unreadable(reason)) if job.reads_rows() => {
-                return self.on_unreadable_row(job_id, job, reason);
-            }
-            Ok(StrictStoreReply::Unreadable(reason)) => job.reply_for_corruption(reason),
-            reply => reply,
-        };
-        self.on_job_done(job_id, job, reply);
+        match reply {
+            Ok(StrictStoreReply::Unreadable(reason)) => self.on_unreadable(job_id, job, reason),
+            reply => self.on_job_done(job_id, job, reply),
+        }
     }
 
     /// Dispatches a store reply to the handler of its job.
     fn on_job_done(&mut self, id: u64, job: Job, reply: StorageResult) {
         match job {
-            Job::Get { .. }
-            | Job::Scan { .. }
-            | Job::ReadChanges { .. }
-            | Job::ReadForWrite { .. }
-            | Job::StaleRead(_) => self.on_client_read(id, job, reply),
+            Job::LeaderRead { group, leadership_epoch, read } => {
+                self.with_group(group, |group, ctx| {
+                    group.on_leader_read(ctx, id, leadership_epoch, read, reply);
+                });
+            }
+            Job::StaleRead(pending) => {
+                let response = match reply {
+                    Ok(reply) => Response::Item(intent::ignore_intent(reply.into_item().0)),
+                    Err(error) => Response::Rejected(error.into()),
+                };
+                self.ctx.respond(pending.sender, response);
+            }
             Job::ReadTransactionPart { group, transaction_id, position } => {
                 self.with_group(group, |group, ctx| {
                     group.on_transaction_part_read(ctx, (transaction_id, position), reply);
@@ -133,21 +113,6 @@ impl RaftGroups {
                 self.with_group(partition, |group, ctx| group.on_row_repaired(ctx, step_id));
             }
             Job::Join(partition) => self.layout.on_joined(partition, reply.is_ok()),
-            Job::ScanDroppedTable { group, leadership_epoch, table, pending_request } => {
-                self.with_group(group, |group, ctx| {
-                    group.on_dropped_table_scanned(
-                        ctx,
-                        id,
-                        (leadership_epoch, table, pending_request),
-                        reply,
-                    );
-                });
-            }
-            Job::TrimHistory { group, leadership_epoch, table } => {
-                self.with_group(group, |group, ctx| {
-                    group.on_trim_read(ctx, (id, leadership_epoch), table, reply);
-                });
-            }
             Job::CollectGarbage => self.ctx.purge_scheduler.on_garbage_collected(reply),
             Job::FindExpired => {
                 expiry::on_expiries_read(&mut self.ctx, &mut self.groups, reply);
@@ -168,11 +133,6 @@ impl RaftGroups {
             // These jobs are not store requests and complete through other events.
             Job::RunOperation { .. } | Job::RunValidator(_) | Job::InternalRequest(..) => {}
             Job::FetchEntries { group, from } => self.on_log_entries_read(group, from, reply),
-            Job::ReadOutbox { group, leadership_epoch } => {
-                self.with_group(group, |group, ctx| {
-                    group.on_outbox_page_read(ctx, (id, leadership_epoch), reply);
-                });
-            }
         }
     }
 
@@ -188,28 +148,26 @@ impl RaftGroups {
         }
     }
 
-    /// Starts a row repair after a job has hit locally corrupt data.
-    fn on_unreadable_row(&mut self, job_id: u64, job: Job, reason: String) {
-        let (partition, pending) = match job {
-            Job::Get { pending_request, .. }
-            | Job::Scan { pending_request, .. }
-            | Job::ReadChanges { pending_request, .. }
-            | Job::ReadForWrite { pending_request, .. } => {
-                (pending_request.request.partition, pending_request)
-            }
+    /// Handles a job that has hit locally corrupt data.
+    fn on_unreadable(&mut self, job_id: u64, job: Job, reason: String) {
+        let reply = match job {
             Job::StaleRead(pending) => return self.on_unreadable_stale_read(&pending, reason),
             Job::ReadRowForPeer { group, key, to } => {
                 row_repair::on_row_read(&mut self.ctx, group, to, None);
                 return self.on_corruption(group, Some(&key));
             }
             Job::ReadSnapshotPage { group, .. } => return self.on_corruption(group, None),
-            _ => return,
+            // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
+            Job::FetchEntries { .. } => Ok(StrictStoreReply::Entries(Vec::new())),
+            // The group starts the row repair, unless the rows are about to be deleted.
+            Job::LeaderRead { ref read, .. } if !matches!(read, LeaderRead::DroppedTable(..)) => {
+                Ok(StrictStoreReply::Unreadable(reason))
+            }
+            // Other jobs fail. A single-group transaction is then retried with one request per
+            // item, and those requests start the repair.
+            _ => Err(StorageError::Corrupt(reason)),
         };
-        self.with_group(partition, |group, ctx| {
-            group.core.overlay.end_read(job_id);
-            group.on_unreadable(ctx, pending, reason);
-            group.execute_actions(ctx);
-        });
+        self.on_job_done(job_id, job, reply);
     }
 
     fn has_full_state(&self, group: Partition) -> bool {
@@ -237,52 +195,6 @@ impl RaftGroups {
             group.on_corruption(ctx, key);
             group.execute_actions(ctx);
         });
-    }
-
-    /// Dispatches the store's reply for a client request.
-    fn on_client_read(&mut self, job_id: u64, job: Job, reply: StorageResult) {
-        match job {
-            Job::Get { leadership_epoch, read_round, pending_request } => {
-                self.with_group(pending_request.request.partition, |group, ctx| {
-                    group.on_item_read(
-                        ctx,
-                        job_id,
-                        (leadership_epoch, read_round, pending_request),
-                        reply,
-                    );
-                });
-            }
-            Job::Scan { leadership_epoch, read_round, pending_request, committed_txns } => {
-                self.with_group(pending_request.request.partition, |group, ctx| {
-                    let scan_state =
-                        (leadership_epoch, read_round, pending_request, committed_txns);
-                    group.on_scan_read(ctx, job_id, scan_state, reply);
-                });
-            }
-            Job::ReadChanges { leadership_epoch, pending_request } => {
-                self.with_group(pending_request.request.partition, |group, ctx| {
-                    group.on_changes_read(ctx, job_id, (leadership_epoch, pending_request), reply);
-                });
-            }
-            Job::ReadForWrite { leadership_epoch, pending_request } => {
-                self.with_group(pending_request.request.partition, |group, ctx| {
-                    group.on_write_state_read(
-                        ctx,
-                        job_id,
-                        (leadership_epoch, pending_request),
-                        reply,
-                    );
-                });
-            }
-            Job::StaleRead(pending) => {
-                let response = match reply {
-                    Ok(reply) => Response::Item(intent::ignore_intent(reply.into_item().0)),
-                    Err(error) => Response::Rejected(error.into()),
-                };
-                self.ctx.respond(pending.sender, response);
-            }
-            _ => {}
-        }
     }
 }
 

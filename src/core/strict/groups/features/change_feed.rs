@@ -11,7 +11,8 @@
 use kinfold_causality::id::TableId;
 
 use crate::entry::{Change, Command};
-use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::context::{GroupContext, PendingRequest};
+use crate::groups::group::leader_reads::{ClientRead, LeaderRead};
 use crate::groups::group_core::GroupCore;
 use crate::groups::requests::reject;
 use crate::groups::requests::response_queue::PendingResponse;
@@ -53,8 +54,7 @@ pub(crate) fn read_changes(
         limit: query.limit,
         max_bytes: query.max_bytes,
     };
-    let leadership_epoch = core.leadership_epoch;
-    core.submit_read(ctx, read_request, Job::ReadChanges { leadership_epoch, pending_request });
+    core.submit_read(ctx, read_request, LeaderRead::Client(pending_request, ClientRead::Changes));
 }
 
 /// Proposes a log entry that enables the table's change feed, and responds with a cursor that

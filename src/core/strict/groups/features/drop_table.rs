@@ -18,6 +18,7 @@ use kinfold_causality::range::KeyRange;
 use crate::entry::{Command, Index, TableDrop};
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group::RaftGroup;
+use crate::groups::group::leader_reads::LeaderRead;
 use crate::groups::group_core::GroupCore;
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::requests::response_queue::PendingResponse;
@@ -293,13 +294,7 @@ pub(crate) fn scan_dropped_table(
             background,
         },
     };
-    let job = Job::ScanDroppedTable {
-        group: core.id,
-        leadership_epoch: core.leadership_epoch,
-        table,
-        pending_request,
-    };
-    core.submit_read(ctx, read_request, job);
+    core.submit_read(ctx, read_request, LeaderRead::DroppedTable(table, pending_request));
 }
 
 /// Searches the group for the keys of corrupt rows, which a regular scan cannot return.
@@ -309,9 +304,8 @@ fn find_corrupt_rows(
     table: TableId,
     after: Option<ItemKey>,
 ) {
-    let (group, leadership_epoch) = (core.id, core.leadership_epoch);
-    let job = Job::ScanDroppedTable { group, leadership_epoch, table, pending_request: None };
-    core.submit_read(ctx, StrictStoreRequest::FindCorruptRows { group, after }, job);
+    let read_request = StrictStoreRequest::FindCorruptRows { group: core.id, after };
+    core.submit_read(ctx, read_request, LeaderRead::DroppedTable(table, None));
 }
 
 /// Continues purging the group's dropped tables if this member is the leader. Returns whether items

@@ -7,9 +7,9 @@
 use kinfold_causality::id::ItemKey;
 
 use crate::derived::history::{TrimState, row_version};
-use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::features::history_trim::{HistoryTrimmer, read_trim_state, scan_records};
-use crate::groups::group_core::GroupCore;
+use crate::groups::group::leader_reads::{ClientRead, LeaderRead};
 use crate::groups::requests::proposer::Proposer;
 use crate::groups::requests::reject;
 use crate::request::{
@@ -45,19 +45,9 @@ pub(crate) fn start(proposer: Proposer<'_>, ctx: &mut GroupContext, pending: Pen
         }
         ChangeQueryStart::After(_) | ChangeQueryStart::Oldest => {
             let read = read_trim_state(core, table, prefix);
-            submit(core, ctx, read, pending);
+            core.submit_read(ctx, read, LeaderRead::Client(pending, ClientRead::Changes));
         }
     }
-}
-
-fn submit(
-    core: &mut GroupCore,
-    ctx: &mut GroupContext,
-    read: StrictStoreRequest,
-    pending_request: PendingRequest,
-) {
-    let job = Job::ReadChanges { leadership_epoch: core.leadership_epoch, pending_request };
-    core.submit_read(ctx, read, job);
 }
 
 /// Continues a history read with the trim state or the records that the store has returned.
@@ -92,7 +82,8 @@ pub(crate) fn on_store_reply(
     let Some(page) = page else {
         let read = StrictStoreRequest::Scan { group: core.id, scan };
         trimmer.on_row_read(&mut proposer, ctx, &state_key, state_row.as_ref());
-        return submit(proposer.core, ctx, read, pending);
+        let job = LeaderRead::Client(pending, ClientRead::Changes);
+        return proposer.core.submit_read(ctx, read, job);
     };
     let RangeScanPage { items, resume_after } = core.merge_committed_writes(&scan, page);
     let to_change = |(key, row): (ItemKey, Item)| ChangedItem {

@@ -16,7 +16,8 @@ use crate::derived::history::{HistoryDefinition, HistoryRecord, TrimState, row_v
 use crate::derived::rows::internal_write;
 use crate::derived::{KeyPrefix, hidden_table_id};
 use crate::entry::{Change, Command, Index, Write};
-use crate::groups::context::{GroupContext, Job};
+use crate::groups::context::GroupContext;
+use crate::groups::group::leader_reads::LeaderRead;
 use crate::groups::group_core::GroupCore;
 use crate::groups::requests::proposer::Proposer;
 use crate::request::{Item, RangeScan, RangeScanPage, ScanProjection, Version};
@@ -199,12 +200,7 @@ impl HistoryTrimmer {
         pass: TrimPass,
         read: StrictStoreRequest,
     ) {
-        let job = Job::TrimHistory {
-            group: core.id,
-            leadership_epoch: core.leadership_epoch,
-            table: pass.table,
-        };
-        core.submit_read(ctx, read, job);
+        core.submit_read(ctx, read, LeaderRead::TrimHistory(pass.table));
         self.passes.insert(pass.table, pass);
     }
 

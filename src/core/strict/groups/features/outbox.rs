@@ -16,6 +16,7 @@ use crate::derived::outbox::{DeliveryPass, OutboxRecord, watermark_key};
 use crate::derived::{IndexTask, index};
 use crate::entry::{Change, Write};
 use crate::groups::context::{GroupContext, Job};
+use crate::groups::group::leader_reads::LeaderRead;
 use crate::groups::group_core::GroupCore;
 use crate::request::{
     RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
@@ -149,9 +150,8 @@ impl OutboxDelivery {
     }
 
     fn read_page(&mut self, core: &mut GroupCore, ctx: &mut GroupContext) {
-        let (group, leadership_epoch, scan) = (core.id, core.leadership_epoch, self.next_scan());
-        let read_request = StrictStoreRequest::Scan { group, scan };
-        core.submit_read(ctx, read_request, Job::ReadOutbox { group, leadership_epoch });
+        let read_request = StrictStoreRequest::Scan { group: core.id, scan: self.next_scan() };
+        core.submit_read(ctx, read_request, LeaderRead::Outbox);
     }
 
     /// Sends each outbox record in `page` to the partition that stores its index entry.

@@ -1,7 +1,5 @@
 //! Dispatches store replies and internal responses to the table features of a group member.
 
-use kinfold_causality::id::TableId;
-
 use crate::derived::IndexTask;
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::features::intents::InternalRequest;
@@ -14,68 +12,25 @@ use crate::storage::{StorageResult, StrictStoreReply};
 use crate::transactions::participant;
 
 impl RaftGroup {
-    /// Handles the scanned batch of a dropped table's items by proposing their deletion.
-    pub fn on_dropped_table_scanned(
-        &mut self,
-        ctx: &mut GroupContext,
-        job: u64,
-        (epoch, table, pending): (u64, TableId, Option<PendingRequest>),
-        reply: StorageResult,
-    ) {
-        if epoch == self.core.leadership_epoch && self.core.raft.can_serve() {
-            self.purge.on_scanned(&mut self.core, ctx, table, pending, reply);
-        } else if let Some(pending) = pending {
-            self.dispatch_request(ctx, pending);
-        }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
-    }
-
     /// Handles the store's reply to a change feed or history read.
-    pub fn on_changes_read(
+    pub(super) fn on_changes_read(
         &mut self,
         ctx: &mut GroupContext,
-        job: u64,
-        (epoch, pending): (u64, PendingRequest),
-        reply: StorageResult,
+        pending: PendingRequest,
+        reply: StrictStoreReply,
     ) {
         match (reply, &pending.request.kind) {
-            _ if epoch != self.core.leadership_epoch => self.dispatch_request(ctx, pending),
-            (Ok(StrictStoreReply::Changes(Some(stored))), RequestKind::ReadChanges(query)) => {
+            (StrictStoreReply::Changes(Some(stored)), RequestKind::ReadChanges(query)) => {
                 let table = pending.request.key.table();
                 let batch = change_feed::merge_overlay_changes(&self.core, table, query, stored);
                 ctx.respond(pending.sender, Response::Changes(batch));
             }
-            (Ok(reply), RequestKind::ReadHistory(..)) => {
+            (reply, RequestKind::ReadHistory(..)) => {
                 history_reads::on_store_reply(self.trimmer_and_proposer(), ctx, pending, reply)
             }
-            (Ok(StrictStoreReply::Changes(None)), _) => {
-                reject(ctx, &pending, Rejection::CursorExpired)
-            }
-            (Ok(_), _) => {}
-            (Err(error), _) => reject(ctx, &pending, error.into()),
+            (StrictStoreReply::Changes(None), _) => reject(ctx, &pending, Rejection::CursorExpired),
+            _ => {}
         }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
-    }
-
-    /// Handles the store's reply to a read of a history trim pass.
-    pub fn on_trim_read(
-        &mut self,
-        ctx: &mut GroupContext,
-        (job, epoch): (u64, u64),
-        table: TableId,
-        reply: StorageResult,
-    ) {
-        if let Ok(StrictStoreReply::Unreadable(_)) = reply {
-            self.on_corruption(ctx, None);
-        }
-        if epoch == self.core.leadership_epoch {
-            let (trimmer, mut proposer) = self.trimmer_and_proposer();
-            trimmer.on_store_reply(&mut proposer, ctx, table, reply.ok());
-        }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
     }
 
     /// Executes a table-level index task. Returns any other request to the caller.
@@ -123,14 +78,8 @@ impl RaftGroup {
     }
 
     /// Sends a page of outbox records that the store has read, or ends the pass if the read failed.
-    pub fn on_outbox_page_read(
-        &mut self,
-        ctx: &mut GroupContext,
-        (job, epoch): (u64, u64),
-        reply: StorageResult,
-    ) {
+    pub(super) fn on_outbox_page_read(&mut self, ctx: &mut GroupContext, reply: StorageResult) {
         match reply {
-            _ if epoch != self.core.leadership_epoch => {}
             Ok(StrictStoreReply::ScanPage(stored_page)) if ctx.partition_count > 0 => {
                 self.outbox.send_page(&self.core, ctx, stored_page);
                 self.finish_outbox_page(ctx);
@@ -142,8 +91,6 @@ impl RaftGroup {
                 self.outbox.end_pass(ctx.now_ms(), true);
             }
         }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
     }
 
     /// Deletes the acknowledged outbox records once all destinations of a page have responded.

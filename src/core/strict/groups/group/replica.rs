@@ -142,7 +142,7 @@ impl RaftGroup {
     }
 
     /// Handles a client request that hit a corrupt row.
-    pub fn on_unreadable(
+    pub(super) fn on_unreadable(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,

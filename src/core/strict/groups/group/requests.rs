@@ -13,16 +13,17 @@ use crate::entry::{DedupRecord, Index};
 use crate::evaluate::{
     self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, VersionedOperationResult,
 };
-use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::features::{change_feed, drop_table, history_reads};
 use crate::groups::group::RaftGroup;
+use crate::groups::group::leader_reads::{ClientRead, LeaderRead};
 use crate::groups::messages::MemberReply;
 use crate::groups::requests::operations::{LoadedRequest, PendingValidation};
 use crate::groups::requests::read_index::{BatchedRead, TermChangeCount};
 use crate::groups::requests::response_queue::ReadRound;
 use crate::groups::requests::{dedup, evaluation_context, is_expired, reject, scan};
-use crate::request::{Item, Rejection, RequestKind, StallCause, StrictRequestId, Version};
-use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
+use crate::request::{Item, Rejection, RequestKind, StallCause, Version};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;
 use crate::transactions::intent::WriteIntent;
 use crate::validation::{WriteValidation, writes_unknown_table};
@@ -110,8 +111,8 @@ impl RaftGroup {
             key: request.key.clone(),
             request_id: Some(request_id),
         };
-        let leadership_epoch = self.core.leadership_epoch;
-        self.core.submit_read(ctx, read, Job::ReadForWrite { leadership_epoch, pending_request });
+        let job = LeaderRead::Client(pending_request, ClientRead::WriteState);
+        self.core.submit_read(ctx, read, job);
     }
 
     /// Dispatches the writes whose turn has come in their items' wait queues. Returns false if
@@ -204,8 +205,7 @@ impl RaftGroup {
             key: pending_request.request.key.clone(),
             request_id: None,
         };
-        let job =
-            Job::Get { leadership_epoch: self.core.leadership_epoch, read_round, pending_request };
+        let job = LeaderRead::Client(pending_request, ClientRead::Item(read_round));
         self.core.submit_read(ctx, read, job);
     }
 
@@ -243,63 +243,39 @@ impl RaftGroup {
     }
 
     /// Handles the store's reply for a client read.
-    pub fn on_item_read(
+    pub(super) fn on_item_read(
         &mut self,
         ctx: &mut GroupContext,
-        job: u64,
-        (epoch, round, pending): (u64, Option<ReadRound>, PendingRequest),
-        reply: StorageResult,
+        pending: PendingRequest,
+        round: Option<ReadRound>,
+        reply: StrictStoreReply,
     ) {
-        match reply {
-            _ if epoch != self.core.leadership_epoch => self.dispatch_request(ctx, pending),
-            Err(error) => reject(ctx, &pending, error.into()),
-            Ok(reply) => {
-                let overlay_item =
-                    self.core.overlay.item(&pending.request.key, self.core.commit_index);
-                let item = overlay_item.map_or_else(|| reply.into_item().0, |(_, item)| item);
-                self.complete_read(ctx, pending, round, item);
-            }
-        }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
+        let overlay_item = self.core.overlay.item(&pending.request.key, self.core.commit_index);
+        let item = overlay_item.map_or_else(|| reply.into_item().0, |(_, item)| item);
+        self.complete_read(ctx, pending, round, item);
+    }
+
+    /// Rejects a write whose deadline has passed before its evaluation.
+    pub(super) fn reject_late_write(&self, ctx: &mut GroupContext, pending: &PendingRequest) {
+        let rejection = if self.intents.waiters.is_contended(&pending.request.key) {
+            Rejection::TransactionConflict
+        } else {
+            Rejection::Overloaded
+        };
+        reject(ctx, pending, rejection);
     }
 
     /// Evaluates a write once the store has returned its item and deduplication record.
-    pub fn on_write_state_read(
+    pub(super) fn on_write_state_read(
         &mut self,
         ctx: &mut GroupContext,
-        job: u64,
-        (epoch, pending_request): (u64, PendingRequest),
-        reply: StorageResult,
+        read_job_id: u64,
+        pending: PendingRequest,
+        reply: StrictStoreReply,
     ) {
-        match reply {
-            _ if pending_request.deadline_ms <= ctx.now_ms() => {
-                let rejection = if self.intents.waiters.is_contended(&pending_request.request.key) {
-                    Rejection::TransactionConflict
-                } else {
-                    Rejection::Overloaded
-                };
-                reject(ctx, &pending_request, rejection)
-            }
-            _ if epoch != self.core.leadership_epoch || !self.core.raft.can_serve() => {
-                self.dispatch_request(ctx, pending_request)
-            }
-            Err(error) => reject(ctx, &pending_request, error.into()),
-            Ok(reply) => {
-                let (stored_item, dedup_record) = reply.into_item();
-                let loaded_request = LoadedRequest {
-                    pending_request,
-                    stored_item,
-                    dedup_record,
-                    read_job_id: job,
-                    validation_result: None,
-                };
-                self.evaluate_request(ctx, loaded_request, None);
-                return self.execute_actions(ctx);
-            }
-        }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
+        let (stored_item, dedup_record) = reply.into_item();
+        let request = LoadedRequest::without_read(pending, stored_item);
+        self.evaluate_request(ctx, LoadedRequest { dedup_record, read_job_id, ..request }, None);
     }
 
     /// Evaluates a request, then ends its store read, which lets the overlay evict the writes that
@@ -470,37 +446,6 @@ impl RaftGroup {
                 && dedup_record.sent_us < ctx.cluster_time_us - DEDUP_RETENTION_US
         };
         (index, dedup_record.filter(|record| !skips_dedup && !has_expired(record)))
-    }
-
-    /// Handles the page that the store has read for a range scan.
-    pub fn on_scan_read(
-        &mut self,
-        ctx: &mut GroupContext,
-        job: u64,
-        (epoch, round, pending, committed_txns): (
-            u64,
-            ReadRound,
-            PendingRequest,
-            BTreeSet<StrictRequestId>,
-        ),
-        reply: StorageResult,
-    ) {
-        match reply {
-            _ if epoch != self.core.leadership_epoch => self.dispatch_request(ctx, pending),
-            Ok(StrictStoreReply::ScanPage(stored_page)) => {
-                scan::complete_scan_page(
-                    &mut self.proposer(),
-                    ctx,
-                    pending,
-                    round,
-                    (stored_page, committed_txns),
-                );
-            }
-            Ok(_) => {}
-            Err(error) => reject(ctx, &pending, error.into()),
-        }
-        self.core.overlay.end_read(job);
-        self.execute_actions(ctx);
     }
 
     /// Evaluates a request with its module result, and starts the item's next queued operation.

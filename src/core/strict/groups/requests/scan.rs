@@ -12,7 +12,8 @@ use kinfold_causality::range::KeyRange;
 
 use super::response_queue::ReadRound;
 use crate::entry::Index;
-use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::context::{GroupContext, PendingRequest};
+use crate::groups::group::leader_reads::{ClientRead, LeaderRead};
 use crate::groups::group_core::GroupCore;
 use crate::groups::requests::is_expired;
 use crate::groups::requests::proposer::Proposer;
@@ -55,13 +56,8 @@ pub(crate) fn start_scan(
             ..scan.clone()
         },
     };
-    let job = Job::Scan {
-        leadership_epoch: core.leadership_epoch,
-        read_round: core.responses.next_round(),
-        pending_request,
-        committed_txns,
-    };
-    core.submit_read(ctx, read, job);
+    let client_read = ClientRead::Scan(core.responses.next_round(), committed_txns);
+    core.submit_read(ctx, read, LeaderRead::Client(pending_request, client_read));
 }
 
 pub(crate) fn complete_scan_page(
