@@ -179,8 +179,7 @@ impl Simulation {
         if self.nodes[node].disk.is_full {
             // Retry the start later if the disk is full. A real server would fail to persist its
             // new incarnation number, exit, and be restarted.
-            let incarnation = self.nodes[node].incarnation;
-            self.schedule(ADMISSION_INTERVAL_MS, SimEvent::RetryAdmission { node, incarnation });
+            self.schedule(ADMISSION_INTERVAL_MS, node, SimEvent::RetryAdmission);
             return None;
         }
         let dir_state = self.read_data_dir(node);
@@ -200,11 +199,7 @@ impl Simulation {
         match decision {
             AdmissionDecision::Wait(fault) => {
                 self.trace_event(None, || format!("{name} waits: {fault}"));
-                let incarnation = self.nodes[node].incarnation;
-                self.schedule(
-                    ADMISSION_INTERVAL_MS,
-                    SimEvent::RetryAdmission { node, incarnation },
-                );
+                self.schedule(ADMISSION_INTERVAL_MS, node, SimEvent::RetryAdmission);
                 None
             }
             AdmissionDecision::Reject(fault) => {

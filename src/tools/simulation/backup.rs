@@ -13,11 +13,11 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
 use kinfold_protocol::effect::{RequestId, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
-use kinfold_protocol::scan::KeyRange;
 
 use crate::history::ItemHistory;
 use crate::plan::SimulationPlan;
-use crate::scans::check_page;
+use crate::random::Choose;
+use crate::scans::{check_page, page_request};
 use crate::{Simulation, Violation};
 
 /// The table to back up, chosen because it has the most keys.
@@ -75,27 +75,12 @@ impl BackupClient {
                 Some(Err(_)) | None => {}
             }
         }
-        let mut random_below = |bound: u64| self.rng.next_u64() % bound;
-        let node = random_below(sim.len() as u64) as usize;
+        let node = self.rng.index(sim.len());
         let Some(table) = sim.table_id(TABLE).filter(|_| sim.is_up(node)) else {
             return;
         };
-        let scan = ScanPageRequest {
-            table,
-            position: self.cursor.clone(),
-            last_partition: Partition(u32::MAX),
-            range: KeyRange::for_table(table),
-            buckets: None,
-            reverse: false,
-            limit: 1 + random_below(6) as u32,
-            raw: true,
-            hash_only: false,
-            include_deleted: false,
-            r: 2,
-            strict_quorum: true,
-            low_priority: true,
-            timeout_ms: 1_000,
-        };
+        let mut scan = page_request(table, self.cursor.clone(), 1 + self.rng.below(6) as u32);
+        scan.low_priority = true;
         let id = sim.request_page(node, scan.clone());
         self.pending_request = Some((id, scan, sim.now_ms));
     }
@@ -113,18 +98,12 @@ impl BackupClient {
             self.step(sim, plan, items);
             sim.run(sim.settings.tick_ms);
         }
-        let new_violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
-            invariant: 1,
-            item: item.cloned(),
-            at_ms: sim.now_ms,
-            message,
-        };
         let Some(completed_backup) = self.completed_backup else {
-            return Err(new_violation(sim, None, "no backup completed".to_owned()));
+            return Err(sim.new_violation(1, None, "no backup completed".to_owned()));
         };
         if !create_restore_table(sim) {
-            return Err(new_violation(
-                sim,
+            return Err(sim.new_violation(
+                1,
                 None,
                 "failed to create the table for the restore".to_owned(),
             ));
@@ -139,7 +118,7 @@ impl BackupClient {
                 });
                 if !matches!(response, Some(Response::Written { .. })) {
                     let message = format!("an item is not restored: {response:?}");
-                    return Err(new_violation(sim, Some(key), message));
+                    return Err(sim.new_violation(1, Some(key), message));
                 }
             }
         }
@@ -160,7 +139,7 @@ impl BackupClient {
                     "{name} was restored as {response:?}, but backed up as {:?}",
                     completed_backup.get(key)
                 );
-                return Err(new_violation(sim, Some(key), message));
+                return Err(sim.new_violation(1, Some(key), message));
             }
         }
         Ok(())

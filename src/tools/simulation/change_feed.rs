@@ -24,6 +24,7 @@ use kinfold_protocol::message::{Rejection, Response};
 use crate::coverage::{Check, Exemption};
 use crate::history::ItemHistory;
 use crate::plan::SimulationPlan;
+use crate::random::Choose;
 use crate::{NO_REPAIR, Simulation, Violation};
 
 /// Tables with a change feed. The consumer reads one of them.
@@ -86,14 +87,13 @@ impl FeedConsumer {
                 Some(Err(_)) | None => {}
             }
         }
-        let mut random_below = |bound: u64| self.rng.next_u64() % bound;
-        let node = random_below(sim.len() as u64) as usize;
+        let node = self.rng.index(sim.len());
         let table = sim.table_id(self.table).filter(|_| sim.is_up(node))?;
         let query = ChangeFeedRequest {
             table,
             start: self.cursor.clone().map_or(ChangeFeedStart::Now, ChangeFeedStart::After),
-            limit: 1 + random_below(6) as u32,
-            wait_ms: random_below(3) * 100,
+            limit: 1 + self.rng.below(6) as u32,
+            wait_ms: self.rng.below(3) * 100,
             raw: false,
         };
         let id = sim.request_changes(node, query);
@@ -140,20 +140,14 @@ impl FeedConsumer {
         plan: &SimulationPlan,
         items: &[ItemHistory],
     ) -> Result<(), Violation> {
-        let new_violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
-            invariant: 1,
-            item: item.cloned(),
-            at_ms: sim.now_ms,
-            message,
-        };
         let caught_up = self.catch_up(sim);
         if self.cursor_expired {
             let message = "a change feed reader's cursor expired within the retention time";
-            return Err(new_violation(sim, None, message.to_owned()));
+            return Err(sim.new_violation(1, None, message.to_owned()));
         }
         if !caught_up {
             let message = "a change feed reader did not catch up".to_owned();
-            return Err(new_violation(sim, None, message));
+            return Err(sim.new_violation(1, None, message));
         }
         sim.coverage.record(Check::ChangeFeed);
         for history in items.iter().filter(|history| history.table.name == self.table) {
@@ -178,7 +172,7 @@ impl FeedConsumer {
                      stored: {sibling_set:?}",
                     history.name()
                 );
-                return Err(new_violation(sim, Some(&history.item_key), message));
+                return Err(sim.new_violation(1, Some(&history.item_key), message));
             };
             sim.coverage.record_exemption(exemption);
         }
@@ -245,8 +239,7 @@ fn saw_lost_write(reader_context: &Context, stored_siblings: &SiblingSet) -> boo
 impl Simulation {
     /// Sends a change feed request to a node.
     pub(crate) fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
-        self.last_request_id += 1;
-        let request = RequestId(self.last_request_id);
+        let request = self.next_request_id();
         self.step(node, Input::Changes { request, params: query });
         request
     }

@@ -15,7 +15,7 @@ use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response}
 use kinfold_protocol::replica::{ClientWrite, Mutation};
 
 use crate::coverage::Check;
-use crate::{SimEvent, Simulation, trace};
+use crate::{NodeEvent, SimEvent, Simulation, trace};
 
 /// How long after the client's deadline a write may still start. Covers clock drift and pauses too
 /// short for a node to detect.
@@ -55,8 +55,7 @@ impl Simulation {
         key: &[u8],
         customize_request: impl FnOnce(ItemRequest) -> ItemRequest,
     ) -> RequestId {
-        self.last_request_id += 1;
-        let id = RequestId(self.last_request_id);
+        let id = self.next_request_id();
         let Some(machine) = &self.nodes[node].machine else {
             // The node is down, so the request never gets a response.
             return id;
@@ -90,13 +89,8 @@ impl Simulation {
         let sent_at_ms = self.now_ms;
         let sim_node = &mut self.nodes[node];
         if let Some(buffered_events) = &mut sim_node.paused_events {
-            buffered_events.push(SimEvent::ClientRequest {
-                node,
-                incarnation: sim_node.incarnation,
-                request: id,
-                item: Box::new(item),
-                sent_at_ms,
-            });
+            let event = SimEvent::ClientRequest { request: id, item: Box::new(item), sent_at_ms };
+            buffered_events.push(NodeEvent { node, incarnation: sim_node.incarnation, event });
             return id;
         }
         self.step(node, Input::Client { request: id, item });

@@ -20,7 +20,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Digest;
 use kinfold_cluster::membership::lease::LEASE_RECORD;
-use kinfold_protocol::effect::{JobId, StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::effect::{Input, JobId, StoreError, StoreReply, StoreRequest};
 use kinfold_protocol::replica::{Mutation, MutationOutcome};
 use kinfold_store::Store;
 use kinfold_store::memory::{
@@ -29,6 +29,7 @@ use kinfold_store::memory::{
 use kinfold_strict::storage::StrictStoreRequest;
 
 use crate::coverage::Check;
+use crate::random::Choose;
 use crate::{SimEvent, Simulation};
 
 /// Mean number of commits between simulated OS writebacks of a file when fsync is not used.
@@ -205,9 +206,8 @@ impl Simulation {
         }
         self.check_write_deadline(&request);
         self.record_slow_clock(node, &request);
-        let incarnation = self.nodes[node].incarnation;
         let slowdown = self.nodes[node].disk.slowdown_factor * self.slowdown_factor(node);
-        let delay_ms = self.random_below(self.settings.max_commit_latency_ms + 1) * slowdown;
+        let delay_ms = self.rng.below(self.settings.max_commit_latency_ms + 1) * slowdown;
         let event = match request {
             StoreRequest::Read { .. }
             | StoreRequest::ReadStateHash { .. }
@@ -226,13 +226,13 @@ impl Simulation {
                 | StrictStoreRequest::FindCorruptRows { .. }
                 | StrictStoreRequest::Scan { .. }
                 | StrictStoreRequest::ReadChanges { .. },
-            ) => SimEvent::StoreRead { node, incarnation, job, request: Box::new(request) },
+            ) => SimEvent::StoreRead(job, Box::new(request)),
             write_request => {
                 self.nodes[node].disk.write_queue.push_back((job, write_request));
-                SimEvent::Commit { node, incarnation }
+                SimEvent::Commit
             }
         };
-        self.schedule(delay_ms, event);
+        self.schedule(delay_ms, node, event);
     }
 
     /// Commits the oldest queued write of a random file.
@@ -284,7 +284,7 @@ impl Simulation {
             return;
         }
         let (should_flush, file) =
-            (self.random_below(WRITEBACK_ONE_IN) == 0, self.random_below(FILE_COUNT.into()));
+            (self.rng.below(WRITEBACK_ONE_IN) == 0, self.rng.below(FILE_COUNT.into()));
         let disk = &mut self.nodes[node].disk;
         let current_state = disk.store.snapshot();
         match &mut disk.synced_state {
@@ -309,9 +309,8 @@ impl Simulation {
             let file = SimDisk::file_of(&request);
             // Pick how many of this file's queued writes (0 to 9) reach the disk before the crash.
             // Queues are short, so about half of the time the whole queue is committed.
-            let remaining_commits = durable_counts
-                .entry(file)
-                .or_insert_with(|| self.random_below(4) * self.random_below(4));
+            let remaining_commits =
+                durable_counts.entry(file).or_insert_with(|| self.rng.below(4) * self.rng.below(4));
             if *remaining_commits == 0 {
                 if let StoreRequest::Update { partition, key, .. } = &request
                     && is_planted(PlantedBug::NonAtomicRowUpdate)
@@ -329,7 +328,7 @@ impl Simulation {
     /// Executes a store read, or fails it with the disk's read error probability.
     pub(super) fn execute_read(&mut self, node: usize, job: JobId, request: StoreRequest) {
         let error_percent = self.nodes[node].disk.read_error_percent;
-        let reply = if error_percent > 0 && self.random_below(100) < error_percent {
+        let reply = if error_percent > 0 && self.rng.below(100) < error_percent {
             Err(StoreError::Io("a simulated failure to read".to_owned()))
         } else {
             self.nodes[node].disk.execute(request)
@@ -345,14 +344,11 @@ impl Simulation {
         job: JobId,
         reply: Result<StoreReply, StoreError>,
     ) {
-        let delay_ms = self.random_below(2) * self.slowdown_factor(node);
+        let delay_ms = self.rng.below(2) * self.slowdown_factor(node);
         let at_ms = (self.now_ms + delay_ms).max(self.nodes[node].disk.last_reply_ms);
-        let incarnation = self.nodes[node].incarnation;
         self.nodes[node].disk.last_reply_ms = at_ms;
-        self.schedule(
-            at_ms - self.now_ms,
-            SimEvent::StoreCompleted { node, incarnation, job, reply: Box::new(reply) },
-        );
+        let input = Box::new(Input::StoreResult { job, reply });
+        self.schedule(at_ms - self.now_ms, node, SimEvent::Input(input));
     }
 
     /// Applies a write to the store, and checks that each stored dot (write identifier) belongs to

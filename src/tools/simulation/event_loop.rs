@@ -7,7 +7,8 @@ use kinfold_protocol::message::Message;
 use kinfold_store::Store;
 
 use crate::network::{Frame, RouteOutcome};
-use crate::{SimEvent, Simulation};
+use crate::random::Choose;
+use crate::{NodeEvent, SimEvent, Simulation};
 
 /// Upper bound on message delay, including all slowdowns, so that every message arrives within the
 /// settling period at the end of a simulation run.
@@ -24,53 +25,17 @@ pub(super) struct ScheduledCrash {
     pub tears_writes: bool,
 }
 
-impl SimEvent {
-    fn node(&self) -> usize {
-        match self {
-            SimEvent::Deliver(frame) => frame.to,
-            SimEvent::Tick { node, .. }
-            | SimEvent::Undelivered { node, .. }
-            | SimEvent::Disconnected { node, .. }
-            | SimEvent::Commit { node, .. }
-            | SimEvent::StoreRead { node, .. }
-            | SimEvent::StoreCompleted { node, .. }
-            | SimEvent::ModuleCompleted { node, .. }
-            | SimEvent::RetryAdmission { node, .. }
-            | SimEvent::ClientRequest { node, .. }
-            | SimEvent::StrictClientRequest { node, .. }
-            | SimEvent::ModulePersisted { node, .. } => *node,
-        }
-    }
-
-    fn incarnation(&self) -> u64 {
-        match self {
-            SimEvent::Deliver(frame) => frame.receiver_incarnation,
-            SimEvent::Tick { incarnation, .. }
-            | SimEvent::Undelivered { incarnation, .. }
-            | SimEvent::Disconnected { incarnation, .. }
-            | SimEvent::Commit { incarnation, .. }
-            | SimEvent::StoreRead { incarnation, .. }
-            | SimEvent::StoreCompleted { incarnation, .. }
-            | SimEvent::ModuleCompleted { incarnation, .. }
-            | SimEvent::RetryAdmission { incarnation, .. }
-            | SimEvent::ClientRequest { incarnation, .. }
-            | SimEvent::StrictClientRequest { incarnation, .. }
-            | SimEvent::ModulePersisted { incarnation, .. } => *incarnation,
-        }
-    }
-}
-
 impl Simulation {
-    pub(super) fn dispatch(&mut self, event: SimEvent) {
-        if let SimEvent::RetryAdmission { node, incarnation } = event {
+    pub(super) fn dispatch(&mut self, NodeEvent { node, incarnation, event }: NodeEvent) {
+        if let SimEvent::RetryAdmission = event {
             return self.retry_admission(node, incarnation);
         }
-        let sim_node = &mut self.nodes[event.node()];
-        if sim_node.incarnation != event.incarnation() || sim_node.machine.is_none() {
+        let sim_node = &mut self.nodes[node];
+        if sim_node.incarnation != incarnation || sim_node.machine.is_none() {
             return;
         }
         if let Some(buffered_events) = &mut sim_node.paused_events {
-            buffered_events.push(event);
+            buffered_events.push(NodeEvent { node, incarnation, event });
             return;
         }
         if let Some(crash) = &mut sim_node.scheduled_crash {
@@ -78,42 +43,27 @@ impl Simulation {
         }
         self.events_processed += 1;
         match event {
-            SimEvent::Tick { node, incarnation } => self.on_tick(node, incarnation),
+            SimEvent::Tick => self.on_tick(node),
             SimEvent::Deliver(frame) => self.deliver(&frame),
-            SimEvent::Undelivered { node, to, message, unsupported_by_peer, .. } => {
-                let input =
-                    Input::Undelivered { to, message: *message, overloaded: unsupported_by_peer };
-                self.step(node, input);
-            }
-            SimEvent::Disconnected { node, peer, .. } => {
-                self.step(node, Input::Disconnected { peer });
-            }
-            SimEvent::Commit { node, .. } => self.commit_next_write(node),
-            SimEvent::StoreRead { node, job, request, .. } => {
-                self.execute_read(node, job, *request)
-            }
-            SimEvent::StoreCompleted { node, job, reply, .. } => {
-                let reply = *reply;
-                self.step(node, Input::StoreResult { job, reply });
-            }
-            SimEvent::ModuleCompleted { node, incarnation, job, reply } => {
-                self.on_module_completed(node, incarnation, job, reply)
-            }
-            SimEvent::ClientRequest { node, request, item, sent_at_ms, .. } => {
+            SimEvent::Input(input) => self.step(node, *input),
+            SimEvent::Commit => self.commit_next_write(node),
+            SimEvent::StoreRead(job, request) => self.execute_read(node, job, *request),
+            SimEvent::ModuleCompleted(job, reply) => self.on_module_completed(node, job, reply),
+            SimEvent::ClientRequest { request, item, sent_at_ms } => {
                 self.on_delayed_request(node, request, *item, sent_at_ms)
             }
-            SimEvent::StrictClientRequest { node, input, sent_at_ms, .. } => {
+            SimEvent::StrictClientRequest { input, sent_at_ms } => {
                 self.on_strict_request(node, *input, sent_at_ms)
             }
-            SimEvent::ModulePersisted { node, digest, .. } => self.store_module(node, digest),
-            SimEvent::RetryAdmission { .. } => unreachable!("admission retries are handled above"),
+            SimEvent::ModulePersisted(digest) => self.store_module(node, digest),
+            SimEvent::RetryAdmission => unreachable!("admission retries are handled above"),
         }
     }
 
-    fn on_tick(&mut self, node: usize, incarnation: u64) {
+    fn on_tick(&mut self, node: usize) {
         self.advance_removals(node);
         let delay_ms = self.settings.tick_ms * self.slowdown_factor(node).min(4);
-        self.schedule(delay_ms, SimEvent::Tick { node, incarnation });
+        self.schedule(delay_ms, node, SimEvent::Tick);
         self.step(node, Input::Tick);
         self.check_rebuild(node);
         self.sample_failure_detector(node);
@@ -121,16 +71,10 @@ impl Simulation {
         self.reset_outdated_raft_store(node);
     }
 
-    fn on_module_completed(
-        &mut self,
-        node: usize,
-        incarnation: u64,
-        job: JobId,
-        reply: ModuleResponse,
-    ) {
+    fn on_module_completed(&mut self, node: usize, job: JobId, reply: ModuleResponse) {
         let cost = ModuleCost::default();
         if let Some(ledger) = &mut self.scenario.ledger {
-            ledger.begin_module_response(node, incarnation, job);
+            ledger.begin_module_response(node, self.nodes[node].incarnation, job);
         }
         self.step(node, Input::ModuleResult { job, reply, cost });
         if let Some(ledger) = &mut self.scenario.ledger {
@@ -169,7 +113,7 @@ impl Simulation {
             _ => None,
         };
         if due_crash.is_some() {
-            let executed_count = self.random_below(effects.len() as u64 + 1) as usize;
+            let executed_count = self.rng.below(effects.len() as u64 + 1) as usize;
             effects.truncate(executed_count);
         }
         self.execute_effects(node, effects);
@@ -248,7 +192,7 @@ impl Simulation {
         let target = self.node_by_address.get(address).copied();
         let delay_max_ms = self.network.delay_max_ms;
         let delay_max_ms = delay_max_ms.unwrap_or(self.settings.delay_max_ms);
-        let delay_ms = ((1 + self.random_below(delay_max_ms)) * self.slowdown_factor(from))
+        let delay_ms = ((1 + self.rng.below(delay_max_ms)) * self.slowdown_factor(from))
             .min(MAX_MESSAGE_DELAY_MS);
         let Some(target) = target else { return };
         let is_link_cut = self.network.is_blocked(from, target);
@@ -258,22 +202,12 @@ impl Simulation {
                 !self.is_up(target) && crash.is_some_and(|crash| crash.drops_packets);
             if !drops_packets && !is_link_cut {
                 // Simulate "connection refused".
-                let incarnation = self.nodes[from].incarnation;
-                let message = Box::new(message);
-                self.schedule(
-                    delay_ms,
-                    SimEvent::Undelivered {
-                        node: from,
-                        incarnation,
-                        to,
-                        message,
-                        unsupported_by_peer: false,
-                    },
-                );
+                let failure = Input::Undelivered { to, message, overloaded: false };
+                self.schedule(delay_ms, from, SimEvent::Input(Box::new(failure)));
             }
             return;
         }
-        if self.random_below(100) < self.settings.loss_percent + self.network.extra_loss_percent {
+        if self.rng.below(100) < self.settings.loss_percent + self.network.extra_loss_percent {
             return;
         }
         let mut bytes = bytes::BytesMut::new();
@@ -281,14 +215,9 @@ impl Simulation {
         let wire_version = wire_version(from).min(wire_version(target));
         if let Err(error) = frame::encode(&message, wire_version, &mut bytes) {
             assert!(matches!(error, FrameError::TooNew(_)), "{error}");
-            let failure = SimEvent::Undelivered {
-                node: from,
-                incarnation: self.nodes[from].incarnation,
-                to,
-                message: Box::new(message),
-                unsupported_by_peer: true,
-            };
-            return self.schedule(delay_ms, failure);
+            // The negotiated wire version cannot encode the message.
+            let failure = Input::Undelivered { to, message, overloaded: true };
+            return self.schedule(delay_ms, from, SimEvent::Input(Box::new(failure)));
         }
         let frame = Frame {
             from,
@@ -309,11 +238,11 @@ impl Simulation {
             RouteOutcome::Deliver(frame) => {
                 let duplication_percent =
                     self.settings.duplication_percent + self.network.extra_duplication_percent;
-                if self.random_below(100) < duplication_percent {
-                    let duplicate_delay_ms = delay_ms + self.random_below(MAX_DUPLICATE_DELAY_MS);
-                    self.schedule(duplicate_delay_ms, SimEvent::Deliver(frame.clone()));
+                if self.rng.below(100) < duplication_percent {
+                    let duplicate_delay_ms = delay_ms + self.rng.below(MAX_DUPLICATE_DELAY_MS);
+                    self.schedule(duplicate_delay_ms, target, SimEvent::Deliver(frame.clone()));
                 }
-                self.schedule(delay_ms, SimEvent::Deliver(frame));
+                self.schedule(delay_ms, target, SimEvent::Deliver(frame));
             }
             RouteOutcome::Queued | RouteOutcome::Lost => {}
         }
@@ -322,7 +251,9 @@ impl Simulation {
     /// Delivers, in order, the messages that were queued while a network link was stalled.
     pub(super) fn release_frames(&mut self, frames: Vec<Frame>) {
         for frame in frames {
-            self.schedule(1, SimEvent::Deliver(frame));
+            if frame.receiver_incarnation == self.nodes[frame.to].incarnation {
+                self.schedule(1, frame.to, SimEvent::Deliver(frame));
+            }
         }
     }
 
@@ -336,9 +267,8 @@ impl Simulation {
             {
                 continue;
             }
-            let delay_ms = 1 + self.random_below(self.settings.delay_max_ms);
-            let incarnation = self.nodes[node].incarnation;
-            self.schedule(delay_ms, SimEvent::Disconnected { node, incarnation, peer });
+            let delay_ms = 1 + self.rng.below(self.settings.delay_max_ms);
+            self.schedule(delay_ms, node, SimEvent::Input(Box::new(Input::Disconnected { peer })));
         }
     }
 }

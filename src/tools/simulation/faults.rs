@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 
 use crate::clocks::NodeClock;
 pub use crate::fault_kinds::{FaultKind, FaultSet, UnknownFault};
+use crate::random::Choose;
 use kinfold_base::clock::SeededRng;
 use kinfold_store::memory::{FILE_COUNT, StoreSnapshot};
 
@@ -110,7 +111,7 @@ impl Nemesis {
                 } else {
                     0
                 };
-                let drift_ppm = nemesis.random_below(u64::from(MAX_DRIFT_PPM) + 1) as u32;
+                let drift_ppm = nemesis.rng.below(u64::from(MAX_DRIFT_PPM) + 1) as u32;
                 sim.nodes[node].clock = NodeClock { offset_us, drift_ppm };
                 nemesis.count_fault(FaultKind::ClockDrift);
             }
@@ -118,17 +119,13 @@ impl Nemesis {
         nemesis
     }
 
-    fn random_below(&mut self, bound: u64) -> u64 {
-        self.rng.next_u64() % bound.max(1)
-    }
-
     fn random_node(&mut self, sim: &Simulation) -> usize {
-        self.random_below(sim.len() as u64) as usize
+        self.rng.index(sim.len())
     }
 
     fn random_clock_offset_us(&mut self) -> i64 {
         let offset_range_us = 2 * MAX_CLOCK_OFFSET_S * 1_000_000 + 1;
-        self.random_below(offset_range_us as u64) as i64 - MAX_CLOCK_OFFSET_S * 1_000_000
+        self.rng.below(offset_range_us as u64) as i64 - MAX_CLOCK_OFFSET_S * 1_000_000
     }
 
     fn count_fault(&mut self, kind: FaultKind) {
@@ -160,7 +157,7 @@ impl Nemesis {
         if sim.now_ms < self.next_fault_ms {
             return;
         }
-        self.next_fault_ms = sim.now_ms + 1 + self.random_below(2 * self.fault_interval_ms);
+        self.next_fault_ms = sim.now_ms + 1 + self.rng.below(2 * self.fault_interval_ms);
         let Some(kind) = self.choose_fault() else { return };
         if self.scheduled_heals.len() < MAX_ACTIVE_FAULTS && !self.has_data_loss {
             self.inject(sim, kind);
@@ -175,7 +172,7 @@ impl Nemesis {
         let use_wrong_secret =
             self.heal_sequence % 2 == 1 || !self.enabled_faults.contains(FaultKind::Partition);
         (0..MAX_FAULT_DRAWS).find_map(|_| {
-            let kind_index = self.random_below(FaultKind::WrongSecret as u64) as usize;
+            let kind_index = self.rng.below(FaultKind::WrongSecret as u64) as usize;
             let kind = match FaultKind::ALL[kind_index] {
                 FaultKind::Partition if use_wrong_secret => FaultKind::WrongSecret,
                 kind => kind,
@@ -201,12 +198,12 @@ impl Nemesis {
     ) {
         let duration_ms = match kind {
             // Keep most pauses short enough that the failure detector should tolerate them.
-            FaultKind::Pause if self.random_below(3) > 0 => {
-                self.random_below(detection::TOLERATED_PAUSE_MS.min(2 * self.fault_interval_ms)) + 1
+            FaultKind::Pause if self.rng.below(3) > 0 => {
+                self.rng.below(detection::TOLERATED_PAUSE_MS.min(2 * self.fault_interval_ms)) + 1
             }
             _ => {
                 self.fault_interval_ms / 2
-                    + self.random_below(MAX_DURATION_INTERVALS * self.fault_interval_ms)
+                    + self.rng.below(MAX_DURATION_INTERVALS * self.fault_interval_ms)
             }
         };
         if let HealAction::Resume(node) = heal_action {
@@ -276,10 +273,10 @@ impl Nemesis {
                 if sim.is_up(node) {
                     sim.terminate(node, true);
                 }
-                let torn_file = self.random_below(2 * u64::from(FILE_COUNT)) as u32;
+                let torn_file = self.rng.below(2 * u64::from(FILE_COUNT)) as u32;
                 let torn_file = Some(torn_file).filter(|file| *file < FILE_COUNT);
                 sim.nodes[node].disk.lose_write_cache(torn_file);
-                let duration_ms = 1 + self.random_below(2 * self.fault_interval_ms);
+                let duration_ms = 1 + self.rng.below(2 * self.fault_interval_ms);
                 self.schedule_heal(sim, duration_ms, HealAction::Restart(node));
             }
         }

@@ -89,85 +89,46 @@ use kinfold_cluster::catalog::{ChangeOutcome, Digest};
 use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_protocol::changes::ChangeFeedPage;
 use kinfold_protocol::effect::{
-    Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreError, StoreReply,
-    StoreRequest,
+    Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreRequest,
 };
 use kinfold_protocol::machine::{Machine, PublishError};
-use kinfold_protocol::message::{ItemRequest, Message, Rejection, Response};
+use kinfold_protocol::message::{ItemRequest, Rejection, Response};
 use kinfold_store::Store;
 use kinfold_strict::request::Response as StrictResponse;
 
-/// An entry in the simulation's event queue.
+/// An event for one incarnation of a node. It is dropped if the node has restarted since.
+struct NodeEvent {
+    node: usize,
+    incarnation: u64,
+    event: SimEvent,
+}
+
+/// What happens at a node.
 enum SimEvent {
-    Tick {
-        node: usize,
-        incarnation: u64,
-    },
+    Tick,
     Deliver(Frame),
-    Undelivered {
-        node: usize,
-        incarnation: u64,
-        to: NodeId,
-        message: Box<Message>,
-        /// Whether delivery failed because the negotiated wire version cannot encode the message.
-        unsupported_by_peer: bool,
-    },
-    /// The connection to a crashed peer is reset.
-    Disconnected {
-        node: usize,
-        incarnation: u64,
-        peer: NodeId,
-    },
+    /// The store or the transport passes a result to the node's state machine.
+    Input(Box<Input>),
     /// A node's store commits its next queued write.
-    Commit {
-        node: usize,
-        incarnation: u64,
-    },
+    Commit,
     /// A node's store executes a read.
-    StoreRead {
-        node: usize,
-        incarnation: u64,
-        job: JobId,
-        request: Box<StoreRequest>,
-    },
-    StoreCompleted {
-        node: usize,
-        incarnation: u64,
-        job: JobId,
-        reply: Box<Result<StoreReply, StoreError>>,
-    },
-    ModuleCompleted {
-        node: usize,
-        incarnation: u64,
-        job: JobId,
-        reply: ModuleResponse,
-    },
+    StoreRead(JobId, Box<StoreRequest>),
+    ModuleCompleted(JobId, ModuleResponse),
     /// A node that was not admitted to the cluster tries to start again.
-    RetryAdmission {
-        node: usize,
-        incarnation: u64,
-    },
+    RetryAdmission,
     /// A resumed node receives a client request that arrived while it was paused.
     ClientRequest {
-        node: usize,
-        incarnation: u64,
         request: RequestId,
         item: Box<ItemRequest>,
         sent_at_ms: u64,
     },
     /// A client request for a strict table reaches a node.
     StrictClientRequest {
-        node: usize,
-        incarnation: u64,
         input: Box<Input>,
         sent_at_ms: u64,
     },
     /// A node finishes writing a received module to disk.
-    ModulePersisted {
-        node: usize,
-        incarnation: u64,
-        digest: Digest,
-    },
+    ModulePersisted(Digest),
 }
 
 /// The durable and volatile state of one simulated node.
@@ -187,7 +148,7 @@ struct SimNode {
     /// Factor by which all of the node's delays are multiplied.
     slowdown_factor: u64,
     /// Events buffered while the node is paused. `None` if it is not paused.
-    paused_events: Option<Vec<SimEvent>>,
+    paused_events: Option<Vec<NodeEvent>>,
     /// Start time of the node's latest pause.
     paused_at_ms: u64,
     /// A scheduled crash that will interrupt the node while it is processing an event.
@@ -201,7 +162,7 @@ struct SimNode {
 pub struct Simulation {
     settings: SimSettings,
     pub now_ms: u64,
-    events: EventQueue<SimEvent>,
+    events: EventQueue<NodeEvent>,
     /// Number of events processed so far.
     pub events_processed: u64,
     rng: SeededRng,
@@ -349,17 +310,25 @@ impl Simulation {
         self.nodes[node].clock.now(self.now_ms)
     }
 
-    fn random_below(&mut self, bound: u64) -> u64 {
-        self.rng.next_u64() % bound.max(1)
-    }
-
     /// Returns the factor by which a node's delays are multiplied.
     fn slowdown_factor(&self, node: usize) -> u64 {
         self.nodes[node].slowdown_factor
     }
 
-    fn schedule(&mut self, delay_ms: u64, event: SimEvent) {
-        self.events.push(self.now_ms + delay_ms, event);
+    /// Schedules an event for a node's current incarnation.
+    fn schedule(&mut self, delay_ms: u64, node: usize, event: SimEvent) {
+        let incarnation = self.nodes[node].incarnation;
+        self.events.push(self.now_ms + delay_ms, NodeEvent { node, incarnation, event });
+    }
+
+    fn next_request_id(&mut self) -> RequestId {
+        self.last_request_id += 1;
+        RequestId(self.last_request_id)
+    }
+
+    /// Creates an invariant violation at the current time.
+    fn new_violation(&self, invariant: u8, item: Option<&ItemKey>, message: String) -> Violation {
+        Violation { invariant, item: item.cloned(), at_ms: self.now_ms, message }
     }
 
     /// Records an invariant violation. Only the first is kept, because later ones are usually its
@@ -373,8 +342,7 @@ impl Simulation {
         if self.violation.is_none() {
             let message = message();
             self.trace_event(item, || format!("VIOLATED: {message}"));
-            self.violation =
-                Some(Violation { invariant, item: item.cloned(), at_ms: self.now_ms, message });
+            self.violation = Some(self.new_violation(invariant, item, message));
         }
     }
 
@@ -414,7 +382,6 @@ impl Simulation {
         } else {
             kinfold_protocol::format::NEWEST
         };
-        let incarnation = sim_node.incarnation;
         let mut rng = SeededRng::from_seed(seed);
         let (mut machine, mut effects) = Machine::new(
             sim_node.identity.clone(),
@@ -439,7 +406,7 @@ impl Simulation {
         let name = self.trace_name(node);
         self.trace_event(None, || format!("{name} starts"));
         let tick_ms = self.settings.tick_ms;
-        self.schedule(tick_ms, SimEvent::Tick { node, incarnation });
+        self.schedule(tick_ms, node, SimEvent::Tick);
         self.execute_effects(node, effects);
         self.report_stored_modules(node);
     }

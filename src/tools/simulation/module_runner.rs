@@ -10,6 +10,7 @@ use kinfold_protocol::effect::{JobId, ModuleRequest, ModuleResponse};
 use kinfold_reconcile::native::NativeModuleRunner;
 
 use crate::module_simulation::ledger::VersionLedger;
+use crate::random::Choose;
 use crate::tables::{propose_replicated_tables, propose_tables, propose_tables_with_change_feed};
 use crate::{SimEvent, Simulation};
 
@@ -64,7 +65,7 @@ impl Simulation {
             ModuleBehavior::Decline => ModuleResponse::Unresolved,
             ModuleBehavior::Missing => ModuleResponse::Missing,
         };
-        let delay_ms = self.random_below(5) * self.slowdown_factor(node);
-        self.schedule(delay_ms, SimEvent::ModuleCompleted { node, incarnation, job, reply });
+        let delay_ms = self.rng.below(5) * self.slowdown_factor(node);
+        self.schedule(delay_ms, node, SimEvent::ModuleCompleted(job, reply));
     }
 }

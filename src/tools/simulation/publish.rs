@@ -10,6 +10,7 @@ use kinfold_protocol::effect::{Address, Input, RequestId};
 use kinfold_protocol::message::Message;
 use kinfold_reconcile::native::COUNTER_DIGEST;
 
+use crate::random::Choose;
 use crate::{SimEvent, Simulation};
 
 #[cfg(test)]
@@ -21,8 +22,7 @@ const MAX_MODULE_STORE_MS: u64 = 40;
 impl Simulation {
     /// Submits a catalog change to a node. If the node is down, there is no response.
     pub fn publish(&mut self, node: usize, change: CatalogChange, timeout_ms: u64) -> RequestId {
-        self.last_request_id += 1;
-        let request = RequestId(self.last_request_id);
+        let request = self.next_request_id();
         if let CatalogChange::SetReconciler { module, .. } = &change
             && self.is_up(node)
         {
@@ -51,9 +51,8 @@ impl Simulation {
 
     /// Persists a received module after a random delay.
     pub(super) fn schedule_module_store(&mut self, node: usize, digest: Digest) {
-        let incarnation = self.nodes[node].incarnation;
-        let delay_ms = (1 + self.random_below(MAX_MODULE_STORE_MS)) * self.slowdown_factor(node);
-        self.schedule(delay_ms, SimEvent::ModulePersisted { node, incarnation, digest });
+        let delay_ms = (1 + self.rng.below(MAX_MODULE_STORE_MS)) * self.slowdown_factor(node);
+        self.schedule(delay_ms, node, SimEvent::ModulePersisted(digest));
     }
 
     /// Responds to a peer's request for a module. Ignores the built-in modules, which every node

@@ -4,6 +4,14 @@ use kinfold_base::clock::SeededRng;
 
 /// Random choices on top of a seeded generator.
 pub(crate) trait Choose {
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
+    fn below(&mut self, bound: u64) -> u64;
+
+    /// Returns an index into a collection of `len` elements.
+    fn index(&mut self, len: usize) -> usize {
+        self.below(len as u64) as usize
+    }
+
     /// Returns one of the options, of which there must be at least one.
     fn choose<T: Clone>(&mut self, options: &[T]) -> T;
 
@@ -12,8 +20,12 @@ pub(crate) trait Choose {
 }
 
 impl Choose for SeededRng {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.next_u64() % bound.max(1)
+    }
+
     fn choose<T: Clone>(&mut self, options: &[T]) -> T {
-        options[(self.next_u64() % options.len() as u64) as usize].clone()
+        options[self.index(options.len())].clone()
     }
 
     fn shuffled<T>(&mut self, mut items: Vec<T>) -> Vec<T> {

@@ -9,7 +9,7 @@
 pub(super) mod tests;
 
 use kinfold_base::clock::SeededRng;
-use kinfold_causality::id::{ItemKey, Partition, RingPosition};
+use kinfold_causality::id::{ItemKey, Partition, RingPosition, TableId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::effect::{Input, RequestId, ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::Response;
@@ -20,6 +20,7 @@ use crate::check::check_read;
 use crate::coverage::Check;
 use crate::history::ItemHistory;
 use crate::plan::SimulationPlan;
+use crate::random::Choose;
 
 /// The table to scan, chosen because it has the most keys.
 const TABLE: &str = "cold";
@@ -70,39 +71,48 @@ impl ScanClient {
                 Some(Err(_)) | None => {}
             }
         }
-        let mut random_below = |bound: u64| self.rng.next_u64() % bound;
-        let node = random_below(sim.len() as u64) as usize;
+        let node = self.rng.index(sim.len());
         let Some(table) = sim.table_id(TABLE).filter(|_| sim.is_up(node)) else {
             return;
         };
-        let limit = 1 + random_below(6) as u32;
+        let limit = 1 + self.rng.below(6) as u32;
         let scan = ScanPageRequest {
-            table,
-            position: self.cursor.clone(),
-            last_partition: Partition(u32::MAX),
-            range: KeyRange::for_table(table),
-            buckets: None,
             reverse: self.reverse,
-            limit,
-            raw: true,
             // Sometimes omit the values, as backups do.
             hash_only: limit.is_multiple_of(3),
-            include_deleted: false,
-            r: 1 + random_below(3) as u32,
-            strict_quorum: true,
-            low_priority: random_below(4) == 0,
-            timeout_ms: 1_000,
+            r: 1 + self.rng.below(3) as u32,
+            low_priority: self.rng.below(4) == 0,
+            ..page_request(table, self.cursor.clone(), limit)
         };
         let id = sim.request_page(node, scan.clone());
         self.pending_request = Some((id, scan, sim.now_ms));
     }
 }
 
+/// Creates a request for a page of unmerged siblings from two primaries.
+pub(super) fn page_request(table: TableId, position: ScanPosition, limit: u32) -> ScanPageRequest {
+    ScanPageRequest {
+        table,
+        position,
+        last_partition: Partition(u32::MAX),
+        range: KeyRange::for_table(table),
+        buckets: None,
+        reverse: false,
+        limit,
+        raw: true,
+        hash_only: false,
+        include_deleted: false,
+        r: 2,
+        strict_quorum: true,
+        low_priority: false,
+        timeout_ms: 1_000,
+    }
+}
+
 impl Simulation {
     /// Sends a scan request for one page to a node.
     pub(super) fn request_page(&mut self, node: usize, scan: ScanPageRequest) -> RequestId {
-        self.last_request_id += 1;
-        let request = RequestId(self.last_request_id);
+        let request = self.next_request_id();
         self.step(node, Input::ScanPage { request, params: scan });
         request
     }

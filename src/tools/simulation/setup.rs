@@ -100,7 +100,7 @@ impl Simulation {
         }
         for node in self.rng.shuffled(nodes) {
             self.start(node);
-            let gap_ms = self.random_below(max_gap_ms);
+            let gap_ms = self.rng.below(max_gap_ms);
             self.run(gap_ms);
         }
     }

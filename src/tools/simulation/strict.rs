@@ -21,7 +21,7 @@ use kinfold_strict::request::Response;
 use kinfold_strict::storage::{StoredGroup, StrictStoreReply, StrictStoreRequest};
 
 use crate::disk::execute_sync;
-use crate::{SimEvent, Simulation};
+use crate::{NodeEvent, SimEvent, Simulation};
 
 /// Name of the simulated strict table.
 pub(crate) const TABLE: &str = "strict";
@@ -64,20 +64,15 @@ impl Simulation {
         item: StrictItemRequest,
     ) -> Option<RequestId> {
         self.machine(node)?;
-        self.last_request_id += 1;
-        let (request, item) = (RequestId(self.last_request_id), Box::new(item));
+        let (request, item) = (self.next_request_id(), Box::new(item));
         if let Some(tracer) = &mut self.tracer {
             tracer.on_request(request, &item.key);
         }
         let format_event = || format!("n{node} receives request {}: {:?}", request.0, item.kind);
         self.trace_event(Some(&item.key), format_event);
-        let (incarnation, sent_at_ms) = (self.nodes[node].incarnation, self.now_ms);
-        self.dispatch(SimEvent::StrictClientRequest {
-            node,
-            incarnation,
-            sent_at_ms,
-            input: Box::new(Input::Strict { request, item }),
-        });
+        let input = Box::new(Input::Strict { request, item });
+        let event = SimEvent::StrictClientRequest { input, sent_at_ms: self.now_ms };
+        self.dispatch(NodeEvent { node, incarnation: self.nodes[node].incarnation, event });
         Some(request)
     }
 

@@ -22,6 +22,7 @@ use crate::check::{check_absent_read, check_read};
 use crate::faults::Nemesis;
 use crate::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
 use crate::plan::{MIN_DURABLE_ACKS, SimulationPlan};
+use crate::random::Choose;
 use crate::scans::ScanClient;
 use crate::strict::StrictClients;
 use crate::tables::WorkloadKind;
@@ -163,10 +164,6 @@ impl WorkloadRun {
         })
     }
 
-    fn random_index(&mut self, bound: usize) -> usize {
-        (self.rng.next_u64() % bound as u64) as usize
-    }
-
     /// Runs the workload until the planned duration elapses or an invariant is violated. Then heals
     /// all faults and lets in-flight requests finish.
     pub fn run_workload(&mut self) {
@@ -240,17 +237,17 @@ impl WorkloadRun {
 
     /// Picks the item for the next request, favoring one hot item to provoke write conflicts.
     fn choose_item(&mut self) -> usize {
-        match self.random_index(HOT_ITEM_ONE_IN) {
+        match self.rng.index(HOT_ITEM_ONE_IN) {
             // In runs with scans, favor the items of the scanned table, so that they change during
             // a scan.
             random_choice if self.plan.runs_scans && random_choice % 2 == 1 => {
-                let index = self.random_index(self.cold_items.len());
+                let index = self.rng.index(self.cold_items.len());
                 self.cold_items[index]
             }
             0 => self.hot_item,
-            1 => self.random_index(self.items.len()),
+            1 => self.rng.index(self.items.len()),
             _ => {
-                let index = self.random_index(self.warm_items.len());
+                let index = self.rng.index(self.warm_items.len());
                 self.warm_items[index]
             }
         }
@@ -258,9 +255,9 @@ impl WorkloadRun {
 
     /// Sends a random request from a random client to a random node, unless that node is down.
     pub(crate) fn send_random_request(&mut self) {
-        let client_index = self.random_index(self.plan.client_count);
+        let client_index = self.rng.index(self.plan.client_count);
         let item_index = self.choose_item();
-        let node = self.random_index(self.sim.len());
+        let node = self.rng.index(self.sim.len());
         if !self.sim.is_up(node) {
             return;
         }
@@ -268,11 +265,9 @@ impl WorkloadRun {
             .table
             .replication_factor
             .min(self.plan.settings.node_count as u32) as usize;
-        let (read_quorum, write_quorum) = (
-            1 + self.random_index(replica_count) as u32,
-            1 + self.random_index(replica_count) as u32,
-        );
-        let uses_strict_quorum = self.random_index(3) == 0;
+        let (read_quorum, write_quorum) =
+            (1 + self.rng.index(replica_count) as u32, 1 + self.rng.index(replica_count) as u32);
+        let uses_strict_quorum = self.rng.index(3) == 0;
         self.operation_count += 1;
         let (operation, kind) = match self.items[item_index].table.workload_kind {
             WorkloadKind::Register { .. } => self.next_register_operation(client_index, item_index),
@@ -391,17 +386,17 @@ impl WorkloadRun {
         client_index: usize,
         item_index: usize,
     ) -> (ItemOperation, OperationKind) {
-        if self.random_index(5) < 2 {
+        if self.rng.index(5) < 2 {
             return (ItemOperation::Get { raw: true }, OperationKind::Read);
         }
-        let client_state = match self.random_index(4) {
+        let client_state = match self.rng.index(4) {
             0 => ClientItemState::default(),
             _ => self.client_states[client_index][item_index].clone(),
         };
         // Delete more often in runs with scans, so that scans often encounter replicas that missed
         // a delete.
         let delete_one_in = if self.plan.runs_scans { 2 } else { 8 };
-        let value = (self.random_index(delete_one_in) > 0)
+        let value = (self.rng.index(delete_one_in) > 0)
             .then(|| format!("{client_index}.{}", self.operation_count));
         let value = value.map(Bytes::from);
         let expires_at_ms = if self.plan.uses_ttl {
@@ -438,10 +433,10 @@ impl WorkloadRun {
         client_index: usize,
         item_index: usize,
     ) -> (ItemOperation, OperationKind) {
-        if self.random_index(4) == 0 {
+        if self.rng.index(4) == 0 {
             return (ItemOperation::Get { raw: false }, OperationKind::Read);
         }
-        let client_state = match self.random_index(2) {
+        let client_state = match self.rng.index(2) {
             0 => ClientItemState::default(),
             _ => self.client_states[client_index][item_index].clone(),
         };
@@ -458,11 +453,11 @@ impl WorkloadRun {
     }
 
     fn next_counter_operation(&mut self) -> (ItemOperation, OperationKind) {
-        let amount = self.random_index(20) as i64 - 5;
+        let amount = self.rng.index(20) as i64 - 5;
         let operation = Bytes::from(amount.to_string());
         let duplicate_id = self.should_duplicate().then_some(self.operation_count);
         let kind = OperationKind::Increment { amount, duplicate_id };
-        match self.random_index(4) {
+        match self.rng.index(4) {
             0 => (ItemOperation::Get { raw: false }, OperationKind::Read),
             _ => (ItemOperation::ApplyOperation { operation }, kind),
         }

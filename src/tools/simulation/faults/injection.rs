@@ -8,6 +8,7 @@ use crate::Simulation;
 use crate::disk::Durability;
 use crate::event_loop::ScheduledCrash;
 use crate::module_runner::ModuleBehavior;
+use crate::random::Choose;
 
 /// Latency multiplier of a slow node or disk.
 const SLOWDOWN_FACTOR: u64 = 20;
@@ -87,15 +88,15 @@ impl Nemesis {
     ) -> Option<HealAction> {
         let heal_action = match kind {
             FaultKind::Delay => {
-                sim.network.delay_max_ms = Some(20 + self.random_below(400));
+                sim.network.delay_max_ms = Some(20 + self.rng.below(400));
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::Loss => {
-                sim.network.extra_loss_percent = 5 + self.random_below(50);
+                sim.network.extra_loss_percent = 5 + self.rng.below(50);
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::Duplication => {
-                sim.network.extra_duplication_percent = 10 + self.random_below(90);
+                sim.network.extra_duplication_percent = 10 + self.rng.below(90);
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::OneWayCut => {
@@ -141,7 +142,7 @@ impl Nemesis {
                 HealAction::Resume(node)
             }
             FaultKind::Kill if is_healthy => {
-                let events_until_crash = 1 + self.random_below(CRASH_WITHIN_EVENTS);
+                let events_until_crash = 1 + self.rng.below(CRASH_WITHIN_EVENTS);
                 sim.nodes[node].scheduled_crash = Some(ScheduledCrash {
                     events_until_crash,
                     drops_packets: false,
@@ -150,7 +151,7 @@ impl Nemesis {
                 HealAction::Restart(node)
             }
             FaultKind::TornWrites if is_healthy => {
-                let events_until_crash = 1 + self.random_below(CRASH_WITHIN_EVENTS);
+                let events_until_crash = 1 + self.rng.below(CRASH_WITHIN_EVENTS);
                 // Slow down the disk so that writes are queued when the crash happens.
                 sim.nodes[node].disk.slowdown_factor = SLOWDOWN_FACTOR;
                 sim.nodes[node].scheduled_crash = Some(ScheduledCrash {
@@ -179,7 +180,7 @@ impl Nemesis {
             FaultKind::ModuleFailure => {
                 sim.nodes[node].module_behavior =
                     [ModuleBehavior::Trap, ModuleBehavior::Decline, ModuleBehavior::Missing]
-                        [self.random_below(3) as usize];
+                        [self.rng.below(3) as usize];
                 HealAction::RestoreModules(node)
             }
             _ => return None,
@@ -209,7 +210,7 @@ impl Nemesis {
                 HealAction::FreeDiskSpace(node)
             }
             FaultKind::ReadErrors => {
-                sim.nodes[node].disk.read_error_percent = 20 + self.random_below(81);
+                sim.nodes[node].disk.read_error_percent = 20 + self.rng.below(81);
                 HealAction::StopReadErrors(node)
             }
             FaultKind::Wipe if is_healthy => {
@@ -222,7 +223,7 @@ impl Nemesis {
                 return None;
             }
             FaultKind::DiskRollback if is_healthy => {
-                let choice = self.random_below(8) as usize;
+                let choice = self.rng.below(8) as usize;
                 // Either save a disk image or roll back to an earlier one.
                 if choice < 2 || !sim.nodes[node].disk.can_restore() {
                     sim.nodes[node].disk.save_image();
@@ -263,7 +264,7 @@ impl Nemesis {
             // Randomize how old the snapshot is when restored, so that some snapshots predate
             // deletes whose tombstones have been garbage-collected.
             let age_ms = MIN_SNAPSHOT_AGE_ROUNDS * sim.settings.gossip_interval_ms;
-            let restore_at_ms = sim.now_ms + age_ms * (1 + self.random_below(5));
+            let restore_at_ms = sim.now_ms + age_ms * (1 + self.rng.below(5));
             let disk_image = sim.nodes[node].disk.store.snapshot();
             self.pending_rollback =
                 is_healthy(sim, node).then_some((node, restore_at_ms, disk_image));
@@ -293,7 +294,7 @@ impl Nemesis {
                 self.remaining_joins -= 1;
                 self.has_data_loss = true;
                 self.count_fault(kind);
-                if self.random_below(2) == 0 && sim.nodes[node].paused_events.is_none() {
+                if self.rng.below(2) == 0 && sim.nodes[node].paused_events.is_none() {
                     // Pause the original node until its peers consider it dead, so that the clone
                     // is allowed to join the cluster.
                     sim.pause(node);
@@ -342,10 +343,10 @@ impl Nemesis {
 
     /// Returns the directed links to cut for a random network partition.
     fn random_network_partition(&mut self, node_count: usize) -> Vec<(usize, usize)> {
-        let side_by_node: Vec<bool> = (0..node_count).map(|_| self.random_below(2) == 0).collect();
+        let side_by_node: Vec<bool> = (0..node_count).map(|_| self.rng.below(2) == 0).collect();
         // The partition may have a bridge node that reaches both sides, and may be asymmetric.
-        let bridge_node = self.random_below(2 * node_count as u64) as usize;
-        let is_asymmetric = self.random_below(4) == 0;
+        let bridge_node = self.rng.below(2 * node_count as u64) as usize;
+        let is_asymmetric = self.rng.below(4) == 0;
         let mut links = Vec::new();
         for from in 0..node_count {
             for to in 0..node_count {
@@ -364,18 +365,18 @@ impl Nemesis {
     /// (FoundationDB's swizzle-clogging).
     fn stall_random_links(&mut self, sim: &mut Simulation) {
         for node in 0..sim.len() {
-            if self.random_below(3) > 0 {
+            if self.rng.below(3) > 0 {
                 continue;
             }
             let links: Vec<(usize, usize)> = (0..sim.len())
                 .filter(|&other| other != node)
                 .flat_map(|other| [(node, other), (other, node)])
-                .filter(|_| self.random_below(3) > 0)
+                .filter(|_| self.rng.below(3) > 0)
                 .collect();
             for &(from, to) in &links {
                 sim.network.stall_link(from, to);
             }
-            let delay_ms = self.random_below(4 * self.fault_interval_ms) + 1;
+            let delay_ms = self.rng.below(4 * self.fault_interval_ms) + 1;
             self.schedule_heal(sim, delay_ms, HealAction::UnclogLinks(links));
         }
         sim.trace_event(None, || "swizzle-clogging".to_owned());

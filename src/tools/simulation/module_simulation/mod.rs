@@ -47,6 +47,7 @@ use crate::check::wait_for_convergence;
 use crate::faults::{FaultKind, FaultSet, Nemesis};
 use crate::module_runner::Scenario;
 use crate::plan::{SimulationPlan, Tempo};
+use crate::random::Choose;
 use crate::{SimSettings, Simulation, Violation};
 
 /// Maximum simulated duration of one round of a module simulation. Each round uses a new cluster.
@@ -302,10 +303,6 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
 }
 
 impl SimulationRound<'_> {
-    fn random_index(&mut self, bound: usize) -> usize {
-        (self.rng.next_u64() % bound as u64) as usize
-    }
-
     fn ledger(&mut self) -> &mut VersionLedger {
         let ledger = self.sim.scenario.ledger.as_deref_mut();
         ledger.expect("the ledger is set while the round runs")
@@ -368,18 +365,18 @@ impl SimulationRound<'_> {
     /// Sends a random request from a random client to a random node, unless that node is down.
     fn send_random_request(&mut self) {
         let (client_index, item_index) =
-            (self.random_index(CLIENT_COUNT), self.random_index(self.items.len()));
-        let node = self.random_index(self.sim.len());
+            (self.rng.index(CLIENT_COUNT), self.rng.index(self.items.len()));
+        let node = self.rng.index(self.sim.len());
         if !self.sim.is_up(node) {
             return;
         }
-        let sample = self.random_index(self.module_under_test.samples.len());
+        let sample = self.rng.index(self.module_under_test.samples.len());
         let sample = self.module_under_test.samples[sample].clone();
-        let context = match self.random_index(2) {
+        let context = match self.rng.index(2) {
             0 => Context::new(),
             _ => self.client_contexts[client_index][item_index].clone(),
         };
-        let operation = match (self.random_index(8), self.module_under_test.kind) {
+        let operation = match (self.rng.index(8), self.module_under_test.kind) {
             (0 | 1, _) => ItemOperation::Get { raw: false },
             (_, kind) if kind.takes_operations() => {
                 ItemOperation::ApplyOperation { operation: sample }
@@ -393,7 +390,7 @@ impl SimulationRound<'_> {
             },
         };
         let is_write = !matches!(operation, ItemOperation::Get { .. });
-        let (r, w) = (1 + self.random_index(3) as u32, 1 + self.random_index(3) as u32);
+        let (r, w) = (1 + self.rng.index(3) as u32, 1 + self.rng.index(3) as u32);
         let Item { table, key } = &self.items[item_index];
         let id = self.sim.send_request(node, table, key, |request| ItemRequest {
             operation,

@@ -206,8 +206,7 @@ impl SimSite {
     pub fn execute(&mut self, process: Process, items: Vec<ItemRequest>) -> Vec<RequestId> {
         let sim = &mut self.run.sim;
         let submit = |item| {
-            sim.last_request_id += 1;
-            let request = RequestId(sim.last_request_id);
+            let request = sim.next_request_id();
             sim.step(process.node, Input::Client { request, item });
             request
         };

@@ -64,22 +64,8 @@ pub fn scan_includes_write_on_single_primary() -> bool {
     put_or_delete(&mut sim, 2, updated_key, Some("new"), 1);
     sim.restore_links();
     let table = sim.table_id(TABLE).expect("the table exists");
-    let operation = ScanPageRequest {
-        table,
-        position: ScanPosition::default(),
-        last_partition: Partition(0),
-        range: KeyRange::for_table(table),
-        buckets: None,
-        reverse: false,
-        limit: 4,
-        raw: true,
-        hash_only: false,
-        include_deleted: false,
-        r: 2,
-        strict_quorum: true,
-        low_priority: false,
-        timeout_ms: 1_000,
-    };
+    let mut operation = page_request(table, ScanPosition::default(), 4);
+    operation.last_partition = Partition(0);
     let id = sim.request_page(2, operation);
     sim.run_until(2_000, |sim| sim.scan_responses.contains_key(&id));
     let page = sim.scan_responses.remove(&id).expect("a response").expect("a page");

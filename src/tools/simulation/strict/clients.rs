@@ -20,6 +20,7 @@ use kinfold_strict::transactions::{Transaction, TransactionPart};
 use super::outcomes::{Outcome, ReportedOutcomes, balance, value_after_transfer};
 use super::{ACCOUNT_COUNT, REGISTER_COUNT, StrictItemLocation};
 use crate::coverage::Check;
+use crate::random::Choose;
 use crate::{Simulation, Violation};
 
 /// Number of clients that read and write single items.
@@ -124,10 +125,6 @@ impl StrictClients {
         })
     }
 
-    fn random_index(&mut self, bound: usize) -> usize {
-        (self.rng.next_u64() % bound as u64) as usize
-    }
-
     /// Handles received responses and retries timed-out requests. With `start_new_requests`, idle
     /// clients may also start a request.
     pub fn step(&mut self, sim: &mut Simulation, start_new_requests: bool) {
@@ -135,7 +132,7 @@ impl StrictClients {
         for client_index in 0..self.clients.len() {
             let Some(mut pending_request) = self.clients[client_index].pending_request.take()
             else {
-                if start_new_requests && self.random_index(2) == 0 {
+                if start_new_requests && self.rng.index(2) == 0 {
                     let (item_index, kind) = self.choose_request(client_index, &sim.strict_items);
                     self.start_request(sim, client_index, item_index, kind);
                 }
@@ -175,10 +172,10 @@ impl StrictClients {
             let Some(accounts) = self.clients[client_index].account_snapshot.take() else {
                 return (REGISTER_COUNT, read_all_accounts_request(item_locations));
             };
-            let source_account = self.random_index(ACCOUNT_COUNT);
+            let source_account = self.rng.index(ACCOUNT_COUNT);
             let target_account =
-                (source_account + 1 + self.random_index(ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT;
-            let amount = 1 + self.random_index(100) as i64;
+                (source_account + 1 + self.rng.index(ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT;
+            let amount = 1 + self.rng.index(100) as i64;
             let parts =
                 [(source_account, -amount), (target_account, amount)].map(|(account, delta)| {
                     let item = accounts[account].as_ref();
@@ -191,14 +188,14 @@ impl StrictClients {
                 transaction_request(item_locations, parts.into_iter()),
             );
         }
-        let item = self.random_index(REGISTER_COUNT);
-        let condition = match self.random_index(6) {
+        let item = self.rng.index(REGISTER_COUNT);
+        let condition = match self.rng.index(6) {
             0 | 1 => Condition::None,
             2 => Condition::Exists,
             3 => Condition::Absent,
             _ => if_version_matches(self.clients[client_index].last_seen_versions[item]),
         };
-        let kind = match self.random_index(10) {
+        let kind = match self.rng.index(10) {
             0..4 => RequestKind::Get,
             4 => RequestKind::GetStale,
             5 => RequestKind::Delete { condition },
@@ -235,7 +232,7 @@ impl StrictClients {
 
     /// Sends or retries a request on a random node. Does nothing if that node is down.
     fn send_attempt(&mut self, sim: &mut Simulation, pending_request: &mut PendingRequest) {
-        let node = self.random_index(sim.len());
+        let node = self.rng.index(sim.len());
         let Some(machine) = sim.machine(node) else {
             return;
         };
@@ -257,7 +254,7 @@ impl StrictClients {
         };
         pending_request.attempt.is_first = false;
         let timeout_ms = match self.rng.next_u64() % EARLY_TIMEOUT_ONE_IN {
-            0 => self.random_index(100) as u64,
+            0 => self.rng.index(100) as u64,
             _ => CLIENT_TIMEOUT_MS,
         };
         pending_request.current_attempt = Some((request, sim.now_ms + timeout_ms));
@@ -279,7 +276,7 @@ impl StrictClients {
                 pending_request.may_be_applied = outcome == Outcome::Unknown;
                 // Rely on the latest response alone, as an SDK does: abandon a request that was
                 // reported as not done half of the time, instead of retrying.
-                let is_abandoned = outcome == Outcome::NotDone && self.random_index(2) == 0;
+                let is_abandoned = outcome == Outcome::NotDone && self.rng.index(2) == 0;
                 let is_transaction = matches!(pending_request.kind, RequestKind::Transact(_));
                 if is_transaction && (is_abandoned || outcome == Outcome::Unknown) {
                     self.reported_outcomes.record(pending_request.started_at, outcome);
@@ -313,7 +310,7 @@ impl StrictClients {
         responses: &[Option<Response>],
     ) -> bool {
         self.reported_outcomes.check_parts(is_committed, responses);
-        let is_final = self.random_index(REDUNDANT_RETRY_ONE_IN) != 0;
+        let is_final = self.rng.index(REDUNDANT_RETRY_ONE_IN) != 0;
         transfer.may_be_applied = is_committed;
         if is_committed {
             self.reported_outcomes.record(transfer.started_at, Outcome::Done);
