@@ -429,12 +429,7 @@ mod tests {
     }
 
     fn put(condition: Condition) -> RequestKind {
-        RequestKind::Put {
-            value: Bytes::from_static(b"new"),
-            content_type: Arc::from("text/plain"),
-            expiry: ExpiryPolicy::Never,
-            condition,
-        }
+        crate::tests::requests::put_if("new", condition)
     }
 
     fn context_for(item: Option<&Item>) -> EvaluationContext<'_> {

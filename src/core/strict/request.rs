@@ -178,6 +178,14 @@ pub struct RangeScan {
     pub background: bool,
 }
 
+impl RangeScan {
+    /// Creates an ascending scan of values, with the priority of a client request.
+    pub fn new(range: KeyRange, limit: u32, max_bytes: u32) -> Self {
+        let projection = ScanProjection::Values;
+        RangeScan { range, reverse: false, limit, max_bytes, projection, background: false }
+    }
+}
+
 /// The parts of each item that a scan returns.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum ScanProjection {

@@ -317,9 +317,10 @@ mod tests {
     use kinfold_causality::context::Context;
     use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
     use kinfold_protocol::machine::RepairSettings;
-    use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+    use kinfold_protocol::message::{ItemRequest, Response};
 
     use super::*;
+    use crate::client_requests::put_text;
     use crate::{FAST_REPAIR, RAW_TABLE, SimSettings};
 
     const KEY: &[u8] = b"key";
@@ -340,12 +341,7 @@ mod tests {
         sim.cut_link(0, 2);
         sim.nodes[0].disk.read_error_percent = 100;
         let id = sim.send_request(0, RAW_TABLE, KEY, |request| ItemRequest {
-            operation: ItemOperation::Put {
-                client_context: Context::new(),
-                value: "value".into(),
-                content_type: "text/plain".into(),
-                return_item: false,
-            },
+            operation: put_text(Context::new(), "value".into()),
             w: 1,
             ..request
         });

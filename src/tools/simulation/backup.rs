@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use kinfold_base::clock::SeededRng;
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{CatalogChange, TableDefinition};

@@ -45,12 +45,7 @@ pub(super) fn raft_state_may_be_lost(run: &WorkloadRun) -> bool {
 }
 
 fn violation(run: &WorkloadRun, invariant: u8, item: Option<usize>, message: String) -> Violation {
-    Violation {
-        invariant,
-        item: item.map(|item| run.items[item].item_key.clone()),
-        at_ms: run.sim.now_ms,
-        message,
-    }
+    run.sim.new_violation(invariant, item.map(|item| &run.items[item].item_key), message)
 }
 
 /// Runs until every node is ready, all hints are delivered and the replicas have converged. Set
@@ -59,23 +54,17 @@ pub(super) fn wait_for_convergence(
     sim: &mut Simulation,
     raft_state_lost: bool,
 ) -> Result<(), Violation> {
-    let new_violation = |sim: &Simulation, invariant, message| Violation {
-        invariant,
-        item: None,
-        at_ms: sim.now_ms,
-        message,
-    };
     if !sim.run_until(STABILIZE_TIMEOUT_MS, Simulation::is_stable) {
         let reason = sim.instability_reason().unwrap_or_default();
         let message = format!("the cluster did not settle after it was healed: {reason}");
-        return Err(new_violation(sim, 0, message));
+        return Err(sim.new_violation(0, None, message));
     }
     if !sim.run_until(HANDOFF_TIMEOUT_MS, |sim| sim.pending_hints() == 0) {
         let message = format!("{} hints were not delivered", sim.pending_hints());
-        return Err(new_violation(sim, 2, message));
+        return Err(sim.new_violation(2, None, message));
     }
     let replication_result = sim.wait_for_full_replication(raft_state_lost);
-    replication_result.map_err(|message| new_violation(sim, 0, message))?;
+    replication_result.map_err(|message| sim.new_violation(0, None, message))?;
     // Disable tombstone GC from here on, because it would remove state that the checks need.
     let repair_settings = sim.settings.repair;
     sim.set_repair_settings(RepairSettings {
@@ -89,7 +78,7 @@ pub(super) fn wait_for_convergence(
     if !converged {
         let reason = sim.divergence_reason();
         let message = format!("the replicas do not agree: {}", reason.unwrap_or_default());
-        return Err(new_violation(sim, 2, message));
+        return Err(sim.new_violation(2, None, message));
     }
     Ok(())
 }

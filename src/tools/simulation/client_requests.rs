@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, RingPosition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
@@ -43,6 +44,12 @@ impl WriteDeadlines {
         let deadline_ms = self.deadline_by_value.get(write.value.as_ref()?)?;
         now_ms.checked_sub(deadline_ms + DEADLINE_GRACE_MS)
     }
+}
+
+/// Creates a put of a `text/plain` value.
+pub(super) fn put_text(client_context: Context, value: Bytes) -> ItemOperation {
+    let content_type = "text/plain".into();
+    ItemOperation::Put { client_context, value, content_type, return_item: false }
 }
 
 impl Simulation {

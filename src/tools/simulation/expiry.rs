@@ -199,21 +199,18 @@ pub(super) fn wait_for_expired_removal(
         })
     };
     let item = index.map(|index| items[index].item_key.clone());
-    Err(Violation {
-        invariant: 2,
-        item,
-        at_ms: sim.now_ms,
-        message: format!("an expired item is still stored: {}", describe_replicas(sim)),
-    })
+    let message = format!("an expired item is still stored: {}", describe_replicas(sim));
+    Err(sim.new_violation(2, item.as_ref(), message))
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use kinfold_protocol::machine::RepairSettings;
-    use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+    use kinfold_protocol::message::{ItemRequest, Response};
 
     use super::*;
+    use crate::client_requests::put_text;
     use crate::settings::{NORMAL_REPAIR, SimSettings};
     use crate::tables::RAW_TABLE;
 
@@ -250,12 +247,7 @@ mod tests {
                 let id =
                     sim.send_request(session_count % 3, RAW_TABLE, key.as_bytes(), |request| {
                         ItemRequest {
-                            operation: ItemOperation::Put {
-                                client_context: Context::new(),
-                                value: Bytes::from_static(b"alice"),
-                                content_type: "text/plain".into(),
-                                return_item: false,
-                            },
+                            operation: put_text(Context::new(), Bytes::from_static(b"alice")),
                             expires_at_us: Some(expires_at_us),
                             timeout_ms: 10_000,
                             ..request

@@ -19,6 +19,7 @@ use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response}
 use crate::backup::BackupClient;
 use crate::change_feed::FeedConsumer;
 use crate::check::{check_absent_read, check_read};
+use crate::client_requests::put_text;
 use crate::faults::Nemesis;
 use crate::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
 use crate::plan::{MIN_DURABLE_ACKS, SimulationPlan};
@@ -415,12 +416,7 @@ impl WorkloadRun {
         });
         let observed_writes = client_state.observed_writes;
         let operation = match value {
-            Some(value) => ItemOperation::Put {
-                client_context: client_state.context,
-                value,
-                content_type: "text/plain".into(),
-                return_item: false,
-            },
+            Some(value) => put_text(client_state.context, value),
             None => ItemOperation::Delete { client_context: Some(client_state.context) },
         };
         (operation, OperationKind::Write { write: write_index, observed_writes })
@@ -443,12 +439,7 @@ impl WorkloadRun {
         let line = format!("{client_index}.{}", self.operation_count);
         self.items[item_index].lines_sent.insert(line.clone());
         let value = Bytes::from(format!("{}\n{line}", client_state.lines));
-        let operation = ItemOperation::Put {
-            client_context: client_state.context,
-            value,
-            content_type: "text/plain".into(),
-            return_item: false,
-        };
+        let operation = put_text(client_state.context, value);
         (operation, OperationKind::AddLine { line })
     }
 

@@ -108,6 +108,21 @@ pub struct ModuleInfo {
 }
 
 impl ModuleInfo {
+    /// Describes a user's module that is unchecked and has no summary or optional feature.
+    pub fn new(digest: Digest, size_bytes: u64, kind: ModuleKind, version: &str) -> Self {
+        ModuleInfo {
+            digest,
+            size_bytes,
+            kind,
+            eager: false,
+            summary: "".into(),
+            version: version.into(),
+            law_check: LawCheckResult::Unchecked,
+            built_in: false,
+            interfaces: ModuleInterfaces::default(),
+        }
+    }
+
     /// Returns the newest feature that the module uses and the format version that introduced it,
     /// or `None` if all releases support the module.
     pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {

@@ -62,17 +62,8 @@ fn concurrent_changes_converge() {
 }
 
 fn module(module_content: &str) -> ModuleInfo {
-    ModuleInfo {
-        digest: Digest::of(module_content.as_bytes()),
-        size_bytes: module_content.len() as u64,
-        kind: ModuleKind::Reconciler,
-        eager: false,
-        summary: "".into(),
-        version: module_content.into(),
-        law_check: LawCheckResult::Unchecked,
-        built_in: false,
-        interfaces: Default::default(),
-    }
+    let digest = Digest::of(module_content.as_bytes());
+    ModuleInfo::new(digest, module_content.len() as u64, ModuleKind::Reconciler, module_content)
 }
 
 fn origin(at_us: u64) -> ChangeOrigin {

@@ -80,9 +80,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::catalog::{
-        CatalogChange, ChangeOrigin, Consistency, LawCheckResult, ModuleInterfaces, ModuleKind,
-    };
+    use crate::catalog::{CatalogChange, ChangeOrigin, Consistency, ModuleKind};
 
     /// The only version that exports `migrate`.
     const MIGRATING: i8 = 9;
@@ -96,17 +94,8 @@ mod tests {
         let mut catalog = Catalog::default();
         for (&version, at_us) in deployments.iter().zip(1..) {
             let (name, digest) = ("account".into(), digest(version));
-            let module = ModuleInfo {
-                digest,
-                size_bytes: 1,
-                kind: ModuleKind::DataType,
-                interfaces: ModuleInterfaces { validate: false, migration: version == MIGRATING },
-                eager: false,
-                summary: "".into(),
-                version: "".into(),
-                law_check: LawCheckResult::Unchecked,
-                built_in: false,
-            };
+            let mut module = ModuleInfo::new(digest, 1, ModuleKind::DataType, "");
+            module.interfaces.migration = version == MIGRATING;
             let change = if version > 0 {
                 CatalogChange::SetReconciler { name, module }
             } else {

@@ -14,6 +14,15 @@ use network::{NetworkFaults, TestCluster};
 
 const THREE_NODES: [&str; 3] = ["a", "b", "c"];
 
+/// Starts [`THREE_NODES`], and waits until they have formed a cluster.
+fn three_converged_nodes(seed: u64) -> TestCluster {
+    let mut network = TestCluster::new(seed, NetworkFaults::default());
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
+    THREE_NODES.iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    network
+}
+
 #[test]
 fn twenty_concurrent_joins_cause_few_layout_changes() {
     let names: Vec<String> = (0..20).map(|number| format!("node-{number}")).collect();
@@ -32,18 +41,14 @@ fn twenty_concurrent_joins_cause_few_layout_changes() {
 #[test]
 fn ten_staggered_joins_cause_one_layout_change() {
     let joining_nodes: Vec<String> = (0..10).map(|number| format!("new-{number}")).collect();
-    let mut network = TestCluster::new(23, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(23);
     let layout_version_of =
         |network: &TestCluster| network.node("a").layout().expect("in a cluster").version();
     let initial_version = layout_version_of(&network);
     for name in &joining_nodes {
         network.add_node(name, &THREE_NODES);
         network.start(name);
-        let now_ms = network.now_ms();
-        network.run_until(now_ms + 300);
+        network.run_for(300);
     }
     let mut all_nodes: Vec<&str> = joining_nodes.iter().map(String::as_str).collect();
     all_nodes.extend(THREE_NODES);
@@ -73,10 +78,7 @@ fn same_version_layouts_resolve_to_greater_digest() {
 
 #[test]
 fn a_restart_needs_no_seed() {
-    let mut network = TestCluster::new(4, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(4);
     let cluster = network.node("a").cluster();
     let (version, incarnation) = {
         let c = network.node("c");
@@ -104,14 +106,10 @@ fn a_restart_needs_no_seed() {
 
 #[test]
 fn last_surviving_node_becomes_ready() {
-    let mut network = TestCluster::new(5, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(5);
     THREE_NODES.iter().for_each(|name| network.stop(name));
     network.start("b");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 5_000);
+    network.run_for(5_000);
     let b = network.node("b");
     assert_eq!(b.is_ready(network.now_ms()), Ok(()));
     assert!(!b.is_up(NodeId::from_name("a")) && !b.is_up(NodeId::from_name("c")));
@@ -131,8 +129,7 @@ fn two_clusters_never_mix() {
     network.stop("y");
     network.reconfigure("y", "y:1", &["a", "x"]);
     network.start("y");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 30_000);
+    network.run_for(30_000);
     assert!(network.has_converged(&["a", "b"]) && network.has_converged(&["x", "y"]));
     assert_ne!(network.node("a").cluster(), network.node("x").cluster());
     assert_eq!(network.node("a").members().count(), 2);
@@ -207,8 +204,7 @@ fn node_id_collision_is_rejected() {
     network.add_node("double", &["a"]);
     network.set_node_id("double", NodeId::from_name("b"));
     network.start("double");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 5_000);
+    network.run_for(5_000);
     assert_eq!(network.node("double").cluster(), None);
     let not_ready_reason = network.node("double").is_ready(network.now_ms()).unwrap_err();
     assert!(
@@ -229,8 +225,7 @@ fn duplicate_node_name_is_reported() {
     network.add_node("b2", &["a"]);
     network.rename("b2", "b");
     network.start("b2");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 20_000);
+    network.run_for(20_000);
     let faults = network.reported_faults();
     assert!(
         faults.iter().any(|(_, fault)| matches!(fault, MembershipFault::DuplicateName { .. })),
@@ -240,10 +235,7 @@ fn duplicate_node_name_is_reported() {
 
 #[test]
 fn a_restored_node_takes_a_higher_incarnation() {
-    let mut network = TestCluster::new(13, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(13);
     let backup = network.disk("b");
     for _ in 0..3 {
         network.stop("b");
@@ -256,8 +248,7 @@ fn a_restored_node_takes_a_higher_incarnation() {
     network.stop("b");
     network.restore_disk("b", backup);
     network.start("b");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 3_000);
+    network.run_for(3_000);
     assert!(network.has_converged(&THREE_NODES));
     assert!(network.node("b").local_member().incarnation > incarnation_before_restore);
     assert_eq!(network.incarnation_renewals("b"), 1);
@@ -300,8 +291,7 @@ fn concurrent_layout_proposals_converge() {
     network.partition_network(&["a", "b", "e"]);
     network.start("e");
     network.start("f");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 20_000);
+    network.run_for(20_000);
     let layout_id = |network: &TestCluster, name| {
         let layout = network.node(name).layout().expect("in a cluster");
         (layout.version(), layout.digest())
@@ -310,10 +300,9 @@ fn concurrent_layout_proposals_converge() {
     assert_eq!(layout_id(&network, "d").0, version + 1);
     assert_ne!(layout_id(&network, "a"), layout_id(&network, "d"));
     network.heal();
-    let now_ms = network.now_ms();
     // After healing, the winning layout includes only one side's new node; the following layout
     // version includes both.
-    network.run_until(now_ms + 10_000);
+    network.run_for(10_000);
     assert!(network.has_converged(&names), "{}", network.describe());
     assert_eq!(network.node("a").layout().expect("in a cluster").nodes().len(), 6);
 }

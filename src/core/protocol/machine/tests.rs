@@ -10,7 +10,7 @@ use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_cluster::catalog::{
-    Consistency, Digest, LawCheckResult, ModuleInfo, ModuleKind, QuorumSize, TableDefinition,
+    Consistency, Digest, ModuleInfo, ModuleKind, QuorumSize, TableDefinition,
 };
 use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
 
@@ -20,6 +20,7 @@ use crate::effect::{
     JobId, ModuleCost, ModuleRequest, ModuleResponse, RequestId, StoreError, StoreReply,
     StoreRequest,
 };
+use crate::io::tests::test_node::{counting_rng, identity};
 use crate::item::MAX_IN_FLIGHT_BYTES;
 use crate::message::{ItemOperation, ItemRequest, Rejection, Response};
 use crate::replica::Row;
@@ -43,24 +44,9 @@ struct TestNode {
 
 impl TestNode {
     fn new() -> Self {
-        let identity = NodeIdentity {
-            name: "a".into(),
-            node: NodeId::from_name("a"),
-            address: "a:1".into(),
-            weight_milli: 1000,
-            zone: "z".into(),
-            wire_version: 1,
-            seeds: vec!["a:1".into()],
-            partitions: 8,
-            replicas: 1,
-        };
         let now = Now::default();
-        let mut counter = 0;
-        let rng = Box::new(move || {
-            counter += 1;
-            counter
-        });
-        let (machine, effects) = Machine::new(identity, GossipTiming::new(100), None, 1, now, rng);
+        let (machine, effects) =
+            Machine::new(identity(), GossipTiming::new(100), None, 1, now, counting_rng());
         let mut node = TestNode {
             machine,
             now,
@@ -98,50 +84,7 @@ impl TestNode {
     fn execute_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Store { job, request } => match request {
-                    StoreRequest::Update { .. } => self.pending_writes.push_back((job, request)),
-                    StoreRequest::Read { .. } | StoreRequest::ReadForDedup { .. } => {
-                        let reply = Ok(StoreReply::Row(self.stored_row.clone().map(|row| {
-                            let hash = row.set.hash();
-                            (row, hash)
-                        })));
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                    StoreRequest::SetChangeRetention(_) => {
-                        let reply = Ok(StoreReply::RetentionApplied(ChangeLogPosition::default()));
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                    StoreRequest::ReadStateHash { .. } => {
-                        let state = self.stored_row.as_ref().map(|row| row.set.hash());
-                        let reply = Ok(StoreReply::StateHash(state));
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                    // The mock store leaves scans pending.
-                    StoreRequest::Scan { .. } => {}
-                    StoreRequest::CountHints => {
-                        let reply = Ok(StoreReply::HintCounts(Vec::new()));
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                    StoreRequest::ScanLeaves { .. } => {
-                        let reply = Ok(StoreReply::MerkleLeaves { leaves: Vec::new(), done: true });
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                    StoreRequest::Strict(request) => {
-                        self.used_strict_store = true;
-                        let reply = match request {
-                            StrictStoreRequest::Read { .. } => {
-                                StrictStoreReply::Item { item: None, dedup_record: None }
-                            }
-                            _ => StrictStoreReply::Done,
-                        };
-                        let reply = Ok(StoreReply::Strict(reply));
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                    _ => {
-                        let reply = Ok(StoreReply::Done);
-                        self.step(Input::StoreResult { job, reply });
-                    }
-                },
+                Effect::Store { job, request } => self.execute_store_request(job, request),
                 Effect::Respond { request, response } => self.responses.push((request, response)),
                 Effect::Strict { response, .. } => self.strict_responses.push(*response),
                 Effect::RunModule { job, request } => {
@@ -152,11 +95,36 @@ impl TestNode {
         }
     }
 
+    fn execute_store_request(&mut self, job: JobId, request: StoreRequest) {
+        self.used_strict_store |= matches!(request, StoreRequest::Strict(_));
+        let hash = self.stored_row.as_ref().map(|row| row.set.hash());
+        let reply = match request {
+            StoreRequest::Update { .. } => return self.pending_writes.push_back((job, request)),
+            // The mock store leaves scans pending.
+            StoreRequest::Scan { .. } => return,
+            StoreRequest::Read { .. } | StoreRequest::ReadForDedup { .. } => {
+                StoreReply::Row(self.stored_row.clone().zip(hash))
+            }
+            StoreRequest::SetChangeRetention(_) => {
+                StoreReply::RetentionApplied(ChangeLogPosition::default())
+            }
+            StoreRequest::ReadStateHash { .. } => StoreReply::StateHash(hash),
+            StoreRequest::CountHints => StoreReply::HintCounts(Vec::new()),
+            StoreRequest::ScanLeaves { .. } => {
+                StoreReply::MerkleLeaves { leaves: Vec::new(), done: true }
+            }
+            StoreRequest::Strict(StrictStoreRequest::Read { .. }) => {
+                StoreReply::Strict(StrictStoreReply::Item { item: None, dedup_record: None })
+            }
+            StoreRequest::Strict(_) => StoreReply::Strict(StrictStoreReply::Done),
+            _ => StoreReply::Done,
+        };
+        self.step(Input::StoreResult { job, reply: Ok(reply) });
+    }
+
     fn put(&mut self, request_id: u64, value_bytes: usize) {
         let table = self.machine.tables()["t"].id;
         let item_request = ItemRequest {
-            table,
-            partition: Partition(0),
             key: ItemKey::new(table, format!("k{request_id}").as_bytes(), None),
             operation: ItemOperation::Put {
                 client_context: Context::default(),
@@ -164,12 +132,7 @@ impl TestNode {
                 content_type: Arc::from("a/b"),
                 return_item: false,
             },
-            r: 1,
-            w: 1,
-            strict_quorum: false,
-            timeout_ms: 1_000,
-            idempotency: None,
-            expires_at_us: None,
+            ..build_get_request(self, Partition(0))
         };
         let request_id = RequestId(request_id);
         self.step(Input::Client { request: request_id, item: item_request });
@@ -263,17 +226,8 @@ fn pending_strict_write_has_unknown_outcome_after_disk_rollback() {
 }
 
 fn module_info(module_content: &str) -> ModuleInfo {
-    ModuleInfo {
-        digest: Digest::of(module_content.as_bytes()),
-        size_bytes: 1,
-        kind: ModuleKind::Reconciler,
-        eager: false,
-        summary: "".into(),
-        version: module_content.into(),
-        law_check: LawCheckResult::Unchecked,
-        built_in: false,
-        interfaces: Default::default(),
-    }
+    let digest = Digest::of(module_content.as_bytes());
+    ModuleInfo::new(digest, 1, ModuleKind::Reconciler, module_content)
 }
 
 /// Returns a row with two concurrent siblings.
@@ -306,22 +260,9 @@ fn request_merges_with_module_version_current_at_its_start() {
     };
     set_module(&mut node, "first");
     node.stored_row = Some(row_with_siblings());
-    let table = node.machine.tables()["t"].id;
     let send_get = |node: &mut TestNode, request: u64| {
-        let item_request = ItemRequest {
-            table,
-            partition: Partition(0),
-            key: ItemKey::new(table, b"k", None),
-            operation: ItemOperation::Get { raw: false },
-            r: 1,
-            w: 1,
-            strict_quorum: false,
-            timeout_ms: 1_000,
-            idempotency: None,
-            expires_at_us: None,
-        };
-        let request = RequestId(request);
-        node.step(Input::Client { request, item: item_request });
+        let item = build_get_request(node, Partition(0));
+        node.step(Input::Client { request: RequestId(request), item });
     };
     send_get(&mut node, 1);
     set_module(&mut node, "second");

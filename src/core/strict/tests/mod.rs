@@ -1,6 +1,7 @@
 //! Helpers for all tests of this crate: seeds, test tiers and planted bugs.
 
 pub(crate) mod pins;
+pub(crate) mod requests;
 
 use std::ops::Range;
 

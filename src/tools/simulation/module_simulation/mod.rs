@@ -166,17 +166,12 @@ const TABLES: [(&str, Option<u32>); 3] =
 
 fn catalog_initializer(module_under_test: &ModuleUnderTest) -> impl Fn(&mut Catalog) + 'static {
     let info = ModuleInfo {
-        digest: module_under_test.digest,
-        size_bytes: 0,
-        kind: module_under_test.kind,
         eager: module_under_test.merges_eagerly,
         summary: "the module under test".into(),
-        version: "1".into(),
         // Mark the module as having passed the merge property checks. Otherwise nodes would skip
         // eager merges, and fewer of the module's bugs would show.
         law_check: LawCheckResult::NoCounterexample { cases: 0 },
-        built_in: false,
-        interfaces: Default::default(),
+        ..ModuleInfo::new(module_under_test.digest, 0, module_under_test.kind, "1")
     };
     move |catalog| {
         catalog.propose_reconciler("trial", info.clone());

@@ -23,6 +23,7 @@ use kinfold_cluster::catalog::{
 
 use self::clients::Clients;
 use self::procedures::Procedure;
+use crate::Simulation;
 use crate::coverage::Check;
 use crate::explore::RunResult;
 use crate::module_runner::Scenario;
@@ -30,7 +31,6 @@ use crate::plan::SimulationPlan;
 use crate::random::Choose;
 use crate::setup::TableSource;
 use crate::tables::module_info;
-use crate::{Simulation, Violation};
 
 const EVENTUAL_TABLES: [&str; 3] = ["carts", "orders", "users"];
 /// Number of procedures per run. Later ones start from the state that earlier ones left.
@@ -59,12 +59,8 @@ pub(crate) fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
         (0..PROCEDURE_COUNT).map(|_| operator.rng.choose(&Procedure::ALL)).collect();
     let outcome = operator.run(&procedures);
     let Operator { sim, clients, .. } = operator;
-    let violation = sim.violation.clone().or(outcome.err().map(|message| Violation {
-        invariant: 0,
-        item: None,
-        at_ms: sim.now_ms,
-        message,
-    }));
+    let violation =
+        sim.violation.clone().or(outcome.err().map(|message| sim.new_violation(0, None, message)));
     let strict_items = clients.items.iter().filter(|item| item.table == crate::strict::TABLE);
     RunResult {
         operation_count: clients.request_count,

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::planted_bugs::{self, PlantedBug};
 use kinfold_cluster::catalog::{
-    Catalog, CatalogChangeError, ChangeOutcome, LawCheckResult, ModuleInfo, ModuleKind,
-    TableDefinition,
+    Catalog, CatalogChangeError, ChangeOutcome, ModuleInfo, ModuleKind, TableDefinition,
 };
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, MODULE_IDLE_TIMEOUT_MS, Machine, PublishError};
 use kinfold_store::Store;
@@ -47,17 +46,8 @@ fn start_cluster_with(
 }
 
 fn module_info(module_contents: &str) -> ModuleInfo {
-    ModuleInfo {
-        digest: Digest::of(module_contents.as_bytes()),
-        size_bytes: 1,
-        kind: ModuleKind::Reconciler,
-        eager: false,
-        summary: "".into(),
-        version: module_contents.into(),
-        law_check: LawCheckResult::Unchecked,
-        built_in: false,
-        interfaces: Default::default(),
-    }
+    let digest = Digest::of(module_contents.as_bytes());
+    ModuleInfo::new(digest, 1, ModuleKind::Reconciler, module_contents)
 }
 
 fn upload_module_change(name: &str, module_contents: &str) -> CatalogChange {

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, Partition, RingPosition};
-use kinfold_protocol::effect::{ScanPageRequest, ScanPosition};
+use kinfold_protocol::effect::ScanPosition;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
-use kinfold_protocol::scan::KeyRange;
 
-use super::TABLE;
+use super::{TABLE, page_request};
+use crate::client_requests::put_text;
 use crate::{SimSettings, Simulation};
 
 /// Tests short read protection. Returns true if a quorum scan includes a write that only one of the
@@ -32,12 +32,7 @@ pub fn scan_includes_write_on_single_primary() -> bool {
         .collect();
     let put_or_delete = |sim: &mut Simulation, node, key: &str, value: Option<&'static str>, w| {
         let operation = match value {
-            Some(value) => ItemOperation::Put {
-                client_context: Context::new(),
-                value: Bytes::from_static(value.as_bytes()),
-                content_type: "text/plain".into(),
-                return_item: false,
-            },
+            Some(value) => put_text(Context::new(), Bytes::from_static(value.as_bytes())),
             None => ItemOperation::Delete { client_context: None },
         };
         let id = sim.send_request(node, TABLE, key.as_bytes(), |request| ItemRequest {

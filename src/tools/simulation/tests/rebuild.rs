@@ -10,9 +10,10 @@ use kinfold_causality::context::Context;
 use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_cluster::catalog::{CatalogChange, Digest, ModuleInfo, ModuleKind, TableDefinition};
 use kinfold_protocol::machine::Machine;
-use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::message::{ItemRequest, Response};
 
 use super::repair::{assert_detects, key};
+use crate::client_requests::put_text;
 use crate::module_runner::Scenario;
 use crate::setup::{Setup, TableSource};
 use crate::tables::module_info;
@@ -82,12 +83,7 @@ fn request_items(
 
 fn write_items(sim: &mut Simulation, node: usize, w: u32) {
     let responses = request_items(sim, node, |request| {
-        let operation = ItemOperation::Put {
-            client_context: Context::new(),
-            value: request.key.as_bytes().to_vec().into(),
-            content_type: "text/plain".into(),
-            return_item: false,
-        };
+        let operation = put_text(Context::new(), request.key.as_bytes().to_vec().into());
         ItemRequest { operation, w, ..request }
     });
     for response in responses {

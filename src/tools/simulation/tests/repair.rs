@@ -14,6 +14,7 @@ use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_protocol::replica::Mutation;
 
+use crate::client_requests::put_text;
 use crate::disk::execute_sync;
 use crate::{FAST_REPAIR, NO_REPAIR, RAW_TABLE, SimSettings, Simulation};
 
@@ -45,12 +46,7 @@ fn request(sim: &mut Simulation, node: usize, key: &[u8], operation: ItemOperati
 }
 
 fn put(sim: &mut Simulation, node: usize, key: &[u8], value: &str) -> Context {
-    let operation = ItemOperation::Put {
-        client_context: Context::new(),
-        value: Bytes::from(value.to_owned()),
-        content_type: "text/plain".into(),
-        return_item: false,
-    };
+    let operation = put_text(Context::new(), Bytes::from(value.to_owned()));
     match request(sim, node, key, operation) {
         Response::Written { context } => context,
         other => panic!("a put gave {other:?}"),

@@ -18,6 +18,7 @@ use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 
+use crate::client_requests::put_text;
 use crate::{RAW_TABLE, SimSettings, Simulation, UNION_TABLE};
 
 #[derive(Default)]
@@ -171,12 +172,10 @@ impl Runner for TranscriptRunner {
                 let (key, operation) = match verb {
                     "put" => {
                         let (key, value) = args.next_key().ok_or("missing KEY=VALUE")?;
-                        let operation = ItemOperation::Put {
-                            client_context: client_context.unwrap_or_default(),
-                            value: Bytes::from(value.to_owned()),
-                            content_type: "text/plain".into(),
-                            return_item: false,
-                        };
+                        let operation = put_text(
+                            client_context.unwrap_or_default(),
+                            Bytes::from(value.to_owned()),
+                        );
                         (key.to_owned(), operation)
                     }
                     "delete" => {

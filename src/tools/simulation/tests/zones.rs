@@ -6,6 +6,7 @@ use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{RequestKind, Response as StrictResponse};
 
+use crate::client_requests::put_text;
 use crate::{RAW_TABLE, SimSettings, Simulation};
 
 const NODE_COUNT: usize = 6;
@@ -31,12 +32,7 @@ fn start_cluster(zone_count: usize) -> Simulation {
 }
 
 fn put(key: u8) -> ItemOperation {
-    ItemOperation::Put {
-        client_context: Context::new(),
-        value: key.to_string().into(),
-        content_type: "text/plain".into(),
-        return_item: false,
-    }
+    put_text(Context::new(), key.to_string().into())
 }
 
 fn increment() -> ItemOperation {

@@ -98,15 +98,11 @@ fn only_first_seed_bootstraps() {
 #[test]
 fn wiped_first_seed_rejoins_existing_cluster() {
     for wait_ms in [0, 20, 400, 5_000] {
-        let mut network = TestCluster::new(6 + wait_ms, NetworkFaults::default());
-        network.add_nodes(&THREE_NODES, &THREE_NODES);
-        THREE_NODES.iter().for_each(|name| network.start(name));
-        network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+        let mut network = three_converged_nodes(6 + wait_ms);
         let cluster = network.node("b").cluster();
         network.stop("a");
         network.wipe_disk("a");
-        let now_ms = network.now_ms();
-        network.run_until(now_ms + wait_ms);
+        network.run_for(wait_ms);
         network.start("a");
         let now_ms = network.now_ms();
         network.run_until_converged(&THREE_NODES, now_ms + 3_000).expect("a is back");
@@ -119,10 +115,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
 
 #[test]
 fn a_wiped_first_seed_waits_for_others_that_are_just_starting() {
-    let mut network = TestCluster::new(7, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(7);
     let cluster = network.node("b").cluster();
     THREE_NODES.iter().for_each(|name| network.stop(name));
     network.wipe_disk("a");

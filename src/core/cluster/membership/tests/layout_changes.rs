@@ -142,8 +142,7 @@ fn run_until_marked_down(network: &mut TestCluster, name: &str) {
     let until_ms = network.now_ms() + 20_000;
     while network.node("a").is_up(NodeId::from_name(name)) {
         assert!(network.now_ms() < until_ms);
-        let now_ms = network.now_ms();
-        network.run_until(now_ms + 10);
+        network.run_for(10);
     }
 }
 
@@ -241,8 +240,7 @@ fn assert_rejoins_only_after_wipe(network: &mut TestCluster, name: &str, remaini
     let previous_version = layout_version_of(network);
     for _ in 0..3 {
         network.start(name);
-        let now_ms = network.now_ms();
-        network.run_until(now_ms + 5_000);
+        network.run_for(5_000);
         let readiness = network.node(name).is_ready(network.now_ms());
         assert_eq!(readiness, Err(NotReadyReason::Fault(MembershipFault::Removed)));
         assert!(!network.node(name).can_participate());
@@ -282,8 +280,7 @@ fn removal_during_network_partition_survives_restarts() {
     for _ in 0..3 {
         network.stop("c");
         network.start("c");
-        let now_ms = network.now_ms();
-        network.run_until(now_ms + 5_000);
+        network.run_for(5_000);
     }
     let c = network.node("c");
     assert_eq!(
@@ -292,8 +289,7 @@ fn removal_during_network_partition_survives_restarts() {
         "c is unaware of its removal"
     );
     network.heal();
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 5_000);
+    network.run_for(5_000);
     assert!(!network.node("c").can_participate());
     checker.run_until_converged(&mut network, &["a", "b"], 10_000);
     assert_rejoins_only_after_wipe(&mut network, "c", &["a", "b"]);

@@ -7,10 +7,7 @@ use super::*;
 
 #[test]
 fn node_failure_and_recovery_are_detected() {
-    let mut network = TestCluster::new(16, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(16);
     network.stop("c");
     let stopped_ms = network.now_ms();
     network.run_until(stopped_ms + 4_000);
@@ -26,33 +23,24 @@ fn node_failure_and_recovery_are_detected() {
 
 #[test]
 fn unreachable_persisted_members_are_marked_down() {
-    let mut network = TestCluster::new(22, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(22);
     network.stop("b");
     network.partition_network(&["b"]);
     network.start("b");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 7_000);
+    network.run_for(7_000);
     let b = network.node("b");
     assert!(!b.is_up(NodeId::from_name("a")) && !b.is_up(NodeId::from_name("c")));
     assert_eq!(b.is_ready(network.now_ms()), Ok(()));
     network.heal();
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 1_100);
+    network.run_for(1_100);
     let b = network.node("b");
     assert!(b.is_up(NodeId::from_name("a")) && b.is_up(NodeId::from_name("c")));
 }
 
 #[test]
 fn short_pause_is_tolerated_and_paused_node_catches_up() {
-    let mut network = TestCluster::new(17, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 30_000);
+    let mut network = three_converged_nodes(17);
+    network.run_for(30_000);
     network.pause("b", 2_000);
     let now_ms = network.now_ms();
     for step_ms in (0..6_000).step_by(50) {
@@ -64,8 +52,7 @@ fn short_pause_is_tolerated_and_paused_node_catches_up() {
         }
     }
     network.pause("b", 20_000);
-    let now_ms = network.now_ms();
-    network.run_until(now_ms + 25_000);
+    network.run_for(25_000);
     assert!(network.has_converged(&THREE_NODES));
     assert!(THREE_NODES.iter().all(|other| network.node("b").is_up(NodeId::from_name(other))));
 }
@@ -110,10 +97,7 @@ fn one_skewed_clock_does_not_affect_cluster_time() {
 
 #[test]
 fn idle_gossip_traffic_is_small() {
-    let mut network = TestCluster::new(19, NetworkFaults::default());
-    network.add_nodes(&THREE_NODES, &THREE_NODES);
-    THREE_NODES.iter().for_each(|name| network.start(name));
-    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let mut network = three_converged_nodes(19);
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
     let traffic_before = network.traffic();

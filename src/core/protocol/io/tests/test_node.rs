@@ -9,6 +9,30 @@ use crate::cluster::ClusterView;
 use crate::effect::{Effect, StoreRequest};
 use crate::io::{InternalEvent, Io, Job, NodeState};
 
+/// Returns the identity of node `a`, which is its own seed.
+pub(crate) fn identity() -> NodeIdentity {
+    NodeIdentity {
+        name: "a".into(),
+        node: NodeId::from_name("a"),
+        address: "a:1".into(),
+        weight_milli: 1000,
+        zone: "z".into(),
+        wire_version: 1,
+        seeds: vec!["a:1".into()],
+        partitions: 8,
+        replicas: 1,
+    }
+}
+
+/// Returns a generator of the numbers 1, 2, 3 and so on.
+pub(crate) fn counting_rng() -> Box<dyn FnMut() -> u64 + Send> {
+    let mut counter = 0;
+    Box::new(move || {
+        counter += 1;
+        counter
+    })
+}
+
 /// The state and cluster view of a node whose cluster is not bootstrapped yet.
 pub(crate) struct TestNode {
     pub node_state: NodeState,
@@ -18,23 +42,7 @@ pub(crate) struct TestNode {
 impl TestNode {
     /// Creates node `a` at time zero, with one table `t`.
     pub fn new() -> Self {
-        let identity = NodeIdentity {
-            name: "a".into(),
-            node: NodeId::from_name("a"),
-            address: "a:1".into(),
-            weight_milli: 1000,
-            zone: "z".into(),
-            wire_version: 1,
-            seeds: vec!["a:1".into()],
-            partitions: 8,
-            replicas: 1,
-        };
-        let mut counter = 0;
-        let rng = Box::new(move || {
-            counter += 1;
-            counter
-        });
-        let membership = Membership::new(identity, GossipTiming::new(100), None, 1);
+        let membership = Membership::new(identity(), GossipTiming::new(100), None, 1);
         let mut cluster = ClusterView::new(membership);
         let add_table = |catalog: &mut kinfold_cluster::catalog::Catalog| {
             catalog.set_table("t", TableDefinition::default());
@@ -42,7 +50,13 @@ impl TestNode {
         let _ = cluster.membership.change_catalog(add_table);
         cluster.on_catalog_changed();
         TestNode {
-            node_state: NodeState::new(NodeId::from_name("a"), Now::default(), 1, 0, rng),
+            node_state: NodeState::new(
+                NodeId::from_name("a"),
+                Now::default(),
+                1,
+                0,
+                counting_rng(),
+            ),
             cluster,
         }
     }

@@ -10,7 +10,7 @@ use crate::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
 use crate::derived::index::{IndexLookup, SecondaryIndex, entry_partition};
 use crate::derived::{Derivation, KeyPrefix, hidden_table_id};
 use crate::in_memory::scan_items;
-use crate::request::{Item, RangeScan, ScanProjection, Version};
+use crate::request::{Item, RangeScan, Version};
 
 const TABLE: TableId = TableId(7);
 
@@ -148,14 +148,7 @@ proptest! {
         }
         let (mut range, mut actual) = (Some(index.query_range(TABLE, &lookup)), Vec::new());
         while let Some(remaining) = range {
-            let scan = RangeScan {
-                range: remaining.clone(),
-                reverse,
-                limit,
-                max_bytes: u32::MAX,
-                projection: ScanProjection::Values,
-                background: false,
-            };
+            let scan = RangeScan { reverse, ..RangeScan::new(remaining.clone(), limit, u32::MAX) };
             let page = scan_items(&rows, &scan);
             actual.extend(page.items.into_iter().map(|(_, item)| item.value));
             range = page.resume_after.map(|key| remaining.advance_past(&key, reverse));

@@ -18,9 +18,7 @@ use crate::entry::{Change, Write};
 use crate::groups::context::{GroupContext, Job};
 use crate::groups::group::leader_reads::LeaderRead;
 use crate::groups::group_core::GroupCore;
-use crate::request::{
-    RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
-};
+use crate::request::{RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response};
 use crate::storage::StrictStoreRequest;
 
 /// The interval between a group's delivery passes under load, in milliseconds. Long enough to batch
@@ -109,15 +107,9 @@ impl OutboxDelivery {
 
     fn next_scan(&self) -> RangeScan {
         let after = self.resume_after.iter();
-        RangeScan {
-            range: after
-                .fold(OutboxRecord::key_range(), |range, key| range.advance_past(key, false)),
-            reverse: false,
-            limit: MAX_RECORDS_PER_PAGE,
-            max_bytes: MAX_PAGE_BYTES,
-            projection: ScanProjection::Values,
-            background: false,
-        }
+        let range =
+            after.fold(OutboxRecord::key_range(), |range, key| range.advance_past(key, false));
+        RangeScan::new(range, MAX_RECORDS_PER_PAGE, MAX_PAGE_BYTES)
     }
 
     /// Starts an outbox delivery pass if one is due.

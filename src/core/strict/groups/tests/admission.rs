@@ -2,9 +2,10 @@
 
 use super::contention::{call, idle_cluster, transaction};
 use super::operations::add_request;
-use super::outages::{is_success, item_value, put};
+use super::outages::{is_success, item_value};
 use super::test_cluster::TestCluster;
 use crate::request::{Condition, Rejection, RequestKind, Response, StallCause};
+use crate::tests::requests::put;
 
 /// Returns a put, an operation, a single-group and a two-phase transaction that write item 0.
 fn writes() -> [RequestKind; 4] {

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use kinfold_causality::id::Partition;
 
 use super::clients::key;
-use super::outages::{call_node, is_success, item_value, put, send, three_node_cluster};
+use super::outages::{call_node, is_success, item_value, send, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::groups::Event;
 use crate::request::{Condition, RequestKind};
+use crate::tests::requests::put;
 
 /// Returns a cluster whose leader, node 0, has just committed the value "second".
 fn cluster_with_deferred_write() -> TestCluster {

@@ -6,9 +6,10 @@ use kinfold_causality::planted_bugs::PlantedBug;
 
 use super::assert_detected;
 use super::clients::key;
-use super::outages::{call_node, is_success, put, three_node_cluster};
+use super::outages::{call_node, is_success, three_node_cluster};
 use super::store::StoredReplica;
 use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::tests::requests::put;
 
 /// Returns a three-node cluster with two extra items besides the one that clients write.
 fn populated_cluster() -> TestCluster {

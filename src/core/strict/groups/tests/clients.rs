@@ -2,18 +2,17 @@
 //! and record their operation histories.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
 use crate::groups::Event;
 use crate::linearizability::{Operation, RegisterRequest, RegisterResponse};
 use crate::request::{
-    Condition, ExpiryPolicy, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId, Version, WriteOutcome,
+    Condition, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
+    WriteOutcome,
 };
+use crate::tests::requests::put_if;
 
 /// How long a client waits for a node, in milliseconds.
 const CLIENT_TIMEOUT_MS: u64 = 2_000;
@@ -156,12 +155,7 @@ impl TestCluster {
             0..4 => RequestKind::Get,
             4 => RequestKind::GetStale,
             5 | 6 => RequestKind::Delete { condition },
-            _ => RequestKind::Put {
-                value: Bytes::from(value),
-                content_type: Arc::from("text/plain"),
-                expiry: ExpiryPolicy::Never,
-                condition,
-            },
+            _ => put_if(&value, condition),
         };
         let request_id = u128::from(self.clients.last_id) << 64 | u128::from(self.rng.next_u64());
         ClientOperation {
@@ -210,12 +204,7 @@ impl TestCluster {
         let timeout_ms =
             if self.rng.chance(100) { self.rng.below(100) } else { CLIENT_TIMEOUT_MS + 200 };
         self.schedule_action(timeout_ms, ScenarioEvent::ClientTimeout(client_request_id));
-        let event = Event::Client {
-            client_request_id,
-            request: Arc::new(payload),
-            timeout_ms: CLIENT_TIMEOUT_MS,
-        };
-        self.step(node, event);
+        self.submit(node, client_request_id, payload, CLIENT_TIMEOUT_MS);
     }
 
     pub fn on_response(&mut self, request_id: u64, response: Response) {

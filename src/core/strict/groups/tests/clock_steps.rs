@@ -1,18 +1,16 @@
 //! All clocks are stepped and later corrected. Writes must resume, and none may be applied twice.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use kinfold_causality::id::Partition;
 
 use super::clients::key;
-use super::outages::{call_node, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, is_success, item_value, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
-use crate::groups::Event;
 use crate::request::{
     Condition, ExpiryPolicy, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId,
 };
+use crate::tests::requests::put;
 use crate::tests::seeded_tests;
 use crate::transactions::{Transaction, TransactionPart};
 
@@ -58,8 +56,7 @@ impl Scenario {
     fn call(&mut self, request: &Request) -> Response {
         let node = self.cluster.rng.below(self.cluster.config.nodes as u64) as usize;
         let client_request_id = self.cluster.rng.next_u64();
-        let request = Arc::new(request.clone());
-        self.cluster.step(node, Event::Client { client_request_id, request, timeout_ms: 5_000 });
+        self.cluster.submit(node, client_request_id, request.clone(), 5_000);
         loop {
             self.wait(100);
             if let Some(response) = self.cluster.responses.remove(&client_request_id) {
@@ -88,7 +85,7 @@ impl Scenario {
         for kind in [transaction([0, 1], &increment), transaction([2, 4], &put), increment] {
             let is_first = headers == Headers::AttemptAndTime;
             let attempt = RequestAttempt {
-                request_id: StrictRequestId(u128::from(self.cluster.rng.next_u64()).to_be_bytes()),
+                request_id: self.cluster.random_request_id(),
                 digest: 1,
                 sent_us: if is_first { self.cluster.now(0).wall_us } else { 0 },
                 is_first,

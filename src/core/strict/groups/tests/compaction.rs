@@ -1,7 +1,8 @@
 //! Tests of Raft log compaction in idle groups.
 
-use super::outages::{call_node, is_success, put, three_node_cluster};
+use super::outages::{call_node, is_success, three_node_cluster};
 use super::test_cluster::TestCluster;
+use crate::tests::requests::put;
 
 /// Returns the number of applied entries in each node's stored log.
 fn log_lengths(cluster: &TestCluster) -> [u64; 3] {

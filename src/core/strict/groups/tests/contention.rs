@@ -1,17 +1,15 @@
 //! Tests that writes to a contended item are served in order, and time out as `busy`.
 
-use std::sync::Arc;
-
 use kinfold_causality::id::Partition;
 
 use super::clients::key;
 use super::operations::{add_request, counter_value};
-use super::outages::{is_success, item_value, put};
+use super::outages::{is_success, item_value};
 use super::test_cluster::{SimulationConfig, TestCluster};
-use crate::groups::Event;
 use crate::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StallCause, StrictRequestId,
 };
+use crate::tests::requests::put;
 use crate::transactions::{Transaction, TransactionPart};
 
 /// Returns a cluster with two quiescent groups, in which items 0 and 1 hold "0". Node `n` leads
@@ -47,26 +45,15 @@ fn send(
     let request_id = StrictRequestId(u128::from(client_request_id).to_be_bytes());
     let attempt =
         RequestAttempt { request_id, digest: 1, sent_us: cluster.now(node).wall_us, is_first };
-    let request =
-        Arc::new(Request { partition: Partition(item % 2), key: key(item), kind, attempt });
-    cluster.step(node, Event::Client { client_request_id, request, timeout_ms });
+    let request = Request { partition: Partition(item % 2), key: key(item), kind, attempt };
+    cluster.submit(node, client_request_id, request, timeout_ms);
     client_request_id
-}
-
-fn receive(cluster: &mut TestCluster, id: u64) -> Response {
-    for _ in 0..10_000 {
-        if let Some(response) = cluster.responses.remove(&id) {
-            return response;
-        }
-        cluster.run_until(cluster.now_ms + 1);
-    }
-    panic!("no response before the deadline");
 }
 
 /// Sends a first attempt with a timeout of five seconds, and waits for the response.
 pub fn call(cluster: &mut TestCluster, node: usize, item: u32, kind: RequestKind) -> Response {
     let id = send(cluster, node, (item, kind), 5_000, true);
-    receive(cluster, id)
+    cluster.await_response(id, 10_000)
 }
 
 /// Returns a transaction that increments item 0 and writes an item of its own.
@@ -98,7 +85,7 @@ fn waiters_are_served_in_order() {
         latecomers.push(send(&mut cluster, client as usize % 4, request, 5_000, true));
     }
     let tickets = burst.into_iter().chain(latecomers).map(|id| {
-        let response = receive(&mut cluster, id);
+        let response = cluster.await_response(id, 10_000);
         ticket(&response).unwrap_or_else(|| panic!("{response:?}"))
     });
     let mut tickets: Vec<i64> = tickets.collect();
@@ -117,7 +104,8 @@ fn waiters_that_time_out_are_busy_and_not_applied() {
             .collect();
         cluster.run_until(cluster.now_ms + 200);
         ids.extend((0..4).map(|node| send(&mut cluster, node, (0, add_request(1)), 900, is_first)));
-        let mut failures: Vec<Response> = ids.iter().map(|id| receive(&mut cluster, *id)).collect();
+        let mut failures: Vec<Response> =
+            ids.iter().map(|id| cluster.await_response(*id, 10_000)).collect();
         assert!(
             failures[100..].iter().all(|late| ticket(late).is_none()),
             "a write overtook the queue"
@@ -144,7 +132,8 @@ fn operations_that_time_out_behind_other_operations_are_busy() {
     let ids: Vec<u64> = (0..300)
         .map(|client| send(&mut cluster, client % 3, (0, add_request(1)), 300, true))
         .collect();
-    let mut failures: Vec<Response> = ids.iter().map(|id| receive(&mut cluster, *id)).collect();
+    let mut failures: Vec<Response> =
+        ids.iter().map(|id| cluster.await_response(*id, 10_000)).collect();
     failures.retain(|response| ticket(response).is_none());
     failures.dedup();
     assert_eq!(failures, [Response::Rejected(Rejection::TransactionConflict)]);

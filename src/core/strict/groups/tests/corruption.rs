@@ -8,10 +8,11 @@ use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
-use super::outages::{call_node, is_leader, is_success, item_value, put, send, three_node_cluster};
+use super::outages::{call_node, is_leader, is_success, item_value, send, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
 use super::{assert_detected, run_simulation};
-use crate::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
+use crate::request::{RangeScan, Rejection, RequestKind, Response};
+use crate::tests::requests::put;
 use crate::tests::seeded_tests;
 use crate::transactions::{Transaction, TransactionPart};
 
@@ -54,14 +55,7 @@ const GROUP: Partition = Partition(0);
 #[test]
 fn leader_repairs_corrupt_row_before_responding() {
     let mut cluster = three_node_cluster();
-    let scan = RequestKind::Scan(RangeScan {
-        range: KeyRange::default(),
-        reverse: false,
-        limit: 10,
-        max_bytes: 10_000,
-        projection: ScanProjection::Values,
-        background: false,
-    });
+    let scan = RequestKind::Scan(RangeScan::new(KeyRange::default(), 10, 10_000));
     for request in [RequestKind::Get, scan, put("second")] {
         // Wait 15 seconds before corrupting the row: if corruption recurs right after a repair, the
         // node treats the whole file as corrupt.

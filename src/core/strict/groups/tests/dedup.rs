@@ -4,9 +4,10 @@ use kinfold_causality::id::Partition;
 use kinfold_causality::planted_bugs::{self, PlantedBug};
 
 use super::clients::key;
-use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster};
+use super::outages::{call_node, call_with_id, is_success, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::request::{Rejection, RequestKind, Response, StrictRequestId};
+use crate::tests::requests::put;
 use crate::transactions::{Transaction, TransactionPart};
 
 #[test]

@@ -18,7 +18,7 @@ use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
-    Request, RequestAttempt, RequestKind, Response, ScanProjection, StrictRequestId,
+    Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
 use crate::tests::{assert_bug_detected, seeded_tests};
 use crate::transactions::{Transaction, TransactionPart};
@@ -93,10 +93,10 @@ fn send(
         digest: 1,
         ..RequestAttempt::WITHOUT_ID
     };
-    let request = Arc::new(Request { partition, key, kind, attempt });
+    let request = Request { partition, key, kind, attempt };
     cluster.step(0, Event::SetDerivations(vec![derivation()]));
     let timeout_ms = 2_000;
-    cluster.step(0, Event::Client { client_request_id, request, timeout_ms });
+    cluster.submit(0, client_request_id, request, timeout_ms);
     client_request_id
 }
 
@@ -111,12 +111,7 @@ pub fn call_partition(
 
 pub fn call_and_wait(cluster: &mut TestCluster, part: TransactionPart) -> Response {
     let client_request_id = send(cluster, part);
-    loop {
-        if let Some(response) = cluster.responses.remove(&client_request_id) {
-            return response;
-        }
-        cluster.run_until(cluster.now_ms + 1);
-    }
+    cluster.await_response(client_request_id, 10_000)
 }
 
 fn scan_range(
@@ -124,14 +119,7 @@ fn scan_range(
     partition: Partition,
     range: KeyRange,
 ) -> BTreeMap<ItemKey, Item> {
-    let scan = RangeScan {
-        range,
-        reverse: false,
-        limit: 100,
-        max_bytes: 10_000,
-        projection: ScanProjection::Values,
-        background: false,
-    };
+    let scan = RangeScan::new(range, 100, 10_000);
     match call_partition(cluster, partition, RequestKind::Scan(scan)) {
         Response::ScanPage(page) => page.items.into_iter().collect(),
         other => panic!("{other:?}"),

@@ -3,12 +3,12 @@
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::range::KeyRange;
 
-use super::outages::{call_with_key, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_with_key, is_success, item_value, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
-    ScanProjection, StrictRequestId,
 };
+use crate::tests::requests::put;
 
 /// The number of items in the dropped table, chosen so that purging them takes several batches.
 const ITEM_COUNT: u32 = 1_200;
@@ -24,7 +24,7 @@ fn call_for_item(
     (table, number): (u64, u32),
     kind: &RequestKind,
 ) -> Response {
-    let request_id = StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes());
+    let request_id = cluster.random_request_id();
     call_with_key(cluster, node, (&key(table, number), kind), 5_000, (request_id, true))
 }
 
@@ -64,14 +64,8 @@ fn populated_cluster() -> TestCluster {
 fn dropped_table_rejects_requests_and_is_purged() {
     let mut cluster = populated_cluster();
     assert!(is_success(&call_for_item(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
-    let scan_request = RequestKind::Scan(RangeScan {
-        range: KeyRange::for_table(TableId(1)),
-        reverse: false,
-        limit: 10,
-        max_bytes: 1_000,
-        projection: ScanProjection::Values,
-        background: false,
-    });
+    let scan_request =
+        RequestKind::Scan(RangeScan::new(KeyRange::for_table(TableId(1)), 10, 1_000));
     let assert_table_dropped = |response: Response| {
         assert_eq!(response, Response::Rejected(Rejection::TableDropped));
     };

@@ -7,23 +7,15 @@ use kinfold_causality::range::KeyRange;
 use serde_json::json;
 
 use super::clients::key;
-use super::outages::{call_node, is_leader, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, is_leader, is_success, item_value, three_node_cluster};
 use super::test_cluster::{START_TIME_US, TestCluster};
 use crate::derived::history::HistoryDefinition;
 use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
 use crate::request::{Condition, ExpiryPolicy, RangeScan, RequestKind, ScanProjection};
+use crate::tests::requests::put_with_expiry;
 
 const HOUR_MS: u64 = 3_600_000;
-
-fn put_with_expiry(expiry: ExpiryPolicy) -> RequestKind {
-    match put("mine") {
-        RequestKind::Put { value, content_type, condition, .. } => {
-            RequestKind::Put { value, content_type, condition, expiry }
-        }
-        other => other,
-    }
-}
 
 fn item_exists(cluster: &mut TestCluster, node: usize) -> bool {
     item_value(call_node(cluster, node, &RequestKind::Get, 5_000)).is_some()
@@ -119,12 +111,8 @@ fn expiry_during_keys_only_scan_records_the_old_value() {
     groups.ctx.expiry_sweep.next_query_ms = u64::MAX;
     cluster.run_until(cluster.now_ms + HOUR_MS);
     let scan = RangeScan {
-        range: KeyRange::for_table(table),
-        reverse: false,
-        limit: 9,
-        max_bytes: 1 << 20,
         projection: ScanProjection::Metadata,
-        background: false,
+        ..RangeScan::new(KeyRange::for_table(table), 9, 1 << 20)
     };
     call_node(&mut cluster, 0, &RequestKind::Scan(scan), 1_000);
     cluster.run_until(cluster.now_ms + 1_000);

@@ -9,10 +9,8 @@ use super::test_cluster::{SimulationConfig, TestCluster};
 use crate::derived::history::{HistoryDefinition, TrimState};
 use crate::derived::{Derivation, IndexTask};
 use crate::groups::Event;
-use crate::request::{
-    ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Rejection, RequestKind, Response,
-    Version,
-};
+use crate::request::{ChangeQuery, ChangeQueryStart, Rejection, RequestKind, Response, Version};
+use crate::tests::requests::put;
 use crate::transactions::TransactionPart;
 
 const GROUP: Partition = Partition(0);
@@ -37,12 +35,7 @@ impl History {
     }
 
     fn put(&mut self, value: u32) {
-        let put = RequestKind::Put {
-            value: value.to_string().into(),
-            content_type: "text/plain".into(),
-            expiry: ExpiryPolicy::Never,
-            condition: Condition::None,
-        };
+        let put = put(&value.to_string());
         let response = call_partition(&mut self.0, GROUP, put);
         assert!(matches!(response, Response::Written { .. }), "{response:?}");
     }

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use super::clients::key;
 use super::derived::derivation;
-use super::outages::{call_node, call_with_key, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, call_with_key, is_success, item_value, three_node_cluster};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, node_id};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};
@@ -24,9 +24,9 @@ use crate::groups::{Effect, Event, Message};
 use crate::raft;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage,
-    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection, StrictRequestId,
-    Version, WriteOutcome,
+    Rejection, Request, RequestKind, Response, StrictRequestId, Version, WriteOutcome,
 };
+use crate::tests::requests::{attempt, put};
 use crate::tests::seeded_tests;
 use crate::transactions::{
     Transaction, TransactionAttempt, TransactionPart, TransactionRecord, TransactionStep,
@@ -121,12 +121,7 @@ impl Mutator {
 }
 
 fn request(partition: Partition, key: ItemKey, kind: RequestKind, request_id: u64) -> Request {
-    let attempt = RequestAttempt {
-        request_id: StrictRequestId((u128::from(request_id) << 64).to_be_bytes()),
-        digest: 1,
-        sent_us: 0,
-        is_first: true,
-    };
+    let attempt = attempt(StrictRequestId((u128::from(request_id) << 64).to_be_bytes()), true);
     Request { partition, key, kind, attempt }
 }
 
@@ -162,12 +157,8 @@ fn random_request(rng: &mut Rng) -> Request {
     let kind = match rng.below(20) {
         0 => RequestKind::GetStale,
         1 => RequestKind::Scan(RangeScan {
-            range: KeyRange::for_table(key.table()),
             reverse: is_read,
-            limit: 3,
-            max_bytes: 1_000,
-            projection: ScanProjection::Values,
-            background: false,
+            ..RangeScan::new(KeyRange::for_table(key.table()), 3, 1_000)
         }),
         2 => RequestKind::ReadChanges(query),
         3 => RequestKind::ReadHistory(KeyPrefix([1; 8]), query),
@@ -224,16 +215,9 @@ fn run_with_mutations(seed: u64) -> u64 {
             1..5 => cluster.step(node, Event::CheckStatus),
             _ => {}
         }
-        let sent_request = Arc::new(random_request(&mut cluster.rng));
+        let sent_request = random_request(&mut cluster.rng);
         sent_requests.insert(request_number, sent_request.clone());
-        cluster.step(
-            node,
-            Event::Client {
-                client_request_id: request_number,
-                request: sent_request,
-                timeout_ms: 1_000,
-            },
-        );
+        cluster.submit(node, request_number, sent_request, 1_000);
         cluster.run_until(cluster.now_ms + 15);
     }
     cluster.run_until(cluster.now_ms + 2_000);
@@ -411,10 +395,7 @@ fn extreme_request_time_and_history_retention_do_not_overflow() {
     cluster.nodes[2].groups.as_mut().expect("the node runs").dedup_limiter.max_bytes = 0;
     let mut write = request(Partition(0), key, put("second"), 1);
     write.attempt.sent_us = u64::MAX;
-    cluster.step(
-        1,
-        Event::Client { client_request_id: 1, request: Arc::new(write), timeout_ms: 1_000 },
-    );
+    cluster.submit(1, 1, write, 1_000);
     cluster.run_until(cluster.now_ms + 3_000);
     assert!(is_success(&cluster.responses[&1]));
 }

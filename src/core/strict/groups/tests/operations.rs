@@ -2,21 +2,19 @@
 //! changes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::Partition;
 use kinfold_causality::planted_bugs::PlantedBug;
 
 use super::clients::key;
-use super::outages::{call_node, call_with_id, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, call_with_id, is_success, item_value, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
-use crate::groups::Event;
 use crate::request::{
-    Condition, ExpiryPolicy, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
-    WriteOutcome,
+    Condition, ExpiryPolicy, Request, RequestKind, Response, StrictRequestId, WriteOutcome,
 };
 use crate::tests::assert_bug_detected;
+use crate::tests::requests::{attempt, put};
 
 pub fn add_request(number: i64) -> RequestKind {
     RequestKind::ApplyOperation {
@@ -63,6 +61,12 @@ fn rejected_operation_changes_nothing() {
     assert_eq!(current_value, Some(Bytes::from_static(b"7")));
 }
 
+/// Creates an attempt of a client's only request, which is for item 0.
+fn client_request(client: u64, kind: RequestKind, is_first: bool) -> Request {
+    let attempt = attempt(StrictRequestId(u128::from(client).to_be_bytes()), is_first);
+    Request { partition: Partition(0), key: key(0), kind, attempt }
+}
+
 /// Runs concurrent increments while leaders crash. Fails unless each increment is applied exactly
 /// once.
 fn run_concurrent_increments(seed: u64) -> Result<(), String> {
@@ -74,23 +78,8 @@ fn run_concurrent_increments(seed: u64) -> Result<(), String> {
     let mut pending_clients: BTreeSet<u64> = (1..=CLIENTS).collect();
     for attempt in 0..20 {
         for client in pending_clients.clone() {
-            let request = Request {
-                partition: Partition(0),
-                key: key(0),
-                kind: add_request(1),
-                attempt: RequestAttempt {
-                    request_id: StrictRequestId(u128::from(client).to_be_bytes()),
-                    digest: 1,
-                    sent_us: 0,
-                    is_first: attempt == 0,
-                },
-            };
-            let event = Event::Client {
-                client_request_id: 1_000 * (attempt + 1) + client,
-                request: Arc::new(request),
-                timeout_ms: 2_000,
-            };
-            cluster.step((client % 3) as usize, event);
+            let request = client_request(client, add_request(1), attempt == 0);
+            cluster.submit((client % 3) as usize, 1_000 * (attempt + 1) + client, request, 2_000);
         }
         if attempt < 3 {
             let crash_ms = cluster.now_ms + cluster.rng.below(20);
@@ -137,33 +126,10 @@ fn detects_operation_that_misses_an_applied_entry() {
 fn racing_put_is_preserved(seed: u64) -> bool {
     let mut cluster = three_node_cluster();
     cluster.rng.0 ^= seed;
-    let request = |number: u128, kind: RequestKind| {
-        Arc::new(Request {
-            partition: Partition(0),
-            key: key(0),
-            kind,
-            attempt: RequestAttempt {
-                request_id: StrictRequestId(number.to_be_bytes()),
-                digest: 1,
-                sent_us: 0,
-                is_first: true,
-            },
-        })
-    };
-    let number = |text: &'static [u8]| match put("") {
-        RequestKind::Put { content_type, expiry, condition, .. } => {
-            RequestKind::Put { value: Bytes::from_static(text), content_type, expiry, condition }
-        }
-        other => other,
-    };
-    assert!(is_success(&call_node(&mut cluster, 1, &number(b"5"), 1_000)));
-    for (index, kind) in [add_request(1), number(b"100")].into_iter().enumerate() {
-        let client_event = Event::Client {
-            client_request_id: 1 + index as u64,
-            request: request(1 + index as u128, kind),
-            timeout_ms: 1_000,
-        };
-        cluster.step(0, client_event);
+    assert!(is_success(&call_node(&mut cluster, 1, &put("5"), 1_000)));
+    for (index, kind) in [add_request(1), put("100")].into_iter().enumerate() {
+        let client = 1 + index as u64;
+        cluster.submit(0, client, client_request(client, kind, true), 1_000);
         cluster.run_until(cluster.now_ms + 1);
     }
     cluster.run_until(cluster.now_ms + 1_000);

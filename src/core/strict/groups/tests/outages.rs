@@ -2,7 +2,6 @@
 //! partitions.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
@@ -12,9 +11,10 @@ use super::clients::key;
 use super::test_cluster::{NodeEvent, SimulationConfig, TestCluster};
 use crate::groups::{Event, RaftGroups};
 use crate::request::{
-    Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StallCause, StrictRequestId, WriteOutcome,
+    Condition, Item, Rejection, Request, RequestKind, Response, StallCause, StrictRequestId,
+    WriteOutcome,
 };
+use crate::tests::requests::{attempt, put, put_if};
 use crate::tests::seeded_tests;
 
 /// Returns a three-node cluster with one group, led by node 0.
@@ -29,15 +29,6 @@ pub fn three_node_cluster() -> TestCluster {
 pub fn is_leader(cluster: &TestCluster, node: usize) -> bool {
     let groups = cluster.nodes[node].groups.as_ref();
     groups.is_some_and(|groups| groups.groups.running.values().any(|group| group.core.is_leader))
-}
-
-pub fn put(value: &str) -> RequestKind {
-    RequestKind::Put {
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        content_type: Arc::from("text/plain"),
-        expiry: ExpiryPolicy::Never,
-        condition: Condition::None,
-    }
 }
 
 pub fn is_success(response: &Response) -> bool {
@@ -57,7 +48,7 @@ pub fn call_node(
     kind: &RequestKind,
     timeout_ms: u64,
 ) -> Response {
-    let request_id = StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes());
+    let request_id = cluster.random_request_id();
     call_with_id(cluster, node, kind, timeout_ms, (request_id, true))
 }
 
@@ -73,7 +64,7 @@ pub fn call_with_id(
 
 /// Sends a request to a node without waiting. Returns its key in `cluster.responses`.
 pub fn send(cluster: &mut TestCluster, node: usize, key: &ItemKey, kind: &RequestKind) -> u64 {
-    let request_id = StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes());
+    let request_id = cluster.random_request_id();
     send_attempt(cluster, node, (key, kind), 5_000, (request_id, true))
 }
 
@@ -89,10 +80,9 @@ fn send_attempt(
         partition: Partition(0),
         key: key.clone(),
         kind: kind.clone(),
-        attempt: RequestAttempt { request_id, digest: 1, sent_us: 0, is_first },
+        attempt: attempt(request_id, is_first),
     };
-    let event = Event::Client { client_request_id, request: Arc::new(request), timeout_ms };
-    cluster.step(node, event);
+    cluster.submit(node, client_request_id, request, timeout_ms);
     client_request_id
 }
 
@@ -105,14 +95,7 @@ pub fn call_with_key(
     attempt: (StrictRequestId, bool),
 ) -> Response {
     let client_request_id = send_attempt(cluster, node, request, timeout_ms, attempt);
-    let until_ms = cluster.now_ms + timeout_ms + 100;
-    while cluster.now_ms < until_ms {
-        if let Some(response) = cluster.responses.remove(&client_request_id) {
-            return response;
-        }
-        cluster.run_until(cluster.now_ms + 1);
-    }
-    panic!("no response before the deadline");
+    cluster.await_response(client_request_id, timeout_ms + 100)
 }
 
 pub fn item_value(response: Response) -> Option<Bytes> {
@@ -308,12 +291,7 @@ fn retry_gets_original_response() {
     assert_eq!(item_value(read_response), Some(Bytes::from_static(b"third")));
     // The rejection of a retried request is also recorded for deduplication.
     let request_id = StrictRequestId([8; 16]);
-    let put_if_absent = RequestKind::Put {
-        value: Bytes::new(),
-        content_type: Arc::from("text/plain"),
-        expiry: ExpiryPolicy::Never,
-        condition: Condition::Absent,
-    };
+    let put_if_absent = put_if("", Condition::Absent);
     let rejection = call_with_id(&mut cluster, 1, &put_if_absent, 1_000, (request_id, false));
     let delete = RequestKind::Delete { condition: Condition::None };
     assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));

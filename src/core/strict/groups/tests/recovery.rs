@@ -8,12 +8,13 @@ use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::planted_bugs::PlantedBug;
 
-use super::outages::{call_node, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, is_success, item_value, three_node_cluster};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, node_id};
 use super::witness::write_all_partitions;
 use crate::groups::Event;
 use crate::linearizability::RegisterResponse;
 use crate::request::{RequestKind, Response, Version, WriteOutcome};
+use crate::tests::requests::put;
 use crate::tests::{assert_bug_detected, seeded_tests};
 
 /// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does

@@ -1,33 +1,28 @@
 //! Tests that range scans are linearizable and that the change feed misses no change, under faults.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
-use super::outages::{call_node, is_success, item_value, put, three_node_cluster};
+use super::outages::{call_node, is_success, item_value, three_node_cluster};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
-use crate::groups::Event;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, ItemAfterChange,
-    RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
-    StrictRequestId, Version, WriteOutcome,
+    RangeScan, RangeScanPage, Request, RequestKind, Response, StrictRequestId, Version,
+    WriteOutcome,
 };
 use crate::tests::assert_bug_detected;
+use crate::tests::requests::{attempt, put, put_with_expiry};
 
 const TABLE: TableId = TableId(7);
 
 fn scan_request(limit: u32, reverse: bool) -> RequestKind {
     RequestKind::Scan(RangeScan {
-        range: KeyRange::for_table(TABLE),
         reverse,
-        limit,
-        max_bytes: 10_000,
-        projection: ScanProjection::Values,
-        background: false,
+        ..RangeScan::new(KeyRange::for_table(TABLE), limit, 10_000)
     })
 }
 
@@ -37,31 +32,21 @@ fn send(
     partition: u32,
     key: &ItemKey,
     kind: RequestKind,
-    attempt: (StrictRequestId, bool),
+    (request_id, is_first): (StrictRequestId, bool),
 ) -> u64 {
     let client_request_id = 1 + cluster.rng.next_u64() / 2;
-    let request = Arc::new(Request {
+    let request = Request {
         partition: Partition(partition),
         key: key.clone(),
         kind,
-        attempt: RequestAttempt {
-            request_id: attempt.0,
-            digest: 1,
-            sent_us: 0,
-            is_first: attempt.1,
-        },
-    });
+        attempt: attempt(request_id, is_first),
+    };
     let timeout_ms = 2_000;
     let node = cluster.rng.below(cluster.config.nodes as u64) as usize;
     if cluster.is_up(node) {
-        let event = Event::Client { client_request_id, request, timeout_ms };
-        cluster.step(node, event);
+        cluster.submit(node, client_request_id, request, timeout_ms);
     }
     client_request_id
-}
-
-fn random_request_id(cluster: &mut TestCluster) -> StrictRequestId {
-    StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes())
 }
 
 /// Increments two items alternately while scans read both. Returns the number of scans checked.
@@ -76,13 +61,8 @@ fn run_concurrent_scans(seed: u64) -> Result<usize, String> {
     let mut scan_count = 0;
     for write_index in 0..60 {
         let (item_key, counter_value) = (key(write_index % 2), write_index / 2 + 1);
-        let (request_id, mut is_first) = (random_request_id(&mut cluster), true);
-        let write = RequestKind::Put {
-            value: counter_value.to_string().into(),
-            content_type: Arc::from("text/plain"),
-            expiry: ExpiryPolicy::Never,
-            condition: Condition::None,
-        };
+        let (request_id, mut is_first) = (cluster.random_request_id(), true);
+        let write = put(&counter_value.to_string());
         'tries: loop {
             let request = send(&mut cluster, 0, &item_key, write.clone(), (request_id, is_first));
             is_first = false;
@@ -162,16 +142,8 @@ fn detects_scan_that_misses_an_applied_entry() {
 #[test]
 fn scan_omits_expired_items() {
     let mut cluster = three_node_cluster();
-    let RequestKind::Put { value: text, content_type, condition, .. } = put("mine") else {
-        unreachable!("the request is a put");
-    };
     let expires_at_us = START_TIME_US + (cluster.now_ms + 300) * 1_000;
-    let expiring_put = RequestKind::Put {
-        value: text,
-        content_type,
-        condition,
-        expiry: ExpiryPolicy::At(expires_at_us),
-    };
+    let expiring_put = put_with_expiry(ExpiryPolicy::At(expires_at_us));
     assert!(is_success(&call_node(&mut cluster, 1, &expiring_put, 1_000)));
     let count_items =
         |cluster: &mut TestCluster| match call_node(cluster, 2, &scan_request(9, false), 1_000) {

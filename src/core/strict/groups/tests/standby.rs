@@ -1,13 +1,14 @@
 //! Tests how Raft groups apply replicated batches.
 
 use super::clients::key;
-use super::outages::{call_node, is_success, put, three_node_cluster};
+use super::outages::{call_node, is_success, three_node_cluster};
 use super::recovery::{force_reconfiguration, item_version};
 use super::test_cluster::{START_TIME_US, TestCluster};
 use crate::groups::Event;
 use crate::groups::requests::overlay::WriteOverlay;
 use crate::request::{Condition, Item, ItemAfterChange, RequestKind, Response, Version};
 use crate::standby::batch::{GroupBatch, ItemChange};
+use crate::tests::requests::put;
 
 fn send(cluster: &mut TestCluster, batch: GroupBatch) -> Response {
     assert!(is_success(&call_node(cluster, 1, &RequestKind::Replicate(Box::new(batch)), 1_000)));

@@ -5,10 +5,11 @@ mod readiness;
 
 use kinfold_causality::id::{NodeId, Partition};
 
-use super::outages::{call_node, is_success, put, three_node_cluster};
+use super::outages::{call_node, is_success, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use crate::groups::{Event, UnderReplicated};
 use crate::request::{Rejection, Response};
+use crate::tests::requests::put;
 
 /// Runs a status check on a node, and returns the under-replicated partitions.
 pub fn run_status_check(cluster: &mut TestCluster, node: usize) -> Vec<UnderReplicated> {

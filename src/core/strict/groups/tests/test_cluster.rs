@@ -14,7 +14,7 @@ use super::malformed::Mutator;
 use super::store::SimulatedStore;
 use crate::evaluate::OperationResult;
 use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups, StateUpdate};
-use crate::request::Response;
+use crate::request::{Request, Response, StrictRequestId};
 use crate::storage::{StorageResult, StrictStoreRequest};
 use crate::validation::ValidationResult;
 
@@ -336,6 +336,27 @@ impl TestCluster {
             groups.step(now, Event::Idle, &mut effects);
         }
         self.execute_effects(node, effects);
+    }
+
+    pub fn random_request_id(&mut self) -> StrictRequestId {
+        StrictRequestId(u128::from(self.rng.next_u64()).to_be_bytes())
+    }
+
+    /// Sends a client request to a node. `id` identifies the response.
+    pub fn submit(&mut self, node: usize, id: u64, request: Request, timeout_ms: u64) {
+        let request = request.into();
+        self.step(node, Event::Client { client_request_id: id, request, timeout_ms });
+    }
+
+    /// Runs until the response to a submitted request arrives. Panics on timeout.
+    pub fn await_response(&mut self, id: u64, timeout_ms: u64) -> Response {
+        for _ in 0..timeout_ms {
+            if let Some(response) = self.responses.remove(&id) {
+                return response;
+            }
+            self.run_until(self.now_ms + 1);
+        }
+        panic!("no response before the deadline");
     }
 
     /// Executes the effects that a node's Raft groups emitted.

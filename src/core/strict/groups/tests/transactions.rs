@@ -7,22 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_causality::range::KeyRange;
 
-use super::outages::{is_success, put};
+use super::outages::is_success;
 use super::point_in_time::items_as_of;
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
 use crate::derived::history::{HistoryDefinition, HistoryRecord};
 use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
 use crate::request::{
-    ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
-    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection, StrictRequestId,
-    Version,
+    ChangeQuery, ChangeQueryStart, Condition, Item, ItemAfterChange, RangeScan, Rejection, Request,
+    RequestAttempt, RequestKind, Response, StrictRequestId, Version,
 };
+use crate::tests::requests::{put, put_if};
 use crate::tests::{assert_bug_detected, seeded_tests};
 use crate::transactions::{
     MAX_TRANSACTION_ITEMS, TRANSACTION_RECORD_TABLE, Transaction, TransactionPart,
@@ -40,15 +39,6 @@ const BASE_CONFIG: SimulationConfig =
 
 fn account_key(number: u32) -> ItemKey {
     ItemKey::new(TABLE, format!("account {number}").as_bytes(), None)
-}
-
-fn put_request(value: &str, condition: Condition) -> RequestKind {
-    RequestKind::Put {
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        content_type: Arc::from("text/plain"),
-        expiry: ExpiryPolicy::Never,
-        condition,
-    }
 }
 
 fn balance(item: &Item) -> i64 {
@@ -101,7 +91,7 @@ impl Bank {
         };
         loop {
             let parts = (0..ACCOUNT_COUNT).map(|number| {
-                let put = put_request(&INITIAL_BALANCE.to_string(), Condition::None);
+                let put = put_if(&INITIAL_BALANCE.to_string(), Condition::None);
                 bank.transaction_part(account_key(number), number, put)
             });
             let parts = parts.collect();
@@ -169,11 +159,6 @@ impl Bank {
                 is_first: pending_request.attempts == 1,
             },
         };
-        let event = Event::Client {
-            client_request_id: pending_request.correlation_id,
-            request: Arc::new(request),
-            timeout_ms: TIMEOUT_MS,
-        };
         let derivation = Derivation {
             table: TABLE,
             revision: 1,
@@ -184,7 +169,7 @@ impl Bank {
             indexes: Vec::new(),
         };
         cluster.step(node, Event::SetDerivations(vec![Arc::new(derivation)]));
-        cluster.step(node, event);
+        cluster.submit(node, pending_request.correlation_id, request, TIMEOUT_MS);
     }
 
     /// Retries the request until a response other than a rejection arrives, and returns that
@@ -214,14 +199,7 @@ impl Bank {
         let partitions = self.cluster.config.partitions;
         let choice = self.cluster.rng.below(10);
         if choice == 0 && partitions == 1 {
-            let scan = RequestKind::Scan(RangeScan {
-                range: KeyRange::for_table(TABLE),
-                reverse: false,
-                limit: 100,
-                max_bytes: 10_000,
-                projection: ScanProjection::Values,
-                background: false,
-            });
+            let scan = RequestKind::Scan(RangeScan::new(KeyRange::for_table(TABLE), 100, 10_000));
             return self.new_request(
                 BankOperation::ReadAccounts(Vec::new()),
                 scan,
@@ -303,17 +281,13 @@ impl Bank {
         let (number, amount) = (self.transfer_count, 1 + self.cluster.rng.below(30) as i64);
         let version_equals = |version: Version| Condition::VersionIn(vec![version]);
         let adjust_balance = |item: &Item, amount: i64| {
-            put_request(&(balance(item) + amount).to_string(), version_equals(item.version))
+            put_if(&(balance(item) + amount).to_string(), version_equals(item.version))
         };
         let journal_key = ItemKey::new(TABLE, format!("move {number}").as_bytes(), None);
         let parts = vec![
             self.transaction_part(account_key(from), from, adjust_balance(source_account, -amount)),
             self.transaction_part(account_key(to), to, adjust_balance(target_account, amount)),
-            self.transaction_part(
-                journal_key,
-                number as u32,
-                put_request("done", Condition::Absent),
-            ),
+            self.transaction_part(journal_key, number as u32, put_if("done", Condition::Absent)),
         ];
         let mut pending_request = self.transaction(parts);
         pending_request.operation = BankOperation::Transfer { number };
@@ -552,7 +526,7 @@ fn write_blocked_by_abandoned_intent_eventually_succeeds() {
     bank.cluster.crash(node);
     let started_ms = bank.cluster.now_ms;
     let key = account_key(1);
-    let put = put_request("7", Condition::None);
+    let put = put_if("7", Condition::None);
     let pending_request =
         bank.new_request(BankOperation::ReadAccounts(Vec::new()), put, Partition(1), key);
     let response = bank.retry_until_response(pending_request, 20_000);

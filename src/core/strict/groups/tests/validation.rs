@@ -10,8 +10,7 @@ use super::outages::{call_node, call_with_id, is_success, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::groups::Event;
 use crate::request::{
-    Condition, ExpiryPolicy, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
-    WriteOutcome,
+    Request, RequestAttempt, RequestKind, Response, StrictRequestId, WriteOutcome,
 };
 use crate::validation::{ValidationResult, ValueChange, WriteRules};
 
@@ -39,12 +38,7 @@ pub fn validate(change: &ValueChange) -> ValidationResult {
 }
 
 fn put(number: u64) -> RequestKind {
-    RequestKind::Put {
-        value: number.to_string().into(),
-        content_type: "text/plain".into(),
-        expiry: ExpiryPolicy::Never,
-        condition: Condition::None,
-    }
+    crate::tests::requests::put(&number.to_string())
 }
 
 fn rejection(reason: &str) -> Response {
@@ -71,10 +65,8 @@ fn concurrent_writes_are_validated_against_the_latest_value() {
     for client_request_id in 1_000..1_050_u64 {
         let request_id = StrictRequestId(u128::from(client_request_id).to_be_bytes());
         let attempt = RequestAttempt { request_id, ..RequestAttempt::WITHOUT_ID };
-        let request =
-            Arc::new(Request { partition: Partition(0), key: key(0), kind: put(1), attempt });
-        let event = Event::Client { client_request_id, request, timeout_ms: 2_000 };
-        cluster.step(client_request_id as usize % 3, event);
+        let request = Request { partition: Partition(0), key: key(0), kind: put(1), attempt };
+        cluster.submit(client_request_id as usize % 3, client_request_id, request, 2_000);
     }
     cluster.run_until(cluster.now_ms + 2_000);
     let (accepted, rejected): (Vec<_>, Vec<_>) =

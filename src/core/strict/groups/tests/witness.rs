@@ -2,20 +2,20 @@
 //! restart.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use kinfold_causality::id::Partition;
 
 use super::clients::key;
-use super::outages::{call_node, is_leader, is_success, put};
+use super::outages::{call_node, is_leader, is_success};
 use super::run_simulation;
 use super::status::run_status_check;
 use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use crate::entry::{Member, Membership, Term};
 use crate::groups::Event;
 use crate::groups::messages::SnapshotMessage;
-use crate::request::{Request, RequestAttempt, Response, StrictRequestId};
+use crate::request::{Request, Response};
 use crate::storage::MissingState;
+use crate::tests::requests::{attempt, put};
 use crate::tests::seeded_tests;
 
 const FIVE_NODE_CONFIG: SimulationConfig =
@@ -31,22 +31,11 @@ pub fn write_all_partitions(cluster: &mut TestCluster, node: usize) {
 pub fn start_writes(cluster: &mut TestCluster, node: usize) -> Vec<u64> {
     (0..cluster.config.partitions)
         .map(|partition| {
-            let (client_request_id, request_id) =
-                (cluster.rng.next_u64(), u128::from(cluster.rng.next_u64()));
-            let write = Request {
-                partition: Partition(partition),
-                key: key(partition),
-                kind: put("a value"),
-                attempt: RequestAttempt {
-                    request_id: StrictRequestId(request_id.to_be_bytes()),
-                    digest: 1,
-                    sent_us: 0,
-                    is_first: true,
-                },
-            };
-            let event =
-                Event::Client { client_request_id, request: Arc::new(write), timeout_ms: 5_000 };
-            cluster.step(node, event);
+            let client_request_id = cluster.rng.next_u64();
+            let attempt = attempt(cluster.random_request_id(), true);
+            let (key, kind) = (key(partition), put("a value"));
+            let write = Request { partition: Partition(partition), key, kind, attempt };
+            cluster.submit(node, client_request_id, write, 5_000);
             client_request_id
         })
         .collect()

@@ -12,9 +12,10 @@ use kinfold_causality::planted_bugs::{self, PlantedBug};
 use crate::entry::{DedupRecord, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext};
 use crate::request::{
-    Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId, Version,
+    Condition, Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
+    Version,
 };
+use crate::tests::requests::put;
 use crate::transactions::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
 use crate::transactions::intent::WriteIntent;
 use crate::transactions::{
@@ -134,15 +135,6 @@ pub enum ModelAction {
 
 fn key(item: usize) -> ItemKey {
     ItemKey::new(TableId(7), &[b'a' + item as u8], None)
-}
-
-fn put(value: &'static str) -> RequestKind {
-    RequestKind::Put {
-        value: Bytes::from_static(value.as_bytes()),
-        content_type: Arc::from("text/plain"),
-        expiry: ExpiryPolicy::Never,
-        condition: Condition::None,
-    }
 }
 
 impl TransactionPlan {

@@ -11,6 +11,7 @@ use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{ItemOperation, ItemRequest};
 
 use crate::change_feed::*;
+use crate::client_requests::put_text;
 use crate::expiry::to_expiry_us;
 use crate::module_runner::Scenario;
 use crate::settings::SimSettings;
@@ -63,12 +64,7 @@ pub(crate) fn put(
     let expiry_ms = expiry_ms.map(|expiry_ms| sim.now_ms + expiry_ms);
     let value = Bytes::from(format!("{key} of {node}"));
     sim.send_request(node, table, key.as_bytes(), |request| ItemRequest {
-        operation: ItemOperation::Put {
-            client_context: Context::new(),
-            value,
-            content_type: "text/plain".into(),
-            return_item: false,
-        },
+        operation: put_text(Context::new(), value),
         expires_at_us: Some(to_expiry_us(expiry_ms)),
         ..request
     });
