@@ -6,133 +6,84 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// A kind of fault that the simulator can inject.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum FaultKind {
-    /// All messages get higher latency and are reordered more often.
-    Delay,
-    Loss,
-    Duplication,
-    /// One link drops all messages in one direction.
-    OneWayCut,
-    /// A network partition, which may be asymmetric or have a bridge node that reaches both sides.
-    Partition,
-    /// Network links stall and buffer their messages, then resume one by one in random order
-    /// (FoundationDB's "swizzle-clogging").
-    Clog,
-    /// All of a node's operations take twenty times as long.
-    SlowNode,
-    SlowDisk,
-    /// A process is paused while its clocks keep running.
-    Pause,
-    /// A process is killed in the middle of handling an event.
-    Kill,
-    /// A host loses power: it stops responding and loses unsynced writes.
-    PowerLoss,
-    DiskFull,
-    ReadErrors,
-    /// A node's wall clock jumps forwards or backwards.
-    ClockStep,
-    /// Clocks have an offset and run fast for the entire run.
-    ClockDrift,
-    /// A node's merge modules trap, decline to merge or are missing.
-    ModuleFailure,
-    /// A node's disk is erased.
-    Wipe,
-    /// A node's disk is rolled back to an earlier image, including its identity.
-    DiskRollback,
-    /// A stored row becomes unreadable.
-    Corruption,
-    /// A new node joins the cluster.
-    Join,
-    /// An operator decommissions a node.
-    Leave,
-    /// A node fails permanently and is removed from the cluster.
-    Remove,
-    /// A host loses power during I/O, so that only some files get their pending writes.
-    TornWrites,
-    /// A disk acknowledges fsync without persisting the data, and then loses power.
-    LyingDisk,
-    /// A second node starts from a copy of a node's disk, while the original is running or
-    /// considered dead.
-    ClonedNode,
-    /// A node is started once under a wrong name.
-    WrongName,
-    /// A disk is restored from a snapshot that was taken while its node ran.
-    SnapshotRollback,
-    /// The first seed node starts with an empty disk while isolated, and may bootstrap a second
-    /// cluster.
-    IsolatedBootstrap,
-    /// A node has the wrong cluster secret, so peer authentication fails.
-    WrongSecret,
+/// Declares [`FaultKind`] from its variants and their names.
+macro_rules! fault_kinds {
+    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
+        /// A kind of fault that the simulator can inject.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum FaultKind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        impl FaultKind {
+            /// All kinds, in declaration order.
+            pub const ALL: [FaultKind; [$($name),*].len()] = [$(FaultKind::$kind),*];
+
+            /// Returns the kind's name in `--faults`.
+            pub fn name(self) -> &'static str {
+                [$($name),*][self as usize]
+            }
+        }
+    };
 }
 
-impl FaultKind {
-    pub const ALL: [FaultKind; 29] = [
-        FaultKind::Delay,
-        FaultKind::Loss,
-        FaultKind::Duplication,
-        FaultKind::OneWayCut,
-        FaultKind::Partition,
-        FaultKind::Clog,
-        FaultKind::SlowNode,
-        FaultKind::SlowDisk,
-        FaultKind::Pause,
-        FaultKind::Kill,
-        FaultKind::PowerLoss,
-        FaultKind::DiskFull,
-        FaultKind::ReadErrors,
-        FaultKind::ClockStep,
-        FaultKind::ClockDrift,
-        FaultKind::ModuleFailure,
-        FaultKind::Wipe,
-        FaultKind::DiskRollback,
-        FaultKind::Corruption,
-        FaultKind::Join,
-        FaultKind::Leave,
-        FaultKind::Remove,
-        FaultKind::TornWrites,
-        FaultKind::LyingDisk,
-        FaultKind::ClonedNode,
-        FaultKind::WrongName,
-        FaultKind::SnapshotRollback,
-        FaultKind::IsolatedBootstrap,
-        FaultKind::WrongSecret,
-    ];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            FaultKind::Delay => "delay",
-            FaultKind::Loss => "loss",
-            FaultKind::Duplication => "duplication",
-            FaultKind::OneWayCut => "one-way",
-            FaultKind::Partition => "partition",
-            FaultKind::Clog => "clog",
-            FaultKind::SlowNode => "slow-node",
-            FaultKind::SlowDisk => "slow-disk",
-            FaultKind::Pause => "pause",
-            FaultKind::Kill => "kill",
-            FaultKind::PowerLoss => "power-loss",
-            FaultKind::DiskFull => "disk-full",
-            FaultKind::ReadErrors => "read-errors",
-            FaultKind::ClockStep => "clock-step",
-            FaultKind::ClockDrift => "clock-drift",
-            FaultKind::ModuleFailure => "modules",
-            FaultKind::Wipe => "wipe",
-            FaultKind::DiskRollback => "old-copy",
-            FaultKind::Corruption => "corruption",
-            FaultKind::Join => "join",
-            FaultKind::Leave => "leave",
-            FaultKind::Remove => "remove",
-            FaultKind::TornWrites => "torn-writes",
-            FaultKind::LyingDisk => "lying-disk",
-            FaultKind::ClonedNode => "twin",
-            FaultKind::WrongName => "wrong-name",
-            FaultKind::SnapshotRollback => "snapshot",
-            FaultKind::IsolatedBootstrap => "founding",
-            FaultKind::WrongSecret => "wrong-secret",
-        }
-    }
+fault_kinds! {
+    /// All messages get higher latency and are reordered more often.
+    Delay = "delay",
+    Loss = "loss",
+    Duplication = "duplication",
+    /// One link drops all messages in one direction.
+    OneWayCut = "one-way",
+    /// A network partition, which may be asymmetric or have a bridge node that reaches both sides.
+    Partition = "partition",
+    /// Network links stall and buffer their messages, then resume one by one in random order
+    /// (FoundationDB's "swizzle-clogging").
+    Clog = "clog",
+    /// All of a node's operations take twenty times as long.
+    SlowNode = "slow-node",
+    SlowDisk = "slow-disk",
+    /// A process is paused while its clocks keep running.
+    Pause = "pause",
+    /// A process is killed in the middle of handling an event.
+    Kill = "kill",
+    /// A host loses power: it stops responding and loses unsynced writes.
+    PowerLoss = "power-loss",
+    DiskFull = "disk-full",
+    ReadErrors = "read-errors",
+    /// A node's wall clock jumps forwards or backwards.
+    ClockStep = "clock-step",
+    /// Clocks have an offset and run fast for the entire run.
+    ClockDrift = "clock-drift",
+    /// A node's merge modules trap, decline to merge or are missing.
+    ModuleFailure = "modules",
+    /// A node's disk is erased.
+    Wipe = "wipe",
+    /// A node's disk is rolled back to an earlier image, including its identity.
+    DiskRollback = "old-copy",
+    /// A stored row becomes unreadable.
+    Corruption = "corruption",
+    /// A new node joins the cluster.
+    Join = "join",
+    /// An operator decommissions a node.
+    Leave = "leave",
+    /// A node fails permanently and is removed from the cluster.
+    Remove = "remove",
+    /// A host loses power during I/O, so that only some files get their pending writes.
+    TornWrites = "torn-writes",
+    /// A disk acknowledges fsync without persisting the data, and then loses power.
+    LyingDisk = "lying-disk",
+    /// A second node starts from a copy of a node's disk, while the original is running or
+    /// considered dead.
+    ClonedNode = "twin",
+    /// A node is started once under a wrong name.
+    WrongName = "wrong-name",
+    /// A disk is restored from a snapshot that was taken while its node ran.
+    SnapshotRollback = "snapshot",
+    /// The first seed node starts with an empty disk while isolated, and may bootstrap a second
+    /// cluster.
+    IsolatedBootstrap = "founding",
+    /// A node has the wrong cluster secret, so peer authentication fails.
+    WrongSecret = "wrong-secret",
 }
 
 /// A bit set of fault kinds.

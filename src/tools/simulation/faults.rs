@@ -7,8 +7,8 @@
 //! - Only one disk loses data at a time, and it is rebuilt before the next fault, because no
 //!   guarantee survives the loss of two of three replicas.
 //!
-//! To add a fault, extend [`FaultKind`] and its `name`, inject it in the `injection` module and, if
-//! it has a duration, undo it in `Nemesis::heal`.
+//! To add a fault, extend [`FaultKind`], inject it in the `injection` module and, if it has a
+//! duration, undo it in `Nemesis::heal`.
 
 mod injection;
 
