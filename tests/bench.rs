@@ -6,8 +6,8 @@
 use std::process::{Child, Command, Output, Stdio};
 
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, ResponseExt, SharedCluster, eventually,
-    free_port, item_url, signals, wait_for_child, wait_until,
+    Cluster, ClusterConfig, ClusterHandle, ResponseExt, SharedCluster, eventually, free_port,
+    item_url, kinfold_command, signals, wait_for_child, wait_until,
 };
 use serde_json::Value;
 
@@ -47,12 +47,8 @@ fn servers(cluster: &Cluster) -> String {
 }
 
 fn bench_command(server: &str, args: &str) -> Command {
-    let mut command = Command::new(KINFOLD_BIN);
-    command
-        .env_clear()
-        .args(["bench", "--server", server, "--warmup", "0"])
-        .args(args.split_whitespace())
-        .stdin(Stdio::null());
+    let mut command = kinfold_command(&["bench", "--server", server, "--warmup", "0"]);
+    command.args(args.split_whitespace());
     command
 }
 

@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::common::http::{runtime, with_header};
-use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_for_response, wait_until,
+};
 use kinfold_client::{Changes, Client, Found, Request};
 use serde_json::{Value, json};
 
@@ -127,18 +129,11 @@ fn invalid_change_feed_requests_are_rejected() {
     http.get(CARTS_FEED_PATH).assert_status(409);
     http.put(&item_url("carts", "unnoticed"), "{}").assert_status(204);
     http.send(patch_table(json!({"changes": "2h"}))).assert_status(200);
-    wait_until("the change feed is enabled again", || {
-        http.get(CARTS_FEED_PATH).status.as_u16() == 200
-    });
+    wait_for_response(200, || http.get(CARTS_FEED_PATH));
     // Retry until the cursor is rejected: the request may reach a replica that does not yet know
     // that the change feed was disabled.
-    let expired_response = eventually("the cursor has expired", || {
-        let reply = http.get(&format!("{CARTS_FEED_PATH}?cursor={cursor}"));
-        match reply.status.as_u16() {
-            410 => Ok(reply),
-            _ => Err(reply.text()),
-        }
-    });
+    let expired_response =
+        wait_for_response(410, || http.get(&format!("{CARTS_FEED_PATH}?cursor={cursor}")));
     assert_eq!(expired_response.json_body()["code"], "cursor_expired");
 }
 

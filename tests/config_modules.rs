@@ -1,10 +1,11 @@
 //! Tests modules that a config file names, and their logs.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::common::{Cluster, ClusterConfig, KINFOLD_BIN, ResponseExt, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, KINFOLD_BIN, ResponseExt, item_url, read_module, wait_until,
+};
 
 const CONFIG: &str = r#"
 [reconcilers.mine]
@@ -16,11 +17,6 @@ reconciler = "mine"
 [tables.waiting]
 reconciler = "later"
 "#;
-
-fn read_module(name: &str) -> Vec<u8> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    fs::read(dir.join(name)).expect("a prebuilt module")
-}
 
 fn run_cli(arguments: &[&str]) -> Output {
     Command::new(KINFOLD_BIN).env_clear().args(arguments).output().expect("the command runs")
@@ -69,9 +65,7 @@ fn config_file_deploys_a_module_but_never_replaces_it() {
     cluster.nodes[2].wipe_data();
     install(2, "released/lww.wasm");
     cluster.restart(2);
-    wait_until("the changed file is reported", || {
-        cluster.nodes[2].log_text().contains("differs from the cluster's module mine")
-    });
+    cluster.nodes[2].wait_for_log("differs from the cluster's module mine");
     assert_eq!(cluster.client(2).get(&bag).text(), merged);
 }
 

@@ -1,13 +1,12 @@
 //! Tests that concurrent `or-set` and `lww-map` operations converge on all nodes, and that a module
 //! written in C can be uploaded and used.
 
-use std::fs;
-use std::path::Path;
 use std::sync::Barrier;
 use std::thread;
 
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, ResponseExt, SharedCluster, eventually, item_url,
+    read_module, wait_for_response,
 };
 use serde_json::{Value, json};
 
@@ -136,9 +135,7 @@ fn lww_map_merges_concurrent_field_updates() {
 #[test]
 fn c_module_merges_siblings() {
     let cluster = shared_cluster();
-    let module =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt/test/c-bitmap.wasm");
-    let module = fs::read(module).expect("a prebuilt module");
+    let module = read_module("test/c-bitmap.wasm");
     let response = cluster
         .client(0)
         .put("/v1/reconcilers/bitmap", module.clone())
@@ -152,14 +149,8 @@ fn c_module_merges_siblings() {
     let path = item_url("days", "alice");
     for node in 0..3 {
         let url = &path;
-        eventually("the table is known", || {
-            let day = [0_u8, 1 << node, 0x80];
-            let response = cluster.client(node).put(url, day[..node + 1].to_vec());
-            match response.status.as_u16() {
-                204 => Ok(()),
-                status => Err(format!("{status}")),
-            }
-        });
+        let day = [0_u8, 1 << node, 0x80];
+        wait_for_response(204, || cluster.client(node).put(url, day[..node + 1].to_vec()));
     }
     for node in &cluster.nodes {
         eventually(&format!("{} returns the merged value", node.name), || {

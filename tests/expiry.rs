@@ -3,7 +3,9 @@
 use std::time::UNIX_EPOCH;
 
 use crate::common::http::runtime;
-use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_for_response, wait_until,
+};
 use kinfold_client::{Answer, Ask, Client, Found, Reply};
 use serde_json::json;
 
@@ -62,13 +64,7 @@ fn item_expires_on_all_nodes_and_can_be_recreated() {
         let has_two_siblings = response.status == 200 && response.siblings().len() == 2;
         has_two_siblings.then_some(raw_item_url).ok_or_else(|| response.text())
     });
-    let not_found = eventually("both siblings have expired", || {
-        let response = cluster.client(2).get(&raw_item_url);
-        match response.status.as_u16() {
-            404 => Ok(response),
-            _ => Err(response.text()),
-        }
-    });
+    let not_found = wait_for_response(404, || cluster.client(2).get(&raw_item_url));
     assert!(not_found.context().is_some(), "the 404 must have a context for the expired writes");
     // Check every node: each uses its own clock, so the expiry time can differ by milliseconds.
     let is_expired = |path: &str| (0..3).all(|node| cluster.client(node).get(path).status == 404);
@@ -109,17 +105,8 @@ fn expired_items_are_removed_and_not_resurrected() {
     }
     // Kill one node, so that it misses the background removal of the expired items.
     cluster.nodes[2].kill9();
-    let removed_item_count = || {
-        let count = |node: usize| {
-            let metrics = cluster.client(node).get("/metrics").assert_status(200).text();
-            let line = metrics
-                .lines()
-                .find_map(|line| line.strip_prefix("kinfold_expired_items_removed_total "));
-            line.expect("the metric is exported").parse::<usize>().expect("a number")
-        };
-        count(0) + count(1)
-    };
-    wait_until("a majority has removed them", || removed_item_count() >= ITEM_COUNT);
+    let removed = |node: usize| cluster.nodes[node].metric("kinfold_expired_items_removed_total");
+    wait_until("a majority has removed them", || removed(0) + removed(1) >= ITEM_COUNT as f64);
     cluster.restart(2);
     assert!(cluster.wait_healthy());
     let get_result = runtime().block_on(client.table("sessions").get("7").into_future());

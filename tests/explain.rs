@@ -2,15 +2,13 @@
 //! siblings they held, and how the module merged them.
 
 use std::fs;
-use std::path::Path;
-use std::process::{Command, Stdio};
 
 use kinfold_cluster::catalog::Digest;
 use serde_json::{Value, json};
 
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
-    eventually, item_url,
+    Cluster, ClusterConfig, ClusterHandle, Node, Request, ResponseExt, SharedCluster, eventually,
+    item_url, read_module,
 };
 
 const TABLE_CONFIG: &str = r#"
@@ -33,11 +31,6 @@ const LONG_TIMEOUT_PARAM: &str = "timeout_ms=60000";
 fn shared_cluster() -> ClusterHandle {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
-}
-
-fn read_module(name: &str) -> Vec<u8> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    fs::read(dir.join(name)).expect("a prebuilt module")
 }
 
 #[track_caller]
@@ -295,19 +288,8 @@ fn cli_prints_explanation() {
         let is_replicated = array_field(&explanation, "siblings").iter().all(is_on_all_replicas);
         is_replicated.then_some(()).ok_or_else(|| explanation.to_string())
     });
-    let run = |arguments: &[&str]| {
-        let output = Command::new(KINFOLD_BIN)
-            .env_clear()
-            .env("KINFOLD_ENDPOINT", node.endpoint())
-            .args(arguments)
-            .stdin(Stdio::null())
-            .output()
-            .expect("run command");
-        let text = |bytes| String::from_utf8(bytes).expect("text");
-        (output.status.code(), text(output.stdout), text(output.stderr))
-    };
-    let (code, stdout, stderr) = run(&["get", "baskets", "told", "--explain", "--r", "all"]);
-    assert_eq!(code, Some(0), "{stderr}");
+    let run = |arguments: &[&str]| node.cli(arguments).assert_exit_code(0);
+    let stdout = run(&["get", "baskets", "told", "--explain", "--r", "all"]).text();
     let first = stdout.lines().next().expect("a line");
     assert!(first.contains("merged 2 siblings"), "{first}");
     for text in
@@ -315,16 +297,12 @@ fn cli_prints_explanation() {
     {
         assert!(stdout.contains(text), "{text} is not in\n{stdout}");
     }
-    let (code, stdout, stderr) = run(&["get", "baskets", "told", "--explain", "--json"]);
-    assert_eq!(code, Some(0), "{stderr}");
-    let explanation: Value = serde_json::from_str(&stdout).expect("one JSON document");
+    let explanation = run(&["get", "baskets", "told", "--explain", "--json"]).json();
     assert_eq!(explanation["outcome"], "folded");
     // `--explain` succeeds even if a normal read would fail.
-    let (code, stdout, _) = run(&["get", "baskets", "nothing", "--explain"]);
-    assert_eq!(code, Some(0));
+    let stdout = run(&["get", "baskets", "nothing", "--explain"]).text();
     assert!(stdout.contains("404 not_found"), "{stdout}");
-    let (code, ..) = run(&["get", "baskets", "told", "--explain", "--siblings"]);
-    assert_eq!(code, Some(2));
+    node.cli(&["get", "baskets", "told", "--explain", "--siblings"]).assert_code_only(2);
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! Tests cluster membership on real nodes: discovery, restarts, table propagation, decommissioning
 //! and removal.
 
-use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common::{
-    Cluster, ClusterConfig, KINFOLD_BIN, Request, ResponseExt, StopOnDrop, eventually, free_port,
-    item_url, wait_until,
+    Cluster, ClusterConfig, Request, ResponseExt, StopOnDrop, eventually, free_port, item_url,
+    kinfold_command, output_of, wait_until,
 };
 use hyper::Method;
 use serde_json::{Value, json};
@@ -280,24 +279,12 @@ fn config_file_edit_changes_only_edited_settings() {
     assert_eq!(cluster.client(2).get(&item_url("raw", "k")).assert_status(200).text(), "v");
 }
 
-/// Runs a `kinfold cluster` subcommand against the given endpoint.
-fn run_cluster_command(endpoint: &str, arguments: &[&str]) -> Output {
-    Command::new(KINFOLD_BIN)
-        .env_clear()
-        .args(["--endpoint", endpoint, "cluster"])
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-        .expect("run command")
-}
-
-/// Asserts a command's exit code and returns its stdout followed by its stderr.
+/// Runs a `kinfold cluster` command and asserts its exit code. Returns its stdout and stderr.
 #[track_caller]
-fn checked_output(output: &Output, code: i32) -> String {
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{text}{stderr}");
-    text + &stderr
+fn run_cluster_command(endpoint: &str, arguments: &[&str], code: i32) -> String {
+    let mut command = kinfold_command(&["--endpoint", endpoint, "cluster"]);
+    let output = output_of(command.args(arguments)).assert_code_only(code);
+    output.text() + &output.stderr
 }
 
 /// Waits until exactly these nodes are members, all are ready, and rebalancing has finished.
@@ -358,8 +345,8 @@ fn decommissioned_node_can_rejoin_only_when_wiped() {
     }
     let d = &cluster.nodes[3];
     // Drain the node first, as an operator with a load balancer would.
-    checked_output(&run_cluster_command(&d.endpoint(), &["drain"]), 0);
-    let output = checked_output(&run_cluster_command(&d.endpoint(), &["leave"]), 0);
+    run_cluster_command(&d.endpoint(), &["drain"], 0);
+    let output = run_cluster_command(&d.endpoint(), &["leave"], 0);
     assert!(output.contains("d is leaving"), "{output}");
     wait_for_members(&cluster, &["a", "b", "c"]);
     wait_not_ready(d, "has left the cluster and may be stopped");
@@ -384,13 +371,13 @@ fn removed_dead_node_cannot_rejoin_with_old_data() {
     let detail = a.http().delete("/v1/cluster/members/b").assert_error(409, "member_is_up");
     assert!(detail.contains("kinfold cluster leave"), "{detail}");
     a.http().delete("/v1/cluster/members/nobody").assert_error(404, "no_such_member");
-    let output = checked_output(&run_cluster_command(&a.endpoint(), &["remove", "b"]), 4);
+    let output = run_cluster_command(&a.endpoint(), &["remove", "b"], 4);
     assert!(output.contains("member_is_up"), "{output}");
-    checked_output(&run_cluster_command(&a.endpoint(), &["remove", "nobody"]), 3);
+    run_cluster_command(&a.endpoint(), &["remove", "nobody"], 3);
 
     cluster.nodes[1].kill9();
     cluster.wait_for_peer_status(0, 1, false);
-    let output = checked_output(&run_cluster_command(&a.endpoint(), &["remove", "b", "--json"]), 0);
+    let output = run_cluster_command(&a.endpoint(), &["remove", "b", "--json"], 0);
     let output: Value = serde_json::from_str(&output).expect("one document");
     assert_eq!(output, json!({"node": "b", "status": "removed"}));
     // The removal must be durable once it is acknowledged.
@@ -407,10 +394,10 @@ fn last_member_cannot_leave() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
     let node = &cluster.nodes[0];
     node.http().post("/v1/cluster/leave", "").assert_error(409, "last_member");
-    let output = checked_output(&run_cluster_command(&node.endpoint(), &["leave"]), 4);
+    let output = run_cluster_command(&node.endpoint(), &["leave"], 4);
     assert!(output.contains("let another node join first"), "{output}");
     let two_endpoints = format!("{},{}", node.endpoint(), node.endpoint());
-    let output = checked_output(&run_cluster_command(&two_endpoints, &["leave"]), 2);
+    let output = run_cluster_command(&two_endpoints, &["leave"], 2);
     assert!(output.contains("--endpoint"), "{output}");
     assert_eq!(node.readiness_error(), None);
 }

@@ -8,10 +8,11 @@
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, SharedCluster, eventually, report_skipped,
+    Cluster, ClusterConfig, ClusterHandle, CommandOutput, KINFOLD_BIN, SharedCluster, eventually,
+    output_of, report_skipped,
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -26,38 +27,12 @@ fn shared_cluster() -> ClusterHandle {
     CLUSTER.get(|| Cluster::start(3, ClusterConfig::default()))
 }
 
-struct CommandOutput {
-    code: Option<i32>,
-    stdout: String,
-    stderr: String,
-}
-
-impl From<Output> for CommandOutput {
-    fn from(output: Output) -> Self {
-        CommandOutput {
-            code: output.status.code(),
-            stdout: String::from_utf8(output.stdout).expect("text"),
-            stderr: String::from_utf8(output.stderr).expect("text"),
-        }
-    }
-}
-
 impl CommandOutput {
-    #[track_caller]
-    fn assert_exit_code(self, code: i32) -> Self {
-        assert_eq!(self.code, Some(code), "stdout: {}\nstderr: {}", self.stdout, self.stderr);
-        self
-    }
-
     /// Asserts that stdout or stderr contains `expected`.
     #[track_caller]
     fn assert_output_contains(self, expected: &str) -> Self {
-        assert!(
-            self.stdout.contains(expected) || self.stderr.contains(expected),
-            "{expected:?} is not in\nstdout: {}\nstderr: {}",
-            self.stdout,
-            self.stderr
-        );
+        let output = format!("{}\n{}", self.text(), self.stderr);
+        assert!(output.contains(expected), "{expected:?} is not in\n{output}");
         self
     }
 
@@ -127,8 +102,7 @@ impl ModuleWorkspace {
 
     #[track_caller]
     fn run(&self, program: &str, arguments: &[&str]) -> CommandOutput {
-        let output = self.command(program, arguments).output();
-        output.expect("run command").into()
+        output_of(&mut self.command(program, arguments))
     }
 
     #[track_caller]
@@ -163,7 +137,7 @@ impl ModuleWorkspace {
         let result = self.run_cli(&["reconciler", "build"]);
         if result.stderr.contains("the Rust target wasm32") {
             result
-                .assert_exit_code(1)
+                .assert_code_only(1)
                 .assert_error_contains("rustup target add wasm32-unknown-unknown");
             report_skipped("there is no WebAssembly target");
             return false;
@@ -200,7 +174,7 @@ fn wait_for_value(
         let arguments = ["get", table, "one", "--json", "--endpoint", &endpoint];
         let result = workspace.run_cli(&arguments);
         let response: Value =
-            serde_json::from_str(&result.stdout).map_err(|_| result.stderr.clone())?;
+            serde_json::from_str(&result.text()).map_err(|_| result.stderr.clone())?;
         let actual = response["json"].to_string();
         if actual == expected && response["siblings"] == siblings {
             Ok(())
@@ -262,18 +236,18 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
     );
     workspace
         .run("cargo", &["test", "passes_law_check"])
-        .assert_exit_code(101)
+        .assert_code_only(101)
         .assert_output_contains("not order-free")
         .assert_output_contains("KINFOLD_SEED=");
     assert!(workspace.build(), "an unlawful module still builds");
     workspace
         .run_cli(&["reconciler", "check", "wish-list.wasm"])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_output_contains("not order-free")
         .assert_error_contains("failed the law check");
     workspace
         .push("wish-list.wasm")
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_output_contains("fold(a, b)")
         .assert_error_contains("failed the law check");
     // After the rejected push, the table still uses the previous module.
@@ -285,7 +259,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
     let before = fs::read(&module).expect("the module");
     workspace
         .run_cli(&["reconciler", "build"])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_output_contains("error")
         .assert_error_contains("wish-list failed to build; see cargo's output above");
     assert_eq!(fs::read(&module).expect("the module"), before);
@@ -320,10 +294,10 @@ fn data_type_template_applies_operations() {
         });
     }
     let view = workspace.run_cli(&["get", "polls", "one"]).assert_exit_code(0);
-    assert_eq!(view.stdout.trim(), r#"{"fig":2}"#);
+    assert_eq!(view.text().trim(), r#"{"fig":2}"#);
     workspace
         .run_cli(&["op", "polls", "one", r#"{"vote":""}"#])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_error_contains("a vote needs a choice");
 
     // Summing counts instead of taking the maximum double-counts shared votes, which the law check
@@ -331,7 +305,7 @@ fn data_type_template_applies_operations() {
     workspace.edit_source("*larger = count.max(*larger);", "*larger += count;");
     workspace
         .run("cargo", &["test", "passes_law_check"])
-        .assert_exit_code(101)
+        .assert_code_only(101)
         .assert_output_contains("not ")
         .assert_output_contains("KINFOLD_SEED=");
 }
@@ -355,7 +329,7 @@ fn strict_type_template_rejects_invalid_operations() {
     workspace.push("till.wasm").assert_exit_code(0);
     workspace
         .run_cli(&["table", "set", "tills", "--reconciler", "till"])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_error_contains("strict");
     let set = ["table", "set", "tills", "--consistency", "strict"];
     workspace
@@ -363,12 +337,12 @@ fn strict_type_template_rejects_invalid_operations() {
         .assert_exit_code(0);
     let apply_operation =
         |operation: &str| workspace.run_cli_with_retries(&["op", "tills", "one", operation]);
-    assert_eq!(apply_operation(r#"{"deposit":10}"#).assert_exit_code(0).stdout.trim(), "10");
-    assert_eq!(apply_operation(r#"{"withdraw":7}"#).assert_exit_code(0).stdout.trim(), "3");
+    assert_eq!(apply_operation(r#"{"deposit":10}"#).assert_exit_code(0).text().trim(), "10");
+    assert_eq!(apply_operation(r#"{"withdraw":7}"#).assert_exit_code(0).text().trim(), "3");
     let overdraft_output = workspace.run_cli(&["op", "tills", "one", r#"{"withdraw":7}"#]);
-    overdraft_output.assert_exit_code(4).assert_error_contains("the purse holds 3 coins");
+    overdraft_output.assert_code_only(4).assert_error_contains("the purse holds 3 coins");
     let view = workspace.run_cli(&["get", "tills", "one"]).assert_exit_code(0);
-    assert_eq!(view.stdout.trim(), "3");
+    assert_eq!(view.text().trim(), "3");
 }
 
 #[test]
@@ -386,7 +360,7 @@ fn validator_template_builds_and_uploads() {
     workspace.push("rules.wasm").assert_exit_code(0);
     workspace
         .run_cli(&["table", "set", "ruled", "--reconciler", "rules"])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_error_contains("only validates writes");
 }
 
@@ -397,11 +371,11 @@ fn authoring_errors_suggest_a_remedy() {
         ModuleWorkspace { crate_dir: home.path().to_owned(), home, cluster: shared_cluster() };
     workspace
         .run_cli(&["reconciler", "new", "Wish_List"])
-        .assert_exit_code(2)
+        .assert_code_only(2)
         .assert_error_contains("try \"wish-list\"");
     workspace
         .run_cli(&["reconciler", "build"])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_error_contains("has no Cargo.toml");
     workspace
         .run_cli(&["reconciler", "new", "wish-list", "--json"])
@@ -409,7 +383,7 @@ fn authoring_errors_suggest_a_remedy() {
         .assert_output_contains("\"path\":\"wish-list\"");
     workspace
         .run_cli(&["reconciler", "new", "wish-list"])
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_error_contains("already exists; nothing was written");
 
     let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
@@ -420,7 +394,7 @@ fn authoring_errors_suggest_a_remedy() {
         report_skipped("the error for a missing WebAssembly target: this Rust has the target");
         return;
     }
-    result.assert_exit_code(1).assert_error_contains("contains no toolchain");
+    result.assert_code_only(1).assert_error_contains("contains no toolchain");
     let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
     let result = command
         .env_remove("KINFOLD_WASM_TOOLCHAIN")
@@ -428,7 +402,7 @@ fn authoring_errors_suggest_a_remedy() {
         .output()
         .expect("run command");
     CommandOutput::from(result)
-        .assert_exit_code(1)
+        .assert_code_only(1)
         .assert_error_contains("rustup target add wasm32-unknown-unknown")
         .assert_error_contains("scripts/install-wasm-toolchain.sh");
 }
@@ -460,6 +434,6 @@ fn build_honors_crate_rustflags() {
         }
         // The crate compiles, so the flag was passed. The build only fails because nothing is
         // exported.
-        result.assert_exit_code(1).assert_error_contains("was built, but is not a valid module");
+        result.assert_code_only(1).assert_error_contains("was built, but is not a valid module");
     }
 }

@@ -1,11 +1,11 @@
 //! Tests the module lifecycle: durable upload, rollback, pinning, fetching missed versions,
 //! quarantine and deletion.
 
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, ResponseExt, item_url, read_module, wait_for_response, wait_until,
+};
 use serde_json::{Value, json};
 
 const TABLE_CONFIG: &str = r#"
@@ -14,11 +14,6 @@ fuel = 10_000_000
 
 [tables.raw]
 "#;
-
-fn read_module(name: &str) -> Vec<u8> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    fs::read(dir.join(name)).expect("a prebuilt module")
-}
 
 /// Uploads a prebuilt module under `name`, even if it is unlawful, and returns the response body.
 fn upload(cluster: &Cluster, node: usize, name: &str, file: &str) -> Value {
@@ -35,28 +30,14 @@ fn create_table(cluster: &Cluster, node: usize, name: &str, definition: &Value) 
 /// Waits until a node returns an item's merged value. Returns the value and the
 /// `Kinfold-Reconciler` header.
 fn wait_for_merged_value(cluster: &Cluster, node: usize, path: &str) -> (String, String) {
-    eventually("the item is merged", || {
-        let reply = cluster.client(node).get(path);
-        match reply.status.as_u16() {
-            200 => {
-                let reconciler = reply.header("kinfold-reconciler").expect("reconciler header");
-                Ok((reply.text(), reconciler.to_owned()))
-            }
-            status => Err(format!("{status}: {}", reply.text())),
-        }
-    })
+    let reply = wait_for_response(200, || cluster.client(node).get(path));
+    (reply.text(), reply.header("kinfold-reconciler").expect("reconciler header").to_owned())
 }
 
 /// Writes `value` twice without a context, creating two siblings.
 fn write_siblings(cluster: &Cluster, node: usize, path: &str, value: &str) {
     for _ in 0..2 {
-        eventually("a write is accepted", || {
-            let reply = cluster.client(node).put(path, value.to_owned());
-            match reply.status.as_u16() {
-                204 => Ok(()),
-                status => Err(format!("{status}: {}", reply.text())),
-            }
-        });
+        wait_for_response(204, || cluster.client(node).put(path, value.to_owned()));
     }
 }
 
@@ -75,13 +56,8 @@ fn upload_survives_loss_of_receiving_node() {
     cluster.nodes[0].kill9();
     cluster.nodes[0].wipe_data();
     for node in [1, 2] {
-        let module_info = eventually("the remaining nodes have the module", || {
-            let reply = cluster.client(node).get("/v1/reconcilers/mine");
-            match reply.status.as_u16() {
-                200 => Ok(reply.json_body()),
-                status => Err(status.to_string()),
-            }
-        });
+        let module_info =
+            wait_for_response(200, || cluster.client(node).get("/v1/reconcilers/mine")).json_body();
         assert_eq!(module_info["digest"], response["digest"]);
     }
     let path = item_url("wishes", "k");
@@ -123,9 +99,7 @@ fn catalog_changes_require_majority() {
     upload(&cluster, 0, "other", "test/misbehave.core.wasm");
     create_table(&cluster, 0, "t", &json!({"reconciler": "other"}));
     cluster.nodes[2].resume();
-    wait_until("the third node has the table", || {
-        cluster.client(2).get("/v1/tables/t").status.as_u16() == 200
-    });
+    wait_for_response(200, || cluster.client(2).get("/v1/tables/t"));
 }
 
 #[test]
@@ -252,22 +226,13 @@ fn module_deletion_is_blocked_while_in_use_and_then_permanent() {
     cluster.client(0).delete(path).assert_status(204);
     cluster.restart(2);
     for node in 0..3 {
-        wait_until("the module is deleted on every node", || {
-            cluster.client(node).get("/v1/reconcilers/mine").status.as_u16() == 404
-        });
+        wait_for_response(404, || cluster.client(node).get("/v1/reconcilers/mine"));
     }
     // A new module with the same name starts with an empty history.
     upload(&cluster, 2, "mine", "test/misbehave.core.wasm");
     let document = module_status(&cluster, 2, "mine");
     assert_eq!(document["versions"].as_array().map(Vec::len), Some(1));
     assert_eq!(document["history"].as_array().map(Vec::len), Some(1));
-}
-
-/// Returns the value of the node's metric whose line starts with `line`.
-fn metric(cluster: &Cluster, node: usize, line: &str) -> f64 {
-    let text = cluster.client(node).get("/metrics").assert_status(200).text();
-    let value = text.lines().find_map(|entry| entry.strip_prefix(line)?.trim().parse().ok());
-    value.unwrap_or_else(|| panic!("no {line} in {text}"))
 }
 
 #[test]
@@ -321,11 +286,11 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
     }
     assert!(is_quarantined());
     let gauge = "kinfold_reconciler_quarantined{name=\"mine\"}";
-    assert_eq!(metric(&cluster, 0, gauge), 1.0);
+    assert_eq!(cluster.nodes[0].metric(gauge), 1.0);
     let healthy_item = item_url("t", "good");
     // Writes are still accepted during quarantine.
     write_siblings(&cluster, 0, &healthy_item, "x");
-    let before = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
+    let before = cluster.nodes[0].metric("kinfold_reconciler_runs_total{name=\"mine\"}");
     // Read two items, because the node may let one read run the quarantined module to probe for
     // recovery.
     let reason = ["bad3", "bad4"].map(|key| {
@@ -334,7 +299,7 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
         reason.expect("a reason").to_owned()
     });
     assert!(reason.iter().any(|reason| reason.contains("quarantined")), "{reason:?}");
-    let after = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
+    let after = cluster.nodes[0].metric("kinfold_reconciler_runs_total{name=\"mine\"}");
     assert!(after <= before + 1.0, "one probe at most: {before}, then {after}");
 
     // The node periodically retries the quarantined module. Successful merges end the quarantine
@@ -345,7 +310,7 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
         !is_quarantined()
     });
     assert_eq!(cluster.client(0).get(&healthy_item).assert_status(200).text(), "xx");
-    assert_eq!(metric(&cluster, 0, gauge), 0.0);
+    assert_eq!(cluster.nodes[0].metric(gauge), 0.0);
 
     // Trigger the quarantine again; a rollback must end it immediately.
     wait_until("the module is quarantined again", || {

@@ -2,14 +2,12 @@
 //! built-in reconcilers under concurrent writes. Each module's merge rules are tested in its own
 //! crate.
 
-use std::fs;
-use std::path::Path;
 use std::thread;
 
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, Request, ResponseExt, SharedCluster, eventually,
-    item_url,
+    item_url, read_module, wait_for_response,
 };
 use serde_json::{Value, json};
 
@@ -37,11 +35,6 @@ reconciler = "pn-counter"
 fn shared_cluster() -> ClusterHandle {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
-}
-
-fn read_module(name: &str) -> Vec<u8> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    fs::read(dir.join(name)).expect("a prebuilt module")
 }
 
 /// Uploads the `misbehave` test module under `name`. The module treats an item's value as a
@@ -81,18 +74,9 @@ fn create_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
 
 /// Waits until a node has a module, and returns the module's bytes.
 fn wait_for_module(http: &crate::common::HttpClient, name: &str) -> Vec<u8> {
-    eventually(&format!("{name} has arrived"), || {
-        let request = with_header(
-            Request::get(format!("/v1/reconcilers/{name}")),
-            "accept",
-            "application/wasm",
-        );
-        let response = http.send(request);
-        match response.status.as_u16() {
-            200 => Ok(response.body.to_vec()),
-            status => Err(format!("{status}: {}", response.problem().detail)),
-        }
-    })
+    let request = Request::get(format!("/v1/reconcilers/{name}"));
+    let request = with_header(request, "accept", "application/wasm");
+    wait_for_response(200, || http.send(request.clone())).body.to_vec()
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::common::http::with_header;
-use crate::common::{Cluster, ClusterConfig, Node, Request, ResponseExt};
+use crate::common::{Cluster, ClusterConfig, Request, ResponseExt};
 
 /// The approximate size of the large request bodies.
 const BODY_BYTES: usize = 4_000_000;
@@ -17,12 +17,6 @@ fn repeat(element: &str, count: usize) -> String {
 
 fn fill(element: &str) -> String {
     repeat(element, BODY_BYTES / (element.len() + 1))
-}
-
-fn peak_bytes(node: &Node) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("a status");
-    let mut words = status.split_whitespace().skip_while(|word| *word != "VmHWM:");
-    words.nth(1).expect("a peak").parse::<usize>().expect("kilobytes") << 10
 }
 
 /// Builds a request for a DynamoDB operation or a path of the HTTP API.
@@ -96,9 +90,9 @@ fn memory_is_proportional_to_request_size() {
     ] {
         // Writing 5 resets the peak to the current resident size.
         std::fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").expect("a reset");
-        let before = peak_bytes(node);
+        let before = node.peak_memory_bytes();
         let response = node.http().send(request(target, template.replace('@', &content))).text();
-        let growth = peak_bytes(node).saturating_sub(before);
+        let growth = node.peak_memory_bytes().saturating_sub(before);
         if growth > MAX_GROWTH_BYTES || !response.contains(expected) {
             failures.push(format!("{target} {template}: {} MB, {response:.200}", growth >> 20));
         }

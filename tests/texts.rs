@@ -2,15 +2,12 @@
 //! merge results are equivalent but not byte-identical. The edit semantics are tested in
 //! `reconcilers/sequence`.
 
-use std::fs;
-use std::path::Path;
-
 use serde_json::{Value, json};
 
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, Reply, Request, ResponseExt, SharedCluster, eventually,
-    item_url, wait_until,
+    item_url, read_module, wait_until,
 };
 
 const TABLE_CONFIG: &str = r#"
@@ -180,11 +177,8 @@ fn a_strict_text_takes_operations_only() {
 #[test]
 fn equivalent_merge_results_with_different_bytes_converge() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(""));
-    let module =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt/test/unsorted.wasm");
-    let response = cluster
-        .client(0)
-        .put("/v1/reconcilers/words", fs::read(module).expect("a prebuilt module"));
+    let module = read_module("test/unsorted.wasm");
+    let response = cluster.client(0).put("/v1/reconcilers/words", module);
     assert_eq!(response.assert_status(201).json_body()["laws"]["verdict"], "no counterexample");
     let definition = json!({"reconciler": "words", "r": 1, "w": 1}).to_string();
     cluster.client(0).put("/v1/tables/words", definition).assert_status(201);

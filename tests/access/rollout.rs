@@ -189,7 +189,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     run_cli_ok(&dir, &["cluster", "ready"], &[("KINFOLD_LISTEN", &rollout.cluster.seeds()[0])]);
     let plaintext_check =
         run_cli(&dir, &["cluster", "ready"], &[("KINFOLD_ENDPOINT", &plain_endpoint)]);
-    assert!(!plaintext_check.status.success(), "TLS is required");
+    assert_ne!(plaintext_check.code, Some(0), "TLS is required");
     run_cli_ok(&dir, &["backup", "all.backup"], &admin_env);
     assert_eq!(rollout.metric_sum(0, "kinfold_unproven_peers_total"), 0.0);
     assert_eq!(rollout.metric_sum(0, "kinfold_plain_connections_total{from=\"this_node\"}"), 0.0);
@@ -272,9 +272,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
         node.log_text().contains("has a different secret")
             || node.log_text().contains("other_secret")
     });
-    wait_until("the rejecting node logs the secret mismatch", || {
-        rollout.cluster.nodes[0].log_text().contains("node c has a different secret")
-    });
+    rollout.cluster.nodes[0].wait_for_log("node c has a different secret");
     assert!(node.readiness_error().is_some());
     // With the correct secret, the node rejoins.
     assert!(node.stop().success());
@@ -316,8 +314,8 @@ fn invalid_access_config_prevents_startup() {
     // `access init` does not overwrite an existing secret, and access keys are rejected as
     // command-line arguments.
     let second_init = run_cli(dir, &["access", "init"], &[]);
-    assert!(!second_init.status.success());
+    assert_ne!(second_init.code, Some(0));
     let output = run_cli(dir, &["table", "list", "--key", "kf_secret"], &[]);
-    let log = String::from_utf8_lossy(&output.stderr).into_owned();
+    let log = output.stderr;
     assert!(log.contains("revoke it") && !log.contains("kf_secret"), "{log}");
 }

@@ -1,33 +1,20 @@
 //! Tests that the endpoints and credentials printed by `kinfold dev --secure` work.
 
-use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
 use super::run_cli_ok;
-use crate::common::{KINFOLD_BIN, kill_on_exit, signals, wait_for_child};
+use crate::common::{DevCluster, kinfold_command};
 
 #[test]
 fn secure_dev_cluster_prints_working_credentials() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut child = Command::new(KINFOLD_BIN)
-        .args(["dev", "--secure", "--port-base", "0", "--json"])
-        .env_clear()
-        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
-        .current_dir(dir.path())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("run kinfold");
-    kill_on_exit(&child);
-    let mut line = String::new();
-    let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
-    output.read_line(&mut line).expect("read startup line");
-    let cluster_info: Value = serde_json::from_str(&line).expect("JSON");
+    let mut command = kinfold_command(&["dev", "--secure"]);
+    let mut dev = DevCluster::start(command.current_dir(dir.path()).stderr(Stdio::null()));
     let text = |value: &Value| value.as_str().expect("text").to_owned();
-    let endpoint = text(&cluster_info["nodes"][1]["endpoint"]);
-    let (ca, key_file) = (text(&cluster_info["ca"]), text(&cluster_info["key_file"]));
+    let endpoint = text(&dev.info["nodes"][1]["endpoint"]);
+    let (ca, key_file) = (text(&dev.info["ca"]), text(&dev.info["key_file"]));
     let common_args = ["--endpoint", &endpoint, "--ca", &ca, "--key-file", &key_file];
     let run_authenticated =
         |arguments: &[&str]| run_cli_ok(dir.path(), &[arguments, &common_args].concat(), &[]);
@@ -51,13 +38,12 @@ fn secure_dev_cluster_prints_working_credentials() {
     assert!(report.to_string().contains("\"ok\""), "{report}");
 
     // The generated curl config must work too, if curl is installed.
-    let curl_config = text(&cluster_info["curl_config"]);
+    let curl_config = text(&dev.info["curl_config"]);
     let curl_output = Command::new("curl")
         .args(["-s", "-K", &curl_config, &format!("{endpoint}/v1/tables/profiles/items/ann")])
         .output();
     if let Ok(curl_output) = curl_output {
         assert_eq!(curl_output.stdout, b"{\"name\":\"Ann\"}");
     }
-    signals::terminate(&child);
-    assert!(wait_for_child(&mut child).success());
+    dev.stop();
 }

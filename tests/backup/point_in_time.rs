@@ -51,7 +51,7 @@ fn point_in_time_restore_preserves_total_balance() {
     let (node, fixture) = (cluster.client(0), BackupFixture::new(&cluster));
     let operations_path =
         |table: &str, account: u64| format!("{}/operations", item_url(table, account.to_string()));
-    crate::strict::wait_fully_replicated(&cluster.nodes[0]);
+    crate::common::wait_fully_replicated(&cluster.nodes[0]);
     for (bank, account) in accounts() {
         node.post(&operations_path(bank, account), r#"{"set":100,"min":0}"#).assert_status(200);
     }
@@ -88,7 +88,7 @@ fn point_in_time_restore_preserves_total_balance() {
         node.delete(&item_url("north", "5")).assert_status(204);
         node.post(&operations_path("north", 9), r#"{"set":1}"#).assert_status(200);
         cluster.restart(2);
-        crate::strict::wait_fully_replicated(&cluster.nodes[0]);
+        crate::common::wait_fully_replicated(&cluster.nodes[0]);
         fixture.run(&["backup", "all.backup"], 0);
     });
 

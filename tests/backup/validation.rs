@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::common::{ClusterConfig, item_url};
+use crate::common::{ClusterConfig, item_url, read_module};
 
 const TABLE_CONFIG: &str = r#"
 [tables.accounts]
@@ -23,9 +23,7 @@ fn validation_settings_survive_restore_and_copy() {
     let run = |line: &str, code| fixture.run(&line.split(' ').collect::<Vec<_>>(), code);
     let put = |table, value: Value| node.put(&item_url(table, "new"), value.to_string());
     let push = |file: &str| {
-        let path =
-            format!("{}/reconcilers/prebuilt/test/accounts/{file}", env!("CARGO_MANIFEST_DIR"));
-        let module = std::fs::read(path).expect("a prebuilt module");
+        let module = read_module(&format!("test/accounts/{file}"));
         let response = node.put("/v1/reconcilers/rules?confirm=rules", module);
         assert!(response.status.is_success(), "{}", response.text());
     };

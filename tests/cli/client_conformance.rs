@@ -668,15 +668,8 @@ fn shop_example_survives_node_restart() {
 #[test]
 fn client_routes_requests_directly_to_primaries() {
     let cluster = Cluster::start(5, ClusterConfig::from_toml("[tables.raw]\n"));
-    let forwarded_request_count = || -> f64 {
-        let forwarded_by = |node: &Node| -> f64 {
-            let text = String::from_utf8(node.http().get("/metrics").body.to_vec()).expect("text");
-            let mut lines = text.lines();
-            let line = lines.find_map(|line| line.strip_prefix("kinfold_forwarded_total "));
-            line.and_then(|count| count.parse().ok()).expect("a count")
-        };
-        cluster.nodes.iter().map(forwarded_by).sum()
-    };
+    let forwarded_request_count =
+        || -> f64 { cluster.nodes.iter().map(|node| node.metric("kinfold_forwarded_total")).sum() };
     let client = client(&cluster);
     let send_requests = || {
         runtime().block_on(async {

@@ -43,15 +43,11 @@ fn sighup_reloads_config() {
     send_sighup(node);
     wait_until("the table is there", || node.http().get("/v1/tables/more").status == 200);
     let restart_notice = "these changes take effect after a restart: node.weight";
-    wait_until("the node logs the settings that need a restart", || {
-        node.log_text().contains(restart_notice)
-    });
+    node.wait_for_log(restart_notice);
     // An invalid config is rejected, and the previous one stays in effect.
     fs::write(&file, "[node]\nname = \"\"\n").expect("write file");
     send_sighup(node);
-    wait_until("the failed reload is logged", || {
-        node.log_text().contains("keeping the previous config")
-    });
+    node.wait_for_log("keeping the previous config");
     node.http().put(&item_url("more", "k"), "v").assert_status(204);
     fs::write(&file, text).expect("write file");
 }

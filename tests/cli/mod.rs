@@ -13,8 +13,7 @@ mod strict_tables;
 
 use std::fs;
 use std::io::Write;
-use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Stdio;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +21,8 @@ use kinfold_reconcile::registry::built_ins;
 use serde_json::{Value, json};
 
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, SharedCluster, free_port, wait_for_child,
+    Cluster, ClusterConfig, ClusterHandle, CommandOutput, SharedCluster, cli_command, free_port,
+    prebuilt_module_path, wait_for_child,
 };
 
 const TABLE_CONFIG: &str = r#"
@@ -57,72 +57,10 @@ fn shared_cluster() -> ClusterHandle {
     CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
 }
 
-/// The exit code and captured output of a CLI command.
-struct CommandOutput {
-    code: Option<i32>,
-    stdout: Vec<u8>,
-    stderr: String,
-}
-
-impl From<Output> for CommandOutput {
-    fn from(output: Output) -> Self {
-        CommandOutput {
-            code: output.status.code(),
-            stdout: output.stdout,
-            stderr: String::from_utf8(output.stderr).expect("text"),
-        }
-    }
-}
-
-impl CommandOutput {
-    /// Asserts the exit code. For a failure, also asserts that stderr is a single error line.
-    #[track_caller]
-    fn assert_exit_code(self, code: i32) -> Self {
-        let stdout = String::from_utf8_lossy(&self.stdout).into_owned();
-        assert_eq!(self.code, Some(code), "stdout: {stdout}\nstderr: {}", self.stderr);
-        if code != 0 {
-            assert_eq!(self.stderr.lines().count(), 1, "{}", self.stderr);
-            assert!(self.stderr.starts_with("kinfold: "), "{}", self.stderr);
-        }
-        self
-    }
-
-    #[track_caller]
-    fn assert_stderr_contains(self, expected: &str) -> Self {
-        assert!(self.stderr.contains(expected), "{expected:?} is not in {}", self.stderr);
-        self
-    }
-
-    fn text(&self) -> String {
-        String::from_utf8(self.stdout.clone()).expect("text")
-    }
-
-    #[track_caller]
-    fn json(&self) -> Value {
-        serde_json::from_slice(&self.stdout).expect("one JSON document")
-    }
-}
-
-fn cli_command(endpoint: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(KINFOLD_BIN);
-    command
-        .env_clear()
-        .envs(crate::common::module_cache::ENV)
-        .env("KINFOLD_ENDPOINT", endpoint)
-        .args(arguments)
-        .stdin(Stdio::null());
-    command
-}
-
 /// Runs a CLI command against one node of the cluster.
 #[track_caller]
 fn run_cli(cluster: &Cluster, node: usize, arguments: &[&str]) -> CommandOutput {
-    cli_command(&cluster.nodes[node].endpoint(), arguments).output().expect("run command").into()
-}
-
-fn prebuilt_module_path(name: &str) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    dir.join(name).to_str().expect("text").to_owned()
+    cluster.nodes[node].cli(arguments)
 }
 
 #[test]

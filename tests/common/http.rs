@@ -120,6 +120,15 @@ impl HttpClient {
     }
 }
 
+/// Repeats a request until its response has this status, and returns that response.
+#[track_caller]
+pub fn wait_for_response(status: u16, mut send: impl FnMut() -> Reply) -> Reply {
+    super::eventually(&format!("the response is {status}"), || match send() {
+        response if response.status == status => Ok(response),
+        other => Err(format!("{}: {}", other.status, String::from_utf8_lossy(&other.body))),
+    })
+}
+
 /// Adds a header to a request.
 pub fn with_header(request: Request, name: &'static str, value: &str) -> Request {
     request.header(HeaderName::from_static(name), value).expect("a header")

@@ -8,6 +8,7 @@
 // Each test binary includes this module but uses only part of it.
 #![allow(dead_code, unused_imports)]
 
+mod cli;
 pub mod http;
 mod logs;
 pub mod module_cache;
@@ -27,10 +28,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-pub use http::{HttpClient, ResponseExt, item_url};
+pub use cli::{CommandOutput, DevCluster, cli_command, kinfold_command, output_of};
+pub use http::{HttpClient, ResponseExt, item_url, wait_for_response};
 pub use kinfold_client::{Reply, Request};
 pub use logs::assert_no_logged_errors;
 pub use priority::use_batch_scheduling;
@@ -55,6 +57,8 @@ pub const TEST_PARTITIONS: u32 = 16;
 pub const DEFAULT_PARTITIONS: u32 = 256;
 /// Number of trailing log lines printed per node when a test fails.
 const LOG_TAIL_LINES: usize = 60;
+/// Number of trailing log lines in a panic message. CI shows only a message's first eight lines.
+const PANIC_LOG_LINES: usize = 5;
 
 /// Reports that the current test, or a part of it, cannot run on this machine.
 ///
@@ -65,6 +69,16 @@ pub fn report_skipped(reason: &str) {
     // Write directly to stderr: the test runner would capture `eprintln!` output and discard it,
     // because the test passes.
     std::io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
+}
+
+/// Returns the path of a file in `reconcilers/prebuilt`.
+pub fn prebuilt_module_path(name: &str) -> String {
+    format!("{}/reconcilers/prebuilt/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Reads a file in `reconcilers/prebuilt`.
+pub fn read_module(name: &str) -> Vec<u8> {
+    fs::read(prebuilt_module_path(name)).expect("a prebuilt module")
 }
 
 /// Returns a TCP port that is currently unused.
@@ -205,15 +219,21 @@ impl Node {
 
     /// Writes the node's config file.
     pub fn configure(&self, seeds: &[String], toml: &str) {
-        let text = format!(
-            "[node]\nname = {:?}\nlisten = {:?}\ndata_dir = {:?}\nseeds = {seeds:?}\n\n\
-             [cluster]\npartitions = {}\ngossip_interval = \"100ms\"\n\n{toml}\n",
+        self.write_config(&format!(
+            "{}[cluster]\npartitions = {}\ngossip_interval = \"100ms\"\n\n{toml}\n",
+            self.node_section(seeds),
+            self.partitions
+        ));
+    }
+
+    /// Returns the `[node]` section of the node's config file.
+    pub fn node_section(&self, seeds: &[String]) -> String {
+        format!(
+            "[node]\nname = {:?}\nlisten = {:?}\ndata_dir = {:?}\nseeds = {seeds:?}\n\n",
             self.name,
             self.address(),
-            self.data_dir(),
-            self.partitions,
-        );
-        self.write_config(&text);
+            self.data_dir()
+        )
     }
 
     /// Replaces the node's config file with exactly `text`.
@@ -321,6 +341,45 @@ impl Node {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
+    fn log_tail(&self, line_count: usize) -> String {
+        let log_text = self.log_text();
+        let lines: Vec<&str> = log_text.lines().collect();
+        lines[lines.len().saturating_sub(line_count)..].join("\n")
+    }
+
+    /// Waits until the node's log contains `expected`.
+    #[track_caller]
+    pub fn wait_for_log(&self, expected: &str) {
+        let description = format!("node {} logs {expected:?}", self.name);
+        wait_until(&description, || self.log_text().contains(expected));
+    }
+
+    /// Runs a CLI command against this node.
+    pub fn cli(&self, arguments: &[&str]) -> CommandOutput {
+        output_of(&mut cli_command(&self.endpoint(), arguments))
+    }
+
+    /// Reads a metric by its name and labels. Fails if the node is unreachable or lacks the series.
+    pub fn try_metric(&self, series: &str) -> Result<f64, String> {
+        let response = self.http().try_send(Request::get("/metrics"));
+        let text = response.map_err(|error| error.to_string())?.text();
+        let value = text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok());
+        value.ok_or_else(|| format!("node {} does not export {series}", self.name))
+    }
+
+    /// Reads a metric that the node must export.
+    #[track_caller]
+    pub fn metric(&self, series: &str) -> f64 {
+        self.try_metric(series).expect("a metric")
+    }
+
+    /// Returns the peak resident memory of the node's process. Requires Linux.
+    pub fn peak_memory_bytes(&self) -> usize {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("a status");
+        let mut words = status.split_whitespace().skip_while(|word| *word != "VmHWM:");
+        words.nth(1).expect("a peak").parse::<usize>().expect("kilobytes") << 10
+    }
+
     pub fn http(&self) -> &'static HttpClient {
         *self.http.read().expect("lock is not poisoned")
     }
@@ -357,10 +416,14 @@ impl Node {
         Ok(members.iter().filter(is_up).count())
     }
 
-    /// Waits until the node's readiness check passes.
+    /// Waits until the node's readiness check passes. Panics at once if the process has exited.
     #[track_caller]
     pub fn wait_ready(&self) {
         eventually(&format!("node {} is ready", self.name), || {
+            let exit = self.lock().as_mut().and_then(|child| child.try_wait().expect("a child"));
+            if let Some(status) = exit {
+                panic!("node {} exited ({status}):\n{}", self.name, self.log_tail(PANIC_LOG_LINES));
+            }
             self.readiness_error().map_or(Ok(()), Err)
         });
         module_cache::save_from_node(&self.data_dir());
@@ -376,6 +439,14 @@ impl Node {
         };
         members.iter().map(hint_count).filter(|(_, count)| *count > 0).collect()
     }
+}
+
+/// Waits until the node reports that all strict tables are fully replicated.
+#[track_caller]
+pub fn wait_fully_replicated(node: &Node) {
+    wait_until("strict tables are fully replicated", || {
+        node.try_cluster_status().unwrap_or_default()["strict"]["says"] == json!([])
+    });
 }
 
 /// Waits for a child process to exit. Panics on timeout.
@@ -464,8 +535,7 @@ impl Cluster {
             for node in &self.nodes {
                 if node.has_exited() {
                     // A node that has exited will not recover, so stop waiting.
-                    let last_line = node.log_text().lines().last().map(str::to_owned);
-                    let last_line = last_line.unwrap_or_default();
+                    let last_line = node.log_tail(1);
                     assert!(last_line.contains("cannot listen"), "node {}: {last_line}", node.name);
                     return Ok(false);
                 }
@@ -546,11 +616,8 @@ impl Cluster {
     /// Prints the tail of each node's log, to help diagnose a test failure.
     fn print_logs(&self) {
         for node in &self.nodes {
-            let log_text = node.log_text();
-            let lines: Vec<&str> = log_text.lines().collect();
-            let tail_start = lines.len().saturating_sub(LOG_TAIL_LINES);
             eprintln!("---- node {} ({})", node.name, node.address());
-            eprintln!("{}", lines[tail_start..].join("\n"));
+            eprintln!("{}", node.log_tail(LOG_TAIL_LINES));
         }
     }
 }

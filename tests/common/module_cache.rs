@@ -5,11 +5,11 @@
 //! identical module bytes.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use super::{DevCluster, kinfold_command};
 
 const SHARED_CACHE_DIR: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kinfold/compiled");
 
@@ -25,20 +25,7 @@ pub fn copy_to_node(data_dir: &Path) {
 
 /// Fills the cache with the built-in modules, which the first nodes would otherwise all compile at once.
 fn compile_built_ins() {
-    let mut child = Command::new(super::KINFOLD_BIN)
-        .args(["dev", "--nodes", "1", "--port-base", "0", "--json"])
-        .env_clear()
-        .envs(ENV)
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("run kinfold");
-    super::kill_on_exit(&child);
-    // `kinfold dev` prints one line once its modules are compiled.
-    let mut stdout = BufReader::new(child.stdout.take().expect("a pipe"));
-    stdout.read_line(&mut String::new()).expect("UTF-8");
-    super::signals::terminate(&child);
-    super::wait_for_child(&mut child);
-    super::cancel_kill_on_exit(&child);
+    DevCluster::start(&mut kinfold_command(&["dev", "--nodes", "1"])).stop();
 }
 
 /// Adds the modules that a node has compiled to the shared cache.

@@ -10,7 +10,7 @@ use super::{
     TABLE_CONFIG, dry_run, dry_run_path, numbered_keys, read_module, wait_for_replication,
     write_siblings,
 };
-use crate::common::{Cluster, ClusterConfig, HttpClient, ResponseExt, eventually, item_url};
+use crate::common::{Cluster, ClusterConfig, HttpClient, ResponseExt, item_url, wait_for_response};
 
 #[test]
 fn dry_run_skips_unreachable_replica() {
@@ -78,8 +78,5 @@ fn dry_runs_are_exclusive_and_cancelled_on_disconnect() {
     node.http().put(&item_url("slow", "other"), "x").assert_status(204);
     node.http().get(&item_url("slow", "other")).assert_status(200);
     drop(first_connection);
-    eventually("a new dry run is accepted", || match start_second_run().status.as_u16() {
-        200 => Ok(()),
-        status => Err(status.to_string()),
-    });
+    wait_for_response(200, start_second_run);
 }

@@ -6,8 +6,6 @@ mod module_updates;
 
 use std::fs;
 use std::ops::Deref;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kinfold_cluster::catalog::Digest;
@@ -15,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::common::http::with_header;
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
-    eventually, item_url,
+    Cluster, ClusterConfig, ClusterHandle, Node, Request, ResponseExt, SharedCluster, eventually,
+    item_url, prebuilt_module_path, read_module,
 };
 
 const TABLE_CONFIG: &str = r#"
@@ -67,14 +65,6 @@ fn shared_cluster() -> ExclusiveCluster {
         shared: CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG))),
         _guard: guard,
     }
-}
-
-fn wasm_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt").join(name)
-}
-
-fn read_module(name: &str) -> Vec<u8> {
-    fs::read(wasm_path(name)).expect("a prebuilt module")
 }
 
 fn dry_run_path(table: &str) -> String {
@@ -417,28 +407,6 @@ fn dry_run_streams_progress_as_ndjson() {
     }
 }
 
-struct CommandOutput {
-    code: Option<i32>,
-    stdout: String,
-    stderr: String,
-}
-
-fn run_cli(node: &Node, arguments: &[&str]) -> CommandOutput {
-    let output = Command::new(KINFOLD_BIN)
-        .env_clear()
-        .envs(crate::common::module_cache::ENV)
-        .env("KINFOLD_ENDPOINT", node.endpoint())
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-        .expect("run command");
-    CommandOutput {
-        code: output.status.code(),
-        stdout: String::from_utf8(output.stdout).expect("text"),
-        stderr: String::from_utf8(output.stderr).expect("text"),
-    }
-}
-
 #[test]
 fn dry_run_command_prints_differences_and_sets_exit_code() {
     let cluster = Cluster::start(
@@ -452,30 +420,28 @@ fn dry_run_command_prints_differences_and_sets_exit_code() {
         "shopping",
         &[r#"{"apple":1,"egg":6}"#, r#"{"pear":1,"egg":6}"#],
     );
-    let same_module_output =
-        run_cli(node, &["reconciler", "dry-run", "cart-union", "--table", "notes"]);
+    let same_module_output = node.cli(&["reconciler", "dry-run", "cart-union", "--table", "notes"]);
     assert_eq!(same_module_output.code, Some(0), "{}", same_module_output.stderr);
-    assert!(same_module_output.stdout.contains("sibling sets"), "{}", same_module_output.stdout);
-    assert!(!same_module_output.stdout.contains('≠'), "{}", same_module_output.stdout);
+    assert!(same_module_output.text().contains("sibling sets"), "{}", same_module_output.text());
+    assert!(!same_module_output.text().contains('≠'), "{}", same_module_output.text());
 
-    let file = wasm_path("lww.wasm");
-    let file = file.to_str().expect("text");
-    let output = run_cli(node, &["reconciler", "dry-run", file, "--table", "notes"]);
+    let file = &prebuilt_module_path("lww.wasm");
+    let output = node.cli(&["reconciler", "dry-run", file, "--table", "notes"]);
     assert_eq!(output.code, Some(7), "{}", output.stderr);
     assert!(output.stderr.contains("1 differ"), "{}", output.stderr);
     for text in ["not stored", "shopping", "≠   apple: 1", "    egg: 6", "fuel p50"] {
-        assert!(output.stdout.contains(text), "{text} is not in\n{}", output.stdout);
+        assert!(output.text().contains(text), "{text} is not in\n{}", output.text());
     }
     let digest = Digest::of(&read_module("released/lww.wasm")).to_string();
     let arguments =
         ["reconciler", "dry-run", &digest, "--table", "notes", "--limit", "5", "--json"];
-    let output = run_cli(node, &arguments);
+    let output = node.cli(&arguments);
     assert_eq!(output.code, Some(7), "{}", output.stderr);
-    let report: Value = serde_json::from_str(&output.stdout).expect("one JSON document");
+    let report = output.json();
     assert_eq!((&report["different"], &report["limit"]), (&json!(1), &json!(5)));
 
-    let output = run_cli(node, &["reconciler", "dry-run", "nobody", "--table", "notes"]);
+    let output = node.cli(&["reconciler", "dry-run", "nobody", "--table", "notes"]);
     assert_eq!(output.code, Some(3), "{}", output.stderr);
-    let output = run_cli(node, &["reconciler", "dry-run", "no/such.wasm", "--table", "notes"]);
+    let output = node.cli(&["reconciler", "dry-run", "no/such.wasm", "--table", "notes"]);
     assert_eq!(output.code, Some(1), "{}", output.stderr);
 }

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{
-    read_module, run_cli, shared_cluster, wait_for_replication, wasm_path, write_siblings,
+use super::{read_module, shared_cluster, wait_for_replication, write_siblings};
+use crate::common::{
+    Cluster, Request, ResponseExt, item_url, prebuilt_module_path, wait_for_response,
 };
-use crate::common::{Cluster, Request, ResponseExt, eventually, item_url};
 
 fn upload_module(cluster: &Cluster, name: &str, query: &str, module: &str) -> crate::common::Reply {
     let request = Request::put(format!("/v1/reconcilers/{name}{query}"), read_module(module));
@@ -18,12 +18,7 @@ fn create_table(cluster: &Cluster, name: &str, reconciler: &str) {
     let path = format!("/v1/tables/{name}");
     cluster.client(0).put(&path, definition).assert_status(201);
     for node in &cluster.nodes {
-        eventually(&format!("{} has the table {name}", node.name), || {
-            match node.http().get(&path).status.as_u16() {
-                200 => Ok(()),
-                status => Err(status.to_string()),
-            }
-        });
+        wait_for_response(200, || node.http().get(&path));
     }
 }
 
@@ -115,14 +110,14 @@ fn states_stay_readable_across_module_versions() {
     assert_eq!(health["last_regression"]["item"], item_url("bags", "old"));
     let metrics = cluster.client(0).get("/metrics").assert_status(200).text();
     assert!(metrics.contains("kinfold_reconciler_regressed_items{name=\"bag\"} 1"), "{metrics}");
-    let failures = run_cli(&cluster.nodes[2], &["reconciler", "failures", "bag"]);
+    let failures = cluster.nodes[2].cli(&["reconciler", "failures", "bag"]);
     assert_eq!(failures.code, Some(7), "{}", failures.stderr);
     assert!(
-        failures.stdout.contains("old") && !failures.stdout.contains("new"),
+        failures.text().contains("old") && !failures.text().contains("new"),
         "{}",
-        failures.stdout
+        failures.text()
     );
-    let listing = run_cli(&cluster.nodes[0], &["reconciler", "list"]).stdout;
+    let listing = cluster.nodes[0].cli(&["reconciler", "list"]).text();
     assert!(listing.contains("REJECTS 1 items"), "{listing}");
 
     cluster.client(0).post("/v1/reconcilers/bag/rollback?confirm=bag", "{}").assert_status(200);
@@ -139,16 +134,13 @@ fn replay_command_merges_stored_siblings_locally() {
     create_table(&cluster, "desks", "cart-union");
     write_siblings(&cluster, "desks", "desk", &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
     wait_for_replication(&cluster, "desks", &["desk".to_owned()], 2);
-    let file = wasm_path("cart-union.wasm");
-    let file = file.to_str().expect("text");
+    let file = &prebuilt_module_path("cart-union.wasm");
     let node = &cluster.nodes[0];
-    let replay_output = run_cli(node, &["reconciler", "replay", file, "desks", "desk"]);
+    let replay_output = node.cli(&["reconciler", "replay", file, "desks", "desk"]);
     assert_eq!(replay_output.code, Some(0), "{}", replay_output.stderr);
-    assert!(replay_output.stdout.contains(r#"{"apple":1,"pear":1}"#), "{}", replay_output.stdout);
-    let unlawful_module_path = wasm_path("test/mistakes/first_wins.wasm");
-    let unlawful_module_path = unlawful_module_path.to_str().expect("text");
-    let replay_output =
-        run_cli(node, &["reconciler", "replay", unlawful_module_path, "desks", "desk"]);
-    assert_eq!(replay_output.code, Some(1), "{}", replay_output.stdout);
-    assert!(replay_output.stdout.contains("not order-free"), "{}", replay_output.stdout);
+    assert!(replay_output.text().contains(r#"{"apple":1,"pear":1}"#), "{}", replay_output.text());
+    let unlawful_module_path = &prebuilt_module_path("test/mistakes/first_wins.wasm");
+    let replay_output = node.cli(&["reconciler", "replay", unlawful_module_path, "desks", "desk"]);
+    assert_eq!(replay_output.code, Some(1), "{}", replay_output.text());
+    assert!(replay_output.text().contains("not order-free"), "{}", replay_output.text());
 }

@@ -100,12 +100,8 @@ fn fast_clock_does_not_expire_items_early() {
         cluster.client(node).put(&url, "value").assert_status(204);
     }
     // Wait for each node's background scan, which would remove any rows that it considers expired.
-    let partitions_scanned = |node: usize| {
-        let metrics = cluster.client(node).get("/metrics").assert_status(200).text();
-        let mut lines = metrics.lines();
-        let count = lines.find_map(|line| line.strip_prefix("kinfold_partitions_derived_total "));
-        count.map_or(0, |count| count.parse::<u64>().expect("a number"))
-    };
+    let partitions_scanned =
+        |node: usize| cluster.nodes[node].metric("kinfold_partitions_derived_total") as u64;
     let partitions =
         cluster.nodes[0].try_cluster_status().expect("a view")["members"][0]["partitions"]
             .as_u64()

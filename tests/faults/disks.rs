@@ -11,7 +11,8 @@ use super::isolation::{enable_loopback, enter_namespaces, run_command};
 use super::shim::{FaultShim, shim_available};
 use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
 use crate::common::{
-    Cluster, ClusterConfig, HttpClient, Request, ResponseExt, eventually, item_url, wait_until,
+    Cluster, ClusterConfig, HttpClient, Request, ResponseExt, eventually, item_url,
+    wait_for_response, wait_until,
 };
 
 /// Number of operations that must succeed between two faults.
@@ -105,9 +106,7 @@ fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
         }
         writes.check(http);
         set_full(false);
-        eventually("writes succeed again", || {
-            writes.put(http).then_some(()).ok_or("507".to_owned())
-        });
+        wait_for_response(204, || cluster.client(1).put(&item_url("raw", "again"), "v"));
         writes.check(http);
     }
     println!(
@@ -357,10 +356,7 @@ fn long_external_read_transaction_does_not_block_writes() {
     }
     assert_eq!(count(&reader), initial_count, "the reader must keep its snapshot");
     let warning = "another process holds a read transaction";
-    eventually("the blocking reader is logged", || {
-        let log = node.log_text();
-        log.contains(warning).then_some(()).ok_or(log)
-    });
+    node.wait_for_log(warning);
     reader.execute_batch("COMMIT").expect("commit");
     drop(reader);
     eventually("the WAL is truncated again", || {
@@ -388,10 +384,7 @@ fn node_with_full_disk_forwards_writes_to_peers() {
         let count = result["items"].as_array().expect("items").len();
         (count, result["cursor"].as_str().expect("a cursor").to_owned())
     };
-    wait_until("the change feed is enabled", || {
-        let result = cluster.client(1).get("/v1/tables/raw/changes");
-        result.status == 200
-    });
+    wait_for_response(200, || cluster.client(1).get("/v1/tables/raw/changes"));
     let (_, mut cursor) = changes("");
     shims[0].set_disk_full(true);
     let mut result = WriteTracker::default();

@@ -20,13 +20,7 @@ pub fn wait_for_recovery(cluster: &Cluster) -> Duration {
 
 /// Returns the number of read repairs that a node has performed since it started.
 fn read_repair_count(node: &Node) -> Result<u64, String> {
-    let response =
-        node.http().try_send(Request::get("/metrics")).map_err(|error| error.to_string())?;
-    let text = String::from_utf8_lossy(&response.body).into_owned();
-    text.lines()
-        .find_map(|line| line.strip_prefix("kinfold_read_repairs_total "))
-        .and_then(|count| count.trim().parse().ok())
-        .ok_or_else(|| "no count of read repairs".to_owned())
+    node.try_metric("kinfold_read_repairs_total").map(|count| count as u64)
 }
 
 /// Reads an item through a node and returns the status and ETag. Fails on any status but 200 and

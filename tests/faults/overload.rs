@@ -54,18 +54,9 @@ fn read_response_head(stream: &mut TcpStream) -> String {
 
 /// Waits until at least `count` item requests are in flight on node 0.
 fn wait_in_flight(cluster: &Cluster, count: usize) {
-    eventually("the requests are in flight", || {
-        let metrics = cluster.client(0).get("/metrics").assert_status(200).text();
-        let line = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("kinfold_requests_in_flight "))
-            .expect("a gauge")
-            .to_owned();
-        // The gauge includes the metrics request itself.
-        match line.parse::<usize>() {
-            Ok(in_flight) if in_flight > count => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    // The gauge includes the metrics request itself.
+    wait_until("the requests are in flight", || {
+        cluster.nodes[0].metric("kinfold_requests_in_flight") > count as f64
     });
 }
 
@@ -105,9 +96,7 @@ fn excess_requests_are_rejected_before_reading_body() {
         metrics.contains(r#"kinfold_requests_total{kind="put",status="503",code="overloaded"} 1"#),
         "{metrics}"
     );
-    wait_until("the overload is logged", || {
-        cluster.nodes[0].log_text().contains("overloaded: requests were rejected")
-    });
+    cluster.nodes[0].wait_for_log("overloaded: requests were rejected");
 }
 
 #[test]
@@ -236,15 +225,6 @@ fn idle_connections_are_closed() {
     });
 }
 
-/// Returns a process's peak resident memory in MiB.
-fn peak_mib(pid: u32) -> u64 {
-    let status =
-        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read process status");
-    let line = status.lines().find(|line| line.starts_with("VmHWM"));
-    let kib = line.and_then(|line| line.split_whitespace().nth(1));
-    kib.expect("a peak").parse::<u64>().expect("a number") >> 10
-}
-
 #[test]
 fn concurrent_reads_of_large_item_use_bounded_memory() {
     const SIBLING_COUNT: usize = 12;
@@ -258,7 +238,7 @@ fn concurrent_reads_of_large_item_use_bounded_memory() {
     // After a restart, the node learns that the item is large by scanning its rows.
     assert_eq!(cluster.nodes[0].stop().code(), Some(0));
     cluster.restart(0);
-    let before = peak_mib(cluster.nodes[0].pid());
+    let before = cluster.nodes[0].peak_memory_bytes() >> 20;
     let list = "/v1/tables/raw/items".to_owned();
     for (path, status) in [(path, 300), (list, 200)] {
         let path = format!("{path}?timeout_ms=60000");
@@ -280,7 +260,7 @@ fn concurrent_reads_of_large_item_use_bounded_memory() {
             }
         });
     }
-    let growth_mib = peak_mib(cluster.nodes[0].pid()) - before;
+    let growth_mib = (cluster.nodes[0].peak_memory_bytes() >> 20) - before;
     // Check that memory stays bounded: if the node did not queue large reads, they would use 630
     // MiB, even in a release build.
     assert!(growth_mib < 400, "{READER_COUNT} readers took {growth_mib} MiB");

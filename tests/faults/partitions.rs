@@ -9,7 +9,7 @@ use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
 use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
 use crate::common::http::with_header;
-use crate::common::{ClusterConfig, Request, ResponseExt, eventually, item_url};
+use crate::common::{ClusterConfig, Request, ResponseExt, eventually, item_url, wait_for_response};
 
 /// Number of operations that must succeed between two faults.
 const OPS_BETWEEN_FAULTS: usize = 60;
@@ -180,12 +180,6 @@ fn duplicate_attempt_does_not_resurrect_deleted_cart() {
     network.heal();
     wait_for_recovery(&cluster);
     for node in 0..3 {
-        eventually("all nodes are read, and have no cart", || {
-            let response = cluster.client(node).get(&format!("{cart}?r=all"));
-            match response.status.as_u16() {
-                404 => Ok(()),
-                status => Err(format!("it is {status}")),
-            }
-        });
+        wait_for_response(404, || cluster.client(node).get(&format!("{cart}?r=all")));
     }
 }

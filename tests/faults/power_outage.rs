@@ -11,9 +11,9 @@ use super::shim::{FaultShim, Fsync, shim_available};
 use super::stored_keys::{stored_keys, unique_key};
 use super::undo_log::revert_unsynced_writes;
 use crate::common::{
-    Cluster, ClusterConfig, Node, Request, ResponseExt, StopOnDrop, item_url, wait_until,
+    Cluster, ClusterConfig, Node, Request, ResponseExt, StopOnDrop, item_url,
+    wait_fully_replicated, wait_until,
 };
-use crate::strict::wait_fully_replicated;
 
 /// The tables, each named after its consistency.
 const TABLES: [&str; 2] = ["eventual", "strict"];

@@ -28,8 +28,8 @@ use super::shim::{FaultShim, shim_available};
 use super::strict_faults::{FAULT_SCHEDULE, Fault, FaultInjector, NODE_COUNT};
 use crate::common::http::with_header;
 use crate::common::{
-    ClusterConfig, HttpClient, LaunchOptions, Node, Reply, Request, ResponseExt, eventually,
-    item_url, report_skipped, wait_until,
+    ClusterConfig, HttpClient, LaunchOptions, Node, Reply, Request, ResponseExt, StopOnDrop,
+    eventually, item_url, report_skipped, wait_until,
 };
 
 /// Number of concurrent clients. It exceeds the number of items, so that clients contend.
@@ -235,7 +235,7 @@ fn run_round(injector: &mut FaultInjector<'_>, round: u64, schedule: &[Fault]) -
             scope.spawn(move || client.run(&nodes))
         };
         let clients: Vec<_> = (0..CLIENT_COUNT).map(start).collect();
-        let stop_guard = StopGuard(&shared.stop);
+        let stop_guard = StopOnDrop(&shared.stop);
         shared.wait_for_progress();
         schedule.iter().for_each(|fault| injector.run_fault(&shared, *fault));
         drop(stop_guard);
@@ -347,13 +347,4 @@ fn checker_detects_acknowledged_uncommitted_write() {
     };
     let violation = (0..MAX_PARTITION_ATTEMPTS).find_map(run_partition_round);
     println!("{}", violation.expect("the check finds a lost write"));
-}
-
-/// Stops the client threads when dropped, including on panic.
-struct StopGuard<'s>(&'s AtomicBool);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }

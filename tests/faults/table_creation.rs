@@ -10,7 +10,8 @@ use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
 use crate::common::http::runtime;
 use crate::common::{
-    Cluster, ClusterConfig, Node, Reply, Request, ResponseExt, eventually, item_url, wait_until,
+    Cluster, ClusterConfig, Node, Reply, Request, ResponseExt, eventually, item_url,
+    wait_fully_replicated, wait_until,
 };
 
 const TABLE_PATH: &str = "/v1/tables/names";
@@ -42,10 +43,7 @@ fn only_one_side_of_partition_creates_table() {
     cluster.start_all();
     let strict = r#"{"consistency":"strict"}"#;
     cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
-    wait_until("strict tables are fully replicated", || {
-        let view = cluster.nodes[0].try_cluster_status().unwrap_or_default();
-        view["strict"]["says"] == json!([])
-    });
+    wait_fully_replicated(&cluster.nodes[0]);
 
     network.split(&[0, 1]);
     for (observer, target) in [(0, 2), (0, 3), (2, 0), (2, 1)] {

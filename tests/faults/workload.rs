@@ -20,7 +20,9 @@ use super::checker::{
     WriteOutcome, check_history,
 };
 use crate::common::http::values;
-use crate::common::{Cluster, HttpClient, Reply, Request, ResponseExt, item_url, wait_until};
+use crate::common::{
+    Cluster, HttpClient, Reply, Request, ResponseExt, StopOnDrop, item_url, wait_until,
+};
 
 /// Config of the tables that the workload uses.
 pub const WORKLOAD_TABLES: &str = "
@@ -103,7 +105,7 @@ pub fn run_workload_with_prefix(
             })
             .collect();
         // The guard stops the clients even if `inject_faults` panics.
-        let stop_guard = StopGuard(&stop);
+        let stop_guard = StopOnDrop(&stop);
         inject_faults(&WorkloadProgress {
             success_count: &success_count,
             client_panicked: &client_panicked,
@@ -115,14 +117,6 @@ pub fn run_workload_with_prefix(
         }
         history
     })
-}
-
-struct StopGuard<'s>(&'s AtomicBool);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Sets a flag if a client thread panics, so that the test stops waiting for progress.

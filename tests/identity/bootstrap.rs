@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{wait_for_log, wait_for_readiness_error};
+use super::wait_for_readiness_error;
 use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, wait_until};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n";
@@ -41,7 +41,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
         });
     cluster.nodes[1].start();
     cluster.nodes[2].start();
-    wait_for_log(first_seed, "joining that cluster");
+    first_seed.wait_for_log("joining that cluster");
     assert!(cluster.wait_healthy());
     for node in &cluster.nodes {
         wait_until("both values are there", || {
@@ -54,7 +54,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
     }
     // A table that the old cluster had dropped stays dropped. Its items move to a new table.
     first_seed.http().get(&item_url("gone", "k")).assert_error(404, "no_such_table");
-    wait_for_log(first_seed, "imported the items");
+    first_seed.wait_for_log("imported the items");
     let new_table = format!("gone-from-{}", provisional_id.as_str().expect("an id"));
     assert_eq!(
         first_seed.http().get(&item_url(&new_table, "k")).assert_status(200).text(),

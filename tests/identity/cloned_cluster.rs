@@ -1,6 +1,6 @@
 //! Tests `--as-new-cluster`, which starts an independent cluster from copied data directories.
 
-use super::{copy_dir, wait_for_log};
+use super::copy_dir;
 use crate::common::{Cluster, ClusterConfig, LaunchOptions, Reply, ResponseExt, item_url};
 
 fn item_version(response: &Reply) -> u64 {
@@ -94,10 +94,7 @@ fn cloned_strict_tables_work_without_original() {
             assert!(item_version(&read) > *original_version);
             cloned_cluster.client(0).put(&path(key), "theirs").assert_status(204);
         }
-        wait_for_log(
-            &cloned_cluster.nodes[0],
-            "strict tables were recovered from this node's data",
-        );
+        cloned_cluster.nodes[0].wait_for_log("strict tables were recovered from this node's data");
     }
     for (key, original_version) in versions.iter().enumerate() {
         let read = cluster.client(0).get(&path(key)).assert_status(200);

@@ -57,12 +57,3 @@ fn wait_for_readiness_error(node: &Node, expected: &str) {
         if reason.contains(expected) { Ok(()) } else { Err(reason) }
     });
 }
-
-/// Waits until a node's log contains `expected`.
-#[track_caller]
-pub fn wait_for_log(node: &Node, expected: &str) {
-    eventually(&format!("node {} logs {expected:?}", node.name), || {
-        let log = node.log_text();
-        if log.contains(expected) { Ok(()) } else { Err("not yet".to_owned()) }
-    });
-}

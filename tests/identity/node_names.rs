@@ -1,6 +1,6 @@
 //! Tests node names. If two nodes claim the same name, the running member keeps it.
 
-use super::{copy_dir, wait_for_log, wait_for_readiness_error};
+use super::{copy_dir, wait_for_readiness_error};
 use crate::common::{
     Cluster, ClusterConfig, LaunchOptions, ResponseExt, free_port, item_url, wait_until,
 };
@@ -79,7 +79,7 @@ fn copied_node_yields_when_original_resumes() {
         })
     });
     original.wait_ready();
-    wait_for_log(cloned_node, "keeps it");
+    cloned_node.wait_for_log("keeps it");
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn node_recognizes_itself_among_hostname_seeds() {
         node.start();
     }
     assert!(cluster.wait_healthy());
-    wait_for_log(&cluster.nodes[0], "bootstrapped a new, empty cluster");
+    cluster.nodes[0].wait_for_log("bootstrapped a new, empty cluster");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{copy_dir, wait_for_log, wait_for_readiness_error};
+use super::{copy_dir, wait_for_readiness_error};
 use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
 
 /// Writes ten items with the given key prefix to all three replicas.
@@ -16,12 +16,7 @@ fn write_items(cluster: &Cluster, prefix: &str) {
 /// Waits until node 2's heartbeat counter exceeds the limit saved in an earlier copy of its data
 /// directory, so that peers can recognise that copy as outdated.
 fn wait_past_reserved_heartbeats(cluster: &Cluster) {
-    let root_comparison_count = || {
-        let text = cluster.client(2).get("/metrics").assert_status(200).text();
-        let line = text.lines().find(|line| line.starts_with("kinfold_exchange_roots_total"));
-        let count = line.and_then(|line| line.split_whitespace().last());
-        count.and_then(|count| count.parse::<f64>().ok()).expect("a metric value")
-    };
+    let root_comparison_count = || cluster.nodes[2].metric("kinfold_exchange_roots_total");
     let before = root_comparison_count();
     // Measure elapsed time in Merkle root comparisons: a node does about one per partition in 10
     // heartbeats, and both slow down on a busy machine.
@@ -48,7 +43,7 @@ fn restored_volume_snapshot_is_detected_and_rebuilt() {
     node.kill9();
     copy_dir(&snapshot, &node.data_dir());
     node.start();
-    wait_for_log(node, "older copy");
+    node.wait_for_log("older copy");
     assert!(cluster.wait_healthy());
     wait_until("the node has the newer writes", || {
         let key = |key| format!("{}?r=1", item_url("raw", format!("new{key}")));
@@ -69,13 +64,7 @@ fn restore_copy_older_than_gc(cluster: &Cluster) -> std::path::PathBuf {
         cluster.client(0).delete(&item_url("raw", format!("old{key}"))).assert_status(204);
     }
     wait_until("the tombstones are purged", || {
-        let purged_tombstones = |index: usize| {
-            let text = cluster.client(index).get("/metrics").assert_status(200).text();
-            let line = "kinfold_tombstones_reaped_total ";
-            let count = text.lines().find_map(|text| text.strip_prefix(line)?.parse::<f64>().ok());
-            count.unwrap_or(0.0)
-        };
-        (0..3).all(|index| purged_tombstones(index) >= 10.0)
+        cluster.nodes.iter().all(|node| node.metric("kinfold_tombstones_reaped_total") >= 10.0)
     });
     node.kill9();
     copy_dir(&backup, &node.data_dir());
@@ -90,7 +79,7 @@ fn directory_older_than_tombstone_gc_resurrects_nothing() {
     restore_copy_older_than_gc(&cluster);
     let node = &cluster.nodes[2];
     node.start();
-    wait_for_log(node, "set aside");
+    node.wait_for_log("set aside");
     assert!(cluster.wait_healthy());
     wait_until("the node is rebuilt", || {
         let key = |key| format!("{}?r=1", item_url("raw", format!("kept{key}")));

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{wait_for_log, wait_for_readiness_error};
+use super::wait_for_readiness_error;
 use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url, wait_until};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n[tables.latest]\nreconciler = \"lww\"\n";
@@ -93,7 +93,7 @@ fn all_members_rejoin_and_merge_their_writes() {
     put(b, "latest", "older", "original");
     for node in [a, d] {
         node.start();
-        wait_for_log(node, IMPORT_FINISHED);
+        node.wait_for_log(IMPORT_FINISHED);
     }
     assert!(cluster.wait_healthy());
     assert!(cluster.nodes.iter().all(|node| status(node)["cluster"] == original_id));
@@ -127,13 +127,13 @@ fn import_survives_crashes_and_a_missing_quorum() {
     fs::rename(a.data_dir().join(wal), archive.join(wal)).expect("a file");
     b.start();
     a.start();
-    wait_for_log(a, "incomplete and will be retried");
+    a.wait_for_log("incomplete and will be retried");
     assert_eq!(status(a)["importing"], true);
 
     a.kill9();
     a.start();
     c.start();
-    wait_for_log(a, IMPORT_FINISHED);
+    a.wait_for_log(IMPORT_FINISHED);
     (0..20).for_each(|key| wait_for_value(c, "raw", &key.to_string(), "value"));
     wait_until("the status shows no import", || status(a)["importing"].is_null());
 }

@@ -86,3 +86,9 @@ fn directory_from_another_cluster_is_rejected() {
     copy_dir(&other_cluster.nodes[1].data_dir(), &node.data_dir());
     assert_startup_rejected(node, "belongs to cluster");
 }
+
+#[test]
+#[should_panic(expected = "node a exited (exit status: 2):\nkinfold: ")]
+fn wait_ready_reports_a_node_that_has_exited() {
+    Cluster::prepare(1, ClusterConfig::from_toml("no_such_setting = 1\n")).restart(0);
+}

@@ -15,16 +15,17 @@ mod released_surface;
 #[path = "../faults/shim.rs"]
 mod shim;
 
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
 use self::common::http::with_header;
 use self::common::{
-    Cluster, ClusterConfig, DEFAULT_PARTITIONS, HttpClient, KINFOLD_BIN, Node, Request,
-    ResponseExt, cancel_kill_on_exit, item_url, kill_on_exit, signals, wait_for_child, wait_until,
+    Cluster, ClusterConfig, DEFAULT_PARTITIONS, HttpClient, Node, Request, ResponseExt, item_url,
+    wait_until,
+};
+use crate::common::{
+    DevCluster, cli_command, kinfold_command, output_of, read_module, wait_fully_replicated,
 };
 
 /// A request timeout that leaves time for a leader election on a busy machine.
@@ -34,11 +35,7 @@ const LONG_TIMEOUT_PARAM: &str = "timeout_ms=60000";
 #[track_caller]
 fn run_cli(cluster: &Cluster, arguments: &[&str]) -> String {
     common::use_batch_scheduling();
-    let mut command = Command::new(KINFOLD_BIN);
-    command.env_clear().env("KINFOLD_ENDPOINT", cluster.seeds().join(","));
-    let output = command.args(arguments).output().expect("run kinfold");
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
-    String::from_utf8(output.stdout).expect("UTF-8")
+    output_of(&mut cli_command(&cluster.seeds().join(","), arguments)).assert_exit_code(0).text()
 }
 
 /// Starts three nodes, and waits until all hold a replica of the strict table `locks`.
@@ -46,33 +43,20 @@ fn cluster_with_strict_table() -> Cluster {
     let cluster = Cluster::start(3, ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
     let definition = r#"{"consistency":"strict"}"#;
     cluster.client(0).put("/v1/tables/locks", definition).assert_status(201);
-    wait_until("the strict table is fully replicated", || {
-        cluster.nodes[0].try_cluster_status().unwrap_or_default()["strict"]["says"] == json!([])
-    });
+    wait_fully_replicated(&cluster.nodes[0]);
     cluster
 }
 
 #[test]
 fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut child = Command::new(KINFOLD_BIN)
-        .args(["dev", "--port-base", "0", "--json"])
-        .env_clear()
-        .env("TMPDIR", dir.path())
-        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("run kinfold");
-    kill_on_exit(&child);
-    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    let startup_info = lines.next().expect("a line").expect("UTF-8");
-    let startup_info: Value = serde_json::from_str(&startup_info).expect("JSON");
+    let mut dev = DevCluster::start(kinfold_command(&["dev"]).env("TMPDIR", dir.path()));
     let client =
         |node: &Value| HttpClient::new(&[node["endpoint"].as_str().expect("a URL").to_owned()]);
     let nodes: Vec<HttpClient> =
-        startup_info["nodes"].as_array().expect("nodes").iter().map(client).collect();
+        dev.info["nodes"].as_array().expect("nodes").iter().map(client).collect();
     assert_eq!(nodes.len(), 3);
-    let data_dir = Path::new(startup_info["data_dir"].as_str().expect("a path"));
+    let data_dir = Path::new(dev.info["data_dir"].as_str().expect("a path")).to_owned();
     assert!(data_dir.starts_with(dir.path()) && data_dir.exists());
 
     // These requests are the examples from the README and the introductory docs.
@@ -94,18 +78,14 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
     nodes[1].put(&item_url("raw", "note"), "right").assert_status(204);
     nodes[2].get(&item_url("raw", "note")).assert_status(300);
 
-    signals::terminate(&child);
-    assert_eq!(wait_for_child(&mut child).code(), Some(0));
-    cancel_kill_on_exit(&child);
+    dev.stop();
     assert!(!data_dir.exists(), "the temporary directory is removed");
-    assert!(lines.next().is_none(), "--json prints one line");
 }
 
 #[test]
 fn an_uploaded_module_merges_siblings_on_every_node() {
     let cluster = Cluster::start(3, ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
-    let module = concat!(env!("CARGO_MANIFEST_DIR"), "/reconcilers/prebuilt/test/c-bitmap.wasm");
-    let module = std::fs::read(module).expect("a prebuilt module");
+    let module = read_module("test/c-bitmap.wasm");
     let upload = format!("/v1/reconcilers/bitmap?{LONG_TIMEOUT_PARAM}");
     cluster.client(0).put(&upload, module).assert_status(201);
     run_cli(&cluster, &["table", "set", "flags", "--reconciler", "bitmap"]);

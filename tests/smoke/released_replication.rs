@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::LONG_TIMEOUT_PARAM;
 use crate::common::{
     Cluster, ClusterConfig, HttpClient, Reply, ResponseExt, assert_no_logged_errors, eventually,
-    free_port, item_url,
+    free_port, item_url, wait_for_response,
 };
 use crate::released_data::{reserve_addresses, unpack_archive};
 use crate::shim::{FaultShim, shim_available};
@@ -40,10 +40,7 @@ fn prepare_site(dir: &Path, port: u16, access_mode: &str, clock_offset: i64) -> 
 
 /// Reads an item once it exists.
 fn wait_for_item(http: &HttpClient, path: &str) -> Reply {
-    eventually(&format!("{path} exists"), || {
-        let response = http.get(path);
-        if response.status == 200 { Ok(response) } else { Err(response.text()) }
-    })
+    wait_for_response(200, || http.get(path))
 }
 
 /// Asserts that a site returns the values and ETags that the source returned with release 0.4.

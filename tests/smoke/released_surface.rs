@@ -11,11 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, ResponseExt};
+use crate::common::{Cluster, ClusterConfig, HttpClient, ResponseExt, kinfold_command, output_of};
 
 /// Deliberately removed interface entries, in the format of [`surface_entries`], each with a
 /// reason.
@@ -23,14 +22,7 @@ const INTENTIONAL_REMOVALS: &[(&str, &str)] = &[];
 
 /// Returns the `--help` output of a subcommand.
 fn help(subcommand: &[&str]) -> String {
-    let output = Command::new(KINFOLD_BIN)
-        .env_clear()
-        .args(subcommand)
-        .arg("--help")
-        .output()
-        .expect("run command");
-    assert!(output.status.success(), "{subcommand:?} --help: {output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    output_of(kinfold_command(subcommand).arg("--help")).assert_exit_code(0).text()
 }
 
 /// Extracts the long flags and their aliases from help text, such as `--samples <DIR> … [alias:

@@ -7,6 +7,7 @@ use std::thread;
 use kinfold_client::{Client, ClientError, Item, Transaction};
 
 use super::*;
+use crate::common::StopOnDrop;
 use crate::common::http::runtime;
 
 const ACCOUNT_COUNT: usize = 6;
@@ -14,15 +15,6 @@ const INITIAL_BALANCE: i64 = 100;
 const WORKER_COUNT: usize = 4;
 /// Number of transfers that must commit between two faults.
 const TRANSFERS_BETWEEN_FAULTS: usize = 40;
-
-/// Stops the worker threads when dropped, including on panic.
-struct StopGuard<'a>(&'a AtomicBool);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
 
 fn account_key(number: usize) -> String {
     format!("account-{number}")
@@ -102,7 +94,7 @@ fn transfers_preserve_total_across_node_failures() {
                 })
             })
             .collect();
-        let stop_guard = StopGuard(stop);
+        let stop_guard = StopOnDrop(stop);
         let first = cluster.client(0);
         let auditor = scope.spawn(move || {
             while !stop.load(Ordering::Relaxed) {

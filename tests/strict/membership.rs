@@ -2,6 +2,7 @@
 
 use super::leader_failover::increment_during_faults;
 use super::*;
+use crate::common::wait_for_response;
 
 const ITEM_COUNT: usize = 40;
 
@@ -89,10 +90,7 @@ fn membership_changes_cause_no_client_errors() {
         // Replace a dead node with a new one.
         d.kill9();
         wait_for_progress();
-        wait_until("d is removed", || {
-            let remove = Request::delete("/v1/cluster/members/d");
-            a.http().send(remove).status == 202
-        });
+        wait_for_response(202, || a.http().delete("/v1/cluster/members/d"));
         c.wipe_data();
         c.start();
         wait_for_members(&["a", "b", "c"]);

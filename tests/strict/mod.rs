@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, Node, Reply, Request, ResponseExt, eventually,
-    item_url, wait_until,
+    item_url, wait_fully_replicated, wait_until,
 };
 
 /// Config of the strict table that most tests use.
@@ -47,14 +47,6 @@ fn start_replicated_cluster() -> Cluster {
         cluster.client(0).get(&item_url("locks", "none")).status == 404
     });
     cluster
-}
-
-/// Waits until a node reports that all strict tables are fully replicated.
-pub fn wait_fully_replicated(node: &Node) {
-    wait_until("strict tables are fully replicated", || {
-        let view = node.try_cluster_status().unwrap_or_default();
-        view["strict"]["says"] == json!([])
-    });
 }
 
 /// Builds a PUT request with one extra header.
@@ -166,13 +158,7 @@ fn strict_table_definition_rejects_incompatible_settings() {
     assert_rejected(Method::PUT, json!({}));
     assert_rejected(Method::PATCH, json!({"consistency": "eventual"}));
     assert_rejected(Method::PATCH, json!({"reconciler": "lww"}));
-    let run = |arguments: &[&str]| {
-        let mut command = std::process::Command::new(KINFOLD_BIN);
-        command.args(arguments).env("KINFOLD_ENDPOINT", cluster.nodes[0].endpoint());
-        let output = command.output().expect("run command");
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).expect("text")
-    };
+    let run = |arguments: &[&str]| cluster.nodes[0].cli(arguments).assert_exit_code(0).text();
     run(&["table", "set", "names", "--consistency", "strict"]);
     assert!(run(&["table", "show", "names"]).contains("strict"));
     assert_eq!(node.get("/v1/tables/names").json_body()["consistency"], "strict");

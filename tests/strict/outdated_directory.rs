@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::identity::{copy_dir, wait_for_log};
+use crate::identity::copy_dir;
 
 const ITEM_COUNT: usize = 12;
 
@@ -51,7 +51,7 @@ fn outdated_node_cannot_elect_leader_missing_committed_writes() {
     c.kill9();
     copy_dir(&snapshot, &c.data_dir());
     c.start();
-    wait_for_log(c, "older copy");
+    c.wait_for_log("older copy");
     a.pause();
     b.start();
     b.wait_ready();
@@ -83,7 +83,7 @@ fn restored_single_node_state_yields_to_grown_cluster() {
     a.kill9();
     copy_dir(&snapshot, &a.data_dir());
     a.start();
-    wait_for_log(a, "strict tables is set aside");
+    a.wait_for_log("strict tables is set aside");
     assert!(cluster.wait_healthy());
     wait_fully_replicated(b);
     c.kill9();

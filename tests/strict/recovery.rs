@@ -6,14 +6,8 @@ const ITEM_COUNT: usize = 20;
 
 /// Runs `kinfold cluster recover` on a node. Returns whether it succeeded, and its output.
 fn recover(cluster: &Cluster, node: usize, lost_nodes: &str) -> (bool, String) {
-    let mut command = std::process::Command::new(KINFOLD_BIN);
-    command
-        .args(["cluster", "recover", "--lost", lost_nodes])
-        .env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
-    let output = command.output().expect("run command");
-    let output_text = [output.stdout, output.stderr].concat();
-    let output_text = String::from_utf8(output_text).expect("text");
-    (output.status.success(), output_text)
+    let output = cluster.nodes[node].cli(&["cluster", "recover", "--lost", lost_nodes]);
+    (output.code == Some(0), output.text() + &output.stderr)
 }
 
 fn path(number: usize) -> String {

@@ -4,19 +4,12 @@ use super::*;
 
 /// Returns the output of `kinfold cluster status` for a node.
 fn status(cluster: &Cluster, node: usize) -> String {
-    let mut command = std::process::Command::new(KINFOLD_BIN);
-    command.args(["cluster", "status"]).env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
-    let output = command.output().expect("run command");
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    cluster.nodes[node].cli(&["cluster", "status"]).assert_exit_code(0).text()
 }
 
 /// Returns a node's metric for the number of Raft groups without a leader.
 fn leaderless_group_count(cluster: &Cluster, node: usize) -> u64 {
-    let text = cluster.client(node).get("/metrics").assert_status(200).text();
-    let mut lines = text.lines();
-    let line = lines.find_map(|line| line.strip_prefix("kinfold_groups_without_leader "));
-    line.expect("the metric").parse().expect("a number")
+    cluster.nodes[node].metric("kinfold_groups_without_leader") as u64
 }
 
 #[test]

@@ -15,9 +15,8 @@ use super::rolling::restart_with_release;
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, DEFAULT_PARTITIONS, Reply, Request, ResponseExt,
-    assert_no_logged_errors, eventually, item_url, wait_until,
+    assert_no_logged_errors, eventually, item_url, wait_fully_replicated, wait_until,
 };
-use crate::strict::wait_fully_replicated;
 
 /// Client rounds to complete after each node restart: enough to use every node several times.
 const ROUNDS_PER_STEP: u64 = 9;

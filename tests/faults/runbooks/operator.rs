@@ -1,7 +1,6 @@
 //! An operator who deploys the Kubernetes manifest's settings, and sees only `/readyz` and the
 //! cluster status.
 
-use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
@@ -10,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::manifest;
 use crate::common::{
-    Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, LaunchOptions, Node, Request, ResponseExt,
-    TEST_PARTITIONS, eventually, wait_until,
+    Cluster, ClusterConfig, HttpClient, LaunchOptions, Node, Request, ResponseExt, TEST_PARTITIONS,
+    cli_command, eventually, output_of, wait_until,
 };
 use crate::faults::latency::start_proxy;
 
@@ -58,15 +57,9 @@ impl<'c> Operator<'c> {
 
     /// Runs a command against the first node, and returns its output.
     fn run_cli(&self, arguments: &str) -> String {
-        let output = Command::new(KINFOLD_BIN)
-            .args(arguments.split(' '))
-            .current_dir(self.cluster.dir())
-            .env_clear()
-            .env("KINFOLD_ENDPOINT", self.cluster.nodes[0].endpoint())
-            .output()
-            .expect("run kinfold");
-        assert!(output.status.success(), "{arguments}: {output:?}");
-        String::from_utf8(output.stdout).expect("UTF-8")
+        let mut command = cli_command(&self.cluster.nodes[0].endpoint(), &[]);
+        command.args(arguments.split(' ')).current_dir(self.cluster.dir());
+        output_of(&mut command).assert_exit_code(0).text()
     }
 
     /// Starts a node without waiting for it.
