@@ -24,18 +24,16 @@ use hyper_util::rt::TokioIo;
 use kinfold::server::connections;
 use kinfold_api::Api;
 use kinfold_api::access::AccessControl;
-use kinfold_base::clock::{Clock, ManualClock, SeededRng, SystemClock};
+use kinfold_base::clock::{Clock, ManualClock, SystemClock};
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::access::{AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, Token};
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ChangeOrigin, MAX_KEYS, QuorumSize, TableDefinition,
 };
-use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_net::ReceiveAge;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{NoModules, Node, NodeServices};
 use kinfold_protocol::effect::{Address, Input};
-use kinfold_protocol::machine::Machine;
 use kinfold_protocol::message::Message;
 use kinfold_store::memory::MemoryStore;
 use kinfold_transport::Transport;
@@ -45,7 +43,6 @@ use tokio::sync::watch;
 
 use super::{SMALL_VALUE_BYTES, Scenario, memory_cluster};
 
-const PARTITIONS: u32 = 256;
 /// Maximum number of times that the connection is polled to read a request, query the store and
 /// write the response.
 const MAX_POLLS: usize = 16;
@@ -161,27 +158,8 @@ fn start_node(runtime: &Runtime, init_catalog: impl FnOnce(&mut Catalog)) -> Arc
     // Start the clock at a realistic wall time, because a time of zero counts as earlier than every
     // timestamp.
     clock.advance_ms(1_700_000_000_000);
-    let address = Address::from("127.0.0.1:8101");
-    let identity = NodeIdentity {
-        node: NodeId::from_name("a"),
-        name: "a".into(),
-        address: address.clone(),
-        weight_milli: 1000,
-        zone: "z".into(),
-        wire_version: 3,
-        seeds: vec![address],
-        partitions: PARTITIONS,
-        replicas: 3,
-    };
-    let mut rng = SeededRng::from_seed(1);
-    let (mut machine, mut initial_effects) = Machine::new(
-        identity,
-        GossipTiming::default(),
-        None,
-        1,
-        clock.now(),
-        Box::new(move || rng.next_u64()),
-    );
+    let (mut machine, mut initial_effects) =
+        memory_cluster::new_machine(0, &["127.0.0.1:8101".into()], 1, clock.now());
     let quorum_of_one = QuorumSize::Count(1);
     let definition =
         TableDefinition { r: quorum_of_one, w: quorum_of_one, ..TableDefinition::default() };
@@ -197,7 +175,7 @@ fn start_node(runtime: &Runtime, init_catalog: impl FnOnce(&mut Catalog)) -> Arc
         modules: Arc::new(NoModules),
         metrics: Arc::new(Metrics::new()),
     };
-    let node = Node::new("a".into(), machine, services);
+    let node = Node::new("n0".into(), machine, services);
     node.start(Arc::new(NullTransport), initial_effects, |_| {});
     runtime.block_on(async {
         for _ in 0..MAX_STARTUP_STEPS {

@@ -17,6 +17,10 @@ use kinfold_protocol::message::{ItemRequest, Response};
 use kinfold_store::Store;
 use kinfold_store::memory::MemoryStore;
 
+use super::items::ItemCluster;
+
+/// Number of ring partitions; the same as the production default.
+pub const PARTITIONS: u32 = 256;
 /// Name of the table that the microbenchmarks use.
 pub const TABLE: &str = "items";
 /// Virtual time between two ticks.
@@ -36,29 +40,42 @@ pub struct MemoryCluster {
     request_count: u64,
 }
 
-/// Returns the name, address and zone of the node with this index.
-fn identity(number: usize, partitions: u32) -> NodeIdentity {
+/// Creates the state machine of the node at `seeds[number]`, with no stored state.
+pub fn new_machine(
+    number: usize,
+    seeds: &[Arc<str>],
+    incarnation: u64,
+    now: Now,
+) -> (Machine, Vec<Effect>) {
     let name = format!("n{number}");
-    NodeIdentity {
+    let identity = NodeIdentity {
         node: NodeId::from_name(&name),
         name: name.into(),
-        address: number.to_string().into(),
+        address: seeds[number].clone(),
         weight_milli: 1000,
-        zone: format!("z{}", number % 3).into(),
+        zone: format!("z{number}").into(),
         wire_version: 3,
-        seeds: vec!["0".into(), "1".into(), "2".into()],
-        partitions,
+        seeds: seeds.to_vec(),
+        partitions: PARTITIONS,
         replicas: 3,
-    }
+    };
+    let mut rng = SeededRng::from_seed(number as u64);
+    let random = Box::new(move || rng.next_u64());
+    Machine::new(identity, GossipTiming::default(), None, incarnation, now, random)
 }
 
-impl MemoryCluster {
-    /// Creates three nodes with a three-replica table, and runs until they are ready and idle.
-    pub fn with_three_nodes(partitions: u32) -> MemoryCluster {
+impl ItemCluster for MemoryCluster {
+    fn start() -> Self {
         let mut cluster =
             MemoryCluster { nodes: Vec::new(), now_ms: 1, responses: Vec::new(), request_count: 0 };
-        for number in 0..3 {
-            cluster.start(identity(number, partitions));
+        let seeds = ["0", "1", "2"].map(Arc::from);
+        for number in 0..seeds.len() {
+            let store = MemoryStore::new(number as u64 + 1);
+            let (machine, effects) =
+                new_machine(number, &seeds, store.incarnation(), cluster.now());
+            let id = NodeId::from_name(&format!("n{number}"));
+            cluster.nodes.push(Node { id, machine, store });
+            cluster.apply_effects(number, effects);
         }
         let is_ready = |node: &Node| {
             let layout = node.machine.read_ring().map(|ring| ring.layout().clone());
@@ -82,37 +99,21 @@ impl MemoryCluster {
         cluster
     }
 
-    /// Starts a node with no stored state.
-    fn start(&mut self, identity: NodeIdentity) {
-        let number = self.nodes.len();
-        let id = identity.node;
-        let mut rng = SeededRng::from_seed(number as u64);
-        let (machine, effects) = Machine::new(
-            identity,
-            GossipTiming::default(),
-            None,
-            number as u64 + 1,
-            self.now(),
-            Box::new(move || rng.next_u64()),
-        );
-        self.nodes.push(Node { id, machine, store: MemoryStore::new(number as u64 + 1) });
-        self.apply_effects(number, effects);
-    }
-
-    /// Returns the current virtual time.
-    fn now(&self) -> Now {
-        Now { wall_us: 1_700_000_000_000_000 + self.now_ms * 1000, monotonic_ms: self.now_ms }
-    }
-
-    /// Executes a client request on a node synchronously and returns the response.
-    pub fn execute(&mut self, node: usize, item: ItemRequest) -> Response {
+    fn execute(&mut self, item: ItemRequest) -> Response {
         self.request_count += 1;
         let request = RequestId(self.request_count);
         let now = self.now();
-        let effects = self.nodes[node].machine.step(now, Input::Client { request, item });
-        self.apply_effects(node, effects);
+        let effects = self.nodes[0].machine.step(now, Input::Client { request, item });
+        self.apply_effects(0, effects);
         assert_eq!(self.responses.len(), 1, "expected exactly one immediate response");
         self.responses.pop().expect("one response")
+    }
+}
+
+impl MemoryCluster {
+    /// Returns the current virtual time.
+    fn now(&self) -> Now {
+        Now { wall_us: 1_700_000_000_000_000 + self.now_ms * 1000, monotonic_ms: self.now_ms }
     }
 
     /// Advances virtual time until `condition` holds.

@@ -12,6 +12,7 @@ pub mod causality;
 pub mod cpu_time;
 pub mod frames;
 pub mod http;
+pub mod items;
 pub mod memory_cluster;
 pub mod node;
 pub mod protocol;

@@ -5,26 +5,19 @@
 //! An operation's cost is the total over all three nodes. The client-facing HTTP layer, the kernel
 //! and modules are excluded.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kinfold_base::clock::{Clock, ManualClock, SeededRng};
-use kinfold_causality::context::Context;
-use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_base::clock::{Clock, ManualClock};
 use kinfold_cluster::catalog::TableDefinition;
-use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{NoModules, Node, NodeServices};
 use kinfold_protocol::effect::Input;
-use kinfold_protocol::machine::Machine;
-use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::message::{ItemRequest, Response};
 use kinfold_store::Store;
 use kinfold_store::sqlite::{Durability, SqliteStore, StoreOptions};
 use kinfold_transport::DeliverFn;
@@ -33,15 +26,12 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::memory_cluster::TABLE;
-use super::{SMALL_VALUE_BYTES, Scenario};
+use super::Scenario;
+use super::items::{self, ItemCluster, SharedFixture};
+use super::memory_cluster::{TABLE, new_machine};
 
 /// Number of nodes. Each holds a replica of every item.
 const NODE_COUNT: usize = 3;
-/// Number of ring partitions; the same as the production default.
-const PARTITIONS: u32 = 256;
-/// Number of items that are written and read in rotation.
-const ITEM_COUNT: u64 = 64;
 const CONCURRENT_GETS: usize = 32;
 /// Amount by which the manual clock advances per startup step. Each step also sleeps long enough
 /// for every node to tick, even under instrumentation.
@@ -72,14 +62,11 @@ async fn listen(listener: TcpListener, transport: Arc<HttpTransport>) {
     }
 }
 
-/// Three in-process nodes, and the client's causal context for each item.
+/// Three in-process nodes.
 struct Cluster {
     runtime: Runtime,
     nodes: Vec<Arc<Node>>,
     stores: Vec<Arc<SqliteStore>>,
-    contexts: Vec<Context>,
-    item_counter: u64,
-    value: Bytes,
     _dir: tempfile::TempDir,
 }
 
@@ -89,8 +76,8 @@ impl Drop for Cluster {
     }
 }
 
-impl Cluster {
-    fn new() -> Cluster {
+impl ItemCluster for Cluster {
+    fn start() -> Self {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let dir = tempfile::tempdir().expect("a directory");
@@ -115,15 +102,7 @@ impl Cluster {
                 })
                 .unzip::<_, _, Vec<_>, Vec<_>>()
         });
-        let mut cluster = Cluster {
-            runtime,
-            nodes,
-            stores,
-            contexts: vec![Context::new(); ITEM_COUNT as usize],
-            item_counter: 0,
-            value: Bytes::from(vec![b'v'; SMALL_VALUE_BYTES]),
-            _dir: dir,
-        };
+        let cluster = Cluster { runtime, nodes, stores, _dir: dir };
         cluster.advance_until(&clock, |node| {
             let view = node.cluster_view();
             let members_with_data = view.members.iter().filter(|member| member.partition_count > 0);
@@ -139,13 +118,19 @@ impl Cluster {
         for _ in 0..STEPS_UNTIL_IDLE {
             cluster.step(&clock);
         }
-        for _ in 0..ITEM_COUNT {
-            let put = cluster.next_put();
-            cluster.put(put);
-        }
         cluster
     }
 
+    /// Executes a request on node 0 and returns at quorum. The third replica's response is
+    /// processed during the next request, so every iteration still pays for three responses.
+    fn execute(&mut self, request: ItemRequest) -> Response {
+        let result = async { timeout(RESPONSE_TIMEOUT, self.nodes[0].execute_item(request)).await };
+        let result = self.runtime.block_on(result);
+        result.expect("request timed out; lost messages are not retried while the clock is frozen")
+    }
+}
+
+impl Cluster {
     /// Advances the clock until `condition` holds on every node.
     fn advance_until(&self, clock: &ManualClock, condition: impl Fn(&Node) -> bool) {
         for _ in 0..MAX_STARTUP_STEPS {
@@ -160,59 +145,6 @@ impl Cluster {
     fn step(&self, clock: &ManualClock) {
         clock.advance_ms(CLOCK_STEP_MS);
         self.runtime.block_on(async { tokio::time::sleep(STEP_SLEEP).await });
-    }
-
-    fn request(&self, number: u64, operation: ItemOperation) -> ItemRequest {
-        let node = &self.nodes[0];
-        let name = format!("user:{number:08}");
-        let table = node.tables()[TABLE].id;
-        ItemRequest {
-            table,
-            partition: node.partition(TABLE, name.as_bytes()),
-            key: ItemKey::new(table, name.as_bytes(), None),
-            operation,
-            r: 2,
-            w: 2,
-            strict_quorum: false,
-            timeout_ms: 60_000,
-            idempotency: None,
-            expires_at_us: None,
-        }
-    }
-
-    fn next_item(&mut self) -> u64 {
-        self.item_counter += 1;
-        self.item_counter % ITEM_COUNT
-    }
-
-    /// Builds a put for the next item, with the context of its previous write.
-    fn next_put(&mut self) -> (u64, ItemRequest) {
-        let number = self.next_item();
-        let operation = ItemOperation::Put {
-            client_context: self.contexts[number as usize].clone(),
-            value: self.value.clone(),
-            content_type: Arc::from("application/json"),
-            return_item: false,
-        };
-        (number, self.request(number, operation))
-    }
-
-    fn put(&mut self, (number, request): (u64, ItemRequest)) {
-        match self.execute(request) {
-            Response::Written { context } => self.contexts[number as usize] = context,
-            other => panic!("not written: {other:?}"),
-        }
-    }
-
-    fn next_get(&mut self) -> ItemRequest {
-        let number = self.next_item();
-        self.request(number, ItemOperation::Get { raw: false })
-    }
-
-    fn get(&mut self, request: ItemRequest) -> Response {
-        let response = self.execute(request);
-        assert!(matches!(response, Response::Value(_)), "{response:?}");
-        response
     }
 
     /// Runs the get requests concurrently and waits for all of them.
@@ -234,14 +166,6 @@ impl Cluster {
         };
         self.runtime.block_on(all_gets);
     }
-
-    /// Executes a request on node 0 and returns at quorum. The third replica's response is
-    /// processed during the next request, so every iteration still pays for three responses.
-    fn execute(&self, request: ItemRequest) -> Response {
-        let result = async { timeout(RESPONSE_TIMEOUT, self.nodes[0].execute_item(request)).await };
-        let result = self.runtime.block_on(result);
-        result.expect("request timed out; lost messages are not retried while the clock is frozen")
-    }
 }
 
 fn start_node(
@@ -258,26 +182,8 @@ fn start_node(
         ..StoreOptions::new(path, number as u64 + 1)
     };
     let store = SqliteStore::open(options).expect("opens");
-    let identity = NodeIdentity {
-        node: NodeId::from_name(&name),
-        name: name.clone(),
-        address: addresses[number].clone(),
-        weight_milli: 1000,
-        zone: format!("z{number}").into(),
-        wire_version: 3,
-        seeds: addresses.to_vec(),
-        partitions: PARTITIONS,
-        replicas: NODE_COUNT as u32,
-    };
-    let mut rng = SeededRng::from_seed(number as u64);
-    let (machine, initial_effects) = Machine::new(
-        identity,
-        GossipTiming::default(),
-        None,
-        store.incarnation(),
-        clock.now(),
-        Box::new(move || rng.next_u64()),
-    );
+    let (machine, initial_effects) =
+        new_machine(number, addresses, store.incarnation(), clock.now());
     let services = NodeServices {
         clock,
         store: store.clone(),
@@ -300,43 +206,16 @@ fn start_node(
     (node, store)
 }
 
-/// A cluster that is started on first use. The nodes run only during requests, so starting them
-/// earlier would let peer connections time out.
-type LazyCluster = Rc<RefCell<Option<Cluster>>>;
-
-fn with_cluster<T>(lazy_cluster: &LazyCluster, work: impl FnOnce(&mut Cluster) -> T) -> T {
-    work(lazy_cluster.borrow_mut().get_or_insert_with(Cluster::new))
-}
-
 /// Returns scenarios for complete puts and gets on three nodes with n = 3 and r = w = 2.
 pub fn scenarios() -> Vec<Scenario> {
-    let cluster = LazyCluster::default();
-    let (put_setup, put_runner) = (cluster.clone(), cluster.clone());
-    let (get_setup, get_runner) = (cluster.clone(), cluster.clone());
-    let (batch_setup, batch_runner) = (cluster.clone(), cluster);
-    vec![
-        // Write each item only once per batch, because each put needs the causal context returned
-        // by the item's previous put.
-        Scenario::new(
-            "node/put on three",
-            move || with_cluster(&put_setup, Cluster::next_put),
-            move |put| with_cluster(&put_runner, |cluster| cluster.put(put)),
-        )
-        .with_batch_size(ITEM_COUNT as usize),
-        Scenario::new(
-            "node/get on three",
-            move || with_cluster(&get_setup, Cluster::next_get),
-            move |request| with_cluster(&get_runner, |cluster| cluster.get(request)),
-        ),
-        // Also measure concurrent gets, which share per-batch overhead as they do under load.
-        Scenario::new(
-            format!("node/{CONCURRENT_GETS} gets at once on three"),
-            move || {
-                with_cluster(&batch_setup, |cluster| {
-                    (0..CONCURRENT_GETS).map(|_| cluster.next_get()).collect()
-                })
-            },
-            move |requests| with_cluster(&batch_runner, |cluster| cluster.get_all(requests)),
-        ),
-    ]
+    let fixture = SharedFixture::<Cluster>::default();
+    let mut scenarios = items::scenarios("node", &fixture);
+    let setup = fixture.clone();
+    // Also measure concurrent gets, which share per-batch overhead as they do under load.
+    scenarios.push(Scenario::new(
+        format!("node/{CONCURRENT_GETS} gets at once on three"),
+        move || (0..CONCURRENT_GETS).map(|_| setup.borrow_mut().next_get()).collect(),
+        move |requests| fixture.borrow().cluster.get_all(requests),
+    ));
+    scenarios
 }
