@@ -42,6 +42,7 @@ mod workers;
 pub mod workload;
 
 pub use backlog::{MAX_BACKLOG, ScheduleStats};
+pub use process::cpu_seconds;
 
 /// Maximum number of causal contexts cached across all connections. A full cache takes about 60 MB.
 const MAX_CACHED_CONTEXTS: usize = 1 << 18;

@@ -1,14 +1,14 @@
 //! Measures the time to create a thousand strict tables, and compares the CPU cost with one table
 //! and with a thousand.
 
+use std::thread::sleep;
 use std::time::Duration;
 
-use bytes::Bytes;
-use hyper::Method;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::common::{Connection, Servers};
-use super::{Args, cost};
+use super::cost;
+use crate::common::{Cluster, ResponseExt};
+use crate::harness::{Comparison, cpu_percent};
 
 const TABLE_COUNT: usize = 1_000;
 /// Time that the nodes get to become idle, and then the time over which their idle CPU use is
@@ -16,28 +16,23 @@ const TABLE_COUNT: usize = 1_000;
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Prints the nodes' idle CPU use and their CPU cost per request.
-async fn report_cpu_cost(args: &Args, servers: &Servers, tables: usize) -> anyhow::Result<()> {
-    sleep(IDLE_PERIOD).await;
-    let cpu_before_s = servers.cpu_seconds()?;
-    sleep(IDLE_PERIOD).await;
-    let percent = (servers.cpu_seconds()? - cpu_before_s) / IDLE_PERIOD.as_secs_f64() * 100.0;
+fn report_cpu_cost(comparison: &Comparison, cluster: &Cluster, tables: usize) {
+    sleep(IDLE_PERIOD);
+    let percent = cpu_percent(cluster, IDLE_PERIOD);
     println!("with {tables} strict tables, the idle nodes use {percent:.1} % of a core");
-    cost::compare(args, servers).await
+    cost::compare(comparison, cluster, tables);
 }
 
 /// Creates the tables sequentially, writes an item to each, and reports latency and CPU cost.
-pub async fn measure(args: &Args, servers: &Servers) -> anyhow::Result<()> {
-    report_cpu_cost(args, servers, 1).await?;
-    let mut connection = Connection::open(&servers.addresses[0]).await?;
+pub fn measure(comparison: &Comparison, cluster: &Cluster) {
+    report_cpu_cost(comparison, cluster, 1);
     let mut latencies = Vec::new();
     for number in 1..TABLE_COUNT {
         let path = format!("/v1/tables/t{number}");
-        let strict = Bytes::from_static(br#"{"consistency":"strict"}"#);
         let start = Instant::now();
-        connection.request(Method::PUT, &path, strict).await?;
+        cluster.client(0).put(&path, r#"{"consistency":"strict"}"#).assert_status(201);
         latencies.push(start.elapsed());
-        let (item, value) = (format!("{path}/items/one"), Bytes::from_static(b"1"));
-        connection.request(Method::PUT, &item, value).await?;
+        cluster.client(0).put(&format!("{path}/items/one"), "1").assert_status(204);
     }
     for (label, latencies) in
         [("first", &latencies[..100]), ("last", &latencies[TABLE_COUNT - 101..])]
@@ -49,5 +44,5 @@ pub async fn measure(args: &Args, servers: &Servers) -> anyhow::Result<()> {
             latencies[50], latencies[99]
         );
     }
-    report_cpu_cost(args, servers, TABLE_COUNT).await
+    report_cpu_cost(comparison, cluster, TABLE_COUNT);
 }
