@@ -1,41 +1,25 @@
 """A single node with authentication on, and signed requests for it."""
 
-import subprocess
 import zlib
-from contextlib import closing, suppress
+from contextlib import closing
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from cluster import BINARY, MODULE_CACHE, WAIT_TIMEOUT, free_ports
+from cluster import WAIT_TIMEOUT, Cluster
 
-from helpers import http, kinfold, wait_until
+from helpers import kinfold
 
 
-class AuthenticatedNode:
+class AuthenticatedNode(Cluster):
     def __init__(self, directory):
-        self.secret, address = directory / "secret", f"127.0.0.1:{free_ports(1)[0]}"
-        self.endpoint = f"http://{address}"
+        self.secret, self.log = directory / "secret", directory / "a.log"
         kinfold("access", "init", self.secret)
-        (directory / "node.toml").write_text(
-            f'[node]\nname = "a"\nlisten = "{address}"\ndata_dir = "{directory}/data"\n'
-            f'[cluster]\npartitions = 4\n[access]\nmode = "enforce"\nsecret_file = "{self.secret}"\n'
-        )
-        MODULE_CACHE.mkdir(parents=True, exist_ok=True)
-        (directory / "data").mkdir()
-        (directory / "data/compiled").symlink_to(MODULE_CACHE)
-        self.log = directory / "node.log"
-        with self.log.open("w") as log:
-            command = [BINARY, "serve", "--config", directory / "node.toml"]
-            self.node = subprocess.Popen(command, stdout=log, stderr=log)
-        wait_until(self.is_ready)
-
-    def is_ready(self):
-        assert self.node.poll() is None
-        with suppress(OSError):
-            return http(f"{self.endpoint}/readyz")[0] == 200
+        access = {"mode": "enforce", "secret_file": str(self.secret)}
+        super().__init__(directory, {}, names="a", cluster={"partitions": 4}, access=access)
+        [self.endpoint] = self.endpoints
 
     def access(self, *arguments):
         signed = ("--secret-file", self.secret, "--endpoint", self.endpoint)

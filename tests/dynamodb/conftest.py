@@ -49,10 +49,8 @@ def db(clients):
 
 @pytest.fixture(scope="session")
 def server(tmp_path_factory):
-    server = AuthenticatedNode(tmp_path_factory.mktemp("closed"))
-    with server.node:
+    with AuthenticatedNode(tmp_path_factory.mktemp("closed")) as server:
         yield server
-        server.node.kill()
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""A three-process test cluster whose nodes can be killed, paused and restarted."""
+"""A multi-process test cluster whose nodes can be killed, paused and restarted."""
 
 from __future__ import annotations
 
@@ -22,19 +22,23 @@ WAIT_TIMEOUT = 120.0
 
 
 class Cluster:
-    """A context manager that runs nodes a, b and c."""
+    """A context manager that runs one node per letter of `names`. `sections` adds or replaces
+    sections of the config files."""
 
-    def __init__(self, directory: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
+    def __init__(
+        self, directory: Path, tables: Mapping[str, Any], names: str = "abc", **sections: Any
+    ) -> None:
         if not BINARY.is_file():
             raise FileNotFoundError(f"{BINARY} not found: build it or set KINFOLD_BIN")
         self._directory = directory
-        self._ports = dict(zip("abc", free_ports(3), strict=True))
+        self._ports = dict(zip(names, free_ports(len(names)), strict=True))
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
+        sections |= {f"tables.{table}": settings for table, settings in tables.items()}
         MODULE_CACHE.mkdir(parents=True, exist_ok=True)
         for name in self._ports:
             (directory / name).mkdir()
             (directory / name / "compiled").symlink_to(MODULE_CACHE)
-            self._config(name).write_text(self._settings(name, tables))
+            self._config(name).write_text(self._settings(name, sections))
 
     @property
     def endpoints(self) -> list[str]:
@@ -55,6 +59,8 @@ class Cluster:
                 )
         for name in names:
             self._wait_for(name, "/readyz", lambda _: True)
+        if len(self._ports) == 1:
+            return
         # A ready node may still be joining, and killing it then would affect availability.
         for name in self._nodes:
             self._wait_for(name, "/v1/cluster", is_stable)
@@ -87,7 +93,7 @@ class Cluster:
     def _config(self, name: str) -> Path:
         return self._directory / f"{name}.toml"
 
-    def _settings(self, name: str, tables: Mapping[str, Mapping[str, Any]]) -> str:
+    def _settings(self, name: str, sections: Mapping[str, Any]) -> str:
         node = {
             "name": name,
             "listen": f"127.0.0.1:{self._ports[name]}",
@@ -97,9 +103,7 @@ class Cluster:
             "durability": "os",
         }
         # Few partitions make scans and strict tables cheaper.
-        sections = {"node": node, "cluster": {"partitions": 16}} | {
-            f"tables.{table}": settings for table, settings in tables.items()
-        }
+        sections = {"node": node, "cluster": {"partitions": 16}, **sections}
         return "".join(
             f"[{section}]\n"
             + "".join(f"{key} = {to_toml(value)}\n" for key, value in settings.items())
