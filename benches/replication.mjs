@@ -3,7 +3,7 @@
  * Measures replication between two three-node clusters that are linked through a delay proxy.
  *
  *     benches/replication.mjs KINFOLD [--items 100000] [--consistency eventual|strict]
- *                             [--seconds 5] [--rounds 3] [--delay-ms 40] [--port-base 19100]
+ *                             [--seconds 5] [--rounds 3] [--delay-ms 40]
  *
  * KINFOLD is the path of a release binary. An eventual table is replicated in both directions, and
  * a strict table to a standby. The run has three phases:
@@ -17,19 +17,21 @@
  * Each site and its clients get half of the cores, so that the sites do not slow each other down.
  * The proxy runs on the destination's cores. Requires Linux and `taskset`.
  */
-import { execFile, execFileSync, spawn } from 'node:child_process';
+import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { readFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
-import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { json } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { parseArgs, promisify } from 'node:util';
+import { parseArgs } from 'node:util';
+
+import { Cluster, DEFAULT_PARTITIONS } from '../tests/common/cluster.mjs';
+import { start, until } from '../tests/common/processes.mjs';
 
 const VALUE_BYTES = 900;
 /** Reads per second at the destination: enough for a p99, without being a load of their own. */
 const DESTINATION_READ_RATE = 200;
-/** Interval between the writes that measure lag, and between checks for their arrival. */
+/** Interval between the writes that measure lag. */
 const PROBE_INTERVAL_MS = 40;
 /** Stops a run that is stuck. Long enough to catch up on a million items. */
 const WAIT_TIMEOUT_MS = 1_200_000;
@@ -41,7 +43,6 @@ const defaults = {
   seconds: '5',
   rounds: '3',
   'delay-ms': '40',
-  'port-base': '19100',
 };
 const { values, positionals } = parseArgs({
   allowPositionals: true,
@@ -54,27 +55,11 @@ if (!binary) {
   process.exit(2);
 }
 
-const directory = mkdtempSync(join(tmpdir(), 'kinfold-replication-'));
-const children = [];
-process.on('exit', () => {
-  for (const child of children) child.kill('SIGKILL');
-  rmSync(directory, { recursive: true, force: true, maxRetries: 10 });
-});
-for (const signal of ['SIGINT', 'SIGTERM']) process.on(signal, () => process.exit(1));
-
 const now = () => performance.now();
 const quantile = (samples, q) =>
   [...samples].sort((a, b) => a - b)[Math.ceil(q * samples.length) - 1];
 const processStatus = (pid, field) =>
   readFileSync(`/proc/${pid}/status`, 'utf8').match(`${field}:\\s*(\\S+)`)[1];
-
-async function until(description, condition) {
-  const deadline = now() + WAIT_TIMEOUT_MS;
-  while (!(await condition())) {
-    if (now() > deadline) throw new Error(`timed out waiting until ${description}`);
-    await sleep(PROBE_INTERVAL_MS);
-  }
-}
 
 /** Splits the cores that this process may use into two lists for `taskset`. */
 function splitCores() {
@@ -91,7 +76,7 @@ function splitCores() {
 let linkBytes = 0;
 
 /** Starts a proxy that delays both directions without limiting bandwidth. Returns its URL. */
-async function startProxy(port) {
+async function startProxy(url) {
   const delayed = (action) => setTimeout(action, Number(options['delay-ms']));
   const relay = (from, to) => {
     from.setNoDelay();
@@ -103,7 +88,7 @@ async function startProxy(port) {
     from.on('error', () => to.destroy());
   };
   const server = createServer((client) => {
-    const upstream = connect(port, '127.0.0.1');
+    const upstream = connect(new URL(url).port, '127.0.0.1');
     relay(client, upstream);
     relay(upstream, client);
   });
@@ -113,26 +98,14 @@ async function startProxy(port) {
 
 /** A three-node cluster. */
 class Site {
-  static async start(name, firstPort, cores) {
-    const ports = [0, 1, 2].map((offset) => firstPort + offset);
-    const addresses = ports.map((port) => `127.0.0.1:${port}`);
-    const nodes = addresses.map((address, index) => {
-      const flags = `--name ${name}${index} --listen ${address} --seeds ${addresses} --log error`;
-      const args = ['serve', ...flags.split(' '), '--data-dir', join(directory, name + index)];
-      const stdio = ['ignore', 'ignore', 'inherit'];
-      return spawn('taskset', ['-c', cores, binary, ...args], { stdio }).on('exit', () => {
-        throw new Error(`node ${name}${index} has stopped`);
-      });
-    });
-    children.push(...nodes);
-    const proxies = await Promise.all(ports.map(startProxy));
-    const site = Object.assign(new Site(), { name, addresses, cores, nodes, proxies });
-    await site.waitFor('readyz');
-    await until('the cluster is fully replicated', async () => {
-      const cluster = await site.send('GET', 'v1/cluster');
-      return cluster.under_replicated === 0 && cluster.layout_read === cluster.layout_version;
-    });
-    return site;
+  static async start(name, cores) {
+    const command = ['taskset', '-c', cores, binary];
+    const cluster = await Cluster.start({ command, partitions: DEFAULT_PARTITIONS });
+    await cluster.waitUntilHealthy();
+    const { nodes, urls } = cluster;
+    const addresses = nodes.map(({ address }) => address);
+    const proxies = await Promise.all(urls.map(startProxy));
+    return Object.assign(new Site(), { name, addresses, cores, nodes, proxies });
   }
 
   async send(method, path, document) {
@@ -166,9 +139,7 @@ class Site {
   async bench(table, flags) {
     const common = `--json --server ${this.addresses} --table ${table} --value-bytes ${VALUE_BYTES}`;
     const args = ['-c', this.cores, binary, 'bench', ...`${common} ${flags}`.split(' ')];
-    const run = promisify(execFile)('taskset', args);
-    children.push(run.child);
-    const report = JSON.parse((await run).stdout);
+    const report = await json(start('taskset', args, { stdio: ['ignore', 'pipe', 'inherit'] }).stdout);
     const { failed, first_failure: reason } = report.total ?? {};
     if (failed) console.error(`warning: ${failed} requests to ${table} failed: ${reason}`);
     return report;
@@ -176,13 +147,14 @@ class Site {
 
   /** Waits until this site has applied all earlier writes of the other site. */
   async catchUp() {
-    const start = now();
-    await until(`the ${this.name} has caught up`, async () => {
-      const elapsedMs = now() - start;
+    const startMs = now();
+    const hasCaughtUp = async () => {
+      const elapsedMs = now() - startMs;
       const { state, lag_ms: lagMs, error } = await this.send('GET', REPLICATION);
       if (state === 'failed') throw new Error(`the replication failed: ${error}`);
       return state === 'following' && lagMs < elapsedMs;
-    });
+    };
+    await until(`the ${this.name} has caught up`, hasCaughtUp, WAIT_TIMEOUT_MS);
   }
 
   /** Returns the resident memory of the largest node, in MB. */
@@ -193,11 +165,9 @@ class Site {
 
 const [sourceCores, destinationCores] = splitCores();
 execFileSync('taskset', ['-apc', destinationCores, String(process.pid)]);
-const sites = await Promise.all([
-  Site.start('source', Number(options['port-base']), sourceCores),
-  Site.start('destination', Number(options['port-base']) + 3, destinationCores),
-]);
-const [source, destination] = sites;
+const source = await Site.start('source', sourceCores);
+const destination = await Site.start('destination', destinationCores);
+const sites = [source, destination];
 const pullers = options.consistency === 'strict' ? [destination] : [destination, source];
 
 async function setPaused(paused) {
@@ -277,11 +247,11 @@ async function measureCatchUp(rate) {
   await source.bench('linked', `--load-only --keys ${options.items} --connections 128`);
   const memory = sites.map((site) => [site.memoryMb()]);
   const sample = () => sites.forEach((site, index) => memory[index].push(site.memoryMb()));
-  const [sampler, start] = [setInterval(sample, 100), now()];
+  const [sampler, startMs] = [setInterval(sample, 100), now()];
   await setPaused(false);
   await destination.catchUp();
   clearInterval(sampler);
-  const perSecond = Math.round((options.items * 1000) / (now() - start));
+  const perSecond = Math.round((options.items * 1000) / (now() - startMs));
   report('catch-up', `${times(perSecond / rate)} the load (${options.items} items, ${perSecond}/s)`);
   for (const [index, samples] of memory.entries()) {
     const [before, peak] = [samples[0], Math.max(...samples)].map(Math.round);

@@ -18,10 +18,10 @@
 import { basename } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { eventually, freeAddresses, start } from "../tests/common/processes.mjs";
 import { DUMMY_CREDENTIALS, TABLE, item, requestId, signedSender } from "./compare/dynamodb.mjs";
 import { prepared, send, sender } from "./compare/http.mjs";
 import { VALUE, compare } from "./compare/measure.mjs";
-import { freeAddresses, start, waitFor } from "./compare/processes.mjs";
 import { startEtcd, startKinfold } from "./compare/systems.mjs";
 import { compareWrites } from "./compare/writes.mjs";
 
@@ -46,8 +46,8 @@ async function dynamoWorkloads(name, members, urlOf, credentials = DUMMY_CREDENT
   const put = (key) => signedSender(urlOf(key), credentials, "PutItem", { Item: item(key) });
   const get = (key) =>
     signedSender(urlOf(key), credentials, "GetItem", { Key: { pk: { S: key } }, ConsistentRead: true });
-  await waitFor(`${name} to start`, signedSender(urlOf("k0"), credentials, "CreateTable", TABLE));
-  await waitFor("the table", put("k0"));
+  await eventually(`${name} to start`, signedSender(urlOf("k0"), credentials, "CreateTable", TABLE));
+  await eventually("the table", put("k0"));
   return [
     { name: `PutItem, ${name}`, members, request: prepared(put, requestId("amz-sdk-invocation-id")) },
     { name: `GetItem, ${name}`, members, request: prepared(get) },
@@ -72,7 +72,7 @@ async function compareDynamoDb(program, emulators) {
     const get = (it) => sender("GET", path(it), null, headers);
     await compare([{ name: "PUT", members, request: prepared(put, requestId("idempotency-key")) }, workloads[0]]);
     await compare([{ name: "GET", members, request: prepared(get) }, workloads[1]]);
-    for (const member of members) member.kill("SIGKILL");
+    for (const member of members) await member.kill();
   }
 
   const emulatorWorkloads = [];
@@ -152,7 +152,7 @@ async function compareSchema(program) {
       await api("PUT", `tables/${name}`, JSON.stringify({ consistency, ...settings }));
       const url = () => `${urls[count % urls.length]}/v1/tables/${name}/items/k${count++}`;
       const request = () => send("PUT", url(), body, { "content-type": "application/json" });
-      await waitFor(name, () => Promise.all(urls.map(request)));
+      await eventually(name, () => Promise.all(urls.map(request)));
       workloads.push({ name, members, request });
     }
     await compare(workloads);

@@ -2,47 +2,41 @@
 
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, writeFileSync } from "node:fs";
+import { mkdtempSync } from "node:fs";
 import http2 from "node:http2";
 import { connect } from "node:net";
 import { join } from "node:path";
 
+import { Cluster, DEFAULT_PARTITIONS } from "../../tests/common/cluster.mjs";
+import { eventually, freeAddresses, start, tempDir } from "../../tests/common/processes.mjs";
 import { send } from "./http.mjs";
 import { KEYS, VALUE } from "./measure.mjs";
-import { freeAddresses, start, tempDir, waitFor } from "./processes.mjs";
 
 const NAMES = ["a", "b", "c"];
 
 /** Starts three nodes with the table `strict`. `withAuth` enforces authentication and creates an access key. */
 export async function startKinfold(program, withAuth = false) {
-  const [addresses, home] = [await freeAddresses(3), mkdtempSync(join(tempDir, "kinfold-"))];
-  const [secret, config] = [join(home, "secret"), join(home, "kinfold.toml")];
+  const secret = join(tempDir, "secret");
   const command = (...args) => execFileSync(program, args, { stdio: "pipe" });
   if (withAuth) command("access", "init", secret);
-  writeFileSync(config, withAuth ? `[access]\nmode = "enforce"\nsecret_file = "${secret}"\n` : "");
-  const members = NAMES.map((name, index) =>
-    start(program, [
-      ...["serve", "--log", "warn", "--name", name, "--listen", addresses[index], "--config", config],
-      ...["--seeds", addresses.join(","), "--data-dir", join(home, name)],
-    ]),
-  );
-  const urls = addresses.map((address) => `http://${address}`);
+  const config = withAuth ? `[access]\nmode = "enforce"\nsecret_file = "${secret}"\n` : "";
+  const cluster = await Cluster.start({ config, partitions: DEFAULT_PARTITIONS, command: [program] });
+  const { nodes: members, urls } = cluster;
   const [first] = urls;
   const create = ["access", "create", "all", "--allow", "read,write,define,observe:*", "--aws", "--json"];
   const createKey = async () => JSON.parse(command(...create, "--secret-file", secret, "--endpoint", first));
-  await waitFor("readiness", () => Promise.all(addresses.map((it) => send("GET", `http://${it}/readyz`))));
-  const key = withAuth ? await waitFor("an access key", createKey) : null;
+  const key = withAuth ? await eventually("an access key", createKey) : null;
   const headers = key ? { authorization: `Bearer ${key.key}` } : {};
   const api = async (method, path, body) => JSON.parse(await send(method, `${first}/v1/${path}`, body, headers));
-  await waitFor("all nodes", async () => (await api("GET", "cluster")).members.filter((it) => it.up).length === 3);
-  await waitFor("a table", () => api("PUT", "tables/strict", '{"consistency":"strict"}'));
-  await waitFor("all replicas", async () => (await api("GET", "cluster")).strict.says.length === 0);
+  await cluster.waitUntilHealthy(headers);
+  await eventually("a table", () => api("PUT", "tables/strict", '{"consistency":"strict"}'));
+  await eventually("all replicas", async () => (await api("GET", "cluster")).strict.says.length === 0);
   /** Maps each key of a table to its leader's URL. */
   const leaders = async (table) => {
     const leaderUrls = new Map();
     for (const key of KEYS) {
       const ring = await api("GET", `cluster/ring/${table}/${key}`);
-      leaderUrls.set(key, urls[NAMES.indexOf(ring.preference_list[0].node)]);
+      leaderUrls.set(key, cluster.node(ring.preference_list[0].node).url);
     }
     return leaderUrls;
   };
@@ -83,7 +77,7 @@ export async function startEtcd(etcdProgram) {
       ...["--initial-cluster", peers],
     ]),
   );
-  const leader = await waitFor("an etcd leader", async () => {
+  const leader = await eventually("an etcd leader", async () => {
     for (const url of urls.slice(0, 3)) {
       const status = JSON.parse(await send("POST", `${url}/v3/maintenance/status`, "{}"));
       if (status.leader === status.header.member_id) return { url, version: status.version };
@@ -122,7 +116,7 @@ export async function startRedis(program) {
     idleSockets.push(socket);
     return true;
   };
-  await waitFor("the Redis replicas", () => put("ready", 2));
+  await eventually("the Redis replicas", () => put("ready", 2));
   const version = /v=(\S+)/.exec(execFileSync(program, ["--version"]))[1];
   return { name: `Redis ${version}`, members, put };
 }

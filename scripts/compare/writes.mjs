@@ -4,10 +4,10 @@
 import { existsSync } from "node:fs";
 import { delimiter, join } from "node:path";
 
+import { eventually } from "../../tests/common/processes.mjs";
 import { DUMMY_CREDENTIALS, TABLE, item, requestId, signedSender } from "./dynamodb.mjs";
 import { send } from "./http.mjs";
 import { VALUE, compare, measure } from "./measure.mjs";
-import { waitFor } from "./processes.mjs";
 import { startEtcd, startKinfold, startRedis } from "./systems.mjs";
 
 /** The key count and skew of the Zipfian workload. The skew is YCSB's default. */
@@ -57,7 +57,7 @@ function roundRobin(urls) {
 export async function compareWrites(program) {
   const { members, urls, first, api } = await startKinfold(program);
   await api("PUT", "tables/eventual", "{}");
-  await waitFor("a DynamoDB table", signedSender(first, DUMMY_CREDENTIALS, "CreateTable", TABLE));
+  await eventually("a DynamoDB table", signedSender(first, DUMMY_CREDENTIALS, "CreateTable", TABLE));
   const [nextUrl, invocationId] = [roundRobin(urls), requestId("amz-sdk-invocation-id")];
   const put = (table) => (key) => send("PUT", `${nextUrl()}/v1/tables/${table}/items/${key}`, VALUE);
   const putItem = (key) => signedSender(nextUrl(), DUMMY_CREDENTIALS, "PutItem", { Item: item(key) })(invocationId());
@@ -66,7 +66,7 @@ export async function compareWrites(program) {
     { name: "strict table", members, put: put("strict") },
     { name: "DynamoDB PutItem", members, put: putItem },
   ];
-  for (const system of systems) await waitFor(system.name, () => Promise.all(urls.map(() => system.put("ready"))));
+  for (const system of systems) await eventually(system.name, () => Promise.all(urls.map(() => system.put("ready"))));
   const [etcdProgram, redisProgram] = ["etcd", "redis-server"].map(findProgram);
   if (redisProgram) systems.push(await startRedis(redisProgram));
   if (etcdProgram) {
