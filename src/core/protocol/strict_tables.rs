@@ -11,6 +11,7 @@
 pub mod conversions;
 pub mod derivations;
 mod operations;
+pub mod system_tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,18 +33,13 @@ use kinfold_strict::request::{
 use kinfold_strict::storage::{StorageError, StorageResult, StoredNode, StrictStoreReply};
 use kinfold_strict::validation::{ValidationResult, WriteRules};
 
+use self::system_tables::SystemTable;
 use crate::effect::{
     Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
 };
 use crate::io::{Io, Job};
 use crate::message::{Message, MessageId};
 use crate::write_validation::{CheckStep, ModuleChecks, TableRules};
-
-/// The names and generations of the strict tables that are not in the catalog: the table name
-/// registry, DynamoDB request tokens, TTL recalculation markers, migration checkpoints and
-/// replications. Leaders accept no writes to a system table that is missing here.
-const SYSTEM_TABLES: [(&str, u64); 5] =
-    [("", 1), ("", 2), ("", 3), ("/migrations", 1), ("/replications", 1)];
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
@@ -139,8 +135,7 @@ impl StrictTables {
         self.deliver_event(io, Event::SetWriteRules(rules.collect()));
         let mut known_tables: BTreeSet<TableId> = tables.clone().map(|table| table.id).collect();
         known_tables.extend(io.cluster.membership.catalog().dropped_table_ids());
-        known_tables
-            .extend(SYSTEM_TABLES.map(|(name, generation)| TableId::from_name(name, generation)));
+        known_tables.extend(SystemTable::ALL.map(SystemTable::id));
         // A standby stores its redo log in its hidden table.
         known_tables.extend(tables.clone().map(|table| hidden_table_id(table.id)));
         self.deliver_event(io, Event::SetKnownTables(known_tables));

@@ -1,17 +1,18 @@
 //! A node's own requests to the Raft groups, for indexes, history and background jobs.
 
 mod pager;
-mod system_tables;
+mod system_records;
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_cluster::catalog::Table;
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
+pub use kinfold_protocol::strict_tables::system_tables::SystemTable;
 use kinfold_strict::derived::{IndexTask, KeyPrefix};
 use kinfold_strict::request::{Item, RequestKind, Response};
 
 pub use self::pager::{GroupPage, PageOptions, Pager};
-pub use self::system_tables::{SystemRecord, SystemTable};
+pub use self::system_records::SystemRecord;
 use crate::Node;
 
 /// Timeout of a request that no client waits for. It covers a leader election.

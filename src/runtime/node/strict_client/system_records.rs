@@ -1,56 +1,14 @@
-//! The registry of system tables: hidden strict tables for the cluster's own records.
-//!
-//! They are not in the catalog or in backups. Their ids and the locations of their records are part
-//! of the stored format.
+//! Reads and writes the records of system tables.
 
 use bytes::Bytes;
-use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_protocol::strict_tables::system_tables::SystemTable;
 use kinfold_strict::request::{
     Condition, ExpiryPolicy, Item, Rejection, RequestKind, Response, Version, WriteOutcome,
 };
 
 use super::{BACKGROUND_TIMEOUT_MS, StrictClient};
-
-/// A system table.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SystemTable {
-    /// The reservation of each table name. One Raft group stores all of them.
-    TableNames,
-    /// The request hash of each DynamoDB transaction, by its `ClientRequestToken`.
-    TransactionTokens,
-    /// The latest completed TTL backfill, by table name.
-    TtlBackfills,
-    /// The progress of the latest module migration, by table name.
-    Migrations,
-    /// The definitions and checkpoints of replications between clusters.
-    Replications,
-    /// The position of each unfinished job, by `job/table`. Losing one only repeats work. It shares
-    /// the id of `Migrations`, because 0.4 leaders accept no writes to a new system table.
-    JobPositions,
-}
-
-impl SystemTable {
-    /// Returns the name and the generation. No user table can have one of these names.
-    fn name_and_generation(self) -> (&'static str, u64) {
-        match self {
-            SystemTable::TableNames => ("", 1),
-            SystemTable::TransactionTokens => ("", 2),
-            SystemTable::TtlBackfills => ("", 3),
-            SystemTable::Migrations | SystemTable::JobPositions => ("/migrations", 1),
-            SystemTable::Replications => ("/replications", 1),
-        }
-    }
-
-    fn content_type(self) -> &'static str {
-        match self {
-            SystemTable::TableNames | SystemTable::Migrations | SystemTable::JobPositions => {
-                "application/json"
-            }
-            _ => "application/octet-stream",
-        }
-    }
-}
 
 /// The location of one record in a system table. All operations on it are linearizable.
 pub struct SystemRecord<'a> {
@@ -64,16 +22,7 @@ pub struct SystemRecord<'a> {
 impl<'a> StrictClient<'a> {
     /// Locates a record, which need not exist. `key` must not be empty.
     pub fn record(self, table: SystemTable, key: impl AsRef<[u8]>) -> SystemRecord<'a> {
-        let (name, generation) = table.name_and_generation();
-        let (partition_key, sort_key) = match table {
-            SystemTable::TableNames => (&b"names"[..], Some(key.as_ref())),
-            _ => (key.as_ref(), None),
-        };
-        let partition = match table {
-            SystemTable::Migrations => Partition(0),
-            _ => self.0.partition(name, partition_key),
-        };
-        let key = ItemKey::new(TableId::from_name(name, generation), partition_key, sort_key);
+        let (partition, key) = table.locate(key.as_ref(), |name, key| self.0.partition(name, key));
         SystemRecord { client: self, table, timeout_ms: BACKGROUND_TIMEOUT_MS, partition, key }
     }
 }
