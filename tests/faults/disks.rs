@@ -106,7 +106,9 @@ fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
         }
         writes.check(http);
         set_full(false);
-        wait_for_response(204, || cluster.client(1).put(&item_url("raw", "again"), "v"));
+        eventually("writes succeed again", || {
+            writes.put(http).then_some(()).ok_or("507".to_owned())
+        });
         writes.check(http);
     }
     println!(
