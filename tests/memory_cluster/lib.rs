@@ -147,13 +147,19 @@ impl MemoryCluster {
         let (rng, network) = (SeededRng::from_seed(setup.seed), Arc::default());
         let mut cluster =
             MemoryCluster { nodes: Vec::new(), hosts: Vec::new(), network, rng, setup };
-        for index in 0..cluster.setup.names.len() {
-            let store = Arc::new(MemoryStore::new(cluster.rng.next_u64()));
-            cluster.hosts.push(Host { store, modules: Arc::default(), process: None });
-            let node = cluster.start_process(index);
-            cluster.nodes.push(node);
-        }
+        cluster.setup.names.clone().into_iter().for_each(|name| cluster.add_node(name));
         cluster
+    }
+
+    /// Starts a node with an empty disk.
+    pub fn add_node(&mut self, name: &'static str) {
+        if !self.setup.names.contains(&name) {
+            self.setup.names.push(name);
+        }
+        let store = Arc::new(MemoryStore::new(self.rng.next_u64()));
+        self.hosts.push(Host { store, modules: Arc::default(), process: None });
+        let node = self.start_process(self.nodes.len());
+        self.nodes.push(node);
     }
 
     /// Starts a cluster with the built-in modules, and waits until it is ready.

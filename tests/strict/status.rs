@@ -46,6 +46,16 @@ fn status_names_unavailable_strict_replicas() {
             && leaderless_group_count(&cluster, 0) == 16
     });
 
+    // Node b had the lowest id, so a takes over the jobs, without a quorum.
+    wait_until("a failing job is reported", || {
+        status(&cluster, 0)
+            .lines()
+            .any(|line| line.contains("table_name_sync") && line.contains("failing"))
+    });
+    let jobs = cluster.client(0).get("/v1/jobs").assert_status(200).json_body();
+    assert_eq!(jobs["unreachable_nodes"], json!(["b", "c"]));
+    assert!(jobs["jobs"][0]["last_error"].is_string() && jobs["jobs"][0]["node"] == "a", "{jobs}");
+
     cluster.restart(1);
     wait_until("only c is reported down", || {
         status(&cluster, 0).contains(under_replicated_message)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kinfold_causality::id::TableId;
+use kinfold_causality::id::{NodeId, TableId};
 use kinfold_memory_cluster::{START_TIME_MS, VirtualClock, modules};
 use kinfold_node::strict_client::{SystemTable, table_request};
 use kinfold_protocol::strict_tables::derivations;
@@ -96,17 +96,20 @@ async fn small_backfill_overtakes_a_large_one_that_clients_write_to() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_run_while_any_node_leaves_or_has_left() {
-    for leaving in 0..4 {
-        let mut cluster = MemoryCluster::start(setup(3)).await;
-        add_filled_table(&cluster, "orders", definition(json!({})), 1).await;
-        let node = cluster.nodes.remove(leaving);
-        node.leave().await.expect("three nodes remain");
-        set_table(&cluster, "orders", indexed_table()).await;
-        wait_until("the node has left", async || node.readiness().is_err()).await;
-        wait_until("the index is correct", async || index_is_correct(&cluster.nodes[0]).await)
-            .await;
-    }
+async fn joining_node_with_the_lowest_id_does_not_stop_jobs() {
+    let mut names = vec!["a", "b", "c", "d", "e"];
+    names.sort_by_key(|name| NodeId::from_name(name));
+    let lowest = names.remove(0);
+    let mut cluster = MemoryCluster::start(Setup { names, ..setup(0) }).await;
+    add_filled_table(&cluster, "orders", definition(json!({})), 1).await;
+    cluster.add_node(lowest);
+    wait_until("the node has joined", async || {
+        assert!(cluster.nodes[0].may_run_jobs(true) || cluster.nodes[4].may_run_jobs(true));
+        cluster.is_ready()
+    })
+    .await;
+    let has_jobs = |node: usize| !cluster.nodes[node].local_jobs().is_empty();
+    wait_until("the jobs have moved", async || has_jobs(4) && !has_jobs(0)).await;
 }
 
 #[tokio::test(start_paused = true)]
