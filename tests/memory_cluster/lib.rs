@@ -195,6 +195,11 @@ impl MemoryCluster {
         self.nodes[index].begin_shutdown();
     }
 
+    /// Replaces a killed node's disk with an empty one.
+    pub fn wipe(&mut self, index: usize) {
+        self.hosts[index].store = Arc::new(MemoryStore::new(self.rng.next_u64()));
+    }
+
     /// Starts a killed node from its disk.
     pub fn restart(&mut self, index: usize) {
         assert!(self.hosts[index].process.is_none(), "the node is running");
