@@ -60,7 +60,7 @@ pub struct TableProgress {
 }
 
 /// The stage of a promotion. A stage is stored before its actions start.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Promotion {
     /// A planned promotion is catching up. It may have set `read_only` on these source tables.
     Draining(BTreeSet<u64>),

@@ -12,6 +12,7 @@
 //! | `cut` | selection of consistent cuts |
 //! | [`checkpoint`] | the follower's durable state, and the stages of a promotion |
 //! | [`batch`] | batches of changes, and how a Raft group applies them |
+//! | [`promotion`] | the state machine that makes the standby tables writable |
 //!
 //! # Guarantees
 //!
@@ -26,6 +27,7 @@ pub mod checkpoint;
 mod cut;
 pub mod follower;
 pub mod messages;
+pub mod promotion;
 #[cfg(test)]
 mod tests;
 

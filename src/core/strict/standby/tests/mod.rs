@@ -2,4 +2,5 @@
 
 mod model;
 mod pins;
+mod promotion;
 mod source;
