@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// crate in `src/core`, so their entries omit those.
 const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("api/dynamodb", &["api", "jobs", "node"]),
-    ("api/http", &["base", "client", "jobs", "node", "reconcile"]),
+    ("api/http", &["base", "jobs", "net", "node", "reconcile", "replication"]),
     ("core/attributes", &[]),
     ("core/causality", &[]),
     ("core/cluster", &["attributes", "causality"]),
@@ -21,6 +21,7 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("runtime/net", &[]),
     ("runtime/node", &["base", "reconcile", "store", "transport"]),
     ("runtime/reconcile", &["base", "laws"]),
+    ("runtime/replication", &["base", "jobs", "node"]),
     ("runtime/store", &["base"]),
     ("runtime/transport", &["base", "net"]),
     ("tools/backup", &["api", "base", "client", "reconcile"]),
@@ -233,6 +234,8 @@ fn crates_have_only_the_listed_dependencies() {
             .filter(|name| is_core || !root.join("core").join(name).exists())
             .collect();
         assert_eq!(workspace_crates, *expected, "dependencies of src/{dir}");
+        let uses_client = workspace_crates.contains(&"client");
+        assert!(!uses_client || dir.starts_with("tools/"), "src/{dir} must not use the client");
         if is_core || *dir == "tools/simulation" {
             let impure = names.iter().find(|name| IMPURE_CRATES.contains(&name.as_str()));
             assert_eq!(impure, None, "src/{dir} must be deterministic");

@@ -16,6 +16,7 @@ mod peer_gate;
 mod placeholder;
 mod rejoin;
 mod reload;
+mod replication_source;
 pub mod scheduling;
 mod secrets;
 mod start;
@@ -27,13 +28,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use kinfold_api::Api;
-use kinfold_api::replication::Replicator;
 use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_jobs::{Runner, maintenance};
 use kinfold_net::Listener;
 use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, gauge};
+use kinfold_replication::Replicator;
 use kinfold_store::Store;
 use kinfold_transport::http::TransportStats;
 use tokio::sync::watch;
@@ -168,9 +169,10 @@ fn build_api(
 ) -> (Arc<Api>, Runner) {
     let NodeComponents { node, metrics, transport, .. } = components;
     let access_control = secrets.access_control(startup_state.created_by_v0_1);
-    let jobs = maintenance::start(node, access_control.secrets.clone());
-    let replicator = Replicator::new(node, access_control.secrets.clone());
-    replicator.start();
+    let mut jobs = maintenance::start(node, access_control.secrets.clone());
+    let connector = Box::new(replication_source::connect);
+    let replicator = Replicator::new(node, access_control.secrets.clone(), connector);
+    replicator.start(node, &mut jobs);
     let metric_sources = (secrets.clone(), clock.clone(), transport.clone(), replicator.clone());
     metrics.register_collector(Box::new(move || {
         let (secrets, clock, transport, replicator) = &metric_sources;

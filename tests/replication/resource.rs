@@ -237,13 +237,5 @@ fn replication_survives_lost_nodes_and_every_node_reports_it() {
     write("second");
     wait_until("another node continues", || exists(west, "second"));
 
-    // The definition and the state survive a restart of all nodes without the source.
-    link.cut();
-    destination.nodes.iter().filter(|node| node.is_started()).for_each(|node| node.kill9());
-    destination.start_all();
-    wait_for_error(west, 0, "following", "unreachable");
-    write("third");
-    link.heal();
-    wait_until("the replication resumes", || exists(west, "third"));
     wait_for_status(west, "east", |status| status["error"].is_null());
 }

@@ -114,6 +114,10 @@ fn bank_survives_forced_promotion_and_fails_back_without_loss() {
         east.restart(0);
         promote(primary, "back", false).assert_status(200);
     });
+    // A delayed request of an earlier promotion cannot make the old site writable.
+    let late = Request::new(Method::PATCH, "/v1/tables/checking").body(r#"{"read_only": false}"#);
+    let late = with_header(late, "x-kinfold-read-only-version", "1");
+    standby.send(late).assert_error(409, "replication_conflict");
     let [checking, savings] = totals(primary);
     assert_eq!(checking + savings, 0);
     assert!(savings >= savings_before + acknowledged as i64, "{savings}, {acknowledged}");

@@ -9,7 +9,7 @@ use hyper::header::{
 
 use crate::problem::{ErrorCode, Problem};
 
-pub use kinfold_client::headers::{
+pub use kinfold_net::headers::{
     ATTEMPT, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, RECONCILE_ERROR, RECONCILER, REQUEST_ID, SENT,
     SIBLINGS, VERSION, WARNING,
 };

@@ -5,8 +5,8 @@
 
 use hyper::Response;
 use hyper::header::HeaderValue;
-use kinfold_client::headers::is_json;
 use kinfold_cluster::catalog::Table;
+use kinfold_net::headers::is_json;
 use kinfold_strict::request::{Response as NodeResponse, WriteOutcome};
 use serde::de::IgnoredAny;
 

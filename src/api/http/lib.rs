@@ -69,7 +69,7 @@ pub mod path;
 pub mod problem;
 pub mod query;
 pub mod reconcilers;
-pub mod replication;
+mod replication;
 mod request_ids;
 pub mod response_body;
 pub mod scans;
@@ -103,6 +103,7 @@ use kinfold_base::clock::{Clock, Stopwatch};
 use kinfold_cluster::access::AuthMode;
 use kinfold_node::Node;
 use kinfold_node::metrics::{EndpointKind, Metrics};
+use kinfold_replication::Replicator;
 use tracing::Instrument;
 
 use self::access::{AccessControl, Caller, cors};
@@ -114,7 +115,6 @@ use self::limiter::ConcurrencyLimiter;
 use self::log_throttle::LogThrottle;
 use self::path::PathSegments;
 use self::problem::{ErrorCode, Problem, ProblemCode};
-use self::replication::Replicator;
 use self::request_ids::RequestIdGenerator;
 use self::response_body::ResponseBody;
 
@@ -310,7 +310,11 @@ impl Api {
         let overloaded_responses = [Method::GET, Method::PUT]
             .map(|method| overloaded_problem().for_method(&method).into_response());
         Api {
-            replicator: Replicator::new(&node, None),
+            replicator: Replicator::new(
+                &node,
+                None,
+                Box::new(|_| Err("this node cannot connect to a source".to_owned())),
+            ),
             node,
             metrics,
             clock,

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::ops::Deref;
 
-pub use kinfold_client::path::{item_path, segment};
+pub use kinfold_net::path::{item_path, segment};
 
 use kinfold_causality::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
 

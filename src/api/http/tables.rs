@@ -23,7 +23,7 @@ use kinfold_cluster::catalog::table_spec::{self, TableSpecError};
 use kinfold_cluster::catalog::{
     CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
 };
-use kinfold_node::{Node, cluster_events};
+use kinfold_node::{AdminError, Node, cluster_events};
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
 
@@ -32,6 +32,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffere
 use crate::lookup_errors::{no_such_table, require_catalog};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
+use crate::replication::description::check_read_only_version;
 use crate::{ApiRequest, ApiResult, dry_run, headers, json_body, path};
 
 /// Maximum size of a table definition, enough for the largest `json_schema` with indentation.
@@ -282,6 +283,7 @@ async fn create_or_update(
         node.wait_for_missed_table(&name, timeout_ms).await?;
     }
     let _guard = lock_table_changes(node, timeout_ms).await?;
+    check_read_only_version(node, &name, request.parts)?;
     let existing_table = node.tables().get(name.as_str()).cloned();
     let current = existing_table.as_ref().map(|table| &table.definition);
     if is_create_only(request)? && current.is_some() {
@@ -450,17 +452,27 @@ pub async fn publish(
 ) -> Result<ChangeOutcome, Problem> {
     let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
     let publish_result = node.publish_catalog_change(change, timeout_ms).await;
+    log_change(node, request, &description, &publish_result);
+    Ok(publish_result?)
+}
+
+/// Logs the result of a catalog change, and records an effective one in the audit log.
+pub fn log_change(
+    node: &Node,
+    request: &ApiRequest<'_>,
+    description: &str,
+    publish_result: &Result<ChangeOutcome, AdminError>,
+) {
     let by = request.describe_client();
-    match &publish_result {
+    match publish_result {
         Ok(change_outcome) if change_outcome.was_changed => {
-            audit::record_change(request, node.name(), &description)
+            audit::record_change(request, node.name(), description)
         }
         Ok(_) => {
             tracing::debug!(by, "requested catalog change is already in effect: {description}")
         }
         Err(error) => tracing::warn!(by, %error, "catalog change failed: {description}"),
     }
-    Ok(publish_result?)
 }
 
 /// Checks how a table definition change affects stored items. Rejects an unconfirmed change that

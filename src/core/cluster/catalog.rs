@@ -321,9 +321,12 @@ impl Catalog {
 
     /// Returns whether an operator or a config file has set `setting` on `table`.
     pub fn is_setting_defined(&self, table: &str, setting: &str) -> bool {
-        let entry = self.tables.get(table).map(TableEntry::entry);
-        let settings = entry.and_then(|entry| entry.settings.as_ref());
-        settings.is_some_and(|settings| settings.contains_key(setting))
+        self.setting_version(table, setting).is_some()
+    }
+
+    /// Returns a number that rises whenever the setting changes, or `None` if it was never set.
+    pub fn setting_version(&self, table: &str, setting: &str) -> Option<u64> {
+        Some(self.tables.get(table)?.entry().settings.as_ref()?.get(setting)?.version)
     }
 
     /// Returns whether any strict (linearizable) table exists. Such a cluster must never be

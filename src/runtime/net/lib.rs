@@ -1,14 +1,17 @@
 //! TCP and TLS sockets for the server, its peer connections and the CLI.
 //!
 //! Servers get a [`Stream`] through [`Acceptor::accept`], and clients through [`DialTarget::dial`].
-//! Callers need not know whether the stream is encrypted.
+//! Callers need not know whether the stream is encrypted. [`headers`] and [`path`] have the parts of
+//! the HTTP API that nodes and clients share.
 //!
 //! Guarantees: every socket has `TCP_NODELAY` set, because requests, responses and frames are each
 //! written in one piece. Every connection attempt is bounded by the caller's timeout.
 
 mod certificate;
 mod dial;
+pub mod headers;
 mod listen;
+pub mod path;
 mod pem;
 mod stream;
 mod tls;

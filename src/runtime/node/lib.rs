@@ -41,12 +41,10 @@ mod recovery;
 mod replication;
 mod replication_support;
 mod requests;
-mod standby;
 mod strict;
 pub mod strict_client;
 mod strict_scans;
 pub mod table_names;
-mod task_failures;
 mod tasks;
 mod views;
 
@@ -72,7 +70,6 @@ pub use module_logs::ClusterModuleLog;
 pub use no_modules::NoModules;
 pub use recovery::RecoveryResult;
 pub use strict::{DegradedPartitions, StrictTablesStatus};
-pub use task_failures::TaskFailures;
 use tasks::Inbox;
 pub use views::{
     ClusterView, KeyPlacementView, MemberView, PartitionMapView, PreferenceListEntry, TransferView,

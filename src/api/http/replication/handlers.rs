@@ -2,17 +2,19 @@
 
 use hyper::{Method, Response, StatusCode};
 use kinfold_cluster::access::{Action, Scope};
-use kinfold_cluster::catalog::table_spec;
+use kinfold_cluster::catalog::{ChangeOutcome, table_spec};
+use kinfold_node::{AdminError, Node};
+use kinfold_replication::definition::{Definitions, Replication};
+use kinfold_replication::setup::{self, Requester};
+use kinfold_replication::{Error, standby};
 use serde_json::{Value, json};
 
-use super::definition::{Definitions, Replication};
-use super::request::ReplicationRequest;
-use super::worker::{Worker, WorkerSpec};
-use super::{invalid, setup, standby};
+use super::{invalid, request};
 use crate::access::audit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
-use crate::{Api, ApiRequest, ApiResult, json_body, json_response, path};
+use crate::siblings::rfc3339;
+use crate::{Api, ApiRequest, ApiResult, json_body, json_response, path, tables};
 
 /// Maximum size of a request body, which fits the longest table list and `ca`.
 const MAX_BODY_BYTES: u64 = 512 << 10;
@@ -71,6 +73,16 @@ async fn finish_change(api: &Api, request: &ApiRequest<'_>, name: &str, change: 
     api.replicator.wait_for_propagation(&api.node).await;
 }
 
+impl Requester for ApiRequest<'_> {
+    fn may_define(&self, table: &str) -> bool {
+        self.caller.authorize(Action::Define, Scope::Table(table)).is_ok()
+    }
+
+    fn log_change(&self, node: &Node, change: &str, result: &Result<ChangeOutcome, AdminError>) {
+        tables::log_change(node, self, change, result);
+    }
+}
+
 async fn put(
     api: &Api,
     name: &str,
@@ -80,11 +92,16 @@ async fn put(
     if !table_spec::is_valid_name(name) {
         return Err(invalid(format_args!("a replication's name has {}", table_spec::NAME_RULE)));
     }
-    let body = ReplicationRequest::parse(json_body::read_object(request, MAX_BODY_BYTES).await?)?;
+    let body = request::parse(json_body::read_object(request, MAX_BODY_BYTES).await?)?;
     body.tables.iter().try_for_each(|table| authorize_table(request, table))?;
     old.map_or(Ok(()), |old| authorize(request, old))?;
-    let change = format!("{} from {}", body.tables.join(", "), body.from.join(", "));
-    let (definitions, was_created) = setup::put(api, request, name, body).await?;
+    let change = format!("{} from {}", body.tables.join(", "), body.source.urls.join(", "));
+    let result = setup::put(&api.replicator, &api.node, request, name, body).await;
+    if let Err(Error::MayNotDefine(table)) = &result {
+        // Respond with the standard error, which has the missing permission as a field.
+        request.caller.authorize(Action::Define, Scope::Table(table))?;
+    }
+    let (definitions, was_created) = result?;
     finish_change(api, request, name, &change).await;
     let status = if was_created { StatusCode::CREATED } else { StatusCode::OK };
     Ok(json_response(
@@ -102,7 +119,7 @@ async fn patch(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult
     let update = api.replicator.update(&api.node, |definitions| {
         authorize(request, find(definitions, name)?)?;
         definitions.entry(name.to_owned()).and_modify(|replication| replication.paused = paused);
-        Ok(())
+        Ok::<(), Problem>(())
     });
     let definitions = update.await?;
     finish_change(api, request, name, if paused { "paused" } else { "resumed" }).await;
@@ -144,25 +161,13 @@ pub async fn promote(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResu
     let (definitions, _) = replicator.load(node).await?;
     let replication = find(&definitions, name)?;
     authorize(request, replication)?;
-    let entries = replication.standby_tables(node);
-    if entries.is_empty() {
-        let detail = "the replication has no standby tables: they were promoted already, or its \
-                      tables are eventual and always writable";
-        return Err(Problem::new(ErrorCode::ReplicationConflict, detail));
-    }
-    let spec = WorkerSpec::new(replicator, node, name, replication, &entries).ok_or_else(|| {
-        Problem::new(
-            ErrorCode::NotReady,
-            "this node has not received the standby tables yet; retry",
-        )
-    })?;
-    let worker = Worker::new(replicator, node, spec);
-    // A separate task completes the promotion even if the client disconnects.
-    let result = tokio::spawn(async move { standby::promote(&worker, force).await }).await;
-    let document = result.map_err(|error| {
-        let detail = format!("the promotion was interrupted ({error}); repeat the request");
-        Problem::new(ErrorCode::WriteOutcomeUnknown, detail).with_unknown_outcome()
-    })??;
+    let promoted = standby::promote(replicator, node, name, replication, force).await?;
+    let document = json!({
+        "name": name,
+        "tables": promoted.tables,
+        "forced": promoted.is_forced,
+        "cut": rfc3339(promoted.cut_us),
+    });
     finish_change(api, request, name, if force { "promoted by force" } else { "promoted" }).await;
     Ok(json_response(StatusCode::OK, &document))
 }

@@ -9,6 +9,7 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_replication::standby::broadcast_batch;
 use kinfold_strict::evaluate::MAX_VERSION_LEAD_US;
 use kinfold_strict::request::{Condition, Item, RequestKind, Response, Version, WriteOutcome};
 use kinfold_strict::standby::STANDBY_FORMAT_VERSION;
@@ -55,7 +56,7 @@ pub async fn restore(
         && responses.iter().any(|response| matches!(response, Response::Rejected(_)))
     {
         // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
-        node.broadcast_batch(table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
+        broadcast_batch(node, table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
         responses = node.execute_strict_batch(requests).await;
     }
     for response in responses {

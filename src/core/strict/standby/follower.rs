@@ -90,8 +90,8 @@ impl Follower {
     }
 
     /// Sets the stage of the promotion in later checkpoints.
-    pub fn set_promotion(&mut self, promotion: Promotion) {
-        self.state.promotion = Some(promotion);
+    pub fn set_promotion(&mut self, promotion: Option<Promotion>) {
+        self.state.promotion = promotion;
     }
 
     /// Starts working towards a cut that has every write that the source has acknowledged so far.

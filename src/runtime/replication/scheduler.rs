@@ -1,4 +1,4 @@
-//! The background tasks with which every node runs its share of the replication workers.
+//! Assigns the replication workers to nodes, and keeps each node's view of them current.
 //!
 //! Workers are assigned to the live nodes by rendezvous hashing, which needs no leases and
 //! therefore no writes. Nodes broadcast their progress and the version of their definitions.
@@ -7,25 +7,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kinfold_base::backoff::Backoff;
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::catalog::Digest;
-use kinfold_node::{Node, TaskFailures};
-use tokio::task::JoinHandle;
+use kinfold_jobs::{Job, Policy, Step};
+use kinfold_node::Node;
 use tokio::time::sleep;
 
 use super::definition::{Definitions, Mode, TableEntry, entries};
 use super::status::Report;
 use super::worker::{Worker, WorkerSpec};
-use super::{Replicator, active, supervisor};
-use crate::problem::Problem;
+use super::{Error, Replicator, active};
 
 /// Interval at which workers are assigned and report their progress. Other nodes overstate the lag
 /// by up to two intervals.
-const TICK: Duration = Duration::from_millis(100);
+pub const TICK: Duration = Duration::from_millis(100);
 /// Ticks between reports of all tables, from which a restarted node recovers the progress.
 const TICKS_PER_FULL_REPORT: u64 = 20;
-/// Ticks between checks for a rotated cluster secret, and between retries of a failed read.
-const TICKS_PER_MAINTENANCE: u64 = 10;
+/// Time within which a new node receives a report if there are replications: the interval between
+/// full reports, plus a margin.
+pub const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks for a rotated cluster secret, which do no I/O.
+const SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Ticks between unconditional reads, which cover a node that crashed before it reported a change.
 const TICKS_PER_RELOAD: u64 = 300;
 /// Maximum number of ticks that a change waits for slow nodes, which apply it later.
@@ -38,86 +41,96 @@ pub fn owner(members: &BTreeMap<NodeId, Arc<str>>, worker_id: u64) -> Option<&st
     members.iter().max_by_key(|(node, _)| score(node)).map(|(_, name)| &**name)
 }
 
-/// A worker's task, which is aborted on drop.
-struct RunningWorker {
-    spec: WorkerSpec,
-    task: JoinHandle<()>,
+/// The job that every node runs besides its workers.
+pub struct Maintenance {
+    pub replicator: Arc<Replicator>,
+    pub node: Arc<Node>,
 }
 
-impl Drop for RunningWorker {
-    fn drop(&mut self) {
-        self.task.abort();
+/// What [`Maintenance`] keeps current.
+#[derive(Clone, PartialEq)]
+pub enum Subject {
+    /// The cached definitions, and the tombstone holds.
+    Definitions,
+    /// The progress that the nodes report to each other.
+    Reports,
+    /// The encryption of the source keys.
+    SourceKeys,
+}
+
+/// The state of one [`Subject`].
+#[derive(Default)]
+pub struct MaintenanceState {
+    /// Number of successful steps.
+    tick: u64,
+    /// At the last reload: whether definitions could exist, their version, and the table count.
+    reloaded_for: (bool, u64, usize),
+}
+
+impl Job for Maintenance {
+    const NAME: &'static str = "replication_maintenance";
+    // Reports must continue while the other two subjects wait for a quorum.
+    const POLICY: Policy = Policy {
+        is_leader_only: false,
+        max_concurrent_steps: 3,
+        backoff: Backoff::from_millis(100, 1_000),
+        ..Policy::DEFAULT
+    };
+    type Target = Subject;
+    type State = MaintenanceState;
+
+    fn targets(&self) -> BTreeMap<String, Subject> {
+        BTreeMap::from([
+            ("definitions".into(), Subject::Definitions),
+            ("reports".into(), Subject::Reports),
+            ("source keys".into(), Subject::SourceKeys),
+        ])
+    }
+
+    async fn step(&self, subject: &Subject, state: &mut MaintenanceState) -> anyhow::Result<Step> {
+        let Maintenance { replicator, node } = self;
+        match subject {
+            Subject::Definitions => {
+                let has_definitions = replicator.may_have_definitions(node).await;
+                let inputs =
+                    (has_definitions, replicator.cached_definitions().1, node.tables().len());
+                let is_outdated = replicator.cache().is_outdated || inputs != state.reloaded_for;
+                if is_outdated || state.tick.is_multiple_of(TICKS_PER_RELOAD) {
+                    replicator.reload(node, has_definitions).await?;
+                    state.reloaded_for = inputs;
+                }
+            }
+            Subject::Reports => {
+                replicator.receive_reports(node);
+                replicator.send_report(node, state.tick);
+            }
+            Subject::SourceKeys => {
+                replicator.reencrypt_keys(node).await?;
+                return Ok(Step::Idle(SECRET_CHECK_INTERVAL));
+            }
+        }
+        state.tick += 1;
+        Ok(Step::Idle(TICK))
     }
 }
 
-/// Starts and stops this node's workers, and sends and receives reports.
-pub async fn run_workers(replicator: Arc<Replicator>) {
-    let mut workers: BTreeMap<u64, RunningWorker> = BTreeMap::new();
-    for tick in 0_u64.. {
-        let Some(node) = replicator.next_tick().await else { return };
-        replicator.receive_reports(&node);
-        let (definitions, version) = replicator.cached_definitions();
+impl Replicator {
+    /// Returns this node's workers by id, and records them for its reports. The caller must stop all
+    /// other workers.
+    pub(super) fn assign_workers(&self, node: &Node) -> BTreeMap<u64, WorkerSpec> {
+        let (definitions, version) = self.cached_definitions();
         let members = if definitions.is_empty() || node.readiness().is_err() {
             BTreeMap::new()
         } else {
             node.serving_members()
         };
-        let specs = replicator.worker_specs(&node, &definitions, |entry| {
+        let specs = self.worker_specs(node, &definitions, |entry| {
             owner(&members, entry.worker_id) == Some(node.name())
         });
-        // A task finishes only if it panics. It is then started again.
-        workers
-            .retain(|id, worker| specs.get(id) == Some(&worker.spec) && !worker.task.is_finished());
-        for (id, spec) in specs {
-            workers.entry(id).or_insert_with(|| {
-                let worker = Worker::new(&replicator, &node, spec.clone());
-                RunningWorker {
-                    task: tokio::spawn(supervisor::supervise(worker, spec.is_paused)),
-                    spec,
-                }
-            });
-        }
-        if version > 0 {
-            replicator.send_report(&node, &definitions, version, &workers, tick);
-        }
-    }
-}
-
-/// Keeps this node's definitions, the encryption of source keys and the tombstone holds current.
-pub async fn run_maintenance(replicator: Arc<Replicator>) {
-    let mut failures = TaskFailures::new("replication_maintenance");
-    let (mut next_reload, mut maintained) = (0, None);
-    for tick in 0_u64.. {
-        let Some(node) = replicator.next_tick().await else { return };
-        if node.readiness().is_err() {
-            continue;
-        }
-        let has_definitions = replicator.may_have_definitions(&node);
-        let inputs =
-            Some((has_definitions, replicator.cached_definitions().1, node.tables().len()));
-        let is_outdated = replicator.cache().is_outdated;
-        let result = if tick >= next_reload || is_outdated || inputs != maintained {
-            let result = replicator.reload(&node, has_definitions).await;
-            next_reload =
-                tick + if result.is_ok() { TICKS_PER_RELOAD } else { TICKS_PER_MAINTENANCE };
-            maintained = inputs;
-            result
-        } else if tick.is_multiple_of(TICKS_PER_MAINTENANCE)
-            && next_reload > tick + TICKS_PER_MAINTENANCE
-        {
-            replicator.reencrypt_keys(&node).await
-        } else {
-            continue;
-        };
-        failures.record(&node, "all replications", &result.as_ref().map_err(Problem::detail));
-    }
-}
-
-impl Replicator {
-    /// Sleeps for one tick. Returns `None` if the node is shutting down.
-    async fn next_tick(&self) -> Option<Arc<Node>> {
-        sleep(TICK).await;
-        self.node.upgrade().filter(|node| !node.is_shutting_down())
+        let mut cache = self.cache();
+        cache.local_workers = specs.keys().copied().collect();
+        cache.local_version = version;
+        specs
     }
 
     /// Returns the workers for the selected tables that have not failed, by id.
@@ -155,20 +168,15 @@ impl Replicator {
     }
 
     /// Broadcasts the progress of this node's workers, and sometimes that of all tables.
-    fn send_report(
-        &self,
-        node: &Node,
-        definitions: &Definitions,
-        version: u64,
-        workers: &BTreeMap<u64, RunningWorker>,
-        tick: u64,
-    ) {
+    fn send_report(&self, node: &Node, tick: u64) {
         let mut cache = self.cache();
+        let version = cache.local_version;
+        let Some(definitions) = cache.definitions.clone().filter(|_| version > 0) else { return };
         let previous = cache.scheduled_versions.insert(NodeId::from_name(node.name()), version);
         let is_full = previous != Some(version)
             || !definitions.is_empty() && tick.is_multiple_of(TICKS_PER_FULL_REPORT);
-        let tables =
-            entries(definitions).filter(|entry| is_full || workers.contains_key(&entry.worker_id));
+        let tables = entries(&definitions)
+            .filter(|entry| is_full || cache.local_workers.contains(&entry.worker_id));
         let ids: BTreeSet<u64> = tables.map(|entry| entry.id).collect();
         if is_full {
             cache.progress.retain(|id, _| ids.contains(id));
@@ -184,7 +192,7 @@ impl Replicator {
 
     /// Waits briefly until all live nodes use the latest definitions, so that a replication has
     /// stopped when a request to pause or remove it returns.
-    pub(super) async fn wait_for_propagation(&self, node: &Node) {
+    pub async fn wait_for_propagation(&self, node: &Node) {
         let version = self.cache().version;
         for _ in 0..MAX_PROPAGATION_TICKS {
             let is_current =
@@ -201,7 +209,7 @@ impl Replicator {
         self: &Arc<Self>,
         node: &Arc<Node>,
         has_definitions: bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let definitions = if has_definitions { self.load(node).await?.0 } else { Arc::default() };
         if !definitions.is_empty() {
             node.require_replication_format().await?;
@@ -214,7 +222,7 @@ impl Replicator {
     }
 
     /// Encrypts the source keys under the current cluster secrets, if those have changed.
-    async fn reencrypt_keys(&self, node: &Node) -> Result<(), Problem> {
+    async fn reencrypt_keys(&self, node: &Node) -> Result<(), Error> {
         let (cached, _) = self.cached_definitions();
         let has_keys = cached.values().any(|replication| replication.key.is_some());
         let Some(secrets) = self.secrets.as_ref().filter(|_| has_keys) else { return Ok(()) };
@@ -224,7 +232,7 @@ impl Replicator {
         let reencrypt = |definitions: &mut Definitions| {
             let keys = definitions.values_mut().filter_map(|replication| replication.key.as_mut());
             keys.for_each(|key| key.reencrypt(&secrets.get(), &in_use));
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         };
         let mut reencrypted = (*cached).clone();
         reencrypt(&mut reencrypted)?;

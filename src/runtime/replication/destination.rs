@@ -5,17 +5,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::Method;
-use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::{CatalogChange, Digest, QuorumSize, Table, TableDefinition};
-use kinfold_node::{AdminError, Node, UploadOptions};
+use kinfold_node::{AdminError, Node, UploadOptions, cluster_events};
 
-use super::description::{FORMAT_VERSION, ModuleDescription, TableDescription};
-use super::source::{ResponseLimits, SourceCall, SourceClient};
-use super::{invalid, standby};
-use crate::problem::Problem;
-use crate::query::DEFAULT_CHANGE_TIMEOUT_MS;
-use crate::{ApiRequest, tables};
+use super::description::{ModuleDescription, TableDescription};
+use super::setup::Requester;
+use super::source::{Source, SourceTable};
+use super::{CHANGE_TIMEOUT_MS, Error, invalid, standby};
 
 /// The validated changes that prepare one destination table.
 pub struct TablePlan {
@@ -33,11 +29,11 @@ impl TablePlan {
     /// Checks that the table can be replicated, and downloads its modules. Changes nothing.
     pub async fn new(
         node: &Node,
-        call: &ApiRequest<'_>,
-        client: &SourceClient,
+        requester: &dyn Requester,
+        client: &dyn Source,
         name: &str,
         source: &TableDescription,
-    ) -> Result<Self, Problem> {
+    ) -> Result<Self, Error> {
         check_source(name, &source.definition)?;
         let existing = node.tables().get(name).cloned();
         let definition = match &existing {
@@ -57,12 +53,14 @@ impl TablePlan {
         };
         if plan.existing.is_none() {
             if let Some(name) = &source.definition.reconciler {
-                plan.digest =
-                    Some(plan.add_module(node, call, client, name, source.module.as_ref()).await?);
+                plan.digest = Some(
+                    plan.add_module(node, requester, client, name, source.module.as_ref()).await?,
+                );
             }
             if let Some(name) = &source.definition.validator {
-                let digest =
-                    plan.add_module(node, call, client, name, source.validator.as_ref()).await?;
+                let digest = plan
+                    .add_module(node, requester, client, name, source.validator.as_ref())
+                    .await?;
                 // A table cannot pin a version of its validator.
                 if node.catalog().reconciler(name).is_some_and(|module| module.current != digest) {
                     return Err(invalid(format_args!(
@@ -79,11 +77,11 @@ impl TablePlan {
     async fn add_module(
         &mut self,
         node: &Node,
-        call: &ApiRequest<'_>,
-        client: &SourceClient,
+        requester: &dyn Requester,
+        client: &dyn Source,
         name: &Arc<str>,
         module: Option<&ModuleDescription>,
-    ) -> Result<Digest, Problem> {
+    ) -> Result<Digest, Error> {
         let module = module.ok_or_else(|| {
             invalid(format_args!(
                 "the module {name} was deleted at the source; upload it there again"
@@ -95,15 +93,11 @@ impl TablePlan {
             return Ok(digest);
         }
         // Other tables may fall back to the new version, so require the rights for an upload.
-        for table in catalog.tables_using(name) {
-            call.caller.authorize(Action::Define, Scope::Table(table))?;
+        if let Some(table) = catalog.tables_using(name).find(|table| !requester.may_define(table)) {
+            return Err(Error::MayNotDefine(table.clone()));
         }
-        let path =
-            format!("/v1/tables/{}/replication?format={FORMAT_VERSION}&module={digest}", self.name);
-        let (body, limits) = (Bytes::new(), ResponseLimits::METADATA);
-        let response =
-            client.send(SourceCall { method: Method::GET, path, headers: &[], body, limits }).await;
-        let bytes = response.map_err(invalid)?.into_body();
+        let bytes =
+            client.module(&SourceTable::named(&self.name), digest).await.map_err(invalid)?;
         if Digest::of(&bytes) != digest {
             return Err(invalid(format_args!(
                 "the source's module {name} does not match its digest"
@@ -119,10 +113,10 @@ impl TablePlan {
     }
 
     /// Validates and stores the downloaded modules.
-    pub async fn install_modules(&self, node: &Node) -> Result<(), Problem> {
+    pub async fn install_modules(&self, node: &Node) -> Result<(), Error> {
         for (name, bytes, options) in &self.uploads {
             let result =
-                node.add_reconciler(name, bytes.clone(), *options, DEFAULT_CHANGE_TIMEOUT_MS).await;
+                node.add_reconciler(name, bytes.clone(), *options, CHANGE_TIMEOUT_MS).await;
             result.map_err(|error| match error {
                 AdminError::InvalidModule(_) | AdminError::LawViolated { .. } => {
                     invalid(format_args!(
@@ -151,16 +145,16 @@ impl TablePlan {
     pub async fn apply(
         &self,
         node: &Node,
-        call: &ApiRequest<'_>,
+        requester: &dyn Requester,
         replication: &str,
-    ) -> Result<u64, Problem> {
+    ) -> Result<u64, Error> {
         let mut definition = self.pinned_definition(node);
         if definition.is_strict() {
             definition = standby::destination_definition(definition, replication);
         }
         let base = self.existing.as_ref().map(|table| &table.definition);
         if base != Some(&definition) {
-            self.publish(node, call, base, definition).await?;
+            self.publish(node, requester, base, definition).await?;
         }
         // A client may have written an item before the table became read-only.
         if let Some(table) = &self.existing {
@@ -170,31 +164,34 @@ impl TablePlan {
     }
 
     /// Makes a strict table writable again after the replication could not be stored.
-    pub async fn revert_standby(&self, node: &Node, call: &ApiRequest<'_>) {
+    pub async fn revert_standby(&self, node: &Node, requester: &dyn Requester) {
         let (catalog, definition) = (node.catalog(), self.pinned_definition(node));
         if let Some(current) =
             catalog.table(&self.name).filter(|table| table.is_strict() && table.read_only)
         {
             // A failure is logged. The table is empty, so it can be deleted or added again.
-            let _logged = self.publish(node, call, Some(current), definition).await;
+            let _logged = self.publish(node, requester, Some(current), definition).await;
         }
     }
 
     async fn publish(
         &self,
         node: &Node,
-        call: &ApiRequest<'_>,
+        requester: &dyn Requester,
         base: Option<&TableDefinition>,
         definition: TableDefinition,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let (name, base) = (self.name.as_str().into(), base.cloned().map(Box::new));
         let change = CatalogChange::SetTable { name, definition, base };
-        tables::publish(node, call, change, DEFAULT_CHANGE_TIMEOUT_MS).await.map(drop)
+        let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
+        let result = node.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await;
+        requester.log_change(node, &description, &result);
+        Ok(result.map(drop)?)
     }
 }
 
 /// Rejects a source table whose changes cannot be followed.
-fn check_source(name: &str, source: &TableDefinition) -> Result<(), Problem> {
+fn check_source(name: &str, source: &TableDefinition) -> Result<(), Error> {
     if source.restoring.is_some() {
         return Err(invalid("the source table is being restored; retry when that has finished"));
     }
@@ -206,7 +203,7 @@ fn check_source(name: &str, source: &TableDefinition) -> Result<(), Problem> {
 }
 
 /// Rejects an existing table that cannot store the source's items.
-fn check_existing(table: &Table, description: &TableDescription) -> Result<(), Problem> {
+fn check_existing(table: &Table, description: &TableDescription) -> Result<(), Error> {
     let (local, source) = (&table.definition, &description.definition);
     let keys =
         |table: &TableDefinition| table.schema.as_ref().map(|schema| schema.shape.keys.clone());
@@ -241,7 +238,7 @@ fn check_existing(table: &Table, description: &TableDescription) -> Result<(), P
     }
 }
 
-async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Problem> {
+async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Error> {
     if table.definition.is_strict() && node.may_hold_items(table.id).await {
         return Err(invalid(format_args!(
             "a strict table must be empty to become a standby, but {} has items or could not be \

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use kinfold_cluster::access::Action;
-use kinfold_cluster::catalog::Table;
 use kinfold_protocol::format::frame::MAX_FRAME_BYTES;
 use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
+use kinfold_replication::description::no_change_feed;
 
 use crate::access::RequiredPermission;
 use crate::access::rate_limits::{RateLimitScope, usage};
@@ -33,23 +33,16 @@ impl Endpoint {
     };
 }
 
-/// Creates the error for a source table without a change feed.
-pub fn no_changes(table: &Table) -> Problem {
-    let name = &table.name;
-    let detail = format!(
-        "{name} does not keep which items changed; run `kinfold table set {name} --changes 7d` at \
-         the source"
-    );
-    Problem::new(ErrorCode::ChangeFeedDisabled, detail)
-}
-
 async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let node = &api.node;
     let table = items::resolve_table(node, name)?;
     if table.definition.is_strict() {
         return Err(Problem::bad_request("a strict table is replicated from its history"));
     }
-    table.definition.changes.ok_or_else(|| no_changes(&table))?;
+    table
+        .definition
+        .changes
+        .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, no_change_feed(&table.name)))?;
     headers::require_content_type(&request.parts.headers, &[wire::MEDIA_TYPE])?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, &table);
     rate_limits.admit(node, usage::SINGLE_READ)?;

@@ -12,12 +12,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::definition::Replication;
-use super::description::{FORMAT_VERSION, TableDescription};
-use super::scheduler::owner;
-use super::source_key::SourceKey;
-use super::status::{Progress, Report};
-use super::worker::StoredCheckpoint;
+use crate::definition::Replication;
+use crate::description::{FORMAT_VERSION, TableDescription};
+use crate::scheduler::owner;
+use crate::source_key::SourceKey;
+use crate::status::{Progress, Report};
+use crate::worker::StoredCheckpoint;
 
 #[track_caller]
 fn assert_pinned<T: Serialize + DeserializeOwned>(pinned: &Value) -> T {
@@ -39,6 +39,8 @@ fn description_is_pinned_and_tolerates_later_settings() {
         "inbound": [{"source_cluster": "cd", "state": "failed", "lag_ms": 5, "gap_at_us": 7}],
     });
     assert_eq!(assert_pinned::<TableDescription>(&pinned).format, FORMAT_VERSION);
+    pinned["read_only_version"] = json!(3);
+    assert_pinned::<TableDescription>(&pinned);
     pinned["definition"]["from_a_later_release"] = json!(1);
     serde_json::from_value::<TableDescription>(pinned).expect("unknown settings are ignored");
 }

@@ -1,88 +1,18 @@
 //! The services that a replication worker uses: the source, its checkpoint and status reports.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::{Method, Response};
-use kinfold_cluster::access::Token;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use serde::{Deserialize, Serialize};
 
 use super::definition::{Replication, TableEntry};
-use super::description::{FORMAT_VERSION, IDENTITY_HEADER, TableDescription, module_digest};
-use super::source::{ResponseLimits, SourceCall, SourceClient, SourceError};
+use super::description::{FORMAT_VERSION, TableDescription};
+use super::source::{Source, SourceConfig, SourceError, SourceTable};
 use super::status::Progress;
-use super::{Replicator, registry};
-use crate::problem::{ErrorCode, Problem};
-
-/// The reason that a worker stopped.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum WorkerError {
-    /// A transient error. The worker restarts from its checkpoint.
-    #[error("{0}")]
-    Retry(String),
-    /// The clusters differ. The worker resumes when they match.
-    #[error("{0}")]
-    Paused(String),
-    /// A permanent error. The worker stops until an operator adds the replication again.
-    #[error("{0}")]
-    Failed(String),
-    /// Changes may have been missed. Like `Failed`, but also fails the reverse direction.
-    #[error(
-        "{0}; either add the replication again (deleted items may return), or first drop the table \
-         on one side (its unreplicated writes are lost)"
-    )]
-    Gap(String),
-    #[error(transparent)]
-    Source(#[from] SourceError),
-    #[error("another node has taken over the replication")]
-    Fenced,
-}
-
-impl WorkerError {
-    /// Creates the error for a gap in the source's changes.
-    pub fn gap(reason: impl Display) -> Self {
-        WorkerError::Gap(reason.to_string())
-    }
-}
-
-impl From<Problem> for WorkerError {
-    fn from(problem: Problem) -> Self {
-        WorkerError::Retry(problem.detail().to_owned())
-    }
-}
-
-impl From<kinfold_protocol::message::Rejection> for WorkerError {
-    fn from(rejection: kinfold_protocol::message::Rejection) -> Self {
-        Problem::from(rejection).into()
-    }
-}
-
-impl From<kinfold_strict::request::Rejection> for WorkerError {
-    fn from(rejection: kinfold_strict::request::Rejection) -> Self {
-        Problem::from(rejection).into()
-    }
-}
-
-impl From<WorkerError> for Problem {
-    fn from(error: WorkerError) -> Self {
-        let code = match &error {
-            WorkerError::Retry(_) | WorkerError::Fenced => ErrorCode::NotReady,
-            WorkerError::Source(SourceError::Rejected { status: 401 | 403, .. }) => {
-                ErrorCode::Forbidden
-            }
-            WorkerError::Source(SourceError::Rejected { status: 409, .. })
-            | WorkerError::Paused(_)
-            | WorkerError::Failed(_)
-            | WorkerError::Gap(_) => ErrorCode::ReplicationConflict,
-            WorkerError::Source(_) => ErrorCode::SourceUnavailable,
-        };
-        Problem::new(code, error)
-    }
-}
+use super::{Error, Replicator, WorkerError, registry};
 
 /// A table that a worker replicates. It has the same name in both clusters.
 #[derive(Clone, PartialEq)]
@@ -93,8 +23,8 @@ pub struct ReplicatedTable {
     pub source_partitions: u32,
     /// See [`TableEntry::source_added_us`].
     pub source_added_us: u64,
-    /// The value of [`IDENTITY_HEADER`], without a module digest.
-    identity: String,
+    /// Identifies the table at the source, whichever module it has there.
+    pub remote: SourceTable,
 }
 
 /// Everything that a worker depends on. The worker restarts when this changes.
@@ -104,10 +34,8 @@ pub struct WorkerSpec {
     pub id: u64,
     pub is_paused: bool,
     pub tables: Vec<ReplicatedTable>,
-    name: String,
-    from: Vec<String>,
-    ca: Option<String>,
-    key: Result<Option<Token>, &'static str>,
+    pub name: String,
+    source: Result<SourceConfig, &'static str>,
 }
 
 impl WorkerSpec {
@@ -127,7 +55,13 @@ impl WorkerSpec {
                 id: entry.id,
                 source_partitions: replication.source_partitions,
                 source_added_us: entry.source_added_us,
-                identity: format!("{FORMAT_VERSION} {source_cluster} {}", entry.source_generation),
+                remote: SourceTable {
+                    name: entry.name.clone(),
+                    identity: Some(format!(
+                        "{FORMAT_VERSION} {source_cluster} {}",
+                        entry.source_generation
+                    )),
+                },
             })
         });
         let key = replication.key.as_ref().map(|key| {
@@ -136,14 +70,20 @@ impl WorkerSpec {
                  again with the key",
             )
         });
+        let id = entries.first()?.worker_id;
+        let source = key.transpose().map(|key| SourceConfig {
+            urls: replication.from.clone(),
+            key,
+            ca: replication.ca.clone(),
+            // The id is random, which spreads the workers over the source's URLs.
+            first_url: id as usize,
+        });
         Some(WorkerSpec {
-            id: entries.first()?.worker_id,
+            id,
             is_paused: replication.paused,
             tables: tables.collect::<Option<_>>()?,
             name: name.to_owned(),
-            from: replication.from.clone(),
-            ca: replication.ca.clone(),
-            key: key.transpose(),
+            source,
         })
     }
 }
@@ -164,7 +104,8 @@ pub struct Worker {
     pub node: Arc<Node>,
     /// The replication's name.
     pub name: String,
-    pub source: Arc<SourceClient>,
+    /// The source, or the reason that this node cannot use it. A forced promotion works even then.
+    source: Result<Arc<dyn Source>, String>,
     /// The replicated tables. Never empty.
     pub tables: Vec<ReplicatedTable>,
     pub replicator: Arc<Replicator>,
@@ -176,14 +117,11 @@ pub struct Worker {
 impl Worker {
     /// Creates a worker's context. Does no I/O.
     pub fn new(replicator: &Arc<Replicator>, node: &Arc<Node>, spec: WorkerSpec) -> Self {
-        // The id is random, which spreads the workers over the source's URLs.
-        let source = spec.key.map_err(str::to_owned).and_then(|key| {
-            SourceClient::new(&spec.from, key.as_ref(), spec.ca.as_deref(), spec.id as usize)
-        });
+        let source = spec.source.map_err(str::to_owned).and_then(&replicator.connector);
         Worker {
             node: node.clone(),
             name: spec.name,
-            source: Arc::new(source.unwrap_or_else(SourceClient::unusable)),
+            source,
             tables: spec.tables,
             replicator: replicator.clone(),
             id: spec.id,
@@ -215,14 +153,17 @@ impl Worker {
         Ok(state)
     }
 
-    /// Saves the checkpoint if it has changed, and returns its version. Fails with `Fenced` if
-    /// another worker has saved one since this worker's last load or save.
-    pub async fn save_checkpoint(&self, state: Bytes) -> Result<u64, WorkerError> {
+    /// Returns whether this worker last loaded or saved this state.
+    pub async fn has_checkpoint(&self, state: &Bytes) -> bool {
+        self.checkpoint.lock().await.1.as_ref() == Some(state)
+    }
+
+    /// Saves the checkpoint. Fails with `Fenced` if another worker has saved one since this worker's
+    /// last load or save.
+    pub async fn save_checkpoint(&self, state: Bytes) -> Result<(), WorkerError> {
         let (mut checkpoint, state) = (self.checkpoint.lock().await, Some(state));
-        if checkpoint.1 != state {
-            *checkpoint = (self.write_checkpoint(checkpoint.0, state.clone()).await?, state);
-        }
-        Ok(checkpoint.0)
+        *checkpoint = (self.write_checkpoint(checkpoint.0, state.clone()).await?, state);
+        Ok(())
     }
 
     async fn write_checkpoint(
@@ -273,8 +214,7 @@ impl Worker {
 
     /// Returns the source's description of a table.
     pub async fn describe(&self, table: &ReplicatedTable) -> Result<TableDescription, WorkerError> {
-        let headers = [(IDENTITY_HEADER, table.identity.as_str())];
-        Ok(TableDescription::fetch(&self.source, &table.local.name, &headers).await?)
+        Ok(self.source()?.describe(&table.remote).await?)
     }
 
     /// Removes the worker's tables from the replication, and deletes the checkpoint. Idempotent.
@@ -287,41 +227,14 @@ impl Worker {
             if let Some(replication) = definitions.get_mut(&self.name) {
                 replication.tables.retain(|entry| !is_removed(entry));
             }
-            Ok(())
+            Ok::<(), Error>(())
         });
         update.await?;
         Ok(())
     }
 
-    /// Sends an idempotent request to `/v1/tables/{table}{suffix}` at the source.
-    pub async fn request(
-        &self,
-        table: &ReplicatedTable,
-        method: Method,
-        suffix: &str,
-        body: Bytes,
-    ) -> Result<Response<Bytes>, SourceError> {
-        self.request_with(table, method, suffix, &[], body).await
-    }
-
-    /// Like [`Self::request`], with additional headers. Their names must be lowercase.
-    pub async fn request_with(
-        &self,
-        table: &ReplicatedTable,
-        method: Method,
-        suffix: &str,
-        headers: &[(&'static str, &str)],
-        body: Bytes,
-    ) -> Result<Response<Bytes>, SourceError> {
-        let identity = if table.local.definition.is_strict() {
-            table.identity.clone()
-        } else {
-            format!("{} {}", table.identity, module_digest(&table.local))
-        };
-        let headers = &[headers, &[(IDENTITY_HEADER, identity.as_str())]].concat();
-        let path = format!("/v1/tables/{}{suffix}", table.local.name);
-        self.source
-            .send(SourceCall { method, path, headers, body, limits: ResponseLimits::DATA })
-            .await
+    /// Returns the source, unless this node cannot use its URLs or credentials.
+    pub fn source(&self) -> Result<&dyn Source, SourceError> {
+        self.source.as_deref().map_err(|reason| SourceError::Unreachable(reason.clone()))
     }
 }

@@ -4,20 +4,29 @@
 //! Every response is bounded in size and time. Errors contain neither the key nor the response body
 //! of a server that is not kinfold.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Method, Request, Response};
 use kinfold_client::{Access, Endpoint};
-use kinfold_cluster::access::Token;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
+use kinfold_replication::description::{
+    FORMAT_VERSION, IDENTITY_HEADER, OTHER_CLUSTER, READ_ONLY_VERSION_HEADER, TableDescription,
+};
+use kinfold_replication::source::{
+    ReadOnlyStatus, Source, SourceConfig, SourceError, SourceFuture, SourceTable,
+};
+use kinfold_strict::standby::messages::{PullRequest, PullResponse};
+use kinfold_strict::standby::promotion::ReadOnly;
 use serde::Deserialize;
+use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-
-use super::description::OTHER_CLUSTER;
 
 /// Maximum length of an error text from the source, which is stored and broadcast.
 const MAX_ERROR_CHARS: usize = 500;
@@ -26,54 +35,53 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// The bounds of one response.
 #[derive(Clone, Copy)]
-pub struct ResponseLimits {
-    pub max_bytes: usize,
+struct ResponseLimits {
+    max_bytes: usize,
     /// Maximum wait for the headers, and for each further part of the body.
-    pub idle_timeout: Duration,
+    idle_timeout: Duration,
 }
 
 impl ResponseLimits {
     /// For pages of items. Fits the largest item, and outlasts the source's own timeouts.
-    pub const DATA: Self = Self { max_bytes: 256 << 20, idle_timeout: Duration::from_secs(15) };
+    const DATA: Self = Self { max_bytes: 256 << 20, idle_timeout: Duration::from_secs(15) };
     /// For table descriptions and modules. The short timeout detects an unresponsive node.
-    pub const METADATA: Self = Self { max_bytes: 16 << 20, idle_timeout: Duration::from_secs(5) };
+    const METADATA: Self = Self { max_bytes: 16 << 20, idle_timeout: Duration::from_secs(5) };
 }
 
-/// The reason that a request to the source failed.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum SourceError {
-    #[error("the source is unreachable: {0}")]
-    Unreachable(String),
-    #[error("the source rejected the request with {status} {code}: {detail}")]
-    Rejected { status: u16, code: String, detail: String },
-    #[error("the source sent an invalid response: {0}")]
-    Invalid(String),
-}
-
-impl SourceError {
-    /// Returns the source's error code, or an empty string if it sent none.
-    pub fn code(&self) -> &str {
-        match self {
-            SourceError::Rejected { code, .. } => code,
-            _ => "",
-        }
-    }
-
-    /// Returns true if another node of the source would reject the request too. A single node may
-    /// have outdated access keys, so 401 and 403 are not final.
-    fn is_final(&self) -> bool {
-        matches!(self, SourceError::Rejected { status: 400 | 404..500, .. })
-            && self.code() != OTHER_CLUSTER
-    }
+/// Returns true if another node of the source would reject the request too. A single node may have
+/// outdated access keys, so 401 and 403 are not final.
+fn is_final(error: &SourceError) -> bool {
+    matches!(error, SourceError::Rejected { status: 400 | 404..500, .. })
+        && error.code() != OTHER_CLUSTER
 }
 
 /// An idempotent request to the source.
-pub struct SourceCall<'a> {
-    pub method: Method,
-    pub path: String,
-    pub headers: &'a [(&'static str, &'a str)],
-    pub body: Bytes,
-    pub limits: ResponseLimits,
+struct SourceCall {
+    method: Method,
+    path: String,
+    /// The names must be lowercase.
+    headers: Vec<(&'static str, String)>,
+    body: Bytes,
+    limits: ResponseLimits,
+}
+
+impl SourceCall {
+    /// Creates a `GET` request for the metadata at `/v1/tables/{table}{suffix}`.
+    fn new(table: &SourceTable, suffix: &str) -> Self {
+        SourceCall {
+            method: Method::GET,
+            path: format!("/v1/tables/{}{suffix}", table.name),
+            headers: table.identity.iter().map(|value| (IDENTITY_HEADER, value.clone())).collect(),
+            body: Bytes::new(),
+            limits: ResponseLimits::METADATA,
+        }
+    }
+
+    /// Sets the method and the body, and allows a large or slow response.
+    fn with_body(mut self, method: Method, content_type: &str, body: impl Into<Bytes>) -> Self {
+        self.headers.push(("content-type", content_type.to_owned()));
+        SourceCall { method, body: body.into(), limits: ResponseLimits::DATA, ..self }
+    }
 }
 
 /// One URL of the source.
@@ -84,55 +92,107 @@ struct Server {
 }
 
 /// A connection pool with failover between the source's URLs.
-pub struct SourceClient {
-    /// The URLs, or the reason that this node cannot connect to them.
-    servers: Result<Vec<Server>, String>,
+struct SourceClient {
+    servers: Vec<Server>,
     access: Access,
     /// The index of the URL to try first, modulo their number.
     preferred: AtomicUsize,
 }
 
-impl SourceClient {
-    /// Creates a client that starts with the URL at index `first`, modulo their number. The error
-    /// names the invalid field.
-    pub fn new(
-        urls: &[String],
-        key: Option<&Token>,
-        ca: Option<&str>,
-        first: usize,
-    ) -> Result<Self, String> {
-        let mut access = Access::default();
-        if let Some(key) = key {
-            access = access.with_key(&key.reveal()).map_err(|error| format!("key: {error}"))?;
-        }
-        if let Some(ca) = ca {
-            access = access.with_authorities_pem(ca).map_err(|error| format!("ca: {error}"))?;
-        }
-        let servers = urls.iter().map(|url| {
-            let endpoint =
-                Endpoint::parse(url, &access).map_err(|error| format!("from: {error}"))?;
-            Ok(Server { endpoint, timed_out: Notify::new() })
-        });
-        let servers = Ok(servers.collect::<Result<_, String>>()?);
-        Ok(SourceClient { servers, access, preferred: first.into() })
+/// Creates a client of the source's HTTP API. The error names the invalid field.
+pub fn connect(config: SourceConfig) -> Result<Arc<dyn Source>, String> {
+    let SourceConfig { urls, key, ca, first_url } = config;
+    let mut access = Access::default();
+    if let Some(key) = key {
+        access = access.with_key(&key.reveal()).map_err(|error| format!("key: {error}"))?;
+    }
+    if let Some(ca) = ca {
+        access = access.with_authorities_pem(&ca).map_err(|error| format!("ca: {error}"))?;
+    }
+    let servers = urls.iter().map(|url| {
+        let endpoint = Endpoint::parse(url, &access).map_err(|error| format!("from: {error}"))?;
+        Ok(Server { endpoint, timed_out: Notify::new() })
+    });
+    let servers = servers.collect::<Result<_, String>>()?;
+    Ok(Arc::new(SourceClient { servers, access, preferred: first_url.into() }))
+}
+
+impl Source for SourceClient {
+    fn describe(&self, table: &SourceTable) -> SourceFuture<'_, TableDescription> {
+        let call = SourceCall::new(table, &format!("/replication?format={FORMAT_VERSION}"));
+        self.fetch(call, |body| {
+            let description =
+                serde_json::from_slice(&body).ok().filter(TableDescription::is_well_formed);
+            description.ok_or_else(|| {
+                format!("expected a kinfold table description in format {FORMAT_VERSION}")
+            })
+        })
     }
 
-    /// Creates a client whose requests fail with `reason`. A forced promotion works even then.
-    pub fn unusable(reason: String) -> Self {
-        SourceClient { servers: Err(reason), access: Access::default(), preferred: 0.into() }
+    fn module(&self, table: &SourceTable, digest: Digest) -> SourceFuture<'_, Bytes> {
+        let suffix = format!("/replication?format={FORMAT_VERSION}&module={digest}");
+        self.fetch(SourceCall::new(table, &suffix), Ok)
+    }
+
+    fn items(
+        &self,
+        table: &SourceTable,
+        request: SourceRequest,
+    ) -> SourceFuture<'_, SourceResponse> {
+        let call = SourceCall::new(table, "/replication/items");
+        self.fetch(call.with_body(Method::POST, wire::MEDIA_TYPE, wire::encode(&request)), |body| {
+            wire::decode(&body)
+                .ok_or_else(|| "the items are malformed, or need a newer release".to_owned())
+        })
+    }
+
+    fn history(&self, table: &SourceTable, request: PullRequest) -> SourceFuture<'_, PullResponse> {
+        let body = postcard::to_stdvec(&request).expect("a request encodes into memory");
+        let call = SourceCall::new(table, "/replication/history");
+        self.fetch(call.with_body(Method::POST, "application/octet-stream", body), |body| {
+            postcard::from_bytes(&body)
+                .map_err(|error| format!("failed to decode history records: {error}"))
+        })
+    }
+
+    fn set_read_only(
+        &self,
+        table: &SourceTable,
+        change: Option<ReadOnly>,
+    ) -> SourceFuture<'_, ReadOnlyStatus> {
+        let body = change.map_or(json!({}), |change| json!({"read_only": change.is_set}));
+        let mut call = SourceCall::new(table, "");
+        if let Some(version) = change.and_then(|change| change.version) {
+            call.headers.push((READ_ONLY_VERSION_HEADER, version.to_string()));
+        }
+        self.fetch(call.with_body(Method::PATCH, "application/json", body.to_string()), |body| {
+            serde_json::from_slice(&body).map_err(|_| "expected a table definition".to_owned())
+        })
+    }
+}
+
+impl SourceClient {
+    /// Sends a request, and decodes the body of its response.
+    fn fetch<T: 'static>(
+        &self,
+        call: SourceCall,
+        decode: fn(Bytes) -> Result<T, String>,
+    ) -> SourceFuture<'_, T> {
+        Box::pin(
+            async move { decode(self.send(call).await?.into_body()).map_err(SourceError::Invalid) },
+        )
     }
 
     /// Sends a request, trying each URL at most once. Any status other than 2xx is an error. The
     /// code is [`OTHER_CLUSTER`] only if all URLs belong to another cluster.
-    pub async fn send(&self, call: SourceCall<'_>) -> Result<Response<Bytes>, SourceError> {
-        let servers =
-            self.servers.as_ref().map_err(|reason| SourceError::Unreachable(reason.clone()))?;
+    async fn send(&self, call: SourceCall) -> Result<Response<Bytes>, SourceError> {
+        let servers = &self.servers;
         let first = self.preferred.load(Ordering::Relaxed);
         let mut errors = Vec::new();
         for offset in 0..servers.len() {
             let index = (first % servers.len() + offset) % servers.len();
             match self.send_to(&servers[index], &call).await {
-                Err(error) if !error.is_final() => errors.push(error),
+                Err(error) if !is_final(&error) => errors.push(error),
                 result => return result,
             }
             self.preferred.store(index + 1, Ordering::Relaxed);
@@ -145,7 +205,7 @@ impl SourceClient {
     async fn send_to(
         &self,
         server: &Server,
-        call: &SourceCall<'_>,
+        call: &SourceCall,
     ) -> Result<Response<Bytes>, SourceError> {
         let response = tokio::select! {
             result = timeout(REQUEST_TIMEOUT, self.round_trip(server, call)) => {
@@ -163,7 +223,7 @@ impl SourceClient {
     async fn round_trip(
         &self,
         server: &Server,
-        call: &SourceCall<'_>,
+        call: &SourceCall,
     ) -> Result<Response<Bytes>, SourceError> {
         let (endpoint, ResponseLimits { max_bytes, idle_timeout }) =
             (&server.endpoint, call.limits);
@@ -204,15 +264,12 @@ impl SourceClient {
     }
 
     /// Builds the HTTP request. Returns `None` if the path or a header is invalid.
-    fn build(&self, endpoint: &Endpoint, call: &SourceCall<'_>) -> Option<Request<Full<Bytes>>> {
+    fn build(&self, endpoint: &Endpoint, call: &SourceCall) -> Option<Request<Full<Bytes>>> {
         let request = Request::builder().method(&call.method).uri(&call.path);
         let mut request = request.body(Full::new(call.body.clone())).ok()?;
         let headers = request.headers_mut();
-        if !call.body.is_empty() {
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        }
         headers.extend(self.access.authorization().map(|key| (AUTHORIZATION, key.clone())));
-        for (name, value) in call.headers {
+        for (name, value) in &call.headers {
             headers.insert(*name, HeaderValue::from_str(value).ok()?);
         }
         endpoint.prepare_request(&mut request, &call.path).ok()?;

@@ -6,7 +6,6 @@ use std::mem::take;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::Method;
 use kinfold_strict::standby::batch::BatchId;
 use kinfold_strict::standby::checkpoint::Checkpoint;
 use kinfold_strict::standby::follower::{Batches, Follower};
@@ -15,9 +14,9 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::replication::definition;
-use crate::replication::source::SourceError;
-use crate::replication::worker::{ReplicatedTable, Worker, WorkerError};
+use super::redo_log::RedoLog;
+use crate::worker::{ReplicatedTable, Worker};
+use crate::{WorkerError, definition};
 
 /// Minimum interval between rounds that are caught up. Each one reads every Raft group's version.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,12 +59,8 @@ pub async fn load_checkpoint(worker: &Worker) -> Result<Checkpoint, WorkerError>
     Ok(checkpoint)
 }
 
-/// Replaces the checkpoint that the worker last loaded or saved.
-pub async fn save_checkpoint(worker: &Worker, checkpoint: &Checkpoint) -> Result<(), WorkerError> {
-    worker.save_checkpoint(encode(checkpoint)).await.map(drop)
-}
-
-fn table(worker: &Worker, standby_id: u64) -> Result<ReplicatedTable, WorkerError> {
+/// Returns one of the worker's tables. Fails with `Fenced` if its list is out of date.
+pub fn table(worker: &Worker, standby_id: u64) -> Result<ReplicatedTable, WorkerError> {
     worker.tables.iter().find(|table| table.id == standby_id).cloned().ok_or(WorkerError::Fenced)
 }
 
@@ -81,7 +76,7 @@ async fn run_all<T: Send + 'static>(
             running.spawn(task);
         }
         let Some(result) = running.join_next().await else { return Ok(results) };
-        results.push(result.map_err(|error| WorkerError::Retry(error.to_string()))??);
+        results.push(result.map_err(WorkerError::retry)??);
     }
 }
 
@@ -90,15 +85,8 @@ async fn pull(
     id: u64,
     request: PullRequest,
 ) -> Result<(u64, PullResponse), WorkerError> {
-    let (table, headers) = (table(&worker, id)?, [("content-type", "application/octet-stream")]);
-    let response = worker.request_with(
-        &table,
-        Method::POST,
-        "/replication/history",
-        &headers,
-        encode(&request),
-    );
-    let response = match response.await {
+    let table = table(&worker, id)?;
+    let response = match worker.source()?.history(&table.remote, request).await {
         Err(error) if error.code() == "cursor_expired" => {
             return Err(WorkerError::Failed(format!(
                 "the source's history of {} has a gap, because it was disabled or the standby \
@@ -109,19 +97,16 @@ async fn pull(
         }
         response => response?,
     };
-    let response = postcard::from_bytes(response.body()).map_err(|error| {
-        SourceError::Invalid(format!("failed to decode history records: {error}"))
-    })?;
     Ok((id, response))
 }
 
 async fn store_batch(worker: Worker, id: BatchId, bytes: Bytes) -> Result<(), WorkerError> {
-    Ok(worker.node.store_redo_batch(&table(&worker, id.standby_id)?.local, id, bytes).await?)
+    Ok(RedoLog(&worker.node).store(&table(&worker, id.standby_id)?.local, id, bytes).await?)
 }
 
 async fn apply_batch(worker: Worker, id: BatchId) -> Result<BatchId, WorkerError> {
     let table = table(&worker, id.standby_id)?.local;
-    let bytes = worker.node.load_redo_batch(&table, id).await?;
+    let bytes = RedoLog(&worker.node).load(&table, id).await?;
     let changes = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).ok_or_else(|| {
         WorkerError::Retry(format!(
             "batch {} is missing from the redo log of {}; if this persists, drop the table and add \
@@ -129,17 +114,17 @@ async fn apply_batch(worker: Worker, id: BatchId) -> Result<BatchId, WorkerError
             id.sequence, table.name
         ))
     })?;
-    worker.node.apply_redo_batch(&table, id, changes).await?;
+    RedoLog(&worker.node).apply(&table, id, changes).await?;
     Ok(id)
 }
 
 async fn trim_batches(worker: Worker, id: u64, applied: u64) -> Result<(), WorkerError> {
-    Ok(worker.node.trim_redo_log(&table(&worker, id)?.local, id, applied + 1).await?)
+    Ok(RedoLog(&worker.node).trim(&table(&worker, id)?.local, id, applied + 1).await?)
 }
 
 /// A follower with its pending I/O. After an error other than `Source`, it must be discarded.
-pub struct Session<'w> {
-    worker: &'w Worker,
+pub struct Session {
+    worker: Worker,
     pub follower: Follower,
     /// True if all source tables were read-only in the last round.
     pub is_source_read_only: bool,
@@ -151,12 +136,12 @@ pub struct Session<'w> {
     next_round_at: Instant,
 }
 
-impl<'w> Session<'w> {
+impl Session {
     /// Takes over from the checkpoint that `worker` has loaded, which fences all other sessions.
-    pub async fn start(worker: &'w Worker, checkpoint: Checkpoint) -> Result<Self, WorkerError> {
+    pub async fn start(worker: &Worker, checkpoint: Checkpoint) -> Result<Self, WorkerError> {
         let ids: Vec<u64> = worker.tables.iter().map(|table| table.id).collect();
         let mut session = Session {
-            worker,
+            worker: worker.clone(),
             follower: Follower::new(checkpoint, &ids),
             is_source_read_only: false,
             unsaved_batches: Batches::new(),
@@ -177,14 +162,14 @@ impl<'w> Session<'w> {
             .collect();
         run_all(stores).await?;
         let checkpoint = self.follower.checkpoint(self.worker.now_us());
-        save_checkpoint(self.worker, &checkpoint).await?;
+        self.worker.save_checkpoint(encode(&checkpoint)).await?;
         (self.saved, self.saved_at) = (checkpoint, Instant::now());
         Ok(())
     }
 
     /// Pulls the next changes of all tables, and meanwhile applies earlier ones.
     pub async fn run_round(&mut self) -> Result<(), WorkerError> {
-        let (worker, start_at) = (self.worker, self.next_round_at.max(Instant::now()));
+        let (worker, start_at) = (self.worker.clone(), self.next_round_at.max(Instant::now()));
         let requests = self.follower.requests().into_iter();
         let pulls: Vec<_> =
             requests.map(|(id, request)| pull(worker.clone(), id, request)).collect();

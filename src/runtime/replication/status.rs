@@ -112,7 +112,7 @@ impl Replicator {
     }
 
     /// Returns a replication's definition and status, without its key.
-    pub(super) fn status_json(&self, node: &Node, name: &str, replication: &Replication) -> Value {
+    pub fn status_json(&self, node: &Node, name: &str, replication: &Replication) -> Value {
         let entries = replication.tables.iter();
         let tables: Vec<_> =
             entries.map(|entry| self.table_status(node, replication, entry)).collect();

@@ -2,6 +2,7 @@
 
 use hyper::Response;
 use kinfold_cluster::access::Action;
+use kinfold_replication::standby;
 use kinfold_strict::standby::messages::PullRequest;
 
 use crate::access::RequiredPermission;
@@ -42,7 +43,7 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     node.replication_cluster_id()?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, &table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
-    let page = node.export_to_standby(&table, pull).await?;
+    let page = standby::export(node, &table, pull).await?;
     let bytes = postcard::to_stdvec(&page).expect("a response encodes into memory");
     rate_limits.charge(node, usage::for_page(page.records.len() + page.items.len(), bytes.len()));
     let response = Response::new(Body::from(bytes));

@@ -1,11 +1,8 @@
 //! Replicates one eventual table: executes the actions of a [`Puller`] and stores its checkpoint.
 
-mod endpoint;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::Method;
 use kinfold_node::Node;
 use kinfold_protocol::message::Response;
 use kinfold_protocol::replication::{
@@ -14,10 +11,10 @@ use kinfold_protocol::replication::{
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::source::SourceError;
+use super::WorkerError;
+use super::description::{module_digest, no_change_feed};
 use super::status::State;
-use super::worker::{Worker, WorkerError};
-use crate::problem::Problem;
+use super::worker::Worker;
 
 /// Interval between checkpoints while items change. A new worker compares that much again.
 const CHECKPOINT_INTERVAL_US: u64 = 2_000_000;
@@ -48,22 +45,46 @@ impl From<PullError> for WorkerError {
     }
 }
 
-/// Replicates the worker's table until an error occurs.
-pub(super) async fn run(worker: &Worker) -> Result<(), WorkerError> {
-    let site = worker.node.replication_site(worker.tables[0].local.id)?;
-    let mut puller = Puller::new(site, load_checkpoint(worker).await?);
-    let result = pull(worker, &mut puller).await;
-    // Keep the progress, in case errors are more frequent than checkpoints.
-    let saved = save_checkpoint(worker, puller.checkpoint()).await;
-    result.and(saved)
+/// A puller with its pending I/O. After an error, it must be discarded.
+pub struct Session {
+    worker: Worker,
+    puller: Puller,
+    tasks: JoinSet<Result<Event, WorkerError>>,
+    saved_us: u64,
+    /// At the last save: whether the copy had ended, the lag limit, and the applied items.
+    saved_summary: Option<((bool, Option<u64>), u64)>,
 }
 
-async fn pull(worker: &Worker, puller: &mut Puller) -> Result<(), WorkerError> {
-    let table = &worker.tables[0].local;
-    let mut tasks = JoinSet::new();
-    tasks.spawn(request_status(worker.clone(), Duration::ZERO));
-    let (mut saved_us, mut saved_summary) = (0, None);
-    loop {
+impl Session {
+    /// Resumes from the stored checkpoint.
+    pub async fn start(worker: &Worker) -> Result<Self, WorkerError> {
+        let site = worker.node.replication_site(worker.tables[0].local.id)?;
+        let puller = Puller::new(site, load_checkpoint(worker).await?);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(request_status(worker.clone(), Duration::ZERO));
+        Ok(Session { worker: worker.clone(), puller, tasks, saved_us: 0, saved_summary: None })
+    }
+
+    /// Runs until the checkpoint passes a page, and returns the number of items that it passed. The
+    /// requests for later pages stay in flight.
+    pub async fn apply_page(&mut self) -> Result<u64, WorkerError> {
+        let progress =
+            |puller: &Puller| (puller.applied_items(), puller.checkpoint().applied_until_us);
+        let before = progress(&self.puller);
+        while progress(&self.puller) == before {
+            if let Err(error) = self.handle_next_event().await {
+                self.tasks.abort_all();
+                // Keep the progress, in case errors are more frequent than checkpoints.
+                let _best_effort = save_checkpoint(&self.worker, self.puller.checkpoint()).await;
+                return Err(error);
+            }
+        }
+        Ok(self.puller.applied_items() - before.0)
+    }
+
+    async fn handle_next_event(&mut self) -> Result<(), WorkerError> {
+        let Session { worker, puller, tasks, saved_us, saved_summary } = self;
+        let table = &worker.tables[0].local;
         let now_us = worker.now_us();
         for (id, action) in puller.poll(now_us)? {
             tasks.spawn(execute(worker.clone(), id, action));
@@ -71,9 +92,9 @@ async fn pull(worker: &Worker, puller: &mut Puller) -> Result<(), WorkerError> {
         let delay = Duration::from_micros(puller.next_poll_us().saturating_sub(now_us));
         let event = tokio::select! {
             Some(event) = tasks.join_next() => event,
-            () = sleep(delay.min(STATUS_INTERVAL)) => continue,
+            () = sleep(delay.min(STATUS_INTERVAL)) => return Ok(()),
         };
-        match event.map_err(|error| WorkerError::Retry(error.to_string()))?? {
+        match event.map_err(WorkerError::retry)?? {
             Event::Source(id, response) => puller.on_source_response(id, response)?,
             Event::Items(id, responses) => puller.on_item_responses(id, responses)?,
             Event::Status { status, requested_us } => {
@@ -84,22 +105,23 @@ async fn pull(worker: &Worker, puller: &mut Puller) -> Result<(), WorkerError> {
         let checkpoint = puller.checkpoint();
         // The end of the copy is stored before it is reported, so that it is never undone.
         let summary = (checkpoint.is_following(), checkpoint.max_lag_ms(table));
-        let interval_us = match saved_summary {
+        let interval_us = match *saved_summary {
             Some(saved) if saved == (summary, puller.applied_items()) => {
                 idle_interval_us(summary.1)
             }
             Some((saved, _)) if saved == summary => CHECKPOINT_INTERVAL_US,
             _ => 0,
         };
-        if now_us.abs_diff(saved_us) >= interval_us {
+        if now_us.abs_diff(*saved_us) >= interval_us {
             save_checkpoint(worker, checkpoint).await?;
-            (saved_us, saved_summary) = (now_us, Some((summary, puller.applied_items())));
+            (*saved_us, *saved_summary) = (now_us, Some((summary, puller.applied_items())));
         }
         if checkpoint.is_following() {
             worker.report_following(&table.name, checkpoint.applied_until_us);
         } else {
             worker.report_copying(&table.name);
         }
+        Ok(())
     }
 }
 
@@ -120,17 +142,15 @@ async fn execute(worker: Worker, id: u64, action: PullAction) -> Result<Event, W
 }
 
 async fn send(worker: &Worker, request: SourceRequest) -> Result<SourceResponse, WorkerError> {
-    let (table, body) = (&worker.tables[0], wire::encode(&request).into());
-    let headers = [("content-type", wire::MEDIA_TYPE)];
-    match worker.request_with(table, Method::POST, "/replication/items", &headers, body).await {
-        Ok(response) => wire::decode(response.body()).ok_or_else(|| {
-            SourceError::Invalid("the items are malformed, or need a newer release".to_owned())
-                .into()
-        }),
+    let table = &worker.tables[0];
+    // The source must merge siblings with the same module.
+    let mut remote = table.remote.clone();
+    remote.identity = remote.identity.map(|base| format!("{base} {}", module_digest(&table.local)));
+    match worker.source()?.items(&remote, request).await {
         Err(error) if error.code() == "cursor_expired" => {
             Err(WorkerError::gap("the source no longer retains the changes after the checkpoint"))
         }
-        Err(error) => Err(error.into()),
+        result => Ok(result?),
     }
 }
 
@@ -138,9 +158,11 @@ async fn request_status(worker: Worker, delay: Duration) -> Result<Event, Worker
     sleep(delay).await;
     let (table, requested_us) = (&worker.tables[0], worker.now_us());
     let source = worker.describe(table).await?;
-    let retention_ms =
-        source.definition.changes.ok_or_else(|| endpoint::no_changes(&table.local))?;
-    let cluster = worker.node.replication_cluster_id().map_err(Problem::from)?.to_string();
+    let retention_ms = source
+        .definition
+        .changes
+        .ok_or_else(|| WorkerError::Retry(no_change_feed(&table.local.name)))?;
+    let cluster = worker.node.replication_cluster_id().map_err(WorkerError::retry)?.to_string();
     let reverse = source.inbound.iter().filter(|inbound| inbound.source_cluster == cluster);
     let applied_until_us = reverse.map(|inbound| match inbound.state {
         State::Following => requested_us.saturating_sub(inbound.lag_ms.saturating_mul(1_000)),
@@ -164,7 +186,8 @@ async fn load_checkpoint(worker: &Worker) -> Result<Checkpoint, WorkerError> {
 }
 
 async fn save_checkpoint(worker: &Worker, checkpoint: &Checkpoint) -> Result<(), WorkerError> {
-    worker.save_checkpoint(wire::encode(checkpoint).into()).await.map(drop)
+    let state = wire::encode(checkpoint).into();
+    if worker.has_checkpoint(&state).await { Ok(()) } else { worker.save_checkpoint(state).await }
 }
 
 /// Fails with a gap if the table lags by more than the shorter change retention. Needs no source.

@@ -1,4 +1,4 @@
-//! Stores the definitions and checkpoints in a hidden strict table, which backups do not include.
+//! Stores the definitions and checkpoints in a system table, which backups do not include.
 //!
 //! All definitions share one item, so one compare-and-set enforces the rules between replications.
 //! Each worker has an item for its checkpoint.
@@ -7,20 +7,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_causality::id::{ItemKey, TableId};
-use kinfold_node::Node;
+use kinfold_node::strict_client::{SystemRecord, SystemTable};
+use kinfold_node::{AdminError, Node};
 use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
-use kinfold_protocol::strict_tables::StrictItemRequest;
-use kinfold_strict::request::{
-    Condition, ExpiryPolicy, RequestKind, Response, Version, WriteOutcome,
-};
+use kinfold_strict::request::{Condition, Version};
+use tokio::time::{Instant, sleep};
 
 use super::definition::{Definitions, entries};
-use super::{Replicator, invalid};
-use crate::problem::{ErrorCode, Problem};
+use super::scheduler::{FIRST_REPORT_TIMEOUT, TICK};
+use super::{Error, Replicator, invalid};
 
-/// The name of the hidden table, which is not a valid name for a user's table.
-const TABLE_NAME: &str = "/replications";
 const DEFINITIONS_KEY: &str = "definitions";
 /// Timeout of a request. It covers an election, or the bootstrap of the Raft groups.
 const TIMEOUT_MS: u64 = 15_000;
@@ -31,48 +27,22 @@ const MAX_CAS_ATTEMPTS: usize = 32;
 /// Maximum size of all definitions, which every node reads after each change.
 const MAX_DEFINITIONS_BYTES: usize = 4 << 20;
 
-async fn execute(
-    node: &Node,
-    key: &str,
-    kind: RequestKind,
-    timeout_ms: u64,
-) -> Result<Response, Problem> {
-    let request = StrictItemRequest {
-        partition: node.partition(TABLE_NAME, key.as_bytes()),
-        key: ItemKey::new(TableId::from_name(TABLE_NAME, 1), key.as_bytes(), None),
-        kind,
-        attempt: None,
-        timeout_ms,
-    };
-    match node.execute_strict(request).await {
-        Response::Rejected(rejection) => {
-            Err(Problem::from(rejection).with_prefix("failed to access the replication state: "))
-        }
-        response => Ok(response),
-    }
+fn record<'a>(node: &'a Node, key: &str) -> SystemRecord<'a> {
+    node.strict().record(SystemTable::Replications, key).with_timeout_ms(TIMEOUT_MS)
 }
 
 /// Returns an item's version and value, or `None` if it does not exist.
-async fn read(node: &Node, key: &str, timeout_ms: u64) -> Result<Option<(u64, Bytes)>, Problem> {
-    Ok(match execute(node, key, RequestKind::Get, timeout_ms).await? {
-        Response::Item(Some(item)) => Some((item.version.0, item.value)),
-        _ => None,
-    })
+async fn read(node: &Node, key: &str, timeout_ms: u64) -> Result<Option<(u64, Bytes)>, Error> {
+    let item = record(node, key).with_timeout_ms(timeout_ms).get().await;
+    Ok(item.map_err(Error::Registry)?.map(|item| (item.version.0, item.value)))
 }
 
 /// Replaces an item that has `version`, or creates it if `version` is 0. Returns the new version,
 /// or `None` if the item has changed.
-async fn write(node: &Node, key: &str, version: u64, value: Bytes) -> Result<Option<u64>, Problem> {
-    let condition = match version {
-        0 => Condition::Absent,
-        _ => Condition::VersionIn(vec![Version(version)]),
-    };
-    let content_type = "application/octet-stream".into();
-    let put = RequestKind::Put { value, content_type, expiry: ExpiryPolicy::Never, condition };
-    Ok(match execute(node, key, put, TIMEOUT_MS).await? {
-        Response::Written { outcome: WriteOutcome::Done { version }, .. } => Some(version.0),
-        _ => None,
-    })
+async fn write(node: &Node, key: &str, version: u64, value: Bytes) -> Result<Option<u64>, Error> {
+    let version = (version > 0).then_some(Version(version));
+    let result = record(node, key).compare_and_set(version, value).await;
+    Ok(result.map_err(Error::Registry)?.map(|version| version.0))
 }
 
 fn checkpoint_key(worker_id: u64) -> String {
@@ -80,7 +50,7 @@ fn checkpoint_key(worker_id: u64) -> String {
 }
 
 /// Reads a worker's checkpoint; see [`read`].
-pub async fn read_checkpoint(node: &Node, worker_id: u64) -> Result<Option<(u64, Bytes)>, Problem> {
+pub async fn read_checkpoint(node: &Node, worker_id: u64) -> Result<Option<(u64, Bytes)>, Error> {
     read(node, &checkpoint_key(worker_id), TIMEOUT_MS).await
 }
 
@@ -90,7 +60,7 @@ pub async fn write_checkpoint(
     worker_id: u64,
     version: u64,
     value: Bytes,
-) -> Result<Option<u64>, Problem> {
+) -> Result<Option<u64>, Error> {
     write(node, &checkpoint_key(worker_id), version, value).await
 }
 
@@ -99,9 +69,9 @@ async fn delete_unused_checkpoints(node: &Node, old: &Definitions, new: &Definit
     let [old, new]: [BTreeSet<u64>; 2] =
         [old, new].map(|definitions| entries(definitions).map(|entry| entry.worker_id).collect());
     for worker_id in old.difference(&new) {
-        let delete = RequestKind::Delete { condition: Condition::None };
-        if let Err(problem) = execute(node, &checkpoint_key(*worker_id), delete, TIMEOUT_MS).await {
-            tracing::debug!(error = problem.detail(), "failed to delete a replication checkpoint");
+        if let Err(error) = record(node, &checkpoint_key(*worker_id)).delete(Condition::None).await
+        {
+            tracing::debug!(%error, "failed to delete a replication checkpoint");
             return;
         }
     }
@@ -109,7 +79,7 @@ async fn delete_unused_checkpoints(node: &Node, old: &Definitions, new: &Definit
 
 impl Replicator {
     /// Reads the definitions and their version. Bootstraps the Raft groups if there are none.
-    pub(super) async fn load(&self, node: &Node) -> Result<(Arc<Definitions>, u64), Problem> {
+    pub async fn load(&self, node: &Node) -> Result<(Arc<Definitions>, u64), Error> {
         self.load_within(node, TIMEOUT_MS).await
     }
 
@@ -117,14 +87,12 @@ impl Replicator {
         &self,
         node: &Node,
         timeout_ms: u64,
-    ) -> Result<(Arc<Definitions>, u64), Problem> {
+    ) -> Result<(Arc<Definitions>, u64), Error> {
         let cached_version = self.cache().version;
         let item = read(node, DEFINITIONS_KEY, timeout_ms).await?;
         let (version, bytes) = item.unwrap_or((0, Bytes::from_static(b"{}")));
-        let definitions: Arc<Definitions> = serde_json::from_slice(&bytes).map_err(|error| {
-            let detail = format!("failed to decode the stored replications: {error}");
-            Problem::new(ErrorCode::StorageFailed, detail)
-        })?;
+        let definitions: Arc<Definitions> =
+            serde_json::from_slice(&bytes).map_err(Error::Corrupt)?;
         self.update_cache(cached_version, &definitions, version);
         Ok((definitions, version))
     }
@@ -141,34 +109,47 @@ impl Replicator {
 
     /// Returns false if the cluster cannot have replications. A read would then needlessly
     /// bootstrap the Raft groups.
-    pub(super) fn may_have_definitions(&self, node: &Node) -> bool {
-        let is_known = {
-            let cache = self.cache();
-            cache.is_outdated || cache.version > 0
-        };
-        let has_format = node.catalog().min_format_version() >= REPLICATION_FORMAT_VERSION;
-        is_known || has_format && node.has_strict_groups()
+    pub(super) async fn may_have_definitions(&self, node: &Node) -> bool {
+        let listening_since = *self.cache().listening_since.get_or_insert_with(Instant::now);
+        loop {
+            let is_known = {
+                let cache = self.cache();
+                cache.is_outdated || cache.version > 0
+            };
+            let has_format = node.catalog().min_format_version() >= REPLICATION_FORMAT_VERSION;
+            if is_known || has_format && node.has_strict_groups() {
+                return true;
+            }
+            // A rebuilt node has no Raft groups yet, but a peer reports any definitions soon.
+            if !has_format
+                || listening_since.elapsed() >= FIRST_REPORT_TIMEOUT
+                || node.serving_members().values().all(|name| &**name == node.name())
+            {
+                return false;
+            }
+            sleep(TICK).await;
+        }
     }
 
     /// Returns the current definitions, or the cached ones if their Raft group is unavailable.
-    pub(super) async fn definitions(&self, node: &Node) -> Result<Arc<Definitions>, Problem> {
-        node.readiness().map_err(|reason| Problem::new(ErrorCode::NotReady, reason))?;
-        if !self.may_have_definitions(node) {
+    pub async fn definitions(&self, node: &Node) -> Result<Arc<Definitions>, Error> {
+        node.readiness().map_err(|reason| Error::NotReady(reason.to_string()))?;
+        if !self.may_have_definitions(node).await {
             return Ok(Arc::default());
         }
         let is_cached = self.cache().definitions.is_some();
         match self.load_within(node, if is_cached { STATUS_TIMEOUT_MS } else { TIMEOUT_MS }).await {
             Ok((definitions, _)) => Ok(definitions),
-            Err(problem) => self.cache().definitions.clone().ok_or(problem),
+            Err(error) => self.cache().definitions.clone().ok_or(error),
         }
     }
 
     /// Applies `edit` atomically, and returns the new definitions. Writes only if they changed.
-    pub(super) async fn update(
+    pub async fn update<E: From<Error>>(
         &self,
         node: &Node,
-        edit: impl Fn(&mut Definitions) -> Result<(), Problem>,
-    ) -> Result<Arc<Definitions>, Problem> {
+        edit: impl Fn(&mut Definitions) -> Result<(), E>,
+    ) -> Result<Arc<Definitions>, E> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let (old, old_version) = self.load(node).await?;
             let mut new = old.clone();
@@ -178,7 +159,8 @@ impl Replicator {
             }
             let bytes = serde_json::to_vec(&new).expect("all map keys are strings");
             if bytes.len() > MAX_DEFINITIONS_BYTES {
-                return Err(invalid("the replications are too large to store; remove one first"));
+                let detail = "the replications are too large to store; remove one first";
+                return Err(invalid(detail).into());
             }
             if let Some(version) = write(node, DEFINITIONS_KEY, old_version, bytes.into()).await? {
                 self.update_cache(old_version, &new, version);
@@ -187,6 +169,6 @@ impl Replicator {
             }
         }
         let detail = "the replications are being changed concurrently; retry the request";
-        Err(Problem::new(ErrorCode::Overloaded, detail))
+        Err(Error::Admin(AdminError::Busy(detail)).into())
     }
 }

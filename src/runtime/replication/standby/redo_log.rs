@@ -5,70 +5,58 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_node::strict_client::{PageOptions, Pager, background_request, table_request};
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response, ScanProjection};
 use kinfold_strict::standby::batch::{BatchId, GroupBatch, ItemChange};
 
-use crate::Node;
-use crate::strict_client::{PageOptions, Pager, background_request, table_request};
-
 /// Number of Raft groups written at the same time: a small part of a node's request limit.
 const MAX_CONCURRENT_GROUPS: usize = 512;
 /// Number of batches deleted at the same time. The leader reads each one first.
 const MAX_CONCURRENT_DELETES: usize = 8;
 
-impl Node {
-    fn redo_log_group(&self, standby_id: u64) -> Partition {
-        self.partition("", &standby_id.to_be_bytes())
+/// Accesses the redo logs through a node.
+pub struct RedoLog<'a>(pub &'a Node);
+
+impl RedoLog<'_> {
+    fn group(&self, standby_id: u64) -> Partition {
+        self.0.partition("", &standby_id.to_be_bytes())
     }
 
     async fn write_all(&self, mut requests: Vec<StrictItemRequest>) -> Result<(), Rejection> {
         let written = |response| matches!(response, Response::Written { .. }).then_some(());
         while !requests.is_empty() {
             let chunk = requests.split_off(requests.len().saturating_sub(MAX_CONCURRENT_GROUPS));
-            self.strict().request_all(chunk, written).await?;
+            self.0.strict().request_all(chunk, written).await?;
         }
         Ok(())
     }
 
     /// Stores an encoded batch in the table's redo log.
-    pub async fn store_redo_batch(
-        &self,
-        table: &Table,
-        id: BatchId,
-        value: Bytes,
-    ) -> Result<(), Rejection> {
+    pub async fn store(&self, table: &Table, id: BatchId, value: Bytes) -> Result<(), Rejection> {
         let put = RequestKind::Put {
             value,
             content_type: "application/octet-stream".into(),
             expiry: ExpiryPolicy::Never,
             condition: Condition::None,
         };
-        let group = self.redo_log_group(id.standby_id);
+        let group = self.group(id.standby_id);
         self.write_all(vec![background_request(group, id.row_key(table.id), put)]).await
     }
 
     /// Reads an encoded batch. Returns `None` if it has been trimmed.
-    pub async fn load_redo_batch(
-        &self,
-        table: &Table,
-        id: BatchId,
-    ) -> Result<Option<Bytes>, Rejection> {
-        let group = self.redo_log_group(id.standby_id);
+    pub async fn load(&self, table: &Table, id: BatchId) -> Result<Option<Bytes>, Rejection> {
+        let group = self.group(id.standby_id);
         let get = background_request(group, id.row_key(table.id), RequestKind::Get);
-        Ok(self.strict().get_all(vec![get]).await?.pop().flatten().map(|row| row.value))
+        Ok(self.0.strict().get_all(vec![get]).await?.pop().flatten().map(|row| row.value))
     }
 
     /// Deletes the batches before sequence number `end`, including those of stale workers.
-    pub async fn trim_redo_log(
-        &self,
-        table: &Table,
-        standby_id: u64,
-        end: u64,
-    ) -> Result<(), Rejection> {
-        let group = self.redo_log_group(standby_id);
+    pub async fn trim(&self, table: &Table, standby_id: u64, end: u64) -> Result<(), Rejection> {
+        let group = self.group(standby_id);
         let range = BatchId::range_before(table.id, standby_id, end);
         let mut pager = Pager::new(hidden_table_id(table.id), range, [group]);
         let options = PageOptions {
@@ -78,7 +66,7 @@ impl Node {
             ..PageOptions::default()
         };
         while !pager.is_done() {
-            let page = pager.next(self.strict(), options).await?.remove(0);
+            let page = pager.next(self.0.strict(), options).await?.remove(0);
             let deletes = page.items.into_iter().map(|(key, _)| {
                 background_request(group, key, RequestKind::Delete { condition: Condition::None })
             });
@@ -89,7 +77,7 @@ impl Node {
 
     /// Applies a committed batch, whose keys have the source's table id. All earlier batches must
     /// have been applied.
-    pub async fn apply_redo_batch(
+    pub async fn apply(
         &self,
         table: &Table,
         BatchId { standby_id, sequence, .. }: BatchId,
@@ -99,7 +87,7 @@ impl Node {
         for change in changes {
             let (_, partition_key, sort_key) = change.key.parts();
             let part = parts
-                .entry(self.partition(&table.name, &partition_key))
+                .entry(self.0.partition(&table.name, &partition_key))
                 .or_insert_with(|| GroupBatch { standby_id, sequence, ..GroupBatch::default() });
             part.min_version = part.min_version.max(change.version);
             let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
@@ -110,11 +98,15 @@ impl Node {
         });
         self.write_all(requests.collect()).await
     }
+}
 
-    /// Sends a batch without changes to every Raft group, to raise its versions or to seal it.
-    pub async fn broadcast_batch(&self, table: &Table, batch: GroupBatch) -> Result<(), Rejection> {
-        let (kind, groups) = (RequestKind::Replicate(Box::new(batch)), self.strict().groups());
-        let requests = groups.into_iter().map(|group| table_request(table.id, group, kind.clone()));
-        self.write_all(requests.collect()).await
-    }
+/// Sends a batch without changes to every Raft group, to raise its versions or to seal it.
+pub async fn broadcast_batch(
+    node: &Node,
+    table: &Table,
+    batch: GroupBatch,
+) -> Result<(), Rejection> {
+    let (kind, groups) = (RequestKind::Replicate(Box::new(batch)), node.strict().groups());
+    let requests = groups.into_iter().map(|group| table_request(table.id, group, kind.clone()));
+    RedoLog(node).write_all(requests.collect()).await
 }

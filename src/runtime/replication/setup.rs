@@ -5,42 +5,61 @@
 //! keeps its progress, unless it is an eventual table that has failed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kinfold_base::clock::SeededRng;
-use kinfold_node::Node;
+use kinfold_cluster::catalog::ChangeOutcome;
+use kinfold_node::{AdminError, Node};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::definition::{Definitions, Mode, Replication, TableEntry, entries};
 use super::description::TableDescription;
 use super::destination::TablePlan;
-use super::invalid;
-use super::request::ReplicationRequest;
-use super::source::{SourceClient, SourceError};
+use super::source::{Source, SourceConfig, SourceError, SourceTable};
 use super::source_key::SourceKey;
-use crate::problem::{ErrorCode, Problem};
-use crate::query::DEFAULT_CHANGE_TIMEOUT_MS;
-use crate::{Api, ApiRequest, tables};
+use super::{CHANGE_TIMEOUT_MS, Error, Replicator, invalid};
 
 /// Maximum number of replications into one cluster. Their definitions share one item.
-const MAX_REPLICATIONS: usize = 64;
+pub(crate) const MAX_REPLICATIONS: usize = 64;
+
+/// A replication as a client requests it. Neither the URLs nor the tables may be empty.
+pub struct ReplicationRequest {
+    pub source: SourceConfig,
+    pub tables: Vec<String>,
+}
+
+/// The client on whose behalf a replication changes the catalog.
+pub trait Requester: Sync {
+    /// Returns whether the client may change a table's definition.
+    fn may_define(&self, table: &str) -> bool;
+
+    /// Logs the result of a change to a table.
+    fn log_change(&self, node: &Node, change: &str, result: &Result<ChangeOutcome, AdminError>);
+}
 
 /// Stores the replication `name`. Returns the new definitions, and whether it was created.
 pub async fn put(
-    api: &Api,
-    call: &ApiRequest<'_>,
+    replicator: &Replicator,
+    node: &Node,
+    requester: &dyn Requester,
     name: &str,
     request: ReplicationRequest,
-) -> Result<(Arc<Definitions>, bool), Problem> {
-    let (node, replicator) = (&*api.node, &api.replicator);
+) -> Result<(Arc<Definitions>, bool), Error> {
+    (replicator.connector)(request.source.clone()).map_err(invalid)?;
     let cluster = node.replication_cluster_id()?.to_string();
-    let key = encrypt_key(api, &request)?;
-    let (source, descriptions) = describe_tables(&request, &cluster).await?;
-    let _guard = tables::lock_table_changes(node, DEFAULT_CHANGE_TIMEOUT_MS).await?;
+    let key = encrypt_key(replicator, &request)?;
+    let (source, descriptions) = describe_tables(replicator, &request, &cluster).await?;
+    let lock =
+        timeout(Duration::from_millis(CHANGE_TIMEOUT_MS), node.table_edit_lock().lock_owned());
+    let _guard = lock.await.map_err(|_| {
+        AdminError::Busy("other table changes are in progress on this node; retry the request")
+    })?;
     let definitions = replicator.definitions(node).await?;
     let old = definitions.get(name);
     let mut new = Replication {
-        from: request.from,
-        ca: request.ca,
+        from: request.source.urls,
+        ca: request.source.ca,
         key,
         source_cluster: descriptions[0].cluster.clone(),
         source_partitions: descriptions[0].partitions,
@@ -51,13 +70,12 @@ pub async fn put(
     let mut plans = Vec::new();
     for (index, (entry, description)) in new.tables.iter().zip(&descriptions).enumerate() {
         if old.and_then(|old| old.table(&entry.name)) != Some(entry) {
-            let plan = TablePlan::new(node, call, &source, &entry.name, description).await;
-            plans.push((
-                index,
-                plan.map_err(|problem| {
-                    problem.with_prefix(format_args!("table {}: ", entry.name))
-                })?,
-            ));
+            let plan = TablePlan::new(node, requester, &*source, &entry.name, description).await;
+            let plan = plan.map_err(|error| match error {
+                Error::MayNotDefine(_) => error,
+                _ => error.context(format_args!("table {}", entry.name)),
+            });
+            plans.push((index, plan?));
         }
     }
     // Create no table unless the Raft group of the definitions is available.
@@ -68,12 +86,12 @@ pub async fn put(
     let result = async {
         node.require_replication_format().await?;
         for (index, plan) in &plans {
-            new.tables[*index].generation = plan.apply(node, call, name).await?;
+            new.tables[*index].generation = plan.apply(node, requester, name).await?;
         }
         replicator.update(node, |definitions| commit(node, definitions, name, old, &new)).await
     };
     let result = result.await;
-    if result.as_ref().is_err_and(|problem| !problem.may_be_stored())
+    if result.as_ref().is_err_and(|error| !error.may_be_stored())
         && let Ok((definitions, _)) = replicator.load(node).await
     {
         for (_, plan) in &plans {
@@ -81,22 +99,25 @@ pub async fn put(
             if !entries(&definitions)
                 .any(|entry| entry.name == plan.name && !entry.is_dropped(node))
             {
-                plan.revert_standby(node, call).await;
+                plan.revert_standby(node, requester).await;
             }
         }
     }
     Ok((result?, old.is_none()))
 }
 
-fn encrypt_key(api: &Api, request: &ReplicationRequest) -> Result<Option<SourceKey>, Problem> {
-    let Some(key) = &request.key else { return Ok(None) };
-    let secrets = api.replicator.secrets.as_ref().ok_or_else(|| {
+fn encrypt_key(
+    replicator: &Replicator,
+    request: &ReplicationRequest,
+) -> Result<Option<SourceKey>, Error> {
+    let Some(key) = &request.source.key else { return Ok(None) };
+    let secrets = replicator.secrets.as_ref().ok_or_else(|| {
         invalid("key: this cluster has no secret to encrypt the key with; create one with `kinfold access init`, and set access.secret_file on every node")
     })?;
     Ok(Some(SourceKey::encrypt(key, &secrets.get())))
 }
 
-fn unusable_source(table: &str, error: &SourceError) -> Problem {
+fn unusable_source(table: &str, error: &SourceError) -> Error {
     let advice = match error {
         SourceError::Rejected { status: 401 | 403, .. } => {
             format!("; `key` must be a key of the source that allows read,observe:{table}")
@@ -112,14 +133,18 @@ fn unusable_source(table: &str, error: &SourceError) -> Problem {
 /// Describes the requested tables. Some URLs may be unreachable, but the others must belong to one
 /// cluster that is not this one. Also returns a client for the reachable URLs.
 async fn describe_tables(
+    replicator: &Replicator,
     request: &ReplicationRequest,
     cluster: &str,
-) -> Result<(SourceClient, Vec<TableDescription>), Problem> {
+) -> Result<(Arc<dyn Source>, Vec<TableDescription>), Error> {
+    let connect = |urls| {
+        (replicator.connector)(SourceConfig { urls, ..request.source.clone() }).map_err(invalid)
+    };
     let mut probes = JoinSet::new();
-    for url in &request.from {
-        let client = request.client(std::slice::from_ref(url))?;
-        let (url, table) = (url.clone(), request.tables[0].clone());
-        probes.spawn(async move { (url, TableDescription::fetch(&client, &table, &[]).await) });
+    for url in &request.source.urls {
+        let client = connect(vec![url.clone()])?;
+        let (url, table) = (url.clone(), SourceTable::named(&request.tables[0]));
+        probes.spawn(async move { (url, client.describe(&table).await) });
     }
     let (mut urls, mut clusters, mut errors) = (Vec::new(), Vec::new(), Vec::new());
     for (url, result) in probes.join_all().await {
@@ -141,9 +166,9 @@ async fn describe_tables(
     {
         return Err(unusable_source(&request.tables[0], error));
     }
-    let (source, mut descriptions) = (request.client(&urls)?, Vec::new());
+    let (source, mut descriptions) = (connect(urls)?, Vec::new());
     for table in &request.tables {
-        let description = TableDescription::fetch(&source, table, &[]).await;
+        let description = source.describe(&SourceTable::named(table)).await;
         let description = description.map_err(|error| unusable_source(table, &error))?;
         if clusters.iter().any(|cluster| *cluster != description.cluster) {
             return Err(invalid(
@@ -203,7 +228,7 @@ fn check_conflicts(
     definitions: &Definitions,
     name: &str,
     new: &Replication,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     if !definitions.contains_key(name) && definitions.len() >= MAX_REPLICATIONS {
         return Err(invalid(format_args!(
             "there are {MAX_REPLICATIONS} replications already; remove one first"
@@ -245,13 +270,13 @@ fn commit(
     name: &str,
     old: Option<&Replication>,
     new: &Replication,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let ids = |replication: &Replication| -> Vec<u64> {
         replication.tables.iter().map(|entry| entry.id).collect()
     };
     if definitions.get(name).map(ids) != old.map(ids) {
         let detail = "the replication was changed concurrently; retry the request";
-        return Err(Problem::new(ErrorCode::Overloaded, detail));
+        return Err(AdminError::Busy(detail).into());
     }
     check_conflicts(node, definitions, name, new)?;
     let mut new = new.clone();

@@ -1,0 +1,189 @@
+//! Runs the real replication between two in-memory clusters, in virtual time.
+
+mod formats;
+mod link;
+mod promotion;
+mod workers;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kinfold_causality::id::ItemKey;
+use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use kinfold_jobs::Runner;
+use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
+use kinfold_node::{AdminError, Node};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use self::link::Link;
+use crate::Replicator;
+use crate::definition::Replication;
+use crate::setup::{self, ReplicationRequest, Requester};
+use crate::source::SourceConfig;
+
+/// The name of the replication.
+const NAME: &str = "east";
+const STRICT: &str = "accounts";
+const EVENTUAL: &str = "notes";
+
+struct Administrator;
+
+impl Requester for Administrator {
+    fn may_define(&self, _: &str) -> bool {
+        true
+    }
+
+    fn log_change(&self, _: &Node, _: &str, _: &Result<ChangeOutcome, AdminError>) {}
+}
+
+/// A source of one node, and a destination of three.
+struct Sites {
+    source: MemoryCluster,
+    destination: MemoryCluster,
+    link: Link,
+    /// The latest replicator of each destination node, by name.
+    replicators: Arc<Mutex<BTreeMap<String, Arc<Replicator>>>>,
+    table: &'static str,
+    /// The source has the items with the keys below this number.
+    item_count: u32,
+}
+
+impl Sites {
+    /// Creates `table` at the source with a few items, and starts to replicate it.
+    async fn start(table: &'static str, seed: u64) -> Self {
+        let source =
+            Setup { names: vec!["source"], partitions: 2, seed: !seed, ..Setup::default() };
+        let clock = source.clock.clone();
+        let source = MemoryCluster::start(source).await;
+        let link = Link::new(&source.nodes[0]);
+        let replicators = Arc::<Mutex<BTreeMap<_, _>>>::default();
+        let on_start = Box::new({
+            let (link, replicators) = (link.clone(), replicators.clone());
+            move |node: &Arc<Node>| {
+                let replicator = Replicator::new(node, None, link.connector());
+                let mut runner = Runner::new(node);
+                replicator.start(node, &mut runner);
+                replicators.lock().unwrap().insert(node.name().to_owned(), replicator);
+                Box::new(runner) as _
+            }
+        });
+        let destination =
+            MemoryCluster::start(Setup { seed, clock, on_start, ..Setup::default() }).await;
+        let mut sites = Sites { source, destination, link, replicators, table, item_count: 0 };
+
+        let settings = match table {
+            STRICT => json!({"consistency": "strict", "history": "1h"}),
+            _ => json!({"changes": "1h", "r": 1, "w": 1}),
+        };
+        let definition = TableDefinition::from_json(settings.as_object().unwrap().clone()).unwrap();
+        let change = CatalogChange::SetTable { name: table.into(), definition, base: None };
+        sites.source.nodes[0].publish_catalog_change(change, 60_000).await.expect("a new table");
+        for _ in 0..10 {
+            sites.write().await;
+        }
+
+        let source = SourceConfig { urls: vec!["source".to_owned()], ..SourceConfig::default() };
+        let request = ReplicationRequest { source, tables: vec![table.to_owned()] };
+        let (node, replicator) = sites.node(0);
+        setup::put(&replicator, &node, &Administrator, NAME, request).await.expect("a replication");
+        sites
+    }
+
+    /// Returns a destination node and its replicator.
+    fn node(&self, index: usize) -> (Arc<Node>, Arc<Replicator>) {
+        let node = &self.destination.nodes[index];
+        (node.clone(), self.replicators.lock().unwrap()[node.name()].clone())
+    }
+
+    /// Returns the replication as a node has cached it, or `None` before its first read.
+    fn replication(&self, index: usize) -> Option<Replication> {
+        self.node(index).1.cached_definitions().0.get(NAME).cloned()
+    }
+
+    /// Returns the status that a node reports, or null before its first read.
+    fn status(&self, index: usize) -> Value {
+        let (node, replicator) = self.node(index);
+        let replication = self.replication(index);
+        replication.map_or(Value::Null, |stored| replicator.status_json(&node, NAME, &stored))
+    }
+
+    /// Writes one more item at the source.
+    async fn write(&mut self) {
+        let (node, key) = (&self.source.nodes[0], self.item_count.to_string());
+        let table = &node.tables()[self.table];
+        let (value, content_type) = (key.clone().into(), "text/plain".into());
+        if table.definition.is_strict() {
+            let (expiry, condition) = (ExpiryPolicy::Never, Condition::None);
+            let put = RequestKind::Put { value, content_type, expiry, condition };
+            let put = node.strict().item_request(
+                table,
+                &ItemKey::new(table.id, key.as_bytes(), None),
+                put,
+            );
+            node.strict().request_all(vec![put], Some).await.expect("the write succeeds");
+        } else {
+            let client_context = Default::default();
+            let put =
+                ItemOperation::Put { client_context, value, content_type, return_item: false };
+            assert!(matches!(execute_eventual(node, &key, put).await, Response::Written { .. }));
+        }
+        self.item_count += 1;
+    }
+
+    /// Waits until a node reports that it has applied all writes so far, and verifies that.
+    async fn wait_caught_up(&self, index: usize) {
+        let since = tokio::time::Instant::now();
+        wait_until("the replication catches up", async || {
+            sleep(Duration::from_millis(50)).await;
+            let status = self.status(index);
+            status["state"] == "following"
+                && status["lag_ms"].as_u64() < Some(since.elapsed().as_millis() as u64)
+        })
+        .await;
+        self.assert_has_all_items(index).await;
+    }
+
+    async fn assert_has_all_items(&self, index: usize) {
+        let node = &self.destination.nodes[index];
+        let table = &node.tables()[self.table];
+        for key in (0..self.item_count).map(|number| number.to_string()) {
+            if table.definition.is_strict() {
+                let get = node.strict().item_request(
+                    table,
+                    &ItemKey::new(table.id, key.as_bytes(), None),
+                    RequestKind::Get,
+                );
+                let item = node.strict().get_all(vec![get]).await.expect("a quorum").remove(0);
+                assert_eq!(item.map(|item| item.value), Some(key.into()));
+            } else {
+                let response =
+                    execute_eventual(node, &key, ItemOperation::Get { raw: false }).await;
+                assert!(
+                    matches!(&response, Response::Value(item) if item.value == key),
+                    "{response:?}"
+                );
+            }
+        }
+    }
+}
+
+async fn execute_eventual(node: &Node, key: &str, operation: ItemOperation) -> Response {
+    let table = node.tables()[EVENTUAL].id;
+    let request = ItemRequest {
+        table,
+        partition: node.partition(EVENTUAL, key.as_bytes()),
+        key: ItemKey::new(table, key.as_bytes(), None),
+        operation,
+        r: node.serving_members().len() as u32,
+        w: 1,
+        strict_quorum: false,
+        timeout_ms: 10_000,
+        idempotency: None,
+        expires_at_us: None,
+    };
+    node.execute_items(vec![request]).await.remove(0)
+}
