@@ -11,7 +11,10 @@ use tempfile::TempDir;
 
 use super::files::{repair, wal};
 use super::*;
-use crate::tests::suite::{blind_write, execute, key, list_hints, put, read, update, values};
+use crate::tests::suite::{
+    blind_write, execute, execute_pipelined, key, list_hints, open_store, put, read, read_request,
+    store_options, update, values,
+};
 
 mod corruption;
 mod deferred_indexing;
@@ -25,18 +28,22 @@ fn new_temp_dir() -> TempDir {
     TempDir::new().expect("a directory")
 }
 
-fn store_options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> StoreOptions {
-    StoreOptions {
-        file_count: Some(file_count),
-        // Allow only three unindexed rows, so that nearly every write makes the store add rows to
-        // its on-disk key index.
-        max_unindexed_rows: 3,
-        ..StoreOptions::new(dir, fresh_incarnation)
-    }
+fn new_store(file_count: u32) -> (TempDir, Arc<SqliteStore>) {
+    let dir = new_temp_dir();
+    let store = open_store(&dir, file_count);
+    (dir, store)
 }
 
-fn open_store(dir: &TempDir, file_count: u32) -> Arc<SqliteStore> {
-    SqliteStore::open(store_options(dir.path(), file_count, 7)).expect("opens")
+fn open_with_size_limit(dir: &TempDir, max_bytes: u64) -> Arc<SqliteStore> {
+    let options = store_options(dir.path(), 1, 7);
+    SqliteStore::open(StoreOptions { max_file_bytes: Some(max_bytes), ..options }).expect("opens")
+}
+
+/// Creates a database file without a store, and returns its writer connection.
+fn create_database(dir: &TempDir) -> file::Database {
+    let (connection, _) = file::open_writer(&file::path(dir.path(), 0), None).expect("opens");
+    file::create_schema(&connection, &[]).expect("makes");
+    connection
 }
 
 /// Opens a separate connection to a database file, as an external tool would.
@@ -109,8 +116,7 @@ fn wait_until_dequeued(store: &SqliteStore) {
 
 #[test]
 fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "a", "one");
     put(&*store, 0, "b", "two");
     store.flip_row_bit(Partition(0), &key("a"));
@@ -136,8 +142,7 @@ fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
 
 #[test]
 fn sqlite_error_fails_only_the_affected_write() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     // Simulate a corrupt page with a trigger that fails the insert and leaves the transaction
     // partly applied.
     let failing_key = key("bad");
@@ -170,8 +175,7 @@ fn sqlite_error_fails_only_the_affected_write() {
 
 #[test]
 fn hints_are_listed_round_robin_across_files() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 3);
+    let (_dir, store) = new_store(3);
     let target = NodeId(2);
     for number in 0..12u32 {
         // Choose partitions so that most items land in the first database file.
@@ -240,11 +244,7 @@ fn full_write_queue_rejects_immediately() {
 #[test]
 fn full_disk_rejects_writes_and_serves_reads() {
     let dir = new_temp_dir();
-    let store = SqliteStore::open(StoreOptions {
-        max_file_bytes: Some(256 * 1024),
-        ..store_options(dir.path(), 1, 7)
-    })
-    .expect("opens");
+    let store = open_with_size_limit(&dir, 256 * 1024);
     let value = "x".repeat(8 * 1024);
     let rejected_result = (0..100).find_map(|number| {
         let name = format!("item {number}");
@@ -272,8 +272,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
 
 #[test]
 fn data_survives_clean_shutdown() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 3);
+    let (dir, store) = new_store(3);
     for number in 0..20u32 {
         put(&*store, number, &format!("item {number}"), "one");
     }
@@ -350,8 +349,7 @@ fn copy_files(from: &Path, to: &Path) {
 
 #[test]
 fn acknowledged_writes_survive_crash() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 2);
+    let (dir, store) = new_store(2);
     // Write enough data to trigger WAL checkpoints.
     let value = "x".repeat(128 * 1024);
     let (sender, receiver) = mpsc::channel();
@@ -398,8 +396,7 @@ fn acknowledged_writes_survive_crash() {
 
 #[test]
 fn data_directory_is_locked_exclusively() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     let second_open_result = SqliteStore::open(store_options(dir.path(), 1, 7));
     assert!(matches!(second_open_result, Err(OpenError::InUse { .. })));
     store.close();
@@ -411,8 +408,7 @@ fn data_directory_is_locked_exclusively() {
 #[test]
 fn open_rejects_missing_mismatched_and_newer_files() {
     let open_error = |inject_fault: &dyn Fn(&TempDir)| {
-        let dir = new_temp_dir();
-        let store = open_store(&dir, 2);
+        let (dir, store) = new_store(2);
         put(&*store, 1, "a", "one");
         store.close();
         drop(store);
@@ -459,8 +455,7 @@ fn dir_with_store() -> TempDir {
 
 #[test]
 fn interrupted_store_creation_is_completed() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 3);
+    let (dir, store) = new_store(3);
     store.close();
     drop(store);
     std::fs::remove_file(file::path(dir.path(), 2)).expect("removes");
@@ -532,8 +527,7 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
 
 #[test]
 fn store_can_be_dropped_on_its_own_thread() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     let write_lock = acquire_write_lock(&dir);
     let (sender, receiver) = mpsc::channel();
     let last_reference = store.clone();
@@ -554,7 +548,7 @@ fn panic_on_a_store_thread_stops_the_process() {
     const DIR_ENV_VAR: &str = "KINFOLD_TEST_PANIC_DIR";
     if let Some(dir) = std::env::var_os(DIR_ENV_VAR) {
         let store = SqliteStore::open(store_options(dir.as_ref(), 1, 7)).unwrap();
-        let request = StoreRequest::Read { partition: Partition(0), key: key("a") };
+        let request = read_request(0, "a");
         store.submit(request, Box::new(|_| panic!("planted panic")));
         return store.close();
     }

@@ -5,6 +5,7 @@
 //! Merkle tree maintenance. SQLite-specific tests are in the `sqlite` module.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 
@@ -131,10 +132,7 @@ pub fn key(name: &str) -> ItemKey {
 }
 
 /// Submits a request and blocks until its reply arrives.
-pub fn execute(
-    store: &(impl Store + ?Sized),
-    request: StoreRequest,
-) -> Result<StoreReply, StoreError> {
+pub fn execute(store: &impl Store, request: StoreRequest) -> Result<StoreReply, StoreError> {
     // Alternate between reading on the calling thread and queueing the read for a reader thread, to
     // test both paths.
     static REQUEST_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -148,6 +146,24 @@ pub fn execute(
     receiver.recv().expect("a request is answered")
 }
 
+/// Submits all requests without waiting, then returns their replies in order of arrival.
+pub fn execute_pipelined(
+    store: &impl Store,
+    requests: impl IntoIterator<Item = StoreRequest>,
+) -> Vec<Result<StoreReply, StoreError>> {
+    let (sender, receiver) = mpsc::channel();
+    let mut request_count = 0;
+    for request in requests {
+        let sender = sender.clone();
+        store.submit(request, Box::new(move |reply| sender.send(reply).expect("the test waits")));
+        request_count += 1;
+    }
+    drop(sender);
+    let replies: Vec<_> = receiver.iter().collect();
+    assert_eq!(replies.len(), request_count);
+    replies
+}
+
 /// Builds a write of `value` with an empty causal context. `fresh_epoch` becomes part of the
 /// writer's actor id if this node has not yet written the row.
 pub fn blind_write(value: &str, fresh_epoch: u64) -> Mutation {
@@ -156,14 +172,11 @@ pub fn blind_write(value: &str, fresh_epoch: u64) -> Mutation {
 
 pub fn write_with_context(context: Context, value: &str, fresh_epoch: u64) -> Mutation {
     Mutation::Write {
-        write: ClientWrite {
-            client_context: context,
-            value: Some(Bytes::copy_from_slice(value.as_bytes())),
-            content_type: "text/plain".into(),
-            idempotency: None,
-            expires_at_us: None,
-            now_us: 0,
-        },
+        write: ClientWrite::new(
+            context,
+            Some(Bytes::copy_from_slice(value.as_bytes())),
+            "text/plain".into(),
+        ),
         mint_params: mint_params(fresh_epoch),
         limits: SiblingLimits { merge_threshold: None, max_siblings: 10_000, max_actors: 20 },
     }
@@ -173,12 +186,11 @@ pub fn update(partition: u32, name: &str, mutation: Mutation, hints: Vec<NodeId>
     StoreRequest::Update { partition: Partition(partition), key: key(name), mutation, hints }
 }
 
-pub fn put(
-    store: &(impl Store + ?Sized),
-    partition: u32,
-    name: &str,
-    value: &str,
-) -> MutationOutcome {
+pub fn read_request(partition: u32, name: &str) -> StoreRequest {
+    StoreRequest::Read { partition: Partition(partition), key: key(name) }
+}
+
+pub fn put(store: &impl Store, partition: u32, name: &str, value: &str) -> MutationOutcome {
     update_outcome(execute(store, update(partition, name, blind_write(value, 5), vec![])))
 }
 
@@ -189,13 +201,8 @@ pub fn update_outcome(reply: Result<StoreReply, StoreError>) -> MutationOutcome 
     }
 }
 
-pub fn read(
-    store: &(impl Store + ?Sized),
-    partition: u32,
-    name: &str,
-) -> Result<Option<Row>, StoreError> {
-    let request = StoreRequest::Read { partition: Partition(partition), key: key(name) };
-    execute(store, request).map(|reply| match reply {
+pub fn read(store: &impl Store, partition: u32, name: &str) -> Result<Option<Row>, StoreError> {
+    execute(store, read_request(partition, name)).map(|reply| match reply {
         StoreReply::Row(row) => row.map(|(row, state_hash)| {
             assert_eq!(row.set.hash(), state_hash, "a row comes with its state's hash");
             row
@@ -205,7 +212,7 @@ pub fn read(
 }
 
 /// Returns the sorted sibling values of an item.
-pub fn values(store: &(impl Store + ?Sized), partition: u32, name: &str) -> Vec<Bytes> {
+pub fn values(store: &impl Store, partition: u32, name: &str) -> Vec<Bytes> {
     let row = read(store, partition, name).expect("reads").unwrap_or_default();
     let mut values: Vec<Bytes> =
         row.set.siblings().filter_map(|(_, version)| version.value.clone()).collect();
@@ -213,7 +220,7 @@ pub fn values(store: &(impl Store + ?Sized), partition: u32, name: &str) -> Vec<
     values
 }
 
-pub fn list_hints(store: &(impl Store + ?Sized), target: NodeId, limit: usize) -> Vec<Hint> {
+pub fn list_hints(store: &impl Store, target: NodeId, limit: usize) -> Vec<Hint> {
     match execute(store, StoreRequest::ReadHints { target, limit }) {
         Ok(StoreReply::Hints(hints)) => hints,
         other => panic!("unexpected reply: {other:?}"),
@@ -265,31 +272,21 @@ fn reads_return_written_values(store: &impl TestStore) {
 fn concurrent_writes_get_unique_dots(store: &impl TestStore) {
     const THREAD_COUNT: u64 = 8;
     const WRITES_PER_THREAD: u64 = 25;
-    let (sender, receiver) = mpsc::channel();
-    std::thread::scope(|scope| {
-        for thread in 0..THREAD_COUNT {
-            let sender = sender.clone();
-            scope.spawn(move || {
-                for number in 0..WRITES_PER_THREAD {
-                    let sender = sender.clone();
-                    let mutation = blind_write(
-                        &format!("{thread}/{number}"),
-                        thread * WRITES_PER_THREAD + number,
-                    );
-                    store.submit(
-                        update(0, "a", mutation, vec![]),
-                        Box::new(move |reply| {
-                            sender.send(update_outcome(reply)).expect("the test waits")
-                        }),
-                    );
-                }
-            });
-        }
+    let run_writer = |thread| {
+        let requests = (0..WRITES_PER_THREAD).map(|number| {
+            let epoch = thread * WRITES_PER_THREAD + number;
+            update(0, "a", blind_write(&format!("{thread}/{number}"), epoch), vec![])
+        });
+        execute_pipelined(store, requests)
+    };
+    let replies: Vec<_> = std::thread::scope(|scope| {
+        let writers: Vec<_> =
+            (0..THREAD_COUNT).map(|thread| scope.spawn(move || run_writer(thread))).collect();
+        writers.into_iter().flat_map(|writer| writer.join().expect("no panic")).collect()
     });
-    drop(sender);
-    let dots: Vec<Dot> = receiver
-        .iter()
-        .map(|outcome| match outcome {
+    let dots: Vec<Dot> = replies
+        .into_iter()
+        .map(|reply| match update_outcome(reply) {
             MutationOutcome::Written(applied_write) => applied_write.dot,
             other => panic!("not written: {other:?}"),
         })
@@ -303,16 +300,9 @@ fn concurrent_writes_get_unique_dots(store: &impl TestStore) {
 }
 
 fn writes_apply_in_submission_order(store: &impl TestStore) {
-    let (sender, receiver) = mpsc::channel();
-    for number in 0..50 {
-        let sender = sender.clone();
-        store.submit(
-            update(0, "a", blind_write("x", number), vec![]),
-            Box::new(move |reply| sender.send(update_outcome(reply)).expect("the test waits")),
-        );
-    }
-    for number in 1..=50 {
-        let MutationOutcome::Written(applied_write) = receiver.recv().expect("a reply") else {
+    let requests = (0..50).map(|number| update(0, "a", blind_write("x", number), vec![]));
+    for (number, reply) in (1..).zip(execute_pipelined(store, requests)) {
+        let MutationOutcome::Written(applied_write) = update_outcome(reply) else {
             panic!("not written");
         };
         assert_eq!(applied_write.dot.counter, number);
@@ -362,16 +352,8 @@ fn writes_see_earlier_writes_in_batch(store: &impl TestStore) {
         update(0, "a", Mutation::Replace { expected: stale_hash, row: Row::default() }, vec![]),
         update(0, "a", blind_write("two", 2), vec![]),
     ];
-    let (sender, receiver) = mpsc::channel();
-    for request in requests {
-        let sender = sender.clone();
-        store.submit(
-            request,
-            Box::new(move |reply| sender.send(update_outcome(reply)).expect("the test waits")),
-        );
-    }
-    let outcomes: Vec<MutationOutcome> =
-        (0..3).map(|_| receiver.recv().expect("a reply")).collect();
+    let outcomes: Vec<_> =
+        execute_pipelined(store, requests).into_iter().map(update_outcome).collect();
     assert!(matches!(outcomes[0], MutationOutcome::Written(_)));
     assert!(matches!(&outcomes[1], MutationOutcome::Conflict(row) if row.set.len() == 1));
     assert!(
@@ -458,7 +440,7 @@ fn check_reentrant_submit(store: Arc<impl TestStore>) {
     store.submit(
         update(0, "a", blind_write("one", 1), vec![]),
         Box::new(move |_| {
-            let read = StoreRequest::Read { partition: Partition(0), key: key("a") };
+            let read = read_request(0, "a");
             callback_store
                 .submit(read, Box::new(move |reply| sender.send(reply).expect("the test waits")));
         }),
@@ -474,16 +456,23 @@ fn memory_store() -> StoreFixture<MemoryStore> {
     (Arc::new(MemoryStore::new(7)), None)
 }
 
-fn sqlite_store(file_count: u32) -> StoreFixture<SqliteStore> {
-    let dir = TempDir::new().expect("a directory");
-    let options = StoreOptions {
+pub fn store_options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> StoreOptions {
+    StoreOptions {
         file_count: Some(file_count),
         // Allow only three unindexed rows, so that nearly every write makes the store add rows to
         // its on-disk key index.
         max_unindexed_rows: 3,
-        ..StoreOptions::new(dir.path(), 7)
-    };
-    (SqliteStore::open(options).expect("opens"), Some(dir))
+        ..StoreOptions::new(dir, fresh_incarnation)
+    }
+}
+
+pub fn open_store(dir: &TempDir, file_count: u32) -> Arc<SqliteStore> {
+    SqliteStore::open(store_options(dir.path(), file_count, 7)).expect("opens")
+}
+
+fn sqlite_store(file_count: u32) -> StoreFixture<SqliteStore> {
+    let dir = TempDir::new().expect("a directory");
+    (open_store(&dir, file_count), Some(dir))
 }
 
 macro_rules! suite {

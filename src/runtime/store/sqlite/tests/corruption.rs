@@ -19,19 +19,12 @@ fn item_name(number: u32) -> String {
 
 /// Creates and closes a two-file store with items and one metadata record.
 fn populated_store_dir() -> TempDir {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 2);
-    let (sender, receiver) = mpsc::channel();
-    for number in 0..2 * ITEMS_PER_PARTITION {
-        let sender = sender.clone();
+    let (dir, store) = new_store(2);
+    let requests = (0..2 * ITEMS_PER_PARTITION).map(|number| {
         let value = format!("{number}").repeat(200);
-        store.submit(
-            update(number % 2, &item_name(number / 2), blind_write(&value, 1), vec![]),
-            Box::new(move |reply| sender.send(reply.is_ok()).expect("the test waits")),
-        );
-    }
-    drop(sender);
-    assert!(receiver.iter().all(|succeeded| succeeded));
+        update(number % 2, &item_name(number / 2), blind_write(&value, 1), vec![])
+    });
+    assert!(execute_pipelined(&*store, requests).iter().all(Result::is_ok));
     let put_metadata =
         StoreRequest::PutMeta { name: "record", bytes: Bytes::from_static(b"of the node") };
     execute(&*store, put_metadata).expect("write metadata");

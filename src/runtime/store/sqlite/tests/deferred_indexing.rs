@@ -3,10 +3,9 @@
 
 use bytes::Bytes;
 use kinfold_causality::context::Context;
-use kinfold_causality::dot::Epoch;
-use kinfold_causality::samples::row_from_writes;
+use kinfold_causality::samples::{mint_params, row_from_writes};
 use kinfold_causality::siblings::StateHash;
-use kinfold_protocol::replica::{ClientWrite, MintParams, Mutation, SiblingLimits};
+use kinfold_protocol::replica::{ClientWrite, Mutation, SiblingLimits};
 use kinfold_protocol::scan::KeyRange;
 use proptest::prelude::*;
 
@@ -43,24 +42,12 @@ fn mutations() -> impl Strategy<Value = Mutation> {
     prop_oneof![
         4 => (rows(), any::<bool>(), any::<u64>(), limits).prop_map(
             |(base, with_context, epoch, (merge_threshold, max_siblings))| Mutation::Write {
-                write: ClientWrite {
-                    client_context: if with_context {
-                        base.set.context().clone()
-                    } else {
-                        Context::new()
-                    },
-                    value: Some(Bytes::from_static(b"value")),
-                    content_type: "text/plain".into(),
-                    idempotency: None,
-                    expires_at_us: None,
-                    now_us: 0,
-                },
-                mint_params: MintParams {
-                    node: NodeId(1),
-                    incarnation: 7,
-                    now_us: 1_000,
-                    fresh_epoch: Epoch(epoch),
-                },
+                write: ClientWrite::new(
+                    if with_context { base.set.context().clone() } else { Context::new() },
+                    Some(Bytes::from_static(b"value")),
+                    "text/plain".into(),
+                ),
+                mint_params: mint_params(epoch),
                 limits: SiblingLimits { merge_threshold, max_siblings, max_actors: 20 },
             }
         ),
@@ -107,9 +94,7 @@ struct TestDatabase {
 impl TestDatabase {
     fn new(max_rows: usize) -> TestDatabase {
         let dir = new_temp_dir();
-        let open_result = file::open_writer(&file::path(dir.path(), 0), None);
-        let (connection, _) = open_result.expect("opens");
-        file::create_schema(&connection, &[]).expect("makes");
+        let connection = create_database(&dir);
         TestDatabase {
             connection,
             shared: SharedStoreState {

@@ -49,8 +49,7 @@ fn fill_and_purge(store: &SqliteStore) {
 
 /// Returns a closed store with free pages, in files without incremental vacuum as in release 0.3.
 fn legacy_store() -> TempDir {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..1);
     let log = [put_entry(1, "a", "strict")];
     assert_committed(&*store, commit(0, &log, &log));
@@ -67,8 +66,7 @@ fn legacy_store() -> TempDir {
 
 #[test]
 fn file_shrinks_without_further_writes() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (_dir, store) = new_store(1);
     fill_and_purge(&store);
     wait_until_smaller(&store, 2 * MIB);
     assert_eq!(values(&*store, 0, "kept"), ["k".repeat(50_000)]);
@@ -76,8 +74,7 @@ fn file_shrinks_without_further_writes() {
 
 #[test]
 fn purge_waits_for_vacuum_to_catch_up() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     let scan = StoreRequest::ScanLeaves { partition: Partition(0), after: None, limit: 1 };
     fill_and_purge(&store);
     execute(&*store, scan).expect("scan");
@@ -87,8 +84,7 @@ fn purge_waits_for_vacuum_to_catch_up() {
 
 #[test]
 fn shrinking_resumes_after_restart() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     fill_and_purge(&store);
     store.close();
     wait_until_smaller(&open_store(&dir, 1), 2 * MIB);
@@ -96,8 +92,7 @@ fn shrinking_resumes_after_restart() {
 
 #[test]
 fn compacted_log_entries_are_deleted_without_further_writes() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..1);
     let value = "x".repeat(50_000);
     let log: Vec<_> = (1..=100).map(|index| put_entry(index, "a", &value)).collect();
@@ -133,8 +128,7 @@ fn vacuum_converts_legacy_files_and_preserves_data_and_identity() {
 
 #[test]
 fn vacuum_after_crash_keeps_commits_and_rejects_corrupt_wal() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "a", "one");
     let (intact, corrupt) = (crash_image(&dir), crash_image(&dir));
     vacuum_store(intact.path(), drop).expect("vacuum");

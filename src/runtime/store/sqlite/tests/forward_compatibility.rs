@@ -22,8 +22,7 @@ fn set_future_format_version(dir: &TempDir, key: &ItemKey) {
 
 #[test]
 fn row_from_newer_release_is_reported_and_preserved() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "a", "one");
     let original_hash_reply =
         execute(&*store, StoreRequest::ReadStateHash { partition: Partition(0), key: key("a") });
@@ -37,10 +36,7 @@ fn row_from_newer_release_is_reported_and_preserved() {
         }
         other => panic!("{other:?}"),
     };
-    assert_newer_format_error(execute(
-        &*store,
-        StoreRequest::Read { partition: Partition(0), key: key("a") },
-    ));
+    assert_newer_format_error(execute(&*store, read_request(0, "a")));
     let repair = Mutation::Repair { set: peer_delta(3, "theirs"), max_actors: 20 };
     for mutation in [blind_write("two", 1), repair] {
         assert_newer_format_error(execute(&*store, update(0, "a", mutation, vec![])));
@@ -48,10 +44,7 @@ fn row_from_newer_release_is_reported_and_preserved() {
     let purge_request =
         StoreRequest::DeleteCorruptRows { partition: Partition(0), keys: vec![key("a")] };
     execute(&*store, purge_request).expect("the purge is a no-op");
-    assert_newer_format_error(execute(
-        &*store,
-        StoreRequest::Read { partition: Partition(0), key: key("a") },
-    ));
+    assert_newer_format_error(execute(&*store, read_request(0, "a")));
     // The state hash of the undecodable row is still readable, so peers with the same hash need not
     // resend the row.
     let hash_reply =
@@ -65,8 +58,7 @@ fn row_from_newer_release_is_reported_and_preserved() {
 /// The higher version makes 0.1 reject the file.
 #[test]
 fn schema_version_rises_with_rows_that_0_1_cannot_read() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "a", "lasts");
     let read_schema_version = || -> i64 {
         let row = |row: &rusqlite::Row<'_>| row.get(0);

@@ -75,9 +75,7 @@ fn schema_1_is_migrated_on_open() {
 #[test]
 fn migration_on_full_disk_leaves_file_unchanged() {
     let dir = new_temp_dir();
-    let store = populated_store(&dir);
-    store.close();
-    drop(store);
+    populated_store(&dir).close();
     downgrade_to_schema_1(&dir);
     let page_count = query_integer(&dir, "PRAGMA page_count");
     external_connection(&dir, 0).execute_batch("VACUUM").expect("packs");
@@ -97,9 +95,7 @@ fn migration_on_full_disk_leaves_file_unchanged() {
 #[test]
 fn recovery_scans_only_rows_above_watermark() {
     let dir = new_temp_dir();
-    let store = populated_store(&dir);
-    store.close();
-    drop(store);
+    populated_store(&dir).close();
     let watermark = query_integer(&dir, "SELECT number FROM store WHERE name = 'filed_below'");
     let min_unindexed_sql = "SELECT min(id) FROM items i WHERE NOT EXISTS
                    (SELECT 1 FROM places p WHERE p.key = i.key)";
@@ -114,8 +110,7 @@ fn recovery_scans_only_rows_above_watermark() {
 
 #[test]
 fn readers_see_acknowledged_writes_during_indexing() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (_dir, store) = new_store(1);
     let acked_write_count = AtomicUsize::new(0);
     let writer_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -138,7 +133,7 @@ fn readers_see_acknowledged_writes_during_indexing() {
                         written_count - 1 - position % 8.min(written_count)
                     };
                     let name = item_name(number);
-                    let request = StoreRequest::Read { partition: Partition(0), key: key(&name) };
+                    let request = read_request(0, &name);
                     let found = match reader_index {
                         // Try to read on the calling thread, and fall back to the reader threads:
                         // the store suspends inline reads on a slow machine.
@@ -206,8 +201,7 @@ fn loaded_bloom_filter_skips_index_lookup_for_new_keys() {
 
 #[test]
 fn stale_index_entry_is_replaced_and_file_marked_suspect() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "b", "newer");
     let sql = "INSERT INTO items SELECT 0, partition, key, row FROM items;
                  INSERT INTO places SELECT partition, key, 0 FROM items WHERE id = 0;";
@@ -226,9 +220,7 @@ fn stale_index_entry_is_replaced_and_file_marked_suspect() {
 #[test]
 fn integrity_check_detects_missing_index_entry() {
     let dir = new_temp_dir();
-    let store = populated_store(&dir);
-    store.close();
-    drop(store);
+    populated_store(&dir).close();
     external_connection(&dir, 0)
         .execute("DELETE FROM places WHERE id = 77", [])
         .expect("corrupt index");

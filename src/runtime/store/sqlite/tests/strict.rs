@@ -10,8 +10,8 @@ use super::*;
 use crate::sqlite::files::open::OpenError;
 use crate::sqlite::strict::store_dir;
 use crate::tests::suite::strict::{
-    assert_committed, bootstrap_groups, commit, entry, execute_strict, members, put_entry,
-    read_item, request_id, write_entry,
+    assert_committed, bootstrap_groups, commit, entry, execute_strict, put_entry, read_changes,
+    read_item, read_snapshot_page, request_id, save_bootstrap, write_entry,
 };
 use crate::tests::suite::strict_scans::{collect_all_garbage, drop_table_entry};
 
@@ -27,8 +27,7 @@ fn strict_connection(dir: &TempDir) -> Connection {
 
 #[test]
 fn strict_store_is_created_only_on_bootstrap() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 2);
+    let (dir, store) = new_store(2);
     put(&*store, 0, "a", "one");
     assert_eq!(store.load_strict_state().expect("reads").groups, []);
     assert!(read_item(&*store, 0, "a", None).is_err());
@@ -45,26 +44,13 @@ fn strict_store_is_created_only_on_bootstrap() {
 
 #[test]
 fn change_feed_scans_only_as_far_as_the_page_requires() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (_dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..1);
     let table = key("a").table();
     let mut log = vec![entry(1, Command::TrackChanges(table)), put_entry(2, "a", "one")];
     log.extend((3..500).map(|index| put_entry(index, "hot", "two")));
     assert_committed(&*store, commit(0, &log, &log));
-    let read_page = |after| {
-        let request = StrictStoreRequest::ReadChanges {
-            group: Partition(0),
-            table,
-            after,
-            limit: 1,
-            max_bytes: 10_000,
-        };
-        match execute_strict(&*store, request) {
-            Ok(StrictStoreReply::Changes(Some(page))) => page,
-            other => panic!("not changes: {other:?}"),
-        }
-    };
+    let read_page = |after| read_changes(&*store, 0, after, 1).expect("a page");
     // The cursor passes every superseded record that was scanned.
     let first_page = read_page(None);
     assert!(first_page.cursor.0 - first_page.changes[0].version.0 < 50, "{first_page:?}");
@@ -74,8 +60,7 @@ fn change_feed_scans_only_as_far_as_the_page_requires() {
 
 #[test]
 fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..1);
     store.close();
     let strict_dir = store_dir(dir.path());
@@ -104,8 +89,7 @@ fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
 fn acknowledged_strict_commits_survive_crash() {
     const GROUP_COUNT: u32 = 5;
     const MIN_ENTRY_COUNT: u64 = 1_500;
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..GROUP_COUNT);
     let (sender, receiver) = mpsc::channel();
     let value = "x".repeat(5_000);
@@ -115,8 +99,7 @@ fn acknowledged_strict_commits_survive_crash() {
                 let entry = [put_entry(index, &format!("item {}", index % 40), &value)];
                 let mut commit = commit(group, &entry, &entry);
                 commit.compact_before = index.saturating_sub(3);
-                let reply = execute_strict(&*store, StrictStoreRequest::Commit(commit));
-                assert_eq!(reply, Ok(StrictStoreReply::Done));
+                assert_committed(&*store, commit);
             }
             // Keep writing until the test has finished copying the store's files (to simulate
             // crashes) and the Raft log is long enough to be compacted.
@@ -231,12 +214,10 @@ fn expired_responses_are_collected_during_writes() {
 
 #[test]
 fn raft_storage_corruption_is_reported_not_ignored() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 4..5);
     let log = [put_entry(1, "a", "one"), put_entry(2, "a", "two")];
-    execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &log, &log[..1])))
-        .expect("commits");
+    assert_committed(&*store, commit(4, &log, &log[..1]));
     let corrupt_with_sql = |sql: &str| {
         let updated_row_count = strict_connection(&dir).execute(sql, []);
         assert_eq!(updated_row_count, Ok(1), "{sql}");
@@ -269,16 +250,10 @@ fn raft_storage_corruption_is_reported_not_ignored() {
 
 #[test]
 fn corrupt_replicated_raft_log_resets_strict_store() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
-    let bootstrap = StrictStoreRequest::SaveBootstrap {
-        bootstrap_record: bytes::Bytes::from_static(b"founded"),
-        groups: vec![(Partition(4), members(&[1, 2]))],
-        version_offset: 0,
-    };
-    execute_strict(&*store, bootstrap).expect("bootstrap");
+    let (dir, store) = new_store(1);
+    save_bootstrap(&*store, [4], &[1, 2], 0);
     let log = [put_entry(1, "a", "one")];
-    execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &log, &[]))).expect("commits");
+    assert_committed(&*store, commit(4, &log, &[]));
     let store_id = store.load_strict_state().expect("reads").store_id;
     let corrupt_sql = "UPDATE log SET entry = zeroblob(length(entry))";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
@@ -295,17 +270,9 @@ fn corrupt_replicated_raft_log_resets_strict_store() {
 /// Opens a store with the given two-member Raft groups, and applies `log` to each.
 fn replicated_store(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<SqliteStore> {
     let store = open_store(dir, 1);
-    let groups = groups.iter();
-    let memberships = groups.clone().map(|group| (Partition(*group), members(&[1, 2])));
-    let request = StrictStoreRequest::SaveBootstrap {
-        bootstrap_record: bytes::Bytes::from_static(b"founded"),
-        groups: memberships.collect(),
-        version_offset: 0,
-    };
-    execute_strict(&*store, request).expect("bootstrap");
+    save_bootstrap(&*store, groups.iter().copied(), &[1, 2], 0);
     for group in groups {
-        execute_strict(&*store, StrictStoreRequest::Commit(commit(*group, log, log)))
-            .expect("commits");
+        assert_committed(&*store, commit(*group, log, log));
     }
     store
 }
@@ -321,7 +288,7 @@ fn corrupt_strict_rows_are_listed_and_repaired() {
     let corrupt_sql = "UPDATE items SET row = zeroblob(length(row)) WHERE id % 7 = 0";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(4));
     // Commit an empty write, so that readers drop their cached snapshots and see the corruption.
-    execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &[]))).expect("commits");
+    assert_committed(&*store, commit(4, &[], &[]));
     let find_corrupt_keys = || {
         let request = StrictStoreRequest::FindCorruptRows { group: Partition(4), after: None };
         match execute_strict(&*store, request) {
@@ -341,7 +308,7 @@ fn corrupt_strict_rows_are_listed_and_repaired() {
             items: vec![(key, intact_item.clone().expect("it is there"))],
             ..SnapshotUpdate::default()
         }));
-        execute_strict(&*store, StrictStoreRequest::Commit(repair_commit)).expect("commits");
+        assert_committed(&*store, repair_commit);
         assert_eq!(read(&name[offset..offset + 7]).expect("reads").0, intact_item);
     }
     assert!(find_corrupt_keys().is_empty());
@@ -368,11 +335,7 @@ fn corrupt_dedup_table_is_marked_for_transfer_from_peers() {
 #[test]
 fn full_disk_rejects_log_entries_and_serves_reads() {
     let dir = new_temp_dir();
-    let store = SqliteStore::open(StoreOptions {
-        max_file_bytes: Some(512 * 1024),
-        ..store_options(dir.path(), 1, 7)
-    })
-    .expect("opens");
+    let store = open_with_size_limit(&dir, 512 * 1024);
     bootstrap_groups(&*store, 0..1);
     let value = "x".repeat(8 * 1024);
     let try_put = |index: u64| {
@@ -394,11 +357,7 @@ fn full_disk_rejects_log_entries_and_serves_reads() {
 #[test]
 fn rollback_fails_next_pipelined_commit() {
     let dir = new_temp_dir();
-    let store = SqliteStore::open(StoreOptions {
-        max_file_bytes: Some(256 * 1024),
-        ..store_options(dir.path(), 1, 7)
-    })
-    .expect("opens");
+    let store = open_with_size_limit(&dir, 256 * 1024);
     bootstrap_groups(&*store, 0..1);
     let send_commit = |sequence, value: &str| {
         let mut commit = commit(0, &[put_entry(1, "a", value)], &[]);
@@ -412,11 +371,10 @@ fn rollback_fails_next_pipelined_commit() {
 
 #[test]
 fn corrupt_dedup_row_is_deleted_after_its_responses_expire() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..1);
     let log = [put_entry(1, "a", "one")];
-    execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log))).expect("commits");
+    assert_committed(&*store, commit(0, &log, &log));
     let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers))";
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
@@ -430,8 +388,7 @@ fn corrupt_dedup_row_is_deleted_after_its_responses_expire() {
             Some(command) => entry(index, command),
             None => put_entry(index, "a", "more"),
         }];
-        execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log)))
-            .expect("commits");
+        assert_committed(&*store, commit(0, &log, &log));
     };
     (0..80).for_each(|_| apply_next(None));
     assert!(!can_deduplicate(), "the lost response has not expired yet");
@@ -442,8 +399,7 @@ fn corrupt_dedup_row_is_deleted_after_its_responses_expire() {
 
 #[test]
 fn dedup_snapshot_pages_contain_only_own_group() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..2);
     // Committing requests one at a time creates one deduplication row per request.
     for (group, count) in [(0, 20), (1, 300)] {
@@ -456,11 +412,7 @@ fn dedup_snapshot_pages_contain_only_own_group() {
         let (mut next_cursor, mut page_sizes) =
             (Some(SnapshotCursor::DedupRecords { after: 0 }), Vec::new());
         while let Some(from) = next_cursor {
-            let page =
-                StrictStoreRequest::ReadSnapshotPage { group: Partition(group), from, max_bytes };
-            let Ok(StrictStoreReply::SnapshotPage(page)) = execute_strict(store, page) else {
-                panic!("not a page");
-            };
+            let page = read_snapshot_page(store, group, from, max_bytes).expect("reads");
             page_sizes.push(page.dedup_records.len());
             next_cursor = page.next;
         }
@@ -481,8 +433,7 @@ fn dedup_snapshot_pages_contain_only_own_group() {
 
 #[test]
 fn dropped_strict_table_leaves_no_rows() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     bootstrap_groups(&*store, 0..2);
     let table = key("a").table();
     // Write more change records and deduplication records than one garbage collection request
@@ -518,8 +469,7 @@ fn dropped_strict_table_leaves_no_rows() {
 
 #[test]
 fn archiving_store_includes_strict_tables() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 2);
+    let (dir, store) = new_store(2);
     bootstrap_groups(&*store, 0..2);
     store.close();
     let archive_dir = archive_store(dir.path(), "old").expect("archive store");
@@ -534,8 +484,7 @@ fn archiving_store_includes_strict_tables() {
 
 #[test]
 fn strict_tables_can_be_restored_from_archive() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 2);
+    let (dir, store) = new_store(2);
     bootstrap_groups(&*store, 0..2);
     store.close();
     let archive_dir = archive_store(dir.path(), "old").expect("archive store");
@@ -595,14 +544,8 @@ fn applied_indexes_of_many_groups_survive_restart() {
             assert_committed(&*store, commit(group, &log, &log));
         }
         let applied_indexes = groups.iter().map(|group| {
-            let (group, from, max_bytes) = (Partition(*group), SnapshotCursor::StateOnly, 0);
-            match execute_strict(
-                &*store,
-                StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes },
-            ) {
-                Ok(StrictStoreReply::SnapshotPage(page)) => page.state.applied.0,
-                other => panic!("not a page: {other:?}"),
-            }
+            let page = read_snapshot_page(&*store, *group, SnapshotCursor::StateOnly, 0);
+            page.expect("reads").state.applied.0
         });
         assert_eq!(applied_indexes.collect::<Vec<_>>(), expected_applied_indexes);
         store.close();

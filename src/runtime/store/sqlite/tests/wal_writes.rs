@@ -46,9 +46,7 @@ fn assert_rows(dir: &TempDir, expected_row_count: i64) {
 #[test]
 fn commit_is_fully_in_wal_when_visible() {
     let dir = new_temp_dir();
-    let open_result = file::open_writer(&file::path(dir.path(), 0), None);
-    let (connection, _) = open_result.expect("opens");
-    file::create_schema(&connection, &[]).expect("makes");
+    let connection = create_database(&dir);
     let wal_path = file::wal_path(dir.path(), 0);
     for durability in [Durability::Commit, Durability::Os] {
         file::set_durability(&connection, durability).expect("sets");
@@ -90,9 +88,7 @@ fn commit_is_fully_in_wal_when_visible() {
 fn fsynced_wal_is_preallocated_and_recoverable() {
     const COMMIT_COUNT: i64 = 200;
     let dir = new_temp_dir();
-    let open_result = file::open_writer(&file::path(dir.path(), 0), None);
-    let (connection, _) = open_result.expect("opens");
-    file::create_schema(&connection, &[]).expect("makes");
+    let connection = create_database(&dir);
     let wal_path = file::wal_path(dir.path(), 0);
     let mut wal_sizes = BTreeSet::new();
     for row in 0..COMMIT_COUNT {
@@ -129,8 +125,7 @@ fn fsynced_wal_is_preallocated_and_recoverable() {
 /// The count decides when the writer checkpoints, and how much disk space it reserves for that.
 #[test]
 fn writer_counts_every_wal_page() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "first", "x");
     let external_conn = external_connection(&dir, 0);
     file::checkpoint(&external_conn, true).expect("checkpoint");
@@ -146,14 +141,13 @@ fn writer_counts_every_wal_page() {
 
 #[test]
 fn idle_reader_does_not_block_checkpoints() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 1);
+    let (dir, store) = new_store(1);
     put(&*store, 0, "a", "one");
     let external_conn = external_connection(&dir, 0);
     let remaining_pages =
         || file::checkpoint(&external_conn, false).expect("checkpoint").remaining_pages;
     let read_inline = || {
-        let request = StoreRequest::Read { partition: Partition(0), key: key("a") };
+        let request = read_request(0, "a");
         assert!(store.try_read_inline(&request).expect("the read runs inline").is_ok());
     };
     read_inline();
@@ -171,8 +165,7 @@ fn idle_reader_does_not_block_checkpoints() {
 
 #[test]
 fn stats_report_wal_size_and_unindexed_rows() {
-    let dir = new_temp_dir();
-    let store = open_store(&dir, 2);
+    let (dir, store) = new_store(2);
     let initial_stats = store.stats();
     assert_eq!(initial_stats.unindexed_rows, 0);
     for (partition, item) in [(0, "a"), (1, "b"), (1, "c")] {

@@ -8,11 +8,7 @@ use super::*;
 
 const DAY_US: u64 = 86_400_000_000;
 
-pub fn set_retention(
-    store: &(impl Store + ?Sized),
-    now_us: u64,
-    tables: &[u64],
-) -> ChangeLogPosition {
+pub fn set_retention(store: &impl Store, now_us: u64, tables: &[u64]) -> ChangeLogPosition {
     let tables = tables.iter().map(|table| (TableId(*table), DAY_US));
     let retention = ChangeRetention {
         now_us,
@@ -26,7 +22,7 @@ pub fn set_retention(
 }
 
 pub fn read_feed(
-    store: &(impl Store + ?Sized),
+    store: &impl Store,
     partitions: &[u32],
     start: ChangeLogStart,
     limit: u32,
@@ -42,10 +38,11 @@ pub fn read_feed(
     execute_feed_request(store, feed_request)
 }
 
-fn execute_feed_request(
-    store: &(impl Store + ?Sized),
-    feed_request: ChangeLogRead,
-) -> Option<ChangeBatch> {
+fn read_after(store: &impl Store, cursor: &ChangeLogPosition) -> Option<ChangeBatch> {
+    read_feed(store, &[0], ChangeLogStart::After(cursor.clone()), 9)
+}
+
+fn execute_feed_request(store: &impl Store, feed_request: ChangeLogRead) -> Option<ChangeBatch> {
     let request = StoreRequest::ReadChanges {
         params: feed_request,
         replication_factor: 3,
@@ -81,12 +78,10 @@ pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
     let overwrite = write_with_context(overwrite.set.context().clone(), "new", 5);
     execute(store, update(0, "a", overwrite, vec![])).expect("writes");
     put(store, 1, "elsewhere", "x");
-    let page = read_feed(store, &[0], ChangeLogStart::After(initial_page.position), 9)
-        .expect("it is kept");
+    let page = read_after(store, &initial_page.position).expect("it is kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b"), item_with_value("a", "new")]);
     assert!(page.done);
-    let empty_page =
-        read_feed(store, &[0], ChangeLogStart::After(page.position.clone()), 9).expect("kept");
+    let empty_page = read_after(store, &page.position).expect("kept");
     assert_eq!((page_items(&empty_page), empty_page.done), (vec![], true));
     // A background read on the writer thread does not move new cursors back.
     execute(store, StoreRequest::CountPartitionHints { partition: Partition(0) }).expect("counts");
@@ -103,8 +98,7 @@ pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
         (page_items(&first_page), first_page.done),
         (vec![item_with_value("c", "theirs")], false)
     );
-    let second_page =
-        read_feed(store, &[0], ChangeLogStart::After(first_page.position), 9).expect("kept");
+    let second_page = read_after(store, &first_page.position).expect("kept");
     assert_eq!(
         (page_items(&second_page), second_page.done),
         (vec![item_with_value("d", "theirs")], true)
@@ -130,7 +124,7 @@ pub fn disabled_change_feed_records_nothing(store: &impl TestStore) {
     set_retention(store, 3, &[]);
     put(store, 0, "a", "unnoticed");
     set_retention(store, 3 * DAY_US, &[1]);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(old_cursor), 9), None);
+    assert_eq!(read_after(store, &old_cursor), None);
     put(store, 0, "a", "noticed");
     assert_eq!(read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept").rows.len(), 1);
 }
@@ -143,18 +137,17 @@ pub fn changes_expire_after_retention_period(store: &impl TestStore) {
     let later_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     put(store, 0, "b", "b");
     set_retention(store, DAY_US, &[1]);
-    assert!(read_feed(store, &[0], ChangeLogStart::After(initial_cursor.clone()), 9).is_some());
+    assert!(read_after(store, &initial_cursor).is_some());
     set_retention(store, 3 * DAY_US / 2, &[1]);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(initial_cursor), 9), None);
-    let page =
-        read_feed(store, &[0], ChangeLogStart::After(later_cursor.clone()), 9).expect("kept");
+    assert_eq!(read_after(store, &initial_cursor), None);
+    let page = read_after(store, &later_cursor).expect("kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b")]);
     let oldest_page = read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept");
     assert_eq!(page_items(&oldest_page), [item_with_value("b", "b")]);
     set_retention(store, 9 * DAY_US, &[1]);
     set_retention(store, 10 * DAY_US, &[1]);
     assert_eq!(page_items(&read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept")), []);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(later_cursor), 9), None);
+    assert_eq!(read_after(store, &later_cursor), None);
     // Sequence numbers keep increasing after all change records have expired.
     let reply = execute(store, update(0, "c", blind_write("c", 1), vec![]));
     let Ok(StoreReply::Updated(_, Some(leaf_change))) = reply else {
@@ -179,17 +172,15 @@ pub fn caught_up_cursor_outlives_retention_period(store: &impl TestStore) {
         execute(store, put).expect("writes");
         set_retention(store, day * DAY_US, &[1, 2]);
     }
-    let empty_page = read_feed(store, &[0], ChangeLogStart::After(caught_up_cursor.clone()), 9)
-        .expect("nothing is missed");
+    let empty_page = read_after(store, &caught_up_cursor).expect("nothing is missed");
     assert_eq!((page_items(&empty_page), empty_page.done), (vec![], true));
     put(store, 0, "b", "b");
     set_retention(store, 5 * DAY_US, &[1, 2]);
-    let page = read_feed(store, &[0], ChangeLogStart::After(caught_up_cursor.clone()), 9)
-        .expect("it is kept");
+    let page = read_after(store, &caught_up_cursor).expect("it is kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b")]);
     set_retention(store, 6 * DAY_US, &[1, 2]);
     set_retention(store, 7 * DAY_US, &[1, 2]);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(caught_up_cursor), 9), None);
+    assert_eq!(read_after(store, &caught_up_cursor), None);
 }
 
 pub fn peer_cursor_resumes_at_sync_point(store: &impl TestStore) {
@@ -259,8 +250,7 @@ pub fn recreated_item_is_not_reported_as_deleted(store: &impl TestStore) {
     execute(store, update(0, "a", blind_write("new", 6), vec![])).expect("writes");
     let first_page = read_feed(store, &[0], ChangeLogStart::Start, 1).expect("kept");
     assert_eq!(page_items(&first_page), [item_with_value("other", "x")]);
-    let second_page =
-        read_feed(store, &[0], ChangeLogStart::After(first_page.position), 9).expect("kept");
+    let second_page = read_after(store, &first_page.position).expect("kept");
     assert_eq!(page_items(&second_page), [item_with_value("a", "new")]);
 }
 
@@ -276,7 +266,7 @@ pub fn restored_change_log_never_reuses_sequence_numbers(store: &impl TestStore)
     };
     execute(store, StoreRequest::SetChangeRetention(retention_at_restart)).expect("keeps");
     put(store, 0, "a", "a");
-    let page = read_feed(store, &[0], ChangeLogStart::After(future_cursor), 9).expect("kept");
+    let page = read_after(store, &future_cursor).expect("kept");
     assert_eq!(page_items(&page), [item_with_value("a", "a")]);
 }
 

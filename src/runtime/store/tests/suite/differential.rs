@@ -14,7 +14,8 @@ use proptest::prelude::*;
 
 use super::change_feed::{read_feed, set_retention};
 use super::{
-    TestStore, execute, key, memory_store, peer_delta, sqlite_store, update, write_with_context,
+    TestStore, execute, key, memory_store, peer_delta, read_request, sqlite_store, update,
+    write_with_context,
 };
 use crate::Store;
 use crate::memory::{MemoryStore, file_for_partition};
@@ -226,9 +227,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             let row = Row { set: peer_delta(step_number, "folded"), ..model_row(*p, *k) };
             update(*p, &item_name(*k), Mutation::Replace { expected, row }, vec![])
         }
-        TestOperation::Read(p, k) => {
-            StoreRequest::Read { partition: Partition(*p), key: key(&item_name(*k)) }
-        }
+        TestOperation::Read(p, k) => read_request(*p, &item_name(*k)),
         TestOperation::ReadState(p, k) => {
             StoreRequest::ReadStateHash { partition: Partition(*p), key: key(&item_name(*k)) }
         }

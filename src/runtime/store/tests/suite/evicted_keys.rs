@@ -13,13 +13,13 @@ pub fn idempotency_record(number: usize) -> IdempotencyRecord {
 }
 
 /// Overwrites the test item, using an idempotency key derived from `number`.
-pub fn idempotent_write(store: &(impl Store + ?Sized), number: usize) -> MutationOutcome {
+pub fn idempotent_write(store: &impl Store, number: usize) -> MutationOutcome {
     let row = read(store, 0, "a").expect("reads").unwrap_or_default();
     idempotent_write_with_context(store, row.set.context().clone(), idempotency_record(number), 5)
 }
 
 fn idempotent_write_with_context(
-    store: &(impl Store + ?Sized),
+    store: &impl Store,
     context: Context,
     record: IdempotencyRecord,
     fresh_epoch: u64,
@@ -31,11 +31,7 @@ fn idempotent_write_with_context(
     update_outcome(execute(store, update(0, "a", mutation, vec![])))
 }
 
-fn read_for_retry(
-    store: &(impl Store + ?Sized),
-    record: IdempotencyRecord,
-    hash_only: bool,
-) -> StoreReply {
+fn read_for_retry(store: &impl Store, record: IdempotencyRecord, hash_only: bool) -> StoreReply {
     let request = StoreRequest::ReadForDedup {
         partition: Partition(0),
         key: key("a"),
@@ -47,10 +43,7 @@ fn read_for_retry(
 
 /// Returns whether the store considers an idempotency key new, already applied, or reused for a
 /// different request.
-fn idempotency_status(
-    store: &(impl Store + ?Sized),
-    record: IdempotencyRecord,
-) -> IdempotencyStatus {
+fn idempotency_status(store: &impl Store, record: IdempotencyRecord) -> IdempotencyStatus {
     match read_for_retry(store, record, false) {
         StoreReply::Row(Some((row, state_hash))) => {
             assert_eq!(row.set.hash(), state_hash);
@@ -58,6 +51,14 @@ fn idempotency_status(
         }
         other => panic!("not a row: {other:?}"),
     }
+}
+
+fn status_of_write(store: &impl Store, number: usize) -> IdempotencyStatus {
+    idempotency_status(store, idempotency_record(number))
+}
+
+fn write_all(store: &impl Store, numbers: std::ops::Range<usize>) {
+    numbers.for_each(|number| drop(idempotent_write(store, number)));
 }
 
 pub fn idempotency_key_survives_eviction_from_context(store: &impl TestStore) {
@@ -77,10 +78,7 @@ pub fn idempotency_key_survives_eviction_from_context(store: &impl TestStore) {
             delta.context().covers(idempotency_record(number).dot()),
             "the delta includes the key"
         );
-        assert_eq!(
-            idempotency_status(store, idempotency_record(number)),
-            IdempotencyStatus::AlreadyApplied
-        );
+        assert_eq!(status_of_write(store, number), IdempotencyStatus::AlreadyApplied);
         let conflicting_record =
             IdempotencyRecord::new(&key("a"), &number.to_be_bytes(), &[b"another"]);
         assert_eq!(
@@ -93,7 +91,7 @@ pub fn idempotency_key_survives_eviction_from_context(store: &impl TestStore) {
 }
 
 pub fn digest_read_returns_row_only_for_evicted_keys(store: &impl TestStore) {
-    (0..2 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
+    write_all(store, 0..2 * MAX_IDEMPOTENCY_KEYS);
     let row = read(store, 0, "a").expect("reads").expect("is there");
     let hash_reply = StoreReply::StateHash(Some(row.set.hash()));
     // The store returns only the state hash, not the row, if the idempotency key is still in the
@@ -106,10 +104,7 @@ pub fn digest_read_returns_row_only_for_evicted_keys(store: &impl TestStore) {
         read_for_retry(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS), true),
         hash_reply
     );
-    assert_eq!(
-        idempotency_status(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS)),
-        IdempotencyStatus::New
-    );
+    assert_eq!(status_of_write(store, 2 * MAX_IDEMPOTENCY_KEYS), IdempotencyStatus::New);
     assert!(matches!(read_for_retry(store, idempotency_record(0), true), StoreReply::Row(_)));
     let absent_item_request = StoreRequest::ReadForDedup {
         partition: Partition(0),
@@ -123,7 +118,7 @@ pub fn digest_read_returns_row_only_for_evicted_keys(store: &impl TestStore) {
 /// A peer applies a retry of a write that this replica overwrote long ago. Merging the peer's state
 /// must not resurrect the overwritten value.
 pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
-    (0..3 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
+    write_all(store, 0..3 * MAX_IDEMPOTENCY_KEYS);
     let initial_sibling_count = values(store, 0, "a").len();
     let peer = MemoryStore::new(9);
     let MutationOutcome::Written(duplicate) =
@@ -146,8 +141,7 @@ pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
 /// A replica stores the idempotency keys in a peer's state, even those that do not fit in the row's
 /// causal context.
 pub fn idempotency_keys_from_peers_are_retained(store: &impl TestStore) {
-    (MAX_IDEMPOTENCY_KEYS..3 * MAX_IDEMPOTENCY_KEYS)
-        .for_each(|number| drop(idempotent_write(store, number)));
+    write_all(store, MAX_IDEMPOTENCY_KEYS..3 * MAX_IDEMPOTENCY_KEYS);
     let row_before = read(store, 0, "a");
     let mut set = SiblingSet::new();
     set.record_idempotency_key(idempotency_record(0), 1);
@@ -155,7 +149,7 @@ pub fn idempotency_keys_from_peers_are_retained(store: &impl TestStore) {
     let sync = update(0, "a", Mutation::Sync { set, max_actors }, vec![]);
     assert_eq!(update_outcome(execute(store, sync)), MutationOutcome::Synced { changed: false });
     assert_eq!(read(store, 0, "a"), row_before);
-    assert_eq!(idempotency_status(store, idempotency_record(0)), IdempotencyStatus::AlreadyApplied);
+    assert_eq!(status_of_write(store, 0), IdempotencyStatus::AlreadyApplied);
 }
 
 pub fn idempotency_keys_of_operations_are_retained(store: &impl TestStore) {
@@ -176,9 +170,8 @@ pub fn idempotency_keys_of_operations_are_retained(store: &impl TestStore) {
         let outcome = update_outcome(execute(store, update(0, "a", replace, vec![])));
         assert_eq!(outcome, MutationOutcome::Replaced);
     }
-    let is_deduplicated = |number: usize| {
-        idempotency_status(store, idempotency_record(number)) == IdempotencyStatus::AlreadyApplied
-    };
+    let is_deduplicated =
+        |number: usize| status_of_write(store, number) == IdempotencyStatus::AlreadyApplied;
     assert!((0..3 * MAX_IDEMPOTENCY_KEYS).all(is_deduplicated));
 }
 
@@ -186,21 +179,14 @@ pub fn evicted_keys_expire_with_their_generation(store: &impl TestStore) {
     let expire =
         |rotate| execute(store, StoreRequest::ExpireIdempotencyKeys { starts_period: rotate });
     assert_eq!(expire(true), Ok(StoreReply::Count(0)), "no evicted keys yet");
-    (0..2 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
+    write_all(store, 0..2 * MAX_IDEMPOTENCY_KEYS);
     for _ in 0..RETENTION_PERIODS {
         assert_eq!(expire(true), Ok(StoreReply::Count(0)));
         assert_eq!(expire(false), Ok(StoreReply::Count(0)));
-        assert_eq!(
-            idempotency_status(store, idempotency_record(0)),
-            IdempotencyStatus::AlreadyApplied
-        );
+        assert_eq!(status_of_write(store, 0), IdempotencyStatus::AlreadyApplied);
     }
-    (2 * MAX_IDEMPOTENCY_KEYS..4 * MAX_IDEMPOTENCY_KEYS)
-        .for_each(|number| drop(idempotent_write(store, number)));
+    write_all(store, 2 * MAX_IDEMPOTENCY_KEYS..4 * MAX_IDEMPOTENCY_KEYS);
     assert_eq!(expire(true), Ok(StoreReply::Count(0)));
-    assert_eq!(idempotency_status(store, idempotency_record(0)), IdempotencyStatus::New);
-    assert_eq!(
-        idempotency_status(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS)),
-        IdempotencyStatus::AlreadyApplied
-    );
+    assert_eq!(status_of_write(store, 0), IdempotencyStatus::New);
+    assert_eq!(status_of_write(store, 2 * MAX_IDEMPOTENCY_KEYS), IdempotencyStatus::AlreadyApplied);
 }

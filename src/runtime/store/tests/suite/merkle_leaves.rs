@@ -57,18 +57,9 @@ pub fn row_updates_report_merkle_leaf_changes(store: &impl TestStore) {
 }
 
 pub fn batched_writes_report_individual_leaf_changes(store: &impl TestStore) {
-    let (sender, receiver) = mpsc::channel();
-    for number in 0..40 {
-        let sender = sender.clone();
-        let name = ["a", "b"][number % 2];
-        store.submit(
-            update(0, name, blind_write("x", number as u64), vec![]),
-            Box::new(move |reply| sender.send(reply).expect("the test waits")),
-        );
-    }
-    drop(sender);
-    let replies: Vec<_> = receiver.iter().collect();
-    assert_eq!(replies.len(), 40);
+    let write =
+        |number: usize| update(0, ["a", "b"][number % 2], blind_write("x", number as u64), vec![]);
+    let replies = execute_pipelined(store, (0..40).map(write));
     let mut last_hashes = std::collections::BTreeMap::new();
     for reply in replies {
         let leaf = leaf_change_of(reply).expect("it changed");
@@ -291,14 +282,8 @@ fn scan(
 }
 
 fn read_many(store: &impl TestStore, names: &[&str], max_bytes: usize) -> (Vec<ItemKey>, bool) {
-    reply_keys(execute(
-        store,
-        StoreRequest::ReadMany {
-            partition: Partition(0),
-            keys: names.iter().map(|name| key(name)).collect(),
-            max_bytes,
-        },
-    ))
+    let request = StoreRequest::ReadMany { partition: Partition(0), keys: keys(names), max_bytes };
+    reply_keys(execute(store, request))
 }
 
 fn keys(names: &[&str]) -> Vec<ItemKey> {

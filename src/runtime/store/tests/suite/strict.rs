@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use kinfold_strict::entry::{
     Change, Command, DedupRecord, Entry, Index, Member, Membership, Write,
 };
-use kinfold_strict::request::{Item, StrictRequestId, Version, WriteOutcome};
+use kinfold_strict::request::{ChangeBatch, Item, StrictRequestId, Version, WriteOutcome};
 use kinfold_strict::storage::{
-    Commit, HardState, SnapshotCursor, StoredGroup, StrictStoreReply, StrictStoreRequest,
+    Commit, HardState, SnapshotCursor, SnapshotPage, StoredGroup, StrictStoreReply,
+    StrictStoreRequest,
 };
 
 use super::*;
@@ -21,7 +22,7 @@ pub fn members(nodes: &[u64]) -> Membership {
 }
 
 pub fn execute_strict(
-    store: &(impl Store + ?Sized),
+    store: &impl Store,
     request: StrictStoreRequest,
 ) -> Result<StrictStoreReply, StoreError> {
     execute(store, StoreRequest::Strict(request)).map(|reply| match reply {
@@ -31,11 +32,21 @@ pub fn execute_strict(
 }
 
 /// Bootstraps Raft groups whose only member is node 1.
-pub fn bootstrap_groups(store: &(impl Store + ?Sized), groups: std::ops::Range<u32>) {
+pub fn bootstrap_groups(store: &impl Store, groups: std::ops::Range<u32>) {
+    save_bootstrap(store, groups, &[1], VERSION_OFFSET);
+}
+
+/// Bootstraps Raft groups with the given voters. A group without voters waits for a snapshot.
+pub fn save_bootstrap(
+    store: &impl Store,
+    groups: impl IntoIterator<Item = u32>,
+    voters: &[u64],
+    version_offset: u64,
+) {
     let request = StrictStoreRequest::SaveBootstrap {
         bootstrap_record: Bytes::from_static(b"founded"),
-        groups: groups.map(|group| (Partition(group), members(&[1]))).collect(),
-        version_offset: VERSION_OFFSET,
+        groups: groups.into_iter().map(|group| (Partition(group), members(voters))).collect(),
+        version_offset,
     };
     assert_eq!(execute_strict(store, request), Ok(StrictStoreReply::Done));
 }
@@ -88,12 +99,12 @@ pub fn commit(group: u32, append: &[Arc<Entry>], apply: &[Arc<Entry>]) -> Commit
     }
 }
 
-pub fn assert_committed(store: &(impl Store + ?Sized), commit: Commit) {
+pub fn assert_committed(store: &impl Store, commit: Commit) {
     let reply = execute_strict(store, StrictStoreRequest::Commit(commit));
     assert_eq!(reply, Ok(StrictStoreReply::Done));
 }
 
-pub fn assert_rejected(store: &(impl Store + ?Sized), commit: Commit) {
+pub fn assert_rejected(store: &impl Store, commit: Commit) {
     let state_before = store.load_strict_state();
     let reply = execute_strict(store, StrictStoreRequest::Commit(commit));
     assert!(matches!(reply, Err(StoreError::Io(_))), "{reply:?}");
@@ -101,7 +112,7 @@ pub fn assert_rejected(store: &(impl Store + ?Sized), commit: Commit) {
 }
 
 pub fn read_item(
-    store: &(impl Store + ?Sized),
+    store: &impl Store,
     group: u32,
     item: &str,
     id: Option<StrictRequestId>,
@@ -114,12 +125,12 @@ pub fn read_item(
     })
 }
 
-pub fn read_value(store: &(impl Store + ?Sized), group: u32, item: &str) -> Option<Bytes> {
+pub fn read_value(store: &impl Store, group: u32, item: &str) -> Option<Bytes> {
     let (item, _) = read_item(store, group, item, None).expect("reads");
     item.map(|item| item.value)
 }
 
-fn has_dedup_record(store: &(impl Store + ?Sized), group: u32, number: u64) -> bool {
+fn has_dedup_record(store: &impl Store, group: u32, number: u64) -> bool {
     let (_, response) = read_item(store, group, "none", Some(request_id(number))).expect("reads");
     response.is_some_and(|response| {
         assert_eq!((response.request_id, response.digest), (request_id(number), number));
@@ -127,23 +138,45 @@ fn has_dedup_record(store: &(impl Store + ?Sized), group: u32, number: u64) -> b
     })
 }
 
-pub fn stored_group(store: &(impl Store + ?Sized), group: u32) -> StoredGroup {
+pub fn stored_group(store: &impl Store, group: u32) -> StoredGroup {
     let stored_node = store.load_strict_state().expect("reads");
     let mut groups = stored_node.groups.into_iter();
     let matching_group = groups.find(|candidate_group| candidate_group.group == Partition(group));
     matching_group.expect("the group is there")
 }
 
-fn read_log_indexes(
-    store: &(impl Store + ?Sized),
-    group: u32,
-    from: Index,
-    max_bytes: usize,
-) -> Vec<Index> {
+fn read_log_indexes(store: &impl Store, group: u32, from: Index, max_bytes: usize) -> Vec<Index> {
     let request = StrictStoreRequest::ReadEntries { group: Partition(group), from, max_bytes };
     match execute_strict(store, request) {
         Ok(StrictStoreReply::Entries(entries)) => entries.iter().map(|entry| entry.index).collect(),
         other => panic!("not entries: {other:?}"),
+    }
+}
+
+pub fn read_snapshot_page(
+    store: &impl Store,
+    group: u32,
+    from: SnapshotCursor,
+    max_bytes: usize,
+) -> Result<SnapshotPage, StoreError> {
+    let request = StrictStoreRequest::ReadSnapshotPage { group: Partition(group), from, max_bytes };
+    execute_strict(store, request).map(|reply| match reply {
+        StrictStoreReply::SnapshotPage(page) => *page,
+        other => panic!("not a page: {other:?}"),
+    })
+}
+
+pub fn read_changes(
+    store: &impl Store,
+    group: u32,
+    after: Option<Version>,
+    limit: u32,
+) -> Option<ChangeBatch> {
+    let (group, table) = (Partition(group), key("a").table());
+    let request = StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes: 10_000 };
+    match execute_strict(store, request) {
+        Ok(StrictStoreReply::Changes(changes)) => changes,
+        other => panic!("not changes: {other:?}"),
     }
 }
 
@@ -398,12 +431,8 @@ pub fn corrupt_strict_item_is_an_error_not_absent(store: &impl TestStore) {
     let log = [put_entry(1, "a", "one"), put_entry(2, "b", "two")];
     assert_committed(store, commit(0, &log, &log));
     store.corrupt_strict_row(Partition(0), &key("a"));
-    let page_request = StrictStoreRequest::ReadSnapshotPage {
-        group: Partition(0),
-        from: SnapshotCursor::Items { after: None },
-        max_bytes: 1_000,
-    };
-    assert!(matches!(execute_strict(store, page_request), Err(StoreError::Corrupt(_))));
+    let page = read_snapshot_page(store, 0, SnapshotCursor::Items { after: None }, 1_000);
+    assert!(matches!(page, Err(StoreError::Corrupt(_))));
     let read_result = read_item(store, 0, "a", None);
     assert!(matches!(read_result, Err(StoreError::Corrupt(_))), "{read_result:?}");
     assert_eq!(read_value(store, 0, "b"), Some("two".into()));
@@ -414,20 +443,10 @@ pub fn corrupt_strict_item_is_an_error_not_absent(store: &impl TestStore) {
 
 pub fn deferred_commits_are_acknowledged(store: &impl TestStore) {
     bootstrap_groups(store, 0..40);
-    let (sender, receiver) = mpsc::channel();
-    for group in 0..40 {
-        let log = [put_entry(1, "a", "one")];
-        // Submit all commits without waiting for replies.
-        for commit in [commit(group, &log, &[]), commit(group, &[], &log)] {
-            let sender = sender.clone();
-            store.submit(
-                StoreRequest::Strict(StrictStoreRequest::Commit(commit)),
-                Box::new(move |reply| sender.send(reply).expect("the test waits")),
-            );
-        }
-    }
-    for _ in 0..80 {
-        let reply = receiver.recv().expect("a reply");
+    let log = [put_entry(1, "a", "one")];
+    let commits = (0..40).flat_map(|group| [commit(group, &log, &[]), commit(group, &[], &log)]);
+    let requests = commits.map(|commit| StoreRequest::Strict(StrictStoreRequest::Commit(commit)));
+    for reply in execute_pipelined(store, requests) {
         assert_eq!(reply, Ok(StoreReply::Strict(StrictStoreReply::Done)));
     }
     let items: BTreeMap<u32, Option<Bytes>> =

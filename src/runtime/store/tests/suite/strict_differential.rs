@@ -113,15 +113,12 @@ fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
     let reapplied_entry =
         (applied_index > apply.1).then(|| build_entry(applied_index - apply.1, 1));
     Some(Commit {
-        group: Partition(*group),
-        sequence: 0,
-        depends_on_previous: false,
-        snapshot_update: None,
         hard_state: updates_hard_state.then_some(HardState { term: last_index, voted_for: None }),
         entries_to_append,
         entries_to_apply: reapplied_entry.into_iter().chain(entries_to_apply).collect(),
         can_defer_sync: false,
         compact_before: *compact_before,
+        ..commit(*group, &[], &[])
     })
 }
 
@@ -136,15 +133,7 @@ fn comparable_state(store: &impl Store) -> StoredNode {
 fn assert_stores_agree(steps: &[TestOperation]) {
     let model = MemoryStore::new(7);
     let dir = TempDir::new().expect("a directory");
-    let open_store = || {
-        let options = StoreOptions {
-            file_count: Some(1),
-            max_unindexed_rows: 3,
-            ..StoreOptions::new(dir.path(), 7)
-        };
-        SqliteStore::open(options).expect("opens")
-    };
-    let mut store = open_store();
+    let mut store = open_store(&dir, 1);
     bootstrap_groups(&model, 0..GROUP_COUNT);
     bootstrap_groups(&*store, 0..GROUP_COUNT);
     for step in steps {
@@ -160,7 +149,7 @@ fn assert_stores_agree(steps: &[TestOperation]) {
                     store.close();
                 }
                 drop(store);
-                store = open_store();
+                store = open_store(&dir, 1);
             }
         }
         assert_eq!(comparable_state(&*store), comparable_state(&model));

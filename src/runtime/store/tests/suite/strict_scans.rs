@@ -1,7 +1,7 @@
 //! Tests of range scans, change feeds and table drops in strict-table storage.
 
 use kinfold_protocol::scan::KeyRange;
-use kinfold_strict::entry::{Change, Command, Entry, Membership, TableDrop};
+use kinfold_strict::entry::{Change, Command, Entry, TableDrop};
 use kinfold_strict::request::{
     ChangeBatch, ChangedItem, ItemAfterChange, RangeScan, RangeScanPage, ScanProjection, Version,
 };
@@ -70,17 +70,7 @@ pub fn strict_scan_returns_items_in_key_order(store: &impl TestStore) {
 pub fn strict_change_feed_survives_snapshot_transfer(store: &impl TestStore) {
     let table = key("a").table();
     let changes = |group, after: Option<u64>, limit| {
-        let request = StrictStoreRequest::ReadChanges {
-            group: Partition(group),
-            table,
-            after: after.map(|after| Version(after + VERSION_OFFSET)),
-            limit,
-            max_bytes: 10_000,
-        };
-        match execute_strict(store, request) {
-            Ok(StrictStoreReply::Changes(changes)) => changes,
-            other => panic!("not changes: {other:?}"),
-        }
+        read_changes(store, group, after.map(|after| Version(after + VERSION_OFFSET)), limit)
     };
     let summarize = |page: &ChangeBatch| -> Vec<(ItemKey, u64, bool)> {
         let changes = page.changes.iter();
@@ -90,12 +80,7 @@ pub fn strict_change_feed_survives_snapshot_transfer(store: &impl TestStore) {
             .collect()
     };
     bootstrap_groups(store, 0..1);
-    let join_request = StrictStoreRequest::SaveBootstrap {
-        bootstrap_record: Bytes::from_static(b"founded"),
-        groups: vec![(Partition(1), Membership::default())],
-        version_offset: 0,
-    };
-    assert_eq!(execute_strict(store, join_request), Ok(StrictStoreReply::Done));
+    save_bootstrap(store, [1], &[], 0);
     let log = [
         put_entry(1, "a", "before"),
         entry(2, Command::TrackChanges(table)),
@@ -140,7 +125,7 @@ pub fn drop_table_entry(index: u64, items: &[&str], is_last_batch: bool) -> Arc<
 }
 
 /// Repeats `CollectGarbage` requests until the store reports no more garbage.
-pub fn collect_all_garbage(store: &(impl Store + ?Sized)) {
+pub fn collect_all_garbage(store: &impl Store) {
     while execute_strict(store, StrictStoreRequest::CollectGarbage).expect("collect garbage")
         == StrictStoreReply::MoreGarbage
     {}
@@ -172,17 +157,7 @@ pub fn dropping_strict_table_removes_all_data(store: &impl TestStore) {
     assert!(!item_exists(0, "c"));
     assert!(dropped_tables(0).contains(table) && dropped_tables(0).next_to_purge().is_none());
     collect_all_garbage(store);
-    let changes_request = StrictStoreRequest::ReadChanges {
-        group: Partition(0),
-        table,
-        after: None,
-        limit: 9,
-        max_bytes: 10_000,
-    };
-    let Ok(StrictStoreReply::Changes(Some(page))) = execute_strict(store, changes_request) else {
-        panic!("not changes");
-    };
-    assert_eq!(page.changes, []);
+    assert_eq!(read_changes(store, 0, None, 9).expect("a page").changes, []);
     // The other Raft group has not applied the log entries that drop the table, so that group keeps
     // its items.
     assert!(item_exists(1, "a") && dropped_tables(1).is_empty());

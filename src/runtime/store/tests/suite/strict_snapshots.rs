@@ -1,6 +1,5 @@
 //! Tests of paged snapshot transfer between Raft groups.
 
-use kinfold_strict::entry::Membership;
 use kinfold_strict::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotUpdate, StrictStoreReply,
     StrictStoreRequest,
@@ -11,11 +10,7 @@ use super::*;
 
 /// Transfers a Raft snapshot from `source_group` to `target_group` page by page, and returns the
 /// number of pages.
-pub fn transfer_snapshot(
-    store: &(impl Store + ?Sized),
-    source_group: u32,
-    target_group: u32,
-) -> usize {
+pub fn transfer_snapshot(store: &impl Store, source_group: u32, target_group: u32) -> usize {
     let install = |install: SnapshotUpdate| {
         let install = Some(Box::new(install));
         assert_committed(
@@ -37,14 +32,7 @@ pub fn transfer_snapshot(
     }
     let (mut cursor, mut page_count) = (Some(SnapshotCursor::Items { after: None }), 0);
     while let Some(page_start) = cursor {
-        let page = StrictStoreRequest::ReadSnapshotPage {
-            group: Partition(source_group),
-            from: page_start,
-            max_bytes: 500,
-        };
-        let Ok(StrictStoreReply::SnapshotPage(page)) = execute_strict(store, page) else {
-            panic!("not a page");
-        };
+        let page = read_snapshot_page(store, source_group, page_start, 500).expect("reads");
         assert_eq!(page.catch_up_index, page.state.applied.0);
         cursor = page.next;
         let (catch_up_index, change_feeds) =
@@ -67,12 +55,7 @@ pub fn transfer_snapshot(
 
 pub fn snapshot_is_transferred_in_pages(store: &impl TestStore) {
     bootstrap_groups(store, 0..2);
-    let join_request = StrictStoreRequest::SaveBootstrap {
-        bootstrap_record: Bytes::from_static(b"founded"),
-        groups: vec![(Partition(2), Membership::default())],
-        version_offset: 0,
-    };
-    assert_eq!(execute_strict(store, join_request), Ok(StrictStoreReply::Done));
+    save_bootstrap(store, [2], &[], 0);
     assert_eq!(stored_group(store, 2).missing_state, Some(MissingState::Everything));
     let long_value = "x".repeat(200);
     let log: Vec<_> = (1..=30)
@@ -123,15 +106,6 @@ pub fn snapshot_is_transferred_in_pages(store: &impl TestStore) {
     let next_entries = [put_entry(41, "a", "one")];
     assert_committed(store, commit(1, &next_entries, &next_entries));
     assert_eq!(read_value(store, 1, "a"), None);
-    let state_request = StrictStoreRequest::ReadSnapshotPage {
-        group: Partition(1),
-        from: SnapshotCursor::StateOnly,
-        max_bytes: 1_000,
-    };
-    match execute_strict(store, state_request) {
-        Ok(StrictStoreReply::SnapshotPage(page)) => {
-            assert_eq!((page.state.applied.0, page.items, page.next), (41, vec![], None));
-        }
-        other => panic!("not a page: {other:?}"),
-    }
+    let page = read_snapshot_page(store, 1, SnapshotCursor::StateOnly, 1_000).expect("reads");
+    assert_eq!((page.state.applied.0, page.items, page.next), (41, vec![], None));
 }
