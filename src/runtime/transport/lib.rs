@@ -40,8 +40,3 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 }
-
-#[cfg(test)]
-mod tests {
-    pub(crate) mod suite;
-}

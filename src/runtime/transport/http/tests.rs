@@ -1,4 +1,4 @@
-//! Runs the transport conformance suite on real sockets, and tests socket-specific failures.
+//! Tests the transport on real sockets.
 //!
 //! No test relies on a fixed sleep. Each waits for a condition, with a timeout that expires only on
 //! failure.
@@ -18,8 +18,8 @@ use kinfold_protocol::format::{FIRST_VERSION, NEWEST, frame};
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::tests::suite::{TestCluster, run_on};
 
+mod delivery;
 mod reconnect;
 mod secrets;
 mod versions;
@@ -79,6 +79,12 @@ fn bind(address: SocketAddr) -> TcpListener {
     panic!("{address} is never free");
 }
 
+fn raw_listener() -> (TcpListener, Address) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = Address::from(listener.local_addr().expect("bound").to_string());
+    (listener, address)
+}
+
 async fn listen(listener: TcpListener, transport: HttpTransport) {
     listener.set_nonblocking(true).expect("set non-blocking mode");
     let listener = tokio::net::TcpListener::from_std(listener).expect("within a runtime");
@@ -100,6 +106,12 @@ async fn listen(listener: TcpListener, transport: HttpTransport) {
 }
 
 impl SocketCluster {
+    fn with_nodes(names: &[&str]) -> Self {
+        let mut cluster = Self::default();
+        names.iter().for_each(|name| cluster.start(name));
+        cluster
+    }
+
     fn start_with_max_version(&mut self, name: &str, max_version: u32) {
         let ephemeral_address = "127.0.0.1:0".parse().expect("an address");
         let listener = bind(self.addresses.get(name).copied().unwrap_or(ephemeral_address));
@@ -144,29 +156,33 @@ impl SocketCluster {
     /// connection.
     fn expect_rejected(&mut self, from: &str, to: &str) {
         self.send(from, to, probe(1));
-        let inputs = self.wait_for_inputs(from, &|inputs| !inputs.is_empty());
+        let inputs = self.receive(from);
         assert!(matches!(inputs[..], [Input::Undelivered { overloaded: false, .. }]), "{inputs:?}");
     }
-}
 
-impl TestCluster for SocketCluster {
+    /// Starts the named node. A restarted node keeps its address.
     fn start(&mut self, name: &str) {
         self.start_with_max_version(name, NEWEST);
     }
 
+    /// Stops the node abruptly, simulating a crash.
     fn stop(&mut self, name: &str) {
         let node = self.nodes.remove(name).expect("node is running");
         node.runtime.shutdown_background();
     }
 
+    /// Returns the node's listen address, even if the node is stopped.
     fn address(&self, name: &str) -> Address {
         Address::from(self.addresses[name].to_string())
     }
 
+    /// Returns the named node's transport.
     fn transport(&self, name: &str) -> &dyn Transport {
         &self.nodes[name].transport
     }
 
+    /// Waits until the node's received inputs satisfy `condition`, then drains them. Panics on
+    /// timeout.
     fn wait_for_inputs(&mut self, name: &str, condition: &dyn Fn(&[Input]) -> bool) -> Vec<Input> {
         self.inboxes.wait(|inputs| {
             let inputs = inputs.entry(name.to_owned()).or_default();
@@ -174,6 +190,7 @@ impl TestCluster for SocketCluster {
         })
     }
 
+    /// Waits until one of the named nodes has received an input, and returns its name.
     fn first_to_receive<'n>(&mut self, names: &[&'n str]) -> &'n str {
         self.inboxes.wait(|inputs| {
             let has_input =
@@ -182,17 +199,18 @@ impl TestCluster for SocketCluster {
         })
     }
 
+    /// Returns an address at which connection attempts hang and eventually fail.
     fn unresponsive_address(&mut self) -> Address {
         // Bind a listener that never accepts: the kernel completes connections into the backlog,
         // but nothing reads from them.
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("bound").to_string();
+        let (listener, address) = raw_listener();
         self.unresponsive_listeners.push(listener);
-        Address::from(address)
+        address
     }
 
-    fn queue_capacity(&self) -> usize {
-        MAX_QUEUED_MESSAGES
+    /// Waits until the node has received any input, then drains its inputs.
+    fn receive(&mut self, name: &str) -> Vec<Input> {
+        self.wait_for_inputs(name, &|inputs| !inputs.is_empty())
     }
 }
 
@@ -203,8 +221,6 @@ impl Drop for SocketCluster {
         }
     }
 }
-
-run_on!(SocketCluster::default());
 
 #[test]
 fn nodes_of_different_clusters_reject_each_other() {
@@ -217,15 +233,15 @@ fn nodes_of_different_clusters_reject_each_other() {
     net.expect_rejected("b", "a");
     // A node that has not joined a cluster can exchange messages with any node.
     net.send("joiner", "a", probe(2));
-    assert_eq!(net.wait_for_inputs("a", &|inputs| !inputs.is_empty()).len(), 1);
+    assert_eq!(net.receive("a").len(), 1);
     net.send("a", "joiner", probe(3));
-    let inputs = net.wait_for_inputs("joiner", &|inputs| !inputs.is_empty());
+    let inputs = net.receive("joiner");
     assert!(matches!(inputs[..], [Input::Peer { .. }]));
     // After joining A's cluster, the new node repeats the handshake without losing a message. B,
     // which is in another cluster, now rejects the new node.
     net.join("joiner", 7);
     net.send("joiner", "a", probe(4));
-    let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+    let inputs = net.receive("a");
     assert!(matches!(inputs[..], [Input::Peer { .. }]), "{inputs:?}");
     let peer_info = net.nodes["a"].transport.connected_peer(NodeId::from_name("joiner"));
     assert_eq!(peer_info.and_then(|peer_info| peer_info.cluster), Some(ClusterId(7)));
@@ -246,16 +262,14 @@ fn cluster_mismatch_error_names_both_clusters() {
 
 #[test]
 fn node_rejects_peer_with_same_name() {
-    let mut net = SocketCluster::default();
-    net.start("a");
+    let net = SocketCluster::with_nodes(&["a"]);
     let text = send_raw_request(&net, "a", &raw_handshake_request("a", "none", "3"));
     assert!(text.starts_with("HTTP/1.1 409 "), "{text}");
 }
 
 #[test]
 fn request_without_upgrade_gets_426() {
-    let mut net = SocketCluster::default();
-    net.start("b");
+    let net = SocketCluster::with_nodes(&["b"]);
     let plain_request = format!("GET {PEER_PATH} HTTP/1.1\r\nhost: b\r\nconnection: close\r\n\r\n");
     let text = send_raw_request(&net, "b", &plain_request);
     assert!(text.starts_with("HTTP/1.1 426 "), "{text}");
@@ -297,8 +311,7 @@ fn read_response(stream: &mut TcpStream) -> String {
 
 #[test]
 fn corrupt_frame_closes_only_its_connection() {
-    let mut net = SocketCluster::default();
-    net.start("b");
+    let mut net = SocketCluster::with_nodes(&["b"]);
     let mut valid_frame = BytesMut::new();
     frame::encode(&write_message(b"value"), FIRST_VERSION, &mut valid_frame).expect("small");
     let mut corrupt_frame = valid_frame.clone();
@@ -315,7 +328,7 @@ fn corrupt_frame_closes_only_its_connection() {
         stream.write_all(&valid_frame).expect("write succeeds");
         stream.write_all(invalid_bytes).expect("write succeeds");
         // Only the messages before the corrupt frame are delivered.
-        let inputs = net.wait_for_inputs("b", &|inputs| !inputs.is_empty());
+        let inputs = net.receive("b");
         assert!(matches!(inputs[..], [Input::Peer { .. }]));
         // Read until EOF or an error: the close may arrive as a TCP reset, because the node leaves
         // bytes unread.
@@ -326,7 +339,7 @@ fn corrupt_frame_closes_only_its_connection() {
     }
     net.start("a");
     net.send("a", "b", probe(1));
-    assert_eq!(net.wait_for_inputs("b", &|inputs| !inputs.is_empty()).len(), 1);
+    assert_eq!(net.receive("b").len(), 1);
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
@@ -370,10 +383,8 @@ fn accept_raw_with_version(listener: &TcpListener, name: &str, version: u32) -> 
 
 #[test]
 fn partially_written_messages_are_undelivered_on_disconnect() {
-    let mut net = SocketCluster::default();
-    net.start("a");
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = Address::from(listener.local_addr().expect("bound").to_string());
+    let mut net = SocketCluster::with_nodes(&["a"]);
+    let (listener, address) = raw_listener();
     let send = |net: &SocketCluster, message| {
         net.transport("a").send(NodeId::from_name("b"), &address, message);
     };
@@ -407,8 +418,7 @@ fn partially_written_messages_are_undelivered_on_disconnect() {
 
 #[test]
 fn received_bytes_are_acknowledged() {
-    let mut net = SocketCluster::default();
-    net.start("b");
+    let net = SocketCluster::with_nodes(&["b"]);
     let mut frame = BytesMut::new();
     frame::encode(&probe(1), FIRST_VERSION, &mut frame).expect("small");
     let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "3"));
@@ -423,22 +433,18 @@ fn received_bytes_are_acknowledged() {
 
 #[test]
 fn peer_that_never_acknowledges_is_disconnected() {
-    let mut net = SocketCluster::default();
-    net.start("a");
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = Address::from(listener.local_addr().expect("bound").to_string());
+    let mut net = SocketCluster::with_nodes(&["a"]);
+    let (listener, address) = raw_listener();
     net.transport("a").send(NodeId::from_name("b"), &address, probe(1));
     let _stream = accept_raw(&listener, "b");
-    let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+    let inputs = net.receive("a");
     assert!(matches!(inputs[..], [Input::Disconnected { peer }] if peer == NodeId::from_name("b")));
 }
 
 #[test]
 fn only_invalid_ack_closes_connection() {
-    let mut net = SocketCluster::default();
-    net.start("a");
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = Address::from(listener.local_addr().expect("bound").to_string());
+    let mut net = SocketCluster::with_nodes(&["a"]);
+    let (listener, address) = raw_listener();
     for (ack, is_valid) in [(10_u64, true), (11, false)] {
         net.transport("a").send(NodeId::from_name("b"), &address, probe(1));
         let mut stream = accept_raw(&listener, "b");
@@ -455,7 +461,7 @@ fn only_invalid_ack_closes_connection() {
         } else {
             assert_eq!(stream.read(&mut frame).expect("a clean end"), 0);
         }
-        let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+        let inputs = net.receive("a");
         assert!(matches!(inputs[..], [Input::Disconnected { .. }]), "{inputs:?}");
         let link_count = || net.nodes["a"].transport.stats().outgoing_links;
         wait_until(|| link_count() == 0);
@@ -464,11 +470,9 @@ fn only_invalid_ack_closes_connection() {
 
 #[test]
 fn close_flushes_queue_and_stops_all_tasks() {
-    let mut net = SocketCluster::default();
-    net.start("a");
-    net.start("b");
+    let mut net = SocketCluster::with_nodes(&["a", "b"]);
     net.send("a", "b", probe(0));
-    assert_eq!(net.wait_for_inputs("b", &|inputs| !inputs.is_empty()).len(), 1);
+    assert_eq!(net.receive("b").len(), 1);
     for id in 1..=1000 {
         net.send("a", "b", probe(id));
     }
@@ -485,9 +489,7 @@ fn close_flushes_queue_and_stops_all_tasks() {
 #[test]
 #[ignore = "manual: a measurement"]
 fn messages_per_second() {
-    let mut net = SocketCluster::default();
-    net.start("a");
-    net.start("b");
+    let mut net = SocketCluster::with_nodes(&["a", "b"]);
     let message_count = 500_000;
     let message = write_message(&[7; 1024]);
     let clock = kinfold_base::clock::SystemClock::new();

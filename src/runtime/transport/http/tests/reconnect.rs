@@ -15,7 +15,7 @@ fn response_reaches_restarted_peer_during_backoff() {
         // reported only as a disconnect.
         loop {
             net.send("a", "b", probe(1));
-            let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+            let inputs = net.receive("a");
             if inputs.iter().any(is_undelivered) {
                 break;
             }

@@ -46,7 +46,7 @@ fn peers_with_common_secret_can_connect() {
                 continue;
             }
             net.send(from, to, probe(1));
-            let inputs = net.wait_for_inputs(to, &|inputs| !inputs.is_empty());
+            let inputs = net.receive(to);
             assert!(
                 matches!(inputs[..], [Input::Peer { .. }]),
                 "{config_a:?} and {config_b:?}: {inputs:?}"
@@ -80,7 +80,7 @@ fn peer_with_revoked_secret_is_disconnected() {
     net.start("a");
     net.start("b");
     net.send("b", "a", probe(1));
-    net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+    net.receive("a");
     assert!(shared_secrets.replace(Secrets::from_bytes([2; 32])));
     net.send("b", "a", probe(2));
     net.wait_for_inputs("b", &|inputs| {

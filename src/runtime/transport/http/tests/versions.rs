@@ -15,7 +15,7 @@ fn peers_connect_only_with_common_wire_version() {
     net.expect_rejected("new", "old");
     for (from, to) in [("old", "both"), ("both", "old"), ("new", "both"), ("both", "new")] {
         net.send(from, to, probe(1));
-        let inputs = net.wait_for_inputs(to, &|inputs| !inputs.is_empty());
+        let inputs = net.receive(to);
         assert!(matches!(inputs[..], [Input::Peer { .. }]), "{inputs:?}");
     }
     let text = send_raw_request(&net, "new", &raw_handshake_request("a", "none", "2,3"));
@@ -30,7 +30,7 @@ fn connection_closes_when_min_wire_version_rises() {
     net.start_with_max_version("old", FIRST_VERSION);
     net.start("new");
     net.send("new", "old", probe(1));
-    assert_eq!(net.wait_for_inputs("old", &|inputs| !inputs.is_empty()).len(), 1);
+    assert_eq!(net.receive("old").len(), 1);
     let min_version = &net.nodes["new"].transport.shared.identity.min_format_version;
     min_version.store(NEWEST, Ordering::Relaxed);
     net.send("new", "old", probe(2));
@@ -40,8 +40,7 @@ fn connection_closes_when_min_wire_version_rises() {
 
 #[test]
 fn unknown_message_gets_not_understood_and_keeps_connection() {
-    let mut net = SocketCluster::default();
-    net.start("b");
+    let mut net = SocketCluster::with_nodes(&["b"]);
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let versions = format!("{FIRST_VERSION},{NEWEST}");
@@ -56,7 +55,7 @@ fn unknown_message_gets_not_understood_and_keeps_connection() {
     bytes.extend_from_slice(&payload);
     frame::encode(&probe(1), NEWEST, &mut bytes).expect("small");
     stream.write_all(&bytes).expect("write succeeds");
-    let inputs = net.wait_for_inputs("b", &|inputs| !inputs.is_empty());
+    let inputs = net.receive("b");
     assert!(
         matches!(&inputs[..], [Input::Peer { message, .. }] if *message == probe(1)),
         "{inputs:?}"
