@@ -36,13 +36,12 @@ pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
 mod tests {
     use bytes::Bytes;
     use kinfold_causality::dot::{Actor, Dot, Epoch};
-    use kinfold_causality::id::{ItemKey, NodeId, TableId};
+    use kinfold_causality::id::NodeId;
     use kinfold_causality::siblings::Version;
-    use kinfold_protocol::effect::{
-        ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
-    };
+    use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 
     use super::*;
+    use crate::samples;
     use crate::wasm::{Sandbox, SandboxLimits, run_blocking};
 
     /// An empty WebAssembly custom section. Appending it changes a built-in module's digest, so the
@@ -99,23 +98,11 @@ mod tests {
                 dot: dot(number, 1),
                 version: Version::new(Some((*state).clone()), "".into(), number),
             });
+            let operation = samples::operation(operation, dot(node, counter));
             let request = ModuleRequest {
-                digest: module,
-                table: "t".into(),
-                key: ItemKey::new(TableId(1), b"k", None),
-                siblings: siblings.collect(),
-                operation: Some(Operation {
-                    edit_base: None,
-                    body: Bytes::copy_from_slice(operation.as_bytes()),
-                    dot: dot(node, counter),
-                    written_at_us: 1,
-                    operation_id,
-                }),
-                task: ModuleTask::Merge,
+                operation: Some(Operation { operation_id, ..operation }),
                 render: true,
-                max_output_bytes: 1 << 20,
-                fallback_digests: std::sync::Arc::default(),
-                is_fallback_module: false,
+                ..samples::merge(module, siblings.collect())
             };
             match run_blocking(&self.sandbox, &request) {
                 ModuleResponse::Done { value: Some(state), view: Some(view) } => {

@@ -38,6 +38,8 @@ pub mod module_log;
 pub mod native;
 pub mod quarantine;
 pub mod registry;
+#[cfg(test)]
+mod samples;
 pub mod single_flight;
 pub mod user_cache;
 pub mod version_fallback;

@@ -208,18 +208,18 @@ fn union_lines<'a>(values: impl Iterator<Item = &'a [u8]>) -> Bytes {
 #[cfg(test)]
 mod tests {
     use std::ops::ControlFlow;
-    use std::sync::Arc;
 
     use kinfold_causality::dot::{Actor, Dot, Epoch};
-    use kinfold_causality::id::{ItemKey, NodeId, TableId};
+    use kinfold_causality::id::NodeId;
     use kinfold_causality::siblings::Version;
     use kinfold_cluster::catalog::Digest;
     use kinfold_laws::{
         Answer, Failure, Item, Kind, Outcome, Samples, Settings, Sibling, Subject, Verdict,
     };
-    use kinfold_protocol::effect::{ModuleSibling, ModuleTask};
+    use kinfold_protocol::effect::ModuleSibling;
 
     use super::*;
+    use crate::samples;
 
     struct NativeSubject;
 
@@ -229,31 +229,11 @@ mod tests {
     }
 
     fn sibling(number: u64, value: Option<Bytes>) -> ModuleSibling {
-        ModuleSibling {
-            dot: dot(number),
-            version: Version {
-                value,
-                content_type: "".into(),
-                written_at_us: 1,
-                origin_dot: None,
-                expires: None,
-            },
-        }
+        ModuleSibling { dot: dot(number), version: Version::new(value, "".into(), 1) }
     }
 
     fn request(siblings: &[ModuleSibling]) -> ModuleRequest {
-        ModuleRequest {
-            digest: Digest::of(b"native"),
-            table: "t".into(),
-            key: ItemKey::new(TableId(1), b"k", None),
-            siblings: siblings.to_vec(),
-            operation: None,
-            task: ModuleTask::Merge,
-            render: false,
-            max_output_bytes: 1 << 20,
-            fallback_digests: Arc::default(),
-            is_fallback_module: false,
-        }
+        samples::merge(Digest::of(b"native"), siblings.to_vec())
     }
 
     impl Subject for NativeSubject {
@@ -303,13 +283,7 @@ mod tests {
             let mut module_request = request(siblings);
             module_request.digest = COUNTER_DIGEST;
             module_request.render = true;
-            module_request.operation = Some(Operation {
-                edit_base: None,
-                body: Bytes::from_static(amount.as_bytes()),
-                dot: dot(number),
-                written_at_us: 1,
-                operation_id: None,
-            });
+            module_request.operation = Some(samples::operation(amount, dot(number)));
             match NativeModuleRunner::execute(&module_request) {
                 ModuleResponse::Done { value: Some(state), view: Some(view) } => {
                     (state, String::from_utf8_lossy(&view.body).into_owned())
@@ -333,13 +307,7 @@ mod tests {
     #[test]
     fn operations_add_lines() {
         let mut module_request = request(&[]);
-        module_request.operation = Some(Operation {
-            edit_base: None,
-            body: Bytes::from_static(b"b\na"),
-            dot: dot(1),
-            written_at_us: 1,
-            operation_id: None,
-        });
+        module_request.operation = Some(samples::operation("b\na", dot(1)));
         module_request.render = true;
         let ModuleResponse::Done { value, view } = NativeModuleRunner::execute(&module_request)
         else {

@@ -245,9 +245,10 @@ mod tests {
     use kinfold_causality::dot::{Actor, Dot};
     use kinfold_causality::id::{ItemKey, TableId};
     use kinfold_causality::siblings::Version;
-    use kinfold_protocol::effect::{ModuleSibling, ModuleTask};
+    use kinfold_protocol::effect::ModuleSibling;
 
     use super::*;
+    use crate::samples;
 
     /// A fake runner that holds requests until the test completes them.
     #[derive(Default)]
@@ -277,16 +278,9 @@ mod tests {
             version: Version::new(Some(Bytes::from_static(value.as_bytes())), "".into(), 1),
         };
         ModuleRequest {
-            digest: Digest::of(b"m"),
-            table: "t".into(),
             key: ItemKey::new(TableId::from_name("t", 1), b"k", None),
-            siblings: vec![sibling],
-            operation: None,
-            task: ModuleTask::Merge,
-            render: false,
             max_output_bytes: 100,
-            fallback_digests: Arc::default(),
-            is_fallback_module: false,
+            ..samples::merge(Digest::of(b"m"), vec![sibling])
         }
     }
 

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::{NodeId, TableId};
 use kinfold_causality::siblings::Version;
-use kinfold_protocol::effect::{ModuleSibling, Operation};
+use kinfold_protocol::effect::ModuleSibling;
 
 use super::*;
+use crate::samples;
 
 /// A quarantine tracker with a manual clock and a count of admitted requests.
 #[derive(Default)]
@@ -26,25 +27,12 @@ fn test_dot(counter: u64) -> Dot {
 fn merge_request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
     let make_sibling = |dot: &u64| ModuleSibling {
         dot: test_dot(*dot),
-        version: Version {
-            value: Some(Bytes::from_static(b"v")),
-            content_type: "".into(),
-            written_at_us: 1,
-            origin_dot: None,
-            expires: None,
-        },
+        version: Version::new(Some(Bytes::from_static(b"v")), "".into(), 1),
     };
     ModuleRequest {
-        digest: Digest::of(module.as_bytes()),
-        table: "t".into(),
         key: ItemKey::new(TableId(1), key.as_bytes(), None),
-        siblings: dots.iter().map(make_sibling).collect(),
-        operation: None,
-        task: ModuleTask::Merge,
-        render: false,
         max_output_bytes: 1,
-        fallback_digests: Arc::default(),
-        is_fallback_module: false,
+        ..samples::merge(Digest::of(module.as_bytes()), dots.iter().map(make_sibling).collect())
     }
 }
 
@@ -211,13 +199,7 @@ fn quarantine_is_per_digest_and_call_kind() {
         fixture.submit(&merge_request("better", "0", &[1, 2]), CallOutcome::Succeeded);
     assert_eq!(other_module_admission, Admission::Run { is_probe: false });
     let mut operation_request = merge_request("m", "0", &[1, 2]);
-    operation_request.operation = Some(Operation {
-        edit_base: None,
-        body: Bytes::from_static(b"{}"),
-        dot: test_dot(9),
-        written_at_us: 1,
-        operation_id: None,
-    });
+    operation_request.operation = Some(samples::operation("{}", test_dot(9)));
     let admission = fixture.submit(&operation_request, CallOutcome::Succeeded);
     assert_eq!(admission, Admission::Run { is_probe: false });
 }

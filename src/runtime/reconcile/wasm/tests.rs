@@ -17,7 +17,7 @@ use kinfold_protocol::effect::{
 
 use super::engine::{MemoryStrategy, engine_with_strategy};
 use super::*;
-use crate::{ModuleRunner, cancellation};
+use crate::{ModuleRunner, cancellation, samples};
 
 mod accounts;
 mod sequences;
@@ -56,39 +56,25 @@ fn built_in_module(name: &str) -> &'static [u8] {
 fn sibling(value: Option<&str>, written_at_us: u64, actor: u64, counter: u64) -> ModuleSibling {
     ModuleSibling {
         dot: Dot { actor: Actor { node: NodeId(actor), epoch: Epoch(9) }, counter },
-        version: Version {
-            value: value.map(|value| Bytes::copy_from_slice(value.as_bytes())),
-            content_type: "text/plain".into(),
+        version: Version::new(
+            value.map(|value| Bytes::copy_from_slice(value.as_bytes())),
+            "text/plain".into(),
             written_at_us,
-            origin_dot: None,
-            expires: None,
-        },
+        ),
     }
 }
 
 fn request(module: &[u8], siblings: Vec<ModuleSibling>) -> ModuleRequest {
     ModuleRequest {
-        digest: Digest::of(module),
         table: "carts".into(),
         key: ItemKey::new(TableId(1), b"alice", Some(b"2026")),
-        siblings,
-        operation: None,
-        task: ModuleTask::Merge,
-        render: false,
-        max_output_bytes: 1 << 20,
-        fallback_digests: Arc::default(),
-        is_fallback_module: false,
+        ..samples::merge(Digest::of(module), siblings)
     }
 }
 
 fn operation(body: &str, counter: u64) -> Operation {
-    Operation {
-        edit_base: None,
-        body: Bytes::copy_from_slice(body.as_bytes()),
-        dot: sibling(None, 0, 1, counter).dot,
-        written_at_us: counter,
-        operation_id: None,
-    }
+    let dot = sibling(None, 0, 1, counter).dot;
+    Operation { written_at_us: counter, ..samples::operation(body, dot) }
 }
 
 fn submit_and_wait(workers: &WorkerPool, request: ModuleRequest) -> ModuleResponse {
@@ -154,30 +140,16 @@ fn module_failure_affects_only_its_own_request() {
 }
 
 fn assert_all_failure_modes(workers: &WorkerPool) {
-    assert_eq!(
-        merge_with_misbehaving_module(workers, "spin"),
-        failure_response("ran out of fuel (limit 50000000)")
-    );
-    assert_eq!(
-        merge_with_misbehaving_module(workers, "hog"),
-        failure_response("ran out of memory (limit 16777216 bytes)")
-    );
-    assert_eq!(
-        merge_with_misbehaving_module(workers, "huge"),
-        failure_response("gave more than 1048576 bytes of output")
-    );
-    assert_eq!(
-        merge_with_misbehaving_module(workers, "trap"),
-        failure_response("trapped: unreachable")
-    );
-    assert_eq!(
-        merge_with_misbehaving_module(workers, "error"),
-        ModuleResponse::Rejected("refused: asked to fail".to_owned())
-    );
-    assert_eq!(merge_with_misbehaving_module(workers, "unresolved"), ModuleResponse::Unresolved);
+    let merge = |value| merge_with_misbehaving_module(workers, value);
+    assert_eq!(merge("spin"), failure_response("ran out of fuel (limit 50000000)"));
+    assert_eq!(merge("hog"), failure_response("ran out of memory (limit 16777216 bytes)"));
+    assert_eq!(merge("huge"), failure_response("gave more than 1048576 bytes of output"));
+    assert_eq!(merge("trap"), failure_response("trapped: unreachable"));
+    assert_eq!(merge("error"), ModuleResponse::Rejected("refused: asked to fail".to_owned()));
+    assert_eq!(merge("unresolved"), ModuleResponse::Unresolved);
     let deleted_response = ModuleResponse::Done { value: None, view: None };
-    assert_eq!(merge_with_misbehaving_module(workers, "delete"), deleted_response);
-    assert_eq!(merge_with_misbehaving_module(workers, "fine"), success_response("finex"));
+    assert_eq!(merge("delete"), deleted_response);
+    assert_eq!(merge("fine"), success_response("finex"));
 
     let stats = workers.sandbox().stats()[&Digest::of(MISBEHAVING_MODULE)];
     assert_eq!((stats.calls, stats.failures, stats.rejections), (8, 5, 1));

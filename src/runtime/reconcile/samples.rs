@@ -1,0 +1,29 @@
+//! Module requests for this crate's tests.
+
+use bytes::Bytes;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleSibling, ModuleTask, Operation};
+
+/// Builds a request to merge the siblings of item `k` in table `t`.
+pub fn merge(digest: Digest, siblings: Vec<ModuleSibling>) -> ModuleRequest {
+    ModuleRequest {
+        digest,
+        table: "t".into(),
+        key: ItemKey::new(TableId(1), b"k", None),
+        siblings,
+        operation: None,
+        task: ModuleTask::Merge,
+        render: false,
+        max_output_bytes: 1 << 20,
+        fallback_digests: Default::default(),
+        is_fallback_module: false,
+    }
+}
+
+/// Builds an operation without an idempotency key.
+pub fn operation(body: &str, dot: Dot) -> Operation {
+    let body = Bytes::copy_from_slice(body.as_bytes());
+    Operation { edit_base: None, body, dot, written_at_us: 1, operation_id: None }
+}
