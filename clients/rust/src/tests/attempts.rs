@@ -77,8 +77,7 @@ async fn retries_carry_attempt_number_and_first_sent_time() {
 
 #[tokio::test]
 async fn retry_headers_are_omitted_after_legacy_node_warning() {
-    let server = MockServer::new(|_| mock_response(204, &[(WARNING, "it is not known")], ""));
-    let client = Client::new(&server.url).unwrap();
+    let (client, server) = client_with_response(204, &[(WARNING, "it is not known")], "");
     for _ in 0..5 {
         client.table("t").put("k", "v").await.expect("written");
     }
@@ -227,8 +226,7 @@ async fn write_to_hung_node_has_unknown_outcome() {
 
 #[tokio::test]
 async fn retry_headers_are_still_sent_after_index_warning() {
-    let server = MockServer::new(|_| mock_response(204, &[(WARNING, "not_indexed: not JSON")], ""));
-    let client = Client::new(&server.url).unwrap();
+    let (client, server) = client_with_response(204, &[(WARNING, "not_indexed: not JSON")], "");
     for _ in 0..2 {
         client.table("t").put("k", "v").await.expect("written");
     }

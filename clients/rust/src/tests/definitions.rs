@@ -16,10 +16,7 @@ async fn failed_creation_continues_with_a_patch_on_the_next_node() {
         let client = Client::new(&format!("{},{}", behind.url, current.url)).expect("endpoints");
         client.set_preferred_endpoint(0);
         client.ensure_table("t", "{}").await.expect("the table exists");
-        let lines = |server: &MockServer| -> Vec<String> {
-            server.requests().into_iter().map(|request| request.request_line).collect()
-        };
-        assert_eq!(lines(&behind), ["PATCH /v1/tables/t", "PUT /v1/tables/t"]);
-        assert_eq!(lines(&current), ["PATCH /v1/tables/t"]);
+        assert_eq!(behind.request_lines(), ["PATCH /v1/tables/t", "PUT /v1/tables/t"]);
+        assert_eq!(current.request_lines(), ["PATCH /v1/tables/t"]);
     }
 }

@@ -37,15 +37,8 @@ async fn range_query_resumes_from_cursor() {
     assert_eq!(second_entry.item.values().count(), 1);
     let second_page = list().after(page.cursor.as_deref()).await.expect("a page");
     assert!(second_page.items.is_empty() && second_page.cursor.is_none());
-    let lines: Vec<String> = server
-        .requests
-        .lock()
-        .unwrap()
-        .iter()
-        .map(|received| received.request_line.clone())
-        .collect();
     let path = "GET /v1/tables/orders/items/a%2Fb?prefix=%FF&reverse=true";
-    assert_eq!(lines, [path.to_owned(), format!("{path}&cursor=on")]);
+    assert_eq!(server.request_lines(), [path.to_owned(), format!("{path}&cursor=on")]);
 }
 
 #[tokio::test]
@@ -55,8 +48,7 @@ async fn batch_returns_one_result_per_request() {
         {"status":204,"context":"y"},
         {"status":404,"code":"not_found","detail":"nothing"},
         {"status":400,"code":"bad_operation","detail":"no","stored":"no"}]}"#;
-    let server = MockServer::new(move |_| mock_response(409, &[], response_body));
-    let client = Client::new(&server.url).expect("an endpoint");
+    let (client, server) = client_with_response(409, &[], response_body);
     let read_context = Context::from("seen".to_owned());
     let requests = [
         Ask::get("t", "a"),
@@ -118,9 +110,7 @@ async fn only_failed_batch_entries_are_retried() {
 
 #[tokio::test]
 async fn rejected_batch_is_an_error() {
-    let server =
-        MockServer::new(|_| mock_response(400, &[], r#"{"code":"bad_request","request":0}"#));
-    let client = Client::new(&server.url).expect("an endpoint");
+    let (client, _server) = client_with_response(400, &[], r#"{"code":"bad_request","request":0}"#);
     let result = client.batch(&[Ask::get("none", "a")]).await;
     assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
     assert!(client.batch(&[]).await.expect("nothing to do").is_empty());
@@ -128,10 +118,8 @@ async fn rejected_batch_is_an_error() {
 
 #[tokio::test]
 async fn batch_delete_with_empty_context_is_not_sent() {
-    let server = MockServer::new(|_| {
-        mock_response(200, &[], r#"{"answers":[{"status":404,"code":"not_found"}]}"#)
-    });
-    let client = Client::new(&server.url).expect("an endpoint");
+    let (client, server) =
+        client_with_response(200, &[], r#"{"answers":[{"status":404,"code":"not_found"}]}"#);
     let no_op_delete = Ask::delete("t", "a").context(&Context::default());
     let results = client.batch(&[no_op_delete, Ask::get("t", "b")]).await;
     let results = results.expect("answers");

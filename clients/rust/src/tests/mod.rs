@@ -22,6 +22,9 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Response};
 use hyper_util::rt::TokioIo;
 use kinfold_net::Listener;
+use tokio::io::AsyncReadExt;
+
+use crate::Client;
 
 /// Binds a free loopback port and returns the listener and its URL.
 fn listen() -> (Listener, String) {
@@ -33,6 +36,18 @@ fn listen() -> (Listener, String) {
 /// Returns the URL of a loopback port with no listener.
 fn unused_url() -> String {
     listen().1
+}
+
+/// Starts a server that reads part of one request and disconnects. Returns its URL.
+fn disconnecting_server() -> String {
+    let (listener, url) = listen();
+    let acceptor = listener.acceptor(None).unwrap();
+    tokio::spawn(async move {
+        let (stream, _) = acceptor.accept().await.unwrap();
+        let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
+        stream.read_exact(&mut [0; 4]).await.unwrap();
+    });
+    url
 }
 
 /// A request received by the mock server.
@@ -58,6 +73,16 @@ fn mock_response(status: u16, headers: &[(HeaderName, &str)], body: &str) -> Res
     }
     let body = Full::new(Bytes::from(body.to_owned()));
     response.body(body).expect("valid response")
+}
+
+fn client_with_response(
+    status: u16,
+    headers: &[(HeaderName, &str)],
+    body: &str,
+) -> (Client, MockServer) {
+    let response = mock_response(status, headers, body);
+    let server = MockServer::new(move |_| response.clone());
+    (Client::new(&server.url).expect("an endpoint"), server)
 }
 
 /// An HTTP server that returns scripted responses and records requests.
@@ -112,6 +137,10 @@ impl MockServer {
 
     fn connections(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
+    }
+
+    fn request_lines(&self) -> Vec<String> {
+        self.requests().into_iter().map(|request| request.request_line).collect()
     }
 
     /// Returns the requests received so far.

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::{HeaderMap, StatusCode};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
 use super::*;
 use crate::endpoint::Endpoint;
@@ -112,14 +112,7 @@ async fn maximum_timeout_does_not_overflow() {
 
 #[tokio::test]
 async fn raw_write_does_not_fail_over_once_sent() {
-    let (faulty_listener, first_url) = listen();
-    let acceptor = faulty_listener.acceptor(None).unwrap();
-    tokio::spawn(async move {
-        let (stream, _) = acceptor.accept().await.unwrap();
-        let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
-        // Read part of the request, then close the connection without responding.
-        stream.read_exact(&mut [0; 4]).await.unwrap();
-    });
+    let first_url = disconnecting_server();
     let second_server = echo_server();
     let client = Client::new(&format!("{first_url},{}", second_server.url)).unwrap();
     // Skip the initial health probe, so that the write goes to the first endpoint.

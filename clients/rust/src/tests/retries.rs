@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hyper::header::RETRY_AFTER;
-use tokio::io::AsyncReadExt;
 
 use super::*;
 use crate::headers::{IDEMPOTENCY_KEY, SIBLINGS};
@@ -79,13 +78,7 @@ async fn failover_does_not_wait_for_retry_after() {
 
 #[tokio::test]
 async fn connection_loss_during_write_fails_over() {
-    let (faulty_listener, first_url) = listen();
-    let acceptor = faulty_listener.acceptor(None).unwrap();
-    tokio::spawn(async move {
-        let (stream, _) = acceptor.accept().await.unwrap();
-        let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
-        stream.read_exact(&mut [0; 4]).await.unwrap();
-    });
+    let first_url = disconnecting_server();
     let second_server = flaky_server(0, 0);
     let client = Client::new(&format!("{first_url},{}", second_server.url)).unwrap();
     client.table("t").put("k", "v").await.expect("written");

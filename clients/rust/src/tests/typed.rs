@@ -4,22 +4,12 @@ use hyper::header::CONTENT_TYPE;
 
 use super::*;
 use crate::headers::{CONTEXT, SIBLINGS};
-use crate::{Client, ClientError, Context, Found, Key, Sibling, Value};
+use crate::{ClientError, Context, Found, Key, Sibling, Value};
 
 /// Reads an item from a mock server that returns the given response.
 async fn read_item(status: u16, headers: &[(HeaderName, &str)], body: &str) -> crate::Item {
     let (client, _server) = client_with_response(status, headers, body);
     client.table("t").get("k").await.expect("an item")
-}
-
-fn client_with_response(
-    status: u16,
-    headers: &[(HeaderName, &str)],
-    body: &str,
-) -> (Client, MockServer) {
-    let response = mock_response(status, headers, body);
-    let server = MockServer::new(move |_| response.clone());
-    (Client::new(&server.url).expect("an endpoint"), server)
 }
 
 fn value(bytes: &'static str, content_type: &str) -> Value {
@@ -115,9 +105,8 @@ async fn writes_send_causal_context_and_unique_idempotency_key() {
     assert!(no_op_delete.expect("nothing to do").is_empty());
 
     let received = server.requests();
-    let lines: Vec<&str> = received.iter().map(|received| &*received.request_line).collect();
     assert_eq!(
-        lines,
+        server.request_lines(),
         [
             "PUT /v1/tables/a%20b/items/k",
             "PUT /v1/tables/a%20b/items/day/%FF?w=3",
