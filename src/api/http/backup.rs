@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::merkle::MerkleHash;
@@ -43,6 +42,7 @@ use crate::limiter::RequestPermit;
 use crate::lookup_errors::no_such_table;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
+use crate::response_body::{no_content, ok_response};
 use crate::scans::parse_segment;
 use crate::{ApiRequest, ApiResult, Body, headers, path, strict};
 
@@ -442,9 +442,7 @@ async fn restore_items(
         }
         node.throttle_restore(count).await;
     }
-    let mut response = Response::new(Body::default());
-    *response.status_mut() = hyper::StatusCode::NO_CONTENT;
-    Ok(response)
+    Ok(no_content())
 }
 
 /// Parses the request's quorum parameters according to the table's consistency mode.
@@ -513,8 +511,5 @@ fn item_request(
 }
 
 fn backup_response(document: Vec<u8>) -> Response<Body> {
-    let mut response = Response::new(Body::from(Bytes::from(document)));
-    let response_headers = response.headers_mut();
-    response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
-    response
+    ok_response(MEDIA_TYPE, Body::from(document))
 }

@@ -11,7 +11,6 @@ pub(super) mod response;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
 use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::TableId;
@@ -34,6 +33,7 @@ use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query};
+use crate::response_body::ok_response;
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view as strict_without_view;
 use crate::{ApiRequest, Body, index_warnings, items, json_body};
@@ -510,9 +510,7 @@ impl BatchResponseBuilder {
                 .into_response_with(&responses);
         }
         let text = [b"{", &responses[..], b"}\n"].concat();
-        let mut response = Response::new(Body::from(Bytes::from(text)));
-        let json = HeaderValue::from_static(JSON);
-        response.headers_mut().insert(CONTENT_TYPE, json);
+        let response = ok_response(JSON, Body::from(text));
         index_warnings::attach(response, self.warning)
     }
 }

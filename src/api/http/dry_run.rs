@@ -15,7 +15,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
+use hyper::header::{HeaderValue, VARY};
 use hyper::{Response, StatusCode};
 use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_cluster::access::{Action, Scope};
@@ -40,7 +40,7 @@ use crate::pagination::NDJSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json};
-use crate::response_body::{MAX_BUFFERED_LINES, ResponseBody};
+use crate::response_body::{MAX_BUFFERED_LINES, ResponseBody, ok_response};
 use crate::{ApiRequest, accept, explain, json_body, path};
 
 /// Maximum size of a JSON request body.
@@ -72,10 +72,7 @@ async fn handle(
     let mut response = if media_type == NDJSON {
         let (line_sender, rx) = mpsc::channel(MAX_BUFFERED_LINES);
         tokio::spawn(stream_progress(node.clone(), run_handle, line_sender));
-        let mut response = Response::new(ResponseBody::Streaming(rx));
-        let response_headers = response.headers_mut();
-        response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(NDJSON));
-        response
+        ok_response(NDJSON, ResponseBody::Streaming(rx))
     } else {
         let report = flatten_result(run_handle.report.await)?;
         crate::json_response(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)

@@ -2,10 +2,6 @@
 
 use std::future::ready;
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::Response;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_node::Node;
 use kinfold_node::metrics::legacy_format;
@@ -14,16 +10,11 @@ use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
-use crate::{ApiRequest, ApiResult, Body, accept};
+use crate::response_body::ok_response;
+use crate::{ApiRequest, ApiResult, accept};
 
 fn reject_query_params(request: &ApiRequest<'_>) -> Result<(), Problem> {
     Query::parse(request.parts.uri.query(), &[]).map(drop)
-}
-
-fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Full::new(body.into()));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
 }
 
 impl Endpoint {
@@ -52,7 +43,7 @@ impl Endpoint {
 /// Returns 200 whenever the process is running, regardless of its state.
 fn liveness(request: &ApiRequest<'_>) -> ApiResult {
     reject_query_params(request)?;
-    Ok(ok_response("text/plain; charset=utf-8", "ok\n"))
+    Ok(ok_response("text/plain; charset=utf-8", "ok\n".into()))
 }
 
 impl Endpoint {
@@ -101,7 +92,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             )
         }
     })?;
-    Ok(ok_response("text/plain; charset=utf-8", "ready\n"))
+    Ok(ok_response("text/plain; charset=utf-8", "ready\n".into()))
 }
 
 const OPENMETRICS_MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -146,8 +137,8 @@ fn metrics(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let offered_types = [OPENMETRICS_MEDIA_TYPE, PROMETHEUS_MEDIA_TYPE];
     Ok(match accept::best_match(&request.parts.headers, &offered_types) {
         Some(PROMETHEUS_MEDIA_TYPE) => {
-            ok_response(PROMETHEUS_MEDIA_TYPE, legacy_format::from_open_metrics(&text))
+            ok_response(PROMETHEUS_MEDIA_TYPE, legacy_format::from_open_metrics(&text).into())
         }
-        _ => ok_response(OPENMETRICS_MEDIA_TYPE, text),
+        _ => ok_response(OPENMETRICS_MEDIA_TYPE, text.into()),
     })
 }

@@ -38,6 +38,7 @@ use crate::limiter::RequestPermit;
 use crate::lookup_errors::no_such_table_named;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{Query, QuorumOptions};
+use crate::response_body::no_content;
 use crate::siblings::{self, rfc3339};
 use crate::{
     ApiRequest, ApiResult, Body, accept, context_token, explain, idempotency, json_body,
@@ -337,8 +338,7 @@ async fn put(
     if let NodeResponse::Absent { context } = result {
         // The module merged the siblings into a deletion. Return 204, because a 404 would suggest
         // that the write failed.
-        let mut response = Response::new(Body::default());
-        *response.status_mut() = StatusCode::NO_CONTENT;
+        let mut response = no_content();
         set_context_header(
             &mut response,
             context.map(|context| context_token::header_for_read(&target.key, &context)),
@@ -491,8 +491,7 @@ fn to_http_response(
             })
         }
         NodeResponse::Written { context } => {
-            let mut response = Response::new(Body::default());
-            *response.status_mut() = StatusCode::NO_CONTENT;
+            let mut response = no_content();
             let token = context_token::header_for_write(&target.key, &context);
             set_context_header(&mut response, Some(token));
             Ok(response)

@@ -17,8 +17,6 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Response;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_cluster::catalog::settings::{SETTINGS, SettingInfo, SettingType};
 use serde_json::{Map, Value, json};
@@ -26,6 +24,7 @@ use serde_json::{Map, Value, json};
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use crate::query::Query;
+use crate::response_body::ok_response;
 use crate::{ApiRequest, ApiResult};
 
 impl Endpoint {
@@ -57,10 +56,7 @@ async fn handle(request: &ApiRequest<'_>) -> ApiResult {
     static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
     Query::parse(request.parts.uri.query(), &[])?;
     let text = DOCUMENT.get_or_init(|| format!("{:#}\n", document()).into());
-    let mut response = Response::new(Full::new(text.clone()));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
-    Ok(response)
+    Ok(ok_response("application/json", Full::new(text.clone())))
 }
 
 /// Builds the complete OpenAPI document.

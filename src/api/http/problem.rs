@@ -31,261 +31,106 @@ use crate::Body;
 /// full queue or a starting node clear quickly.
 const RETRY_AFTER_SECONDS: &str = "1";
 
-/// The stable, machine-readable error codes of the HTTP API.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ErrorCode {
-    BadRequest,
-    InvalidContext,
-    InvalidQuorum,
-    InvalidCursor,
-    CursorExpired,
-    ChangeFeedDisabled,
-    NoSuchIndex,
-    IndexBuilding,
-    BadOperation,
-    Unauthenticated,
-    AccessKeyExpired,
-    AccessKeyRevoked,
-    Forbidden,
-    CrossSite,
-    WrongHost,
-    NotFound,
-    NoSuchPath,
-    NoSuchTable,
-    NoSuchReconciler,
-    NoSuchMember,
-    MethodNotAllowed,
-    OperationsOnly,
-    NotAcceptable,
-    RequestTimeout,
-    TooManySiblings,
-    IdempotencyRecordExpired,
-    OperationRejected,
-    EditAlreadyApplied,
-    BatchIncomplete,
-    NotStrict,
-    TransactionRejected,
-    Aborted,
-    TransactionContention,
-    MemberIsUp,
-    LastMember,
-    ReconcilerInUse,
-    DeletionProtected,
-    ReadOnly,
-    NeedsConfirm,
-    BuiltIn,
-    NoEarlierVersion,
-    NodesTooOld,
-    NoSuchAccessKey,
-    TooManyAccessKeys,
-    AccessKeyExists,
-    PreconditionFailed,
-    TooLarge,
-    ResponseTooLarge,
-    UnsupportedMediaType,
-    InvalidTable,
-    InvalidModule,
-    LawViolated,
-    IdempotencyKeyReused,
-    ValueRejected,
-    Throttled,
-    ReconcileFailed,
-    StorageFailed,
-    QuorumUnmet,
-    /// A write missed its quorum, but some replicas may have stored it.
-    WriteOutcomeUnknown,
-    Overloaded,
-    NotReady,
-    TableMoved,
-    Quarantined,
-    StorageFull,
-    InvalidReplication,
-    NoSuchReplication,
-    ReplicationConflict,
-    SourceUnavailable,
-}
+/// Defines [`ErrorCode`] from each variant's HTTP status, code string and title.
+macro_rules! error_codes {
+    ($($(#[$doc:meta])* $variant:ident => $status:ident, $code:literal, $title:literal;)*) => {
+        /// The stable, machine-readable error codes of the HTTP API.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum ErrorCode {
+            $($(#[$doc])* $variant,)*
+        }
 
-impl ErrorCode {
-    /// Returns this error's HTTP status, code string and title.
-    pub fn status_code_title(self) -> (StatusCode, &'static str, &'static str) {
-        use StatusCode as S;
-        match self {
-            ErrorCode::BadRequest => (S::BAD_REQUEST, "bad_request", "Invalid request"),
-            ErrorCode::InvalidContext => {
-                (S::BAD_REQUEST, "invalid_context", "Invalid context token for this item")
-            }
-            ErrorCode::InvalidQuorum => {
-                (S::BAD_REQUEST, "invalid_quorum", "Invalid quorum for this table")
-            }
-            ErrorCode::InvalidCursor => (S::BAD_REQUEST, "invalid_cursor", "Invalid cursor"),
-            ErrorCode::CursorExpired => (S::GONE, "cursor_expired", "The cursor is too old"),
-            ErrorCode::NoSuchIndex => {
-                (S::NOT_FOUND, "no_such_index", "The table has no such index")
-            }
-            ErrorCode::IndexBuilding => {
-                (S::SERVICE_UNAVAILABLE, "index_building", "The index is still being built")
-            }
-            ErrorCode::ChangeFeedDisabled => {
-                (S::CONFLICT, "no_changes_kept", "The table has no change feed")
-            }
-            ErrorCode::BadOperation => {
-                (S::BAD_REQUEST, "bad_operation", "The reconciler rejected the operation")
-            }
-            ErrorCode::Unauthenticated => {
-                (S::UNAUTHORIZED, "unauthenticated", "Authentication required")
-            }
-            ErrorCode::AccessKeyExpired => (S::UNAUTHORIZED, "expired", "The key has expired"),
-            ErrorCode::AccessKeyRevoked => (S::UNAUTHORIZED, "revoked", "The key was revoked"),
-            ErrorCode::Forbidden => (S::FORBIDDEN, "forbidden", "Permission denied"),
-            ErrorCode::CrossSite => {
-                (S::FORBIDDEN, "cross_site", "Cross-origin request not allowed")
-            }
-            ErrorCode::WrongHost => (S::MISDIRECTED_REQUEST, "wrong_host", "Host not allowed"),
-            ErrorCode::NotFound => (S::NOT_FOUND, "not_found", "Not found"),
-            ErrorCode::NoSuchPath => (S::NOT_FOUND, "no_such_path", "No resource has this path"),
-            ErrorCode::NoSuchTable => (S::NOT_FOUND, "no_such_table", "No such table"),
-            ErrorCode::NoSuchReconciler => {
-                (S::NOT_FOUND, "no_such_reconciler", "No such reconciler")
-            }
-            ErrorCode::NoSuchMember => (S::NOT_FOUND, "no_such_member", "No such member"),
-            ErrorCode::MethodNotAllowed => {
-                (S::METHOD_NOT_ALLOWED, "method_not_allowed", "Method not allowed")
-            }
-            ErrorCode::OperationsOnly => {
-                (S::METHOD_NOT_ALLOWED, "operations_only", "The table takes operations, not values")
-            }
-            ErrorCode::NotAcceptable => {
-                (S::NOT_ACCEPTABLE, "not_acceptable", "No acceptable representation")
-            }
-            ErrorCode::RequestTimeout => {
-                (S::REQUEST_TIMEOUT, "request_timeout", "Timed out reading the request body")
-            }
-            ErrorCode::TooManySiblings => (S::CONFLICT, "too_many_siblings", "Too many siblings"),
-            ErrorCode::IdempotencyRecordExpired => {
-                (S::CONFLICT, "outcome_forgotten", "The outcome of the request is no longer known")
-            }
-            ErrorCode::OperationRejected => {
-                (S::CONFLICT, "operation_refused", "The item's state does not allow the operation")
-            }
-            ErrorCode::EditAlreadyApplied => (
-                S::CONFLICT,
-                "stored_before",
-                "The edit was stored before, and its context is not known",
-            ),
-            ErrorCode::BatchIncomplete => {
-                (S::CONFLICT, "batch_incomplete", "Some requests of the batch failed")
-            }
-            ErrorCode::NotStrict => {
-                (S::BAD_REQUEST, "not_strict", "Transactions require strict tables")
-            }
-            ErrorCode::TransactionRejected => {
-                (S::CONFLICT, "transaction_refused", "The transaction was aborted")
-            }
-            ErrorCode::Aborted => {
-                (S::FAILED_DEPENDENCY, "not_done", "Another part of the transaction was rejected")
-            }
-            ErrorCode::TransactionContention => {
-                (S::SERVICE_UNAVAILABLE, "busy", "Conflict with other transactions")
-            }
-            ErrorCode::MemberIsUp => (S::CONFLICT, "member_is_up", "The member is up"),
-            ErrorCode::LastMember => {
-                (S::CONFLICT, "last_member", "No node can take over this node's data")
-            }
-            ErrorCode::ReadOnly => (S::CONFLICT, "read_only", "The table is read-only"),
-            ErrorCode::DeletionProtected => {
-                (S::CONFLICT, "deletion_protected", "The table has deletion protection")
-            }
-            ErrorCode::ReconcilerInUse => {
-                (S::CONFLICT, "reconciler_in_use", "The reconciler is in use")
-            }
-            ErrorCode::NeedsConfirm => {
-                (S::CONFLICT, "needs_confirm", "The change would alter read results")
-            }
-            ErrorCode::BuiltIn => (S::CONFLICT, "built_in", "The reconciler is built in"),
-            ErrorCode::NoEarlierVersion => {
-                (S::CONFLICT, "no_earlier_version", "No previous version to roll back to")
-            }
-            ErrorCode::NodesTooOld => {
-                (S::CONFLICT, "nodes_too_old", "Not supported by nodes on an older release")
-            }
-            ErrorCode::NoSuchAccessKey => (S::NOT_FOUND, "no_such_key", "No such key"),
-            ErrorCode::TooManyAccessKeys => {
-                (S::CONFLICT, "too_many_keys", "There are too many keys")
-            }
-            ErrorCode::AccessKeyExists => {
-                (S::CONFLICT, "key_exists", "The access key already exists or was revoked")
-            }
-            ErrorCode::PreconditionFailed => {
-                (S::PRECONDITION_FAILED, "precondition_failed", "Precondition failed")
-            }
-            ErrorCode::TooLarge => (S::PAYLOAD_TOO_LARGE, "too_large", "Too large"),
-            ErrorCode::ResponseTooLarge => (
-                S::PAYLOAD_TOO_LARGE,
-                "answer_too_large",
-                "The item exceeds the batch response limit",
-            ),
-            ErrorCode::UnsupportedMediaType => {
-                (S::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", "Unsupported media type")
-            }
-            ErrorCode::InvalidTable => {
-                (S::UNPROCESSABLE_ENTITY, "invalid_table", "Invalid table definition")
-            }
-            ErrorCode::InvalidModule => {
-                (S::UNPROCESSABLE_ENTITY, "invalid_module", "The module was rejected")
-            }
-            ErrorCode::LawViolated => {
-                (S::UNPROCESSABLE_ENTITY, "law_violated", "The module violates a merge law")
-            }
-            ErrorCode::IdempotencyKeyReused => (
-                S::UNPROCESSABLE_ENTITY,
-                "idempotency_key_reused",
-                "The idempotency key was used for a different request",
-            ),
-            ErrorCode::ValueRejected => {
-                (S::UNPROCESSABLE_ENTITY, "value_refused", "The write failed validation")
-            }
-            ErrorCode::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "Rate limit exceeded"),
-            ErrorCode::ReconcileFailed => {
-                (S::INTERNAL_SERVER_ERROR, "reconcile_failed", "The reconciler failed")
-            }
-            ErrorCode::StorageFailed => {
-                (S::INTERNAL_SERVER_ERROR, "storage_failed", "The store failed")
-            }
-            ErrorCode::QuorumUnmet => {
-                (S::SERVICE_UNAVAILABLE, "quorum_unmet", "Too few replicas responded")
-            }
-            ErrorCode::WriteOutcomeUnknown => (
-                S::GATEWAY_TIMEOUT,
-                "quorum_unmet",
-                "Too few replicas responded, and the write may be stored",
-            ),
-            ErrorCode::Overloaded => {
-                (S::SERVICE_UNAVAILABLE, "overloaded", "The node is overloaded")
-            }
-            ErrorCode::NotReady => (S::SERVICE_UNAVAILABLE, "not_ready", "The node is not ready"),
-            ErrorCode::TableMoved => {
-                (S::SERVICE_UNAVAILABLE, "moved", "The table was replaced by another table")
-            }
-            ErrorCode::Quarantined => {
-                (S::SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined")
-            }
-            ErrorCode::StorageFull => (S::INSUFFICIENT_STORAGE, "storage_full", "The disk is full"),
-            ErrorCode::InvalidReplication => {
-                (S::UNPROCESSABLE_ENTITY, "invalid_replication", "Invalid replication")
-            }
-            ErrorCode::NoSuchReplication => {
-                (S::NOT_FOUND, "no_such_replication", "No such replication")
-            }
-            ErrorCode::ReplicationConflict => (
-                S::CONFLICT,
-                "replication_conflict",
-                "The replication's state does not allow the request",
-            ),
-            ErrorCode::SourceUnavailable => {
-                (S::SERVICE_UNAVAILABLE, "source_unavailable", "The source cluster is unavailable")
+        impl ErrorCode {
+            /// Returns this error's HTTP status, code string and title.
+            pub fn status_code_title(self) -> (StatusCode, &'static str, &'static str) {
+                match self {
+                    $(ErrorCode::$variant => (StatusCode::$status, $code, $title),)*
+                }
             }
         }
-    }
+    };
+}
+
+error_codes! {
+    BadRequest => BAD_REQUEST, "bad_request", "Invalid request";
+    InvalidContext => BAD_REQUEST, "invalid_context", "Invalid context token for this item";
+    InvalidQuorum => BAD_REQUEST, "invalid_quorum", "Invalid quorum for this table";
+    InvalidCursor => BAD_REQUEST, "invalid_cursor", "Invalid cursor";
+    CursorExpired => GONE, "cursor_expired", "The cursor is too old";
+    ChangeFeedDisabled => CONFLICT, "no_changes_kept", "The table has no change feed";
+    NoSuchIndex => NOT_FOUND, "no_such_index", "The table has no such index";
+    IndexBuilding => SERVICE_UNAVAILABLE, "index_building", "The index is still being built";
+    BadOperation => BAD_REQUEST, "bad_operation", "The reconciler rejected the operation";
+    Unauthenticated => UNAUTHORIZED, "unauthenticated", "Authentication required";
+    AccessKeyExpired => UNAUTHORIZED, "expired", "The key has expired";
+    AccessKeyRevoked => UNAUTHORIZED, "revoked", "The key was revoked";
+    Forbidden => FORBIDDEN, "forbidden", "Permission denied";
+    CrossSite => FORBIDDEN, "cross_site", "Cross-origin request not allowed";
+    WrongHost => MISDIRECTED_REQUEST, "wrong_host", "Host not allowed";
+    NotFound => NOT_FOUND, "not_found", "Not found";
+    NoSuchPath => NOT_FOUND, "no_such_path", "No resource has this path";
+    NoSuchTable => NOT_FOUND, "no_such_table", "No such table";
+    NoSuchReconciler => NOT_FOUND, "no_such_reconciler", "No such reconciler";
+    NoSuchMember => NOT_FOUND, "no_such_member", "No such member";
+    MethodNotAllowed => METHOD_NOT_ALLOWED, "method_not_allowed", "Method not allowed";
+    OperationsOnly => METHOD_NOT_ALLOWED, "operations_only",
+        "The table takes operations, not values";
+    NotAcceptable => NOT_ACCEPTABLE, "not_acceptable", "No acceptable representation";
+    RequestTimeout => REQUEST_TIMEOUT, "request_timeout", "Timed out reading the request body";
+    TooManySiblings => CONFLICT, "too_many_siblings", "Too many siblings";
+    IdempotencyRecordExpired => CONFLICT, "outcome_forgotten",
+        "The outcome of the request is no longer known";
+    OperationRejected => CONFLICT, "operation_refused",
+        "The item's state does not allow the operation";
+    EditAlreadyApplied => CONFLICT, "stored_before",
+        "The edit was stored before, and its context is not known";
+    BatchIncomplete => CONFLICT, "batch_incomplete", "Some requests of the batch failed";
+    NotStrict => BAD_REQUEST, "not_strict", "Transactions require strict tables";
+    TransactionRejected => CONFLICT, "transaction_refused", "The transaction was aborted";
+    Aborted => FAILED_DEPENDENCY, "not_done", "Another part of the transaction was rejected";
+    TransactionContention => SERVICE_UNAVAILABLE, "busy", "Conflict with other transactions";
+    MemberIsUp => CONFLICT, "member_is_up", "The member is up";
+    LastMember => CONFLICT, "last_member", "No node can take over this node's data";
+    ReconcilerInUse => CONFLICT, "reconciler_in_use", "The reconciler is in use";
+    DeletionProtected => CONFLICT, "deletion_protected", "The table has deletion protection";
+    ReadOnly => CONFLICT, "read_only", "The table is read-only";
+    NeedsConfirm => CONFLICT, "needs_confirm", "The change would alter read results";
+    BuiltIn => CONFLICT, "built_in", "The reconciler is built in";
+    NoEarlierVersion => CONFLICT, "no_earlier_version", "No previous version to roll back to";
+    NodesTooOld => CONFLICT, "nodes_too_old", "Not supported by nodes on an older release";
+    NoSuchAccessKey => NOT_FOUND, "no_such_key", "No such key";
+    TooManyAccessKeys => CONFLICT, "too_many_keys", "There are too many keys";
+    AccessKeyExists => CONFLICT, "key_exists", "The access key already exists or was revoked";
+    PreconditionFailed => PRECONDITION_FAILED, "precondition_failed", "Precondition failed";
+    TooLarge => PAYLOAD_TOO_LARGE, "too_large", "Too large";
+    ResponseTooLarge => PAYLOAD_TOO_LARGE, "answer_too_large",
+        "The item exceeds the batch response limit";
+    UnsupportedMediaType => UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type",
+        "Unsupported media type";
+    InvalidTable => UNPROCESSABLE_ENTITY, "invalid_table", "Invalid table definition";
+    InvalidModule => UNPROCESSABLE_ENTITY, "invalid_module", "The module was rejected";
+    LawViolated => UNPROCESSABLE_ENTITY, "law_violated", "The module violates a merge law";
+    IdempotencyKeyReused => UNPROCESSABLE_ENTITY, "idempotency_key_reused",
+        "The idempotency key was used for a different request";
+    ValueRejected => UNPROCESSABLE_ENTITY, "value_refused", "The write failed validation";
+    Throttled => TOO_MANY_REQUESTS, "throttled", "Rate limit exceeded";
+    ReconcileFailed => INTERNAL_SERVER_ERROR, "reconcile_failed", "The reconciler failed";
+    StorageFailed => INTERNAL_SERVER_ERROR, "storage_failed", "The store failed";
+    QuorumUnmet => SERVICE_UNAVAILABLE, "quorum_unmet", "Too few replicas responded";
+    /// A write missed its quorum, but some replicas may have stored it.
+    WriteOutcomeUnknown => GATEWAY_TIMEOUT, "quorum_unmet",
+        "Too few replicas responded, and the write may be stored";
+    Overloaded => SERVICE_UNAVAILABLE, "overloaded", "The node is overloaded";
+    NotReady => SERVICE_UNAVAILABLE, "not_ready", "The node is not ready";
+    TableMoved => SERVICE_UNAVAILABLE, "moved", "The table was replaced by another table";
+    Quarantined => SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined";
+    StorageFull => INSUFFICIENT_STORAGE, "storage_full", "The disk is full";
+    InvalidReplication => UNPROCESSABLE_ENTITY, "invalid_replication", "Invalid replication";
+    NoSuchReplication => NOT_FOUND, "no_such_replication", "No such replication";
+    ReplicationConflict => CONFLICT, "replication_conflict",
+        "The replication's state does not allow the request";
+    SourceUnavailable => SERVICE_UNAVAILABLE, "source_unavailable",
+        "The source cluster is unavailable";
 }
 
 /// An HTTP response extension that carries the error code and, for access errors, the missing

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
+use crate::response_body::no_content;
 use crate::siblings::rfc3339;
 use crate::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
 
@@ -447,7 +448,5 @@ async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> 
     }
     let change = CatalogChange::DeleteReconciler { name: name.as_str().into() };
     tables::publish(node, request, change, timeout_ms).await?;
-    let mut response = Response::new(crate::Body::default());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    Ok(response)
+    Ok(no_content())
 }

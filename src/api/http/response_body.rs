@@ -10,6 +10,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
 use tokio::sync::mpsc;
 
 /// The number of lines buffered for a slow client.
@@ -57,4 +59,18 @@ impl Body for ResponseBody {
             ResponseBody::Streaming(_) => SizeHint::default(),
         }
     }
+}
+
+/// Builds a 200 response with a body of the given media type.
+pub(crate) fn ok_response<B>(media_type: &'static str, body: B) -> Response<B> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
+}
+
+/// Builds a 204 response.
+pub(crate) fn no_content() -> Response<crate::Body> {
+    let mut response = Response::default();
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
 }

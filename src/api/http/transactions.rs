@@ -6,9 +6,7 @@
 //! transaction before anything runs. An aborted transaction reports which requests caused the
 //! abort.
 
-use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{Method, Response};
+use hyper::Method;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{Rejection, RequestAttempt, RequestKind, Response as NodeResponse};
@@ -25,6 +23,7 @@ use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query};
+use crate::response_body::ok_response;
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view;
 use crate::{ApiRequest, Body, idempotency, index_warnings, items, json_body};
@@ -280,9 +279,7 @@ fn to_http_response(
         return Ok(problem.for_method(&Method::POST).into_response_with(&text));
     }
     let text = [b"{", &text[..], b"}\n"].concat();
-    let mut response = Response::new(Body::from(Bytes::from(text)));
-    let json = HeaderValue::from_static(JSON);
-    response.headers_mut().insert(CONTENT_TYPE, json);
+    let response = ok_response(JSON, Body::from(text));
     Ok(index_warnings::attach(response, warning))
 }
 

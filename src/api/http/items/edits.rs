@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::header::HeaderValue;
-use hyper::{Response, StatusCode};
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
@@ -17,7 +16,8 @@ use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 
 use super::{AccessKind, ItemTarget, set_context_header, to_http_response};
 use crate::problem::{ErrorCode, Problem};
-use crate::{ApiRequest, ApiResult, Body, context_token, headers};
+use crate::response_body::no_content;
+use crate::{ApiRequest, ApiResult, context_token, headers};
 
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
 /// put.
@@ -85,8 +85,7 @@ pub(super) fn edit_response(
 ) -> ApiResult {
     let mut response = match result {
         NodeResponse::Written { context } => {
-            let mut response = Response::new(Body::default());
-            *response.status_mut() = StatusCode::NO_CONTENT;
+            let mut response = no_content();
             let token = context_token::to_header(&context_token_after_edit(&target.key, &context)?);
             set_context_header(&mut response, Some(token));
             response

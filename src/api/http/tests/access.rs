@@ -60,7 +60,7 @@ impl TestServer {
     async fn create_key(&self, nonce: u8, allow: &[&str]) -> String {
         let body = json!({"name": "test", "allow": allow});
         let reply = self.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, nonce).await;
-        assert_eq!(reply.status, 201, "{reply:?}");
+        reply.assert_status(201);
         reply.json()["key"].as_str().expect("a key").to_owned()
     }
 
@@ -181,7 +181,7 @@ async fn access_key_is_created_used_updated_and_revoked() {
     let body = r#"{"name": " shop ", "allow": "Write, read : raw", "expires": "1h"}"#;
     let create_response =
         server.send_with_key(Method::POST, ACCESS_KEYS_PATH, &admin_key, body).await;
-    assert_eq!(create_response.status, 201, "{create_response:?}");
+    create_response.assert_status(201);
     let create_response = create_response.json();
     assert_eq!(create_response["name"], "shop");
     assert_eq!(create_response["allow"], json!(["read,write:raw"]));
@@ -264,8 +264,7 @@ async fn access_key_cannot_escalate_privileges() {
     let grandchild = server.send_with_key(Method::POST, ACCESS_KEYS_PATH, child, body).await.json();
     let reader = grandchild["key"].as_str().expect("a key");
     let item = "/v1/tables/raw/items/t1x";
-    let reply = server.send_with_key(Method::GET, item, reader, "").await;
-    assert_eq!(reply.status, 404);
+    server.send_with_key(Method::GET, item, reader, "").await.assert_status(404);
     // Revoking an access key also revokes all access keys created with it, transitively.
     let path = format!("{ACCESS_KEYS_PATH}/{}", &tenant_key[3..19]);
     let revoke_response = server.send_signed(Method::DELETE, &path, &Value::Null, 2).await;
@@ -294,8 +293,7 @@ async fn child_key_expires_no_later_than_its_parent() {
 async fn signed_request_creates_one_key_and_authorizes_nothing_else() {
     let server = serve_with_access_control(access_control_with_mode(AuthMode::Warn)).await;
     let body = json!({"name": "first", "allow": ["grant:*"]});
-    let first = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await;
-    assert_eq!(first.status, 201);
+    server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await.assert_status(201);
     // Replaying an intercepted signed request must not create a second access key.
     let replay_response = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await;
     replay_response.assert_problem(409, "key_exists");
@@ -560,8 +558,7 @@ async fn backed_up_access_key_works_in_another_cluster() {
     let rejected_response =
         other_server.send_with_key(Method::PUT, &path, &unprivileged_key, &body.to_string()).await;
     rejected_response.assert_problem(403, "forbidden");
-    let create_response = other_server.send_signed(Method::PUT, &path, &body, 4).await;
-    assert_eq!(create_response.status, 201, "{create_response:?}");
+    other_server.send_signed(Method::PUT, &path, &body, 4).await.assert_status(201);
     let authorized_response =
         other_server.send_with_key(Method::GET, item_path, &shop_key, "").await;
     authorized_response.assert_problem(404, "not_found");

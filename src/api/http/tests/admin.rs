@@ -95,13 +95,11 @@ async fn json_schema_is_checked_against_stored_items() {
 
 #[tokio::test]
 async fn tables_are_created_updated_listed_and_dropped() {
-    let server =
-        serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
-            .await;
+    let server = serve_nodes(&["a", "b", "c"]).await;
     let path = "/v1/tables/carts";
     let body = r#"{"n": 3, "r": 2, "w": "all", "reconciler": "lines", "max_value_bytes": "1MiB", "quorum": "strict"}"#;
     let reply = server.put(path, &[("content-type", "application/json")], body).await;
-    assert_eq!(reply.status, 201, "{reply:?}");
+    reply.assert_status(201);
     let Value::Object(settings) = json!({
         "name": "carts", "n": 3, "r": 2, "w": "all", "reconciler": "lines",
         "max_value_bytes": 1 << 20, "max_siblings": 100, "max_actors": 20, "quorum": "strict",
@@ -206,8 +204,7 @@ async fn patch_changes_only_the_given_settings() {
     // A PATCH with the body of a GET is a no-op, even if an editor added a byte order mark.
     let get_response = server.get(path).await.body;
     let body_with_bom = [&b"\xef\xbb\xbf"[..], &get_response].concat();
-    let reply = server.send(Method::PATCH, path, &[], body_with_bom).await;
-    assert_eq!(reply.status, 200, "{reply:?}");
+    server.send(Method::PATCH, path, &[], body_with_bom).await.assert_status(200);
     assert_eq!(patch(path, r#"{"n": null}"#).await.status, 200);
     assert_eq!(server.cluster.definition("counters"), Some(definition_before));
     let reply = patch(path, r#"{"replicas": null}"#).await;
@@ -221,9 +218,7 @@ async fn patch_changes_only_the_given_settings() {
 
 #[tokio::test]
 async fn incompatible_reconciler_change_requires_confirmation() {
-    let server =
-        serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
-            .await;
+    let server = serve_nodes(&["a", "b", "c"]).await;
     let path = "/v1/tables/counters";
     // The table is empty, so changing its reconciler needs no confirmation.
     assert_eq!(server.put(path, &[], "{}").await.status, 200);
@@ -242,8 +237,7 @@ async fn incompatible_reconciler_change_requires_confirmation() {
     assert_eq!(server.cluster.definition("counters"), definition_before);
     assert_eq!(server.get(&format!("{path}/items/k")).await.body, "1");
     let full_definition = r#"{"reconciler": "sum", "w": 1}"#;
-    let put = server.put(path, &[], full_definition).await;
-    assert_eq!(put.status, 200, "{put:?}");
+    server.put(path, &[], full_definition).await.assert_status(200);
     let confirm_path = format!("{path}?confirm=counters");
     assert_eq!(server.put(&confirm_path, &[], "{}").await.status, 200);
     // Switching a table from plain values to a CRDT needs confirmation, because the stored plain
@@ -255,9 +249,7 @@ async fn incompatible_reconciler_change_requires_confirmation() {
 
 #[tokio::test]
 async fn risky_table_changes_return_warnings() {
-    let server =
-        serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
-            .await;
+    let server = serve_nodes(&["a", "b", "c"]).await;
     // After a change of `n`, creating a table waits for gossip, which the manual clock stops.
     assert_eq!(server.put("/v1/tables/t", &[], "{}").await.status, 201);
     let warnings =
@@ -288,7 +280,7 @@ async fn modules_are_uploaded_listed_and_rolled_back() {
     let path = "/v1/reconcilers/mine";
     let wasm_headers = [("content-type", "application/wasm")];
     let reply = server.put(path, &wasm_headers, "\0asm one").await;
-    assert_eq!(reply.status, 201, "{reply:?}");
+    reply.assert_status(201);
     let first_digest = Digest::of(b"\0asm one").to_string();
     assert_eq!(
         reply.json(),
@@ -324,7 +316,7 @@ async fn modules_are_uploaded_listed_and_rolled_back() {
 
     let rollback_path = format!("{path}/rollback");
     let reply = server.post(&rollback_path, json!({"digest": first_digest}).to_string()).await;
-    assert_eq!(reply.status, 200, "{reply:?}");
+    reply.assert_status(200);
     assert_eq!(reply.json()["digest"], first_digest);
     assert_eq!(server.get_with_headers(path, &accept).await.body, "\0asm one");
     let unknown_digest_body = json!({"digest": Digest::of(b"?").to_string()}).to_string();
@@ -400,8 +392,7 @@ async fn invalid_modules_are_rejected_with_reason() {
 
 #[tokio::test]
 async fn cluster_status_and_ring_are_reported() {
-    let server =
-        serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, AccessControl::default()).await;
+    let server = serve_nodes(&["a", "b"]).await;
     let cluster = server.get("/v1/cluster").await.json();
     let member = json!({
         "node": "b", "address": "b:8101", "release": "0.5", "status": "up", "up": true,
@@ -425,8 +416,7 @@ async fn cluster_status_and_ring_are_reported() {
         ]
     );
     for (method, is_draining) in [(Method::POST, true), (Method::DELETE, false)] {
-        let response = server.send(method, "/v1/cluster/drain", &[], "").await;
-        assert_eq!(response.status, 200);
+        server.send(method, "/v1/cluster/drain", &[], "").await.assert_status(200);
         assert_eq!(server.cluster.nodes[0].is_diverting_clients(), is_draining);
     }
     let full_ring = server.get("/v1/cluster/ring").await.json();
@@ -501,8 +491,7 @@ async fn peer_connections_are_passed_to_transport() {
 
 #[tokio::test]
 async fn leave_and_remove_succeed_or_report_reason() {
-    let cluster = TestCluster::with_nodes(&["a", "b", "c"]).await;
-    let server = serve_cluster(cluster, AccessControl::default()).await;
+    let server = serve_nodes(&["a", "b", "c"]).await;
     let remove = |name: &str| {
         let path = format!("/v1/cluster/members/{name}");
         let server = &server;
@@ -540,13 +529,12 @@ async fn leave_and_remove_succeed_or_report_reason() {
 
 #[tokio::test]
 async fn down_member_can_be_removed() {
-    let server =
-        serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, AccessControl::default()).await;
+    let server = serve_nodes(&["a", "b"]).await;
     server.cluster.set_partitioned(true);
     let sees_member_down =
         |node: &Node| node.cluster_view().members.iter().any(|other| !other.is_up);
     server.cluster.advance_until(sees_member_down).await;
     let reply = server.delete("/v1/cluster/members/b", &[]).await;
-    assert_eq!(reply.status, 202, "{reply:?}");
+    reply.assert_status(202);
     assert_eq!(reply.json(), json!({"node": "b", "status": "removed"}));
 }

@@ -27,7 +27,7 @@ async fn batch_reads_and_writes_across_tables() {
         {"delete": {"table": "raw", "partition_key": "nothing", "w": "all", "context": null}}
     ]}"#;
     let reply = server.post("/v1/batch", body).await;
-    assert_eq!(reply.status, 200, "{reply:?}");
+    reply.assert_status(200);
     let responses = reply.json()["answers"].clone();
     let statuses: Vec<u64> = responses
         .as_array()

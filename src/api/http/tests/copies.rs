@@ -15,7 +15,7 @@ use super::{TestResponse, TestServer, serve};
 const RAW_COPIES_PATH: &str = "/v1/tables/raw/copies";
 
 fn decode_records(reply: &TestResponse) -> Vec<BackupRecord> {
-    assert_eq!(reply.status, 200, "{reply:?}");
+    reply.assert_status(200);
     assert_eq!(reply.header("content-type"), MEDIA_TYPE);
     let mut rest = &reply.body[..];
     let mut records = Vec::new();
@@ -114,12 +114,12 @@ async fn restoring_table_accepts_only_restore_writes() {
     for _ in 0..2 {
         let restore_response =
             send_records(&server, Method::PUT, "/v1/tables/back/copies", all_records.clone()).await;
-        assert_eq!(restore_response.status, 204, "{restore_response:?}");
+        restore_response.assert_status(204);
     }
     let finish_restore = json!({"restoring": null}).to_string();
     let patch_response =
         server.send(Method::PATCH, "/v1/tables/back", &json_headers, finish_restore).await;
-    assert_eq!(patch_response.status, 200, "{patch_response:?}");
+    patch_response.assert_status(200);
     let item = server.get(&format!("{items_path}/a")).await;
     assert_eq!(item.status, 200);
     assert_eq!(&item.body[..], b"one");
@@ -141,8 +141,7 @@ async fn copy_into_strict_table_accepts_only_current_run() {
         let path = format!("{strict_path}/copies?run=copy%20of%20raw%2C{run}&background=false");
         send_records(&server, Method::PUT, &path, encode_records(records)).await
     };
-    let copy_response = copy_records("1", &all_records[..2]).await;
-    assert_eq!(copy_response.status, 204, "{copy_response:?}");
+    copy_records("1", &all_records[..2]).await.assert_status(204);
     let BackupRecord::Item(a, ..) = &all_records[0] else {
         panic!("{all_records:?}");
     };
@@ -157,14 +156,12 @@ async fn copy_into_strict_table_accepts_only_current_run() {
     assert!(detail.contains("kinfold table copy raw firm"), "{detail}");
     // Redefining the table, as applications do at startup, must not make a partially copied table
     // available.
-    let redefine_response =
-        server.put(strict_path, &json_headers, r#"{"consistency":"strict"}"#).await;
-    assert_eq!(redefine_response.status, 200, "{redefine_response:?}");
+    server.put(strict_path, &json_headers, r#"{"consistency":"strict"}"#).await.assert_status(200);
     let restoring = server.get(&format!("{strict_path}/items/b")).await;
     restoring.assert_problem(503, "not_ready");
     let patch_response =
         server.send(Method::PATCH, strict_path, &json_headers, r#"{"restoring":null}"#).await;
-    assert_eq!(patch_response.status, 200, "{patch_response:?}");
+    patch_response.assert_status(200);
     assert_eq!(&*server.get(&format!("{strict_path}/items/b")).await.body, b"two");
     let deleted = server.get(&format!("{strict_path}/items/a")).await;
     deleted.assert_problem(404, "not_found");
@@ -214,14 +211,12 @@ async fn backup_and_restore_are_exempt_from_table_rate_limits() {
     let limits = json!({"reads_per_second": 1, "writes_per_second": 1});
     let limits_body = json!({ "limits": limits }).to_string();
     let path = "/v1/tables/raw";
-    let patch_response = server.send(Method::PATCH, path, &json_headers, limits_body).await;
-    assert_eq!(patch_response.status, 200, "{patch_response:?}");
+    server.send(Method::PATCH, path, &json_headers, limits_body).await.assert_status(200);
     let restoring = json!({"restoring": "a run", "r": 1, "w": 1, "limits": limits}).to_string();
-    let created = server.put("/v1/tables/back", &json_headers, restoring).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    server.put("/v1/tables/back", &json_headers, restoring).await.assert_status(201);
     let restore_response =
         send_records(&server, Method::PUT, "/v1/tables/back/copies", all_records).await;
-    assert_eq!(restore_response.status, 204, "{restore_response:?}");
+    restore_response.assert_status(204);
     let finish_restore = json!({"restoring": null}).to_string();
     server.send(Method::PATCH, "/v1/tables/back", &json_headers, finish_restore).await;
     for background_path in [RAW_COPIES_PATH, "/v1/tables/raw/items?background=true"] {
@@ -231,8 +226,7 @@ async fn backup_and_restore_are_exempt_from_table_rate_limits() {
     // requests.
     for _ in 0..10 {
         assert_eq!(server.get("/v1/tables/raw/items/0").await.status, 200);
-        let put = server.put("/v1/tables/back/items/0", &[], "new").await;
-        assert_eq!(put.status, 204, "{put:?}");
+        server.put("/v1/tables/back/items/0", &[], "new").await.assert_status(204);
     }
     let read = server.get("/v1/tables/raw/items/0").await;
     read.assert_problem(429, "throttled");

@@ -8,7 +8,7 @@ const ITEM_PATH: &str = "/v1/tables/raw/items/k";
 /// same status and context.
 async fn assert_explains(server: &TestServer, outcome: &str, status: u16) -> Value {
     let response = server.get(&format!("{ITEM_PATH}?explain=true")).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    response.assert_status(200);
     let explanation = response.json();
     assert_eq!(explanation["outcome"], outcome, "{explanation}");
     assert_eq!(explanation["status"], status, "{explanation}");

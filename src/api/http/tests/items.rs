@@ -62,7 +62,7 @@ async fn concurrent_writes_return_siblings_as_json_or_multipart() {
     server.put_text(ITEM_PATH, "two\r\n--kinfold-\r\n").await;
     let tombstone =
         server.delete(ITEM_PATH, &[("kinfold-context", &empty_context_token(&server))]).await;
-    assert_eq!(tombstone.status, 204, "{tombstone:?}");
+    tombstone.assert_status(204);
 
     let reply = server.get(ITEM_PATH).await;
     assert_eq!(reply.status, 300);
@@ -109,8 +109,7 @@ async fn concurrent_writes_return_siblings_as_json_or_multipart() {
     // The 300 (Multiple Choices) response carries a causal context; a write with that context
     // replaces all siblings.
     let token = reply.header("kinfold-context").to_owned();
-    let reply = server.put(ITEM_PATH, &[("kinfold-context", &token)], "merged").await;
-    assert_eq!(reply.status, 204);
+    server.put(ITEM_PATH, &[("kinfold-context", &token)], "merged").await.assert_status(204);
     assert_eq!(server.get(ITEM_PATH).await.body, "merged");
 }
 
@@ -191,8 +190,7 @@ async fn delete_leaves_tombstone() {
     let siblings_response = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
     assert_eq!(siblings_response.json()["siblings"][0]["value"], Value::Null);
 
-    let recreate_response = server.put(ITEM_PATH, &[("kinfold-context", &token)], "back").await;
-    assert_eq!(recreate_response.status, 204);
+    server.put(ITEM_PATH, &[("kinfold-context", &token)], "back").await.assert_status(204);
     assert_eq!(server.get(ITEM_PATH).await.body, "back");
 
     // A delete removes only the siblings that its causal context covers.
@@ -245,14 +243,11 @@ async fn prefer_return_representation_returns_written_value() {
     for name in ["etag", "kinfold-context", "kinfold-siblings"] {
         assert_eq!(reply.header(name), read.header(name));
     }
-    let reply = server.put(ITEM_PATH, &prefer_headers, "two").await;
-    assert_eq!(reply.status, 300);
+    server.put(ITEM_PATH, &prefer_headers, "two").await.assert_status(300);
     // A successful write never returns 406, even if `Accept` cannot be satisfied.
     let unsatisfiable_accept = [prefer_headers[0], ("accept", "image/png, */*;q=0")];
     assert_eq!(server.put(ITEM_PATH, &unsatisfiable_accept, "two").await.status, 300);
-    let new_item_response =
-        server.put("/v1/tables/raw/items/fresh", &unsatisfiable_accept, "x").await;
-    assert_eq!(new_item_response.status, 200);
+    server.put("/v1/tables/raw/items/fresh", &unsatisfiable_accept, "x").await.assert_status(200);
     let minimal_response = server.put(ITEM_PATH, &[("prefer", "return=minimal")], "three").await;
     assert_eq!(minimal_response.status, 204);
     assert!(!minimal_response.has_header("preference-applied"));
@@ -260,7 +255,7 @@ async fn prefer_return_representation_returns_written_value() {
     let path = "/v1/tables/folded/items/k";
     server.put_text(path, "x").await;
     let reply = server.put(path, &prefer_headers, "delete us").await;
-    assert_eq!(reply.status, 204, "{reply:?}");
+    reply.assert_status(204);
     assert!(reply.has_header("kinfold-context"));
 }
 
@@ -291,12 +286,9 @@ async fn etags_support_conditional_reads() {
     let path = "/v1/tables/counters/items/k";
     server.post(&format!("{path}/operations"), "1").await;
     let original_etag = server.get(path).await.header("etag").to_owned();
-    let not_modified = server.get_with_headers(path, &[("if-none-match", &original_etag)]).await;
-    assert_eq!(not_modified.status, 304);
-    let response = server.put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type").await;
-    assert_eq!(response.status, 201, "{response:?}");
-    let response = server.get_with_headers(path, &[("if-none-match", &original_etag)]).await;
-    assert_eq!(response.status, 200);
+    server.get_with_headers(path, &[("if-none-match", &original_etag)]).await.assert_status(304);
+    server.put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type").await.assert_status(201);
+    server.get_with_headers(path, &[("if-none-match", &original_etag)]).await.assert_status(200);
 }
 
 #[test]
@@ -430,8 +422,7 @@ async fn identical_siblings_read_as_one_value() {
     // A delete removes only the siblings that its causal context covers. The first token covers one
     // of the two siblings, the second token both.
     for (token, expected_status) in [(&*second_token, 300), (read.header("kinfold-context"), 404)] {
-        let delete_response = server.delete(ITEM_PATH, &[("kinfold-context", token)]).await;
-        assert_eq!(delete_response.status, 204);
+        server.delete(ITEM_PATH, &[("kinfold-context", token)]).await.assert_status(204);
         assert_eq!(server.get(ITEM_PATH).await.status, expected_status);
     }
     // Identical bytes with different content types are distinct values.
@@ -470,8 +461,7 @@ async fn invalid_expiry_times_are_rejected() {
     }
     assert_eq!(server.get(ITEM_PATH).await.status, 404);
     assert_eq!(server.delete(&format!("{ITEM_PATH}?expires=1d"), &[]).await.status, 400);
-    let reply = server.put("/v1/tables/short", &[], r#"{"expire_after":"100ms"}"#).await;
-    assert_eq!(reply.status, 422, "{reply:?}");
+    server.put("/v1/tables/short", &[], r#"{"expire_after":"100ms"}"#).await.assert_status(422);
 }
 
 #[tokio::test]
@@ -479,7 +469,7 @@ async fn retry_does_not_overwrite_newer_value_and_key_reuse_is_rejected() {
     let server = serve().await;
     let (quoted_key, key) = ([("idempotency-key", "\"k-1\"")], [("idempotency-key", "k-1")]);
     let first = server.put(ITEM_PATH, &quoted_key, "milk").await;
-    assert_eq!(first.status, 204, "{first:?}");
+    first.assert_status(204);
     let context = [("kinfold-context", first.header("kinfold-context"))];
     assert_eq!(server.put(ITEM_PATH, &context, "bread").await.status, 204);
     assert_eq!(server.put(ITEM_PATH, &quoted_key, "milk").await.status, 204);

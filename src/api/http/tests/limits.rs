@@ -177,8 +177,7 @@ async fn unsupported_content_headers_are_rejected() {
     let server = serve().await;
     let reply = server.put(ITEM_PATH, &[("content-encoding", "gzip")], "x").await;
     reply.assert_problem(415, "unsupported_media_type");
-    let reply = server.put(ITEM_PATH, &[("content-encoding", "identity")], "x").await;
-    assert_eq!(reply.status, 204);
+    server.put(ITEM_PATH, &[("content-encoding", "identity")], "x").await.assert_status(204);
     let reply = server.put(ITEM_PATH, &[("content-range", "bytes 0-0/2")], "x").await;
     reply.assert_problem(400, "bad_request");
     let long_content_type = "a/".to_owned() + &"b".repeat(300);
@@ -229,13 +228,11 @@ async fn only_large_item_reads_wait_for_memory_permit() {
     let limit = r#"{"max_value_bytes": "4MiB"}"#;
     for table in ["raw", "folded", "sorted"] {
         let path = format!("/v1/tables/{table}");
-        let patch_response = server.send(Method::PATCH, &path, &json_headers, limit).await;
-        assert_eq!(patch_response.status, 200, "{patch_response:?}");
+        server.send(Method::PATCH, &path, &json_headers, limit).await.assert_status(200);
     }
     server.put("/v1/reconcilers/adds", &[], "\0asm data type").await;
     let table = r#"{"reconciler": "adds", "r": 1, "w": 1, "max_value_bytes": "4MiB"}"#;
-    let create_response = server.put("/v1/tables/sets", &json_headers, table).await;
-    assert_eq!(create_response.status, 201, "{create_response:?}");
+    server.put("/v1/tables/sets", &json_headers, table).await.assert_status(201);
     let operations_path = "/v1/tables/sets/items/k/operations";
     let value = Bytes::from(vec![b'v'; 2 << 20]);
     let batch = r#"{"requests":[{"get":{"table":"raw","partition_key":"k"}},

@@ -24,7 +24,7 @@ async fn range_query_returns_matching_sort_keys_in_order() {
     write_orders(&server).await;
     let list_path = "/v1/tables/sorted/items/alice";
     let all = server.get(list_path).await;
-    assert_eq!(all.status, 200, "{all:?}");
+    all.assert_status(200);
     assert_eq!(all.header("content-type"), "application/json");
     let all = all.json();
     assert_eq!(sort_keys(&all), ["0001", "0002", "0003", "1000"]);

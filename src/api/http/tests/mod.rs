@@ -70,10 +70,15 @@ impl TestResponse {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("no JSON: {self:?}"))
     }
 
+    #[track_caller]
+    fn assert_status(&self, status: u16) {
+        assert_eq!(self.status, status, "{self:?}");
+    }
+
     /// Asserts that the response is a well-formed problem+json error with the given status and
     /// code. Returns the error's `detail` field.
     fn assert_problem(&self, status: u16, code: &str) -> String {
-        assert_eq!(self.status, status, "{self:?}");
+        self.assert_status(status);
         assert_eq!(self.header("content-type"), "application/problem+json");
         assert!(self.has_header("x-request-id"), "{self:?}");
         let body = self.json();
@@ -97,6 +102,10 @@ async fn serve() -> TestServer {
 
 async fn serve_with_access_control(access_control: AccessControl) -> TestServer {
     serve_cluster(TestCluster::new().await, access_control).await
+}
+
+async fn serve_nodes(names: &[&'static str]) -> TestServer {
+    serve_cluster(TestCluster::with_nodes(names).await, AccessControl::default()).await
 }
 
 async fn serve_cluster(cluster: TestCluster, access_control: AccessControl) -> TestServer {
@@ -189,7 +198,7 @@ impl TestServer {
     /// Writes a text value, asserts a 204 response, and returns the causal context token.
     async fn put_text(&self, path: &str, value: &'static str) -> String {
         let response = self.put(path, &[("content-type", "text/plain")], value).await;
-        assert_eq!(response.status, 204, "{response:?}");
+        response.assert_status(204);
         response.header("kinfold-context").to_owned()
     }
 }

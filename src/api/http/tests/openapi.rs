@@ -84,8 +84,7 @@ async fn value_schemas_allow_any_content_type() {
     .enumerate()
     {
         let path = &format!("/v1/tables/raw/items/{index}");
-        let reply = server.put(path, &[("content-type", content_type)], value).await;
-        assert_eq!(reply.status, 204, "{reply:?}");
+        server.put(path, &[("content-type", content_type)], value).await.assert_status(204);
         // The request body is declared as binary, so that generated clients do not re-encode it.
         let bytes = json!({"type": "string", "format": "binary"});
         assert_eq!(*body_schema(&item["put"]["requestBody"], content_type), bytes);

@@ -19,8 +19,7 @@ const ITEM_PATH: &str = "/v1/tables/locks/items/k";
 
 async fn serve_strict_table() -> TestServer {
     let server = serve().await;
-    let create_response = server.put(TABLE_PATH, &[], r#"{"consistency":"strict"}"#).await;
-    assert_eq!(create_response.status, 201, "{create_response:?}");
+    server.put(TABLE_PATH, &[], r#"{"consistency":"strict"}"#).await.assert_status(201);
     server
 }
 
@@ -73,7 +72,7 @@ async fn failed_precondition_changes_nothing_and_returns_current_version() {
     let etag = create_response.header("etag").to_owned();
     let json = [("if-match", &*etag), ("content-type", "application/json")];
     let next = server.put(ITEM_PATH, &json, "{\"n\":1.50}").await;
-    assert_eq!(next.status, 204, "{next:?}");
+    next.assert_status(204);
     let headers = [("if-match", &*etag), ("prefer", "return=representation")];
     let stale_write_response = server.put(ITEM_PATH, &headers, "c").await;
     stale_write_response.assert_problem(412, "precondition_failed");
@@ -107,10 +106,10 @@ async fn conditional_headers_handle_weak_unquoted_and_multiple_etags() {
     assert!(detail.contains("weak tag"), "{detail}");
     let etag_list = format!("\"of another\", {weak_etag}, {etag}");
     let put_response = server.put(ITEM_PATH, &[("if-match", &etag_list)], "b").await;
-    assert_eq!(put_response.status, 204, "{put_response:?}");
+    put_response.assert_status(204);
     let unquoted_etag = put_response.header("etag").trim_matches('"').to_owned();
     let put_response = server.put(ITEM_PATH, &[("if-match", &unquoted_etag)], "c").await;
-    assert_eq!(put_response.status, 204, "{put_response:?}");
+    put_response.assert_status(204);
     for (name, value) in [
         ("if-match", "bare"),
         ("if-match", ""),
@@ -141,14 +140,12 @@ async fn write_with_context_is_compare_and_swap() {
     let missing = server.get(ITEM_PATH).await;
     missing.assert_problem(404, "not_found");
     let absent_context = missing.header("kinfold-context").to_owned();
-    let create_response = server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "a").await;
-    assert_eq!(create_response.status, 204, "{create_response:?}");
+    server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "a").await.assert_status(204);
     let losing_write_response =
         server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "b").await;
     losing_write_response.assert_problem(412, "precondition_failed");
     let read_context = server.get(ITEM_PATH).await.header("kinfold-context").to_owned();
-    let next = server.put(ITEM_PATH, &[("kinfold-context", &read_context)], "c").await;
-    assert_eq!(next.status, 204);
+    server.put(ITEM_PATH, &[("kinfold-context", &read_context)], "c").await.assert_status(204);
     let stale_write_response =
         server.delete(ITEM_PATH, &[("kinfold-context", &read_context)]).await;
     stale_write_response.assert_problem(412, "precondition_failed");
@@ -156,9 +153,7 @@ async fn write_with_context_is_compare_and_swap() {
     let delete_response = server.delete(ITEM_PATH, &[("kinfold-context", &current_context)]).await;
     assert_eq!(delete_response.status, 204);
     let deleted_context = delete_response.header("kinfold-context").to_owned();
-    let recreate_response =
-        server.put(ITEM_PATH, &[("kinfold-context", &deleted_context)], "d").await;
-    assert_eq!(recreate_response.status, 204);
+    server.put(ITEM_PATH, &[("kinfold-context", &deleted_context)], "d").await.assert_status(204);
     let other = "/v1/tables/locks/items/other";
     let rejected_response = server.put(other, &[("kinfold-context", &deleted_context)], "d").await;
     rejected_response.assert_problem(400, "invalid_context");
@@ -199,8 +194,7 @@ async fn retried_write_returns_original_response() {
         (retry_response.status, version_headers(&retry_response)),
         (first.status, version_headers(&first))
     );
-    let without_key = server.put(ITEM_PATH, &[("kinfold-attempt", "1")], "a").await;
-    assert_eq!(without_key.status, 204, "{without_key:?}");
+    server.put(ITEM_PATH, &[("kinfold-attempt", "1")], "a").await.assert_status(204);
     for invalid in ["0", "two", "2"] {
         let reply = server.put(ITEM_PATH, &[("kinfold-attempt", invalid)], "a").await;
         reply.assert_problem(400, "bad_request");
@@ -307,7 +301,7 @@ async fn batch_responses_match_single_requests() {
         ]),
     )
     .await;
-    assert_eq!(reply.status, 200, "{reply:?}");
+    reply.assert_status(200);
     let statuses = responses.iter().filter_map(|response| response["status"].as_u64());
     assert_eq!(statuses.collect::<Vec<_>>(), [204, 204, 204, 404, 404, 404]);
     assert!(responses[1].get("version").is_none(), "{responses:?}");
@@ -341,7 +335,7 @@ async fn single_write_can_be_retried_in_batch() {
     let server = serve_strict_table().await;
     let headers = [("idempotency-key", "5c1d"), ("content-type", "application/json")];
     let first = server.put(&format!("{ITEM_PATH}?expires=1h"), &headers, "1").await;
-    assert_eq!(first.status, 204, "{first:?}");
+    first.assert_status(204);
     server.put(ITEM_PATH, &[], "b").await;
     let put = |extra: Value| {
         let mut put = json!({"table": "locks", "partition_key": "k", "value": 1, "expires": "1h"});
@@ -361,7 +355,7 @@ async fn single_write_can_be_retried_in_batch() {
         (&[][..], json!({"r": 1})),
     ] {
         let (rejected_response, _) = send_batch(&server, headers, put(extra)).await;
-        assert_eq!(rejected_response.status, 400, "{rejected_response:?}");
+        rejected_response.assert_status(400);
         assert_eq!(rejected_response.json()["request"], 0);
     }
     let eventual_table_batch = json!([{"put": {"table": "raw", "partition_key": "k", "value": 1,
@@ -389,13 +383,13 @@ async fn item_expires_by_write_ttl_or_table_ttl() {
     let lock = [("if-none-match", "*")];
     let path = format!("{ITEM_PATH}?expires=30s");
     let acquire_response = server.put(&path, &lock, "me").await;
-    assert_eq!(acquire_response.status, 204, "{acquire_response:?}");
+    acquire_response.assert_status(204);
     server.put(&path, &lock, "you").await.assert_problem(412, "precondition_failed");
     let read = server.get(ITEM_PATH).await;
     assert!(read.has_header("kinfold-expires"), "{read:?}");
     advance_time(&server, 20_000).await;
     let renew_response = server.put(&path, &[("if-match", etag_of(&acquire_response))], "me").await;
-    assert_eq!(renew_response.status, 204, "{renew_response:?}");
+    renew_response.assert_status(204);
     advance_time(&server, 20_000).await;
     assert_eq!(server.get(ITEM_PATH).await.status, 200);
     advance_time(&server, 11_000).await;
@@ -406,7 +400,7 @@ async fn item_expires_by_write_ttl_or_table_ttl() {
     }
     server.get(&stale_read_path).await.assert_problem(404, "not_found");
     let next = server.put(&path, &lock, "you").await;
-    assert_eq!(next.status, 204, "{next:?}");
+    next.assert_status(204);
     let version =
         |reply: &TestResponse| reply.header("kinfold-version").parse::<u64>().expect("a number");
     assert!(version(&next) > version(&renew_response));
@@ -450,11 +444,9 @@ async fn strict_table_rejects_inapplicable_settings_and_consistency_change() {
     let expected = json!({"name": "locks", "consistency": "strict", "max_value_bytes": 1 << 20,
         "reconciler": "none", "sort_keys": false, "check_values": false, "folds_with": null});
     assert_eq!(definition, expected);
-    let unchanged_response = server.put(TABLE_PATH, &[], definition.to_string()).await;
-    assert_eq!(unchanged_response.status, 200, "{unchanged_response:?}");
+    server.put(TABLE_PATH, &[], definition.to_string()).await.assert_status(200);
     let explicit_defaults = r#"{"consistency":"strict","n":1,"r":"quorum","quorum":"strict"}"#;
-    let put = server.put(TABLE_PATH, &[], explicit_defaults).await;
-    assert_eq!(put.status, 200, "{put:?}");
+    server.put(TABLE_PATH, &[], explicit_defaults).await.assert_status(200);
     for (invalid, expected_prefix) in [
         (r#"{"consistency":"strict","n":5}"#, "n: "),
         (r#"{"consistency":"strict","r":2}"#, "r: "),

@@ -66,8 +66,7 @@ async fn patch_keeps_unlisted_indexes_on_request() {
 
 #[tokio::test]
 async fn creation_keeps_the_settings_of_a_table_that_arrives_meanwhile() {
-    let cluster = TestCluster::with_nodes(&["a", "b"]).await;
-    let server = serve_cluster(cluster, AccessControl::default()).await;
+    let server = serve_nodes(&["a", "b"]).await;
     let (cluster, node) = (&server.cluster, &server.cluster.nodes[0]);
     // The partition holds the PUT in its first phase.
     cluster.set_partitioned(true);
@@ -84,7 +83,7 @@ async fn creation_keeps_the_settings_of_a_table_that_arrives_meanwhile() {
         cluster.advance_until(|node| node.table_edit_lock().try_lock().is_ok()).await;
     };
     let (response, ()) = tokio::join!(server.put(PATH, &[], r#"{"n":2}"#), deliver_table);
-    assert_eq!(response.status, 200, "{response:?}");
+    response.assert_status(200);
     let definition = cluster.definition("orders").unwrap();
     assert_eq!((definition.n, definition.max_siblings), (2, 7));
 }

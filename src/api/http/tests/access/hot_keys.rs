@@ -8,8 +8,7 @@ use kinfold_causality::id::TableId;
 use kinfold_node::KeyAccess;
 
 use super::*;
-use crate::tests::serve_cluster;
-use crate::tests::test_cluster::TestCluster;
+use crate::tests::serve_nodes;
 
 /// The number of requests after which a node reports a key.
 const REPEATS: u64 = 8;
@@ -26,7 +25,7 @@ impl TestServer {
     async fn hot_key_counts(&self, table: &str, access_key: &str) -> Value {
         let path = format!("/v1/tables/{table}/hot-keys?timeout_ms=60000");
         let reply = self.send_with_key(Method::GET, &path, access_key, "").await;
-        assert_eq!(reply.status, 200, "{reply:?}");
+        reply.assert_status(200);
         let window_ms = INTERVAL_MS + self.cluster.clock.now().monotonic_ms % INTERVAL_MS;
         let count = |rate: &Value| (rate.as_f64().unwrap() * window_ms as f64 / 1e3).round() as u64;
         let to_counts = |key: &Value| {
@@ -108,8 +107,7 @@ async fn hot_keys_require_read_permission_for_their_key() {
 
 #[tokio::test]
 async fn hot_keys_add_up_across_nodes_and_name_unreachable_ones() {
-    let cluster = TestCluster::with_nodes(&["a", "b", "c"]).await;
-    let server = serve_cluster(cluster, AccessControl::default()).await;
+    let server = serve_nodes(&["a", "b", "c"]).await;
     server.sync_hot_key_interval().await;
     let peer = &server.cluster.nodes[1];
     for _ in 0..REPEATS {

@@ -1,8 +1,7 @@
 //! Tests that module logs come from all nodes and show only items that the caller may read.
 
 use super::*;
-use crate::tests::serve_cluster;
-use crate::tests::test_cluster::TestCluster;
+use crate::tests::serve_nodes;
 
 const LOGS_PATH: &str = "/v1/reconcilers/lines/logs";
 
@@ -49,8 +48,7 @@ async fn log_entries_require_read_permission_for_their_item() {
 
 #[tokio::test]
 async fn logs_include_peers_and_name_unreachable_ones() {
-    let cluster = TestCluster::with_nodes(&["a", "b", "c"]).await;
-    let server = serve_cluster(cluster, AccessControl::default()).await;
+    let server = serve_nodes(&["a", "b", "c"]).await;
     fail_merge(&server, "", "ann").await;
     let peer = &server.cluster.nodes[1];
     let digests = peer.catalog().module_digests();

@@ -9,7 +9,7 @@ async fn module_messages_and_versions_require_read_permission() {
     let writer = server.create_key(2, &["write:*", "read:money/other"]).await;
     let definition = r#"{"consistency":"strict","reconciler":"sum"}"#;
     let created = server.send_with_key(Method::PUT, "/v1/tables/money", &admin, definition).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    created.assert_status(201);
     let operations = "/v1/tables/money/items/k/operations";
     assert_eq!(server.send_with_key(Method::POST, operations, &admin, "7").await.status, 200);
 

@@ -60,8 +60,7 @@ async fn change_stream_starts_immediately_and_closes_on_key_revocation() {
     let table = "/v1/tables/raw";
     let authorization = format!("Bearer {key}");
     let headers = [("authorization", &*authorization), ("content-type", "application/json")];
-    let patched = server.send(Method::PATCH, table, &headers, r#"{"changes":"1d"}"#).await;
-    assert_eq!(patched.status, 200, "{patched:?}");
+    server.send(Method::PATCH, table, &headers, r#"{"changes":"1d"}"#).await.assert_status(200);
     let request = format!(
         "GET {table}/changes?wait=30s HTTP/1.1\r\nHost: x\r\nAuthorization: {authorization}\r\n\
          Accept: application/x-ndjson\r\nConnection: close\r\n\r\n"
@@ -69,8 +68,7 @@ async fn change_stream_starts_immediately_and_closes_on_key_revocation() {
     let (mut stream, response_head) = send_raw(&server, request.as_bytes(), "{\"cursor\":").await;
     assert!(response_head.starts_with("HTTP/1.1 200"), "{response_head}");
     let path = format!("{ACCESS_KEYS_PATH}/{}", &key[3..19]);
-    let revoked = server.send_signed(Method::DELETE, &path, &Value::Null, 2).await;
-    assert_eq!(revoked.status, 200);
+    server.send_signed(Method::DELETE, &path, &Value::Null, 2).await.assert_status(200);
     let heartbeats = async {
         loop {
             server.cluster.clock.advance_ms(1_000);

@@ -8,8 +8,7 @@ async fn concurrent_operations_are_applied_serially() {
     let unsupported_response = server.post(&format!("{ITEM_PATH}/operations"), "1").await;
     unsupported_response.assert_problem(405, "method_not_allowed");
     let definition = r#"{"consistency":"strict","reconciler":"sum"}"#;
-    let create_response = server.put("/v1/tables/orders", &[], definition).await;
-    assert_eq!(create_response.status, 201, "{create_response:?}");
+    server.put("/v1/tables/orders", &[], definition).await.assert_status(201);
     let item = "/v1/tables/orders/items/k";
     let operations = format!("{item}/operations");
     let increment = |key: &'static str| {

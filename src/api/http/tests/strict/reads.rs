@@ -7,8 +7,7 @@ use super::*;
 async fn serve_table_with_sort_keys(extra_settings: &str) -> TestServer {
     let server = serve().await;
     let table = format!(r#"{{"consistency":"strict","sort_keys":true{extra_settings}}}"#);
-    let create_response = server.put("/v1/tables/orders", &[], table).await;
-    assert_eq!(create_response.status, 201, "{create_response:?}");
+    server.put("/v1/tables/orders", &[], table).await.assert_status(201);
     server
 }
 
@@ -150,7 +149,7 @@ async fn restore_preserves_item_versions() {
         reply.header("kinfold-version").parse().expect("a number")
     };
     let copies = server.get(&format!("{TABLE_PATH}/copies?r=1")).await;
-    assert_eq!(copies.status, 200, "{copies:?}");
+    copies.assert_status(200);
     let restore = async |table: &str| {
         let path = format!("/v1/tables/{table}");
         let restoring_definition = r#"{"consistency":"strict","restoring":"run"}"#;
@@ -159,10 +158,8 @@ async fn restore_preserves_item_versions() {
         let headers = [("content-type", "application/vnd.kinfold.copies")];
         let mut body = copies.body.to_vec();
         body.truncate(body.len() - 7);
-        let restore_response = server.put(&format!("{path}/copies?w=2"), &headers, body).await;
-        assert_eq!(restore_response.status, 204, "{restore_response:?}");
-        let patch_response = server.send(Method::PATCH, &path, &[], r#"{"restoring":null}"#).await;
-        assert_eq!(patch_response.status, 200, "{patch_response:?}");
+        server.put(&format!("{path}/copies?w=2"), &headers, body).await.assert_status(204);
+        server.send(Method::PATCH, &path, &[], r#"{"restoring":null}"#).await.assert_status(200);
         server.get(&format!("{path}/items/k")).await
     };
     let under_new_name = restore("again").await;
@@ -170,8 +167,7 @@ async fn restore_preserves_item_versions() {
         (&*under_new_name.body, version(&under_new_name)),
         (&b"a"[..], version(&create_response))
     );
-    let delete_response = server.delete(&format!("{TABLE_PATH}?confirm=locks"), &[]).await;
-    assert_eq!(delete_response.status, 204);
+    server.delete(&format!("{TABLE_PATH}?confirm=locks"), &[]).await.assert_status(204);
     let under_old_name = restore("locks").await;
     assert_eq!(&*under_old_name.body, b"a");
     assert!(

@@ -57,7 +57,7 @@ async fn committed_transaction_returns_etags_and_versions() {
         item_request("check", "d", if_absent),
     ];
     let commit_response = transact(&server, &requests).await;
-    assert_eq!(commit_response.status, 200, "{commit_response:?}");
+    commit_response.assert_status(200);
     assert_eq!(statuses(&commit_response), [204, 204, 404, 204]);
     let first = &commit_response.json()["answers"][0];
     let read = server.get("/v1/tables/locks/items/a").await;
@@ -119,7 +119,7 @@ async fn read_only_transaction_returns_snapshot() {
     assert_eq!(transact(&server, &[put_request("a", 1), put_request("b", 2)]).await.status, 200);
     let gets = ["a", "b", "c"].map(|key| item_request("get", key, json!({})));
     let snapshot = transact(&server, &gets).await;
-    assert_eq!(snapshot.status, 200, "{snapshot:?}");
+    snapshot.assert_status(200);
     assert_eq!(statuses(&snapshot), [200, 200, 404]);
     assert_eq!(snapshot.json()["answers"][1]["value"], 2);
 }
@@ -130,7 +130,7 @@ async fn retried_transaction_returns_original_response() {
     let requests = [put_request("a", 1), put_request("b", 2)];
     let key = [("idempotency-key", "order 1")];
     let first = transact_with_headers(&server, &key, &requests).await;
-    assert_eq!(first.status, 200, "{first:?}");
+    first.assert_status(200);
     assert_eq!(transact(&server, &[put_request("a", 7)]).await.status, 200);
     let retry_response = transact_with_headers(&server, &key, &requests).await;
     assert_eq!(retry_response.json(), first.json());
