@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_api::siblings::rfc3339;
 use kinfold_backup::cluster_client::ClusterClient;
 use kinfold_backup::run::BackupPlan;
@@ -112,14 +111,7 @@ pub fn cluster_clients(global_args: &GlobalArgs) -> Result<Vec<ClusterClient>, C
 
 /// Returns a callback that draws a progress spinner on stderr, unless `--json` is set.
 pub fn progress_reporter(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
-    let target =
-        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-    let bar = ProgressBar::with_draw_target(None, target);
-    let style = "{spinner} {msg}: {human_pos} items, {per_sec}, {elapsed}";
-    let bar = match ProgressStyle::with_template(style) {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    };
+    let bar = output.progress_bar(None, "{spinner} {msg}: {human_pos} items, {per_sec}, {elapsed}");
     move |progress| {
         bar.set_message(progress.stage.clone());
         bar.set_position(progress.items);

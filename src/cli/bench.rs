@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_base::clock::SeededRng;
 use kinfold_client::path::segment;
 use kinfold_client::{Access, Client, DEFAULT_TIMEOUT, DialTarget, Request, servers};
@@ -419,15 +418,8 @@ async fn wait_for_interrupt() {
 }
 
 async fn load(plan: &BenchPlan, output: &Output) -> Result<LoadSummary, CliError> {
-    let target =
-        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-    let style =
-        ProgressStyle::with_template("{bar:32} {human_pos} of {human_len} items, {eta} left");
-    let bar = ProgressBar::with_draw_target(Some(plan.key_count), target);
-    let bar = match style {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    };
+    let template = "{bar:32} {human_pos} of {human_len} items, {eta} left";
+    let bar = output.progress_bar(Some(plan.key_count), template);
     let load_summary =
         load::load(plan, &mut |loaded_count| bar.set_position(loaded_count), wait_for_interrupt())
             .await;

@@ -8,7 +8,6 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_api::reconcilers::MAX_MODULE_BYTES;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
 use kinfold_cluster::catalog::ModuleKind;
@@ -20,7 +19,6 @@ use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimit
 use serde_json::{Value, json};
 
 use super::error::CliError;
-use super::output::Output;
 use super::{GlobalArgs, item};
 
 const EXAMPLES: &str = "\
@@ -99,7 +97,8 @@ pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
         .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let clock = SystemClock::new();
     let started_us = clock.now().wall_us;
-    let bar = progress_bar(&output, args.cases);
+    let template = "{bar:32} {human_pos} of {human_len} cases, {per_sec}, {eta} left";
+    let bar = output.progress_bar(Some(args.cases), template);
     let report = laws::check(
         &sandbox,
         &prepared_module,
@@ -132,20 +131,6 @@ pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
             law: counterexample.law.name().to_owned(),
             advice: "fix the module and check it again with the same --seed",
         }),
-    }
-}
-
-/// Returns a progress bar on stderr. It is hidden with `--json` or if stderr is not a terminal.
-fn progress_bar(output: &Output, cases: u64) -> ProgressBar {
-    let target =
-        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-    let style = ProgressStyle::with_template(
-        "{bar:32} {human_pos} of {human_len} cases, {per_sec}, {eta} left",
-    );
-    let bar = ProgressBar::with_draw_target(Some(cases), target);
-    match style {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
     }
 }
 

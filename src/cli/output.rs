@@ -5,6 +5,7 @@ use std::io::{IsTerminal, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_base::logging;
 use serde_json::Value;
 
@@ -80,6 +81,14 @@ impl Output {
     /// Prints a JSON document on a line of its own.
     pub fn json(&self, value: &Value) -> Result<(), CliError> {
         self.line(&value.to_string())
+    }
+
+    /// Returns a progress bar on stderr. It is hidden with `--json` or if stderr is not a terminal.
+    pub fn progress_bar(&self, total: Option<u64>, template: &'static str) -> ProgressBar {
+        let target =
+            if self.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
+        ProgressBar::with_draw_target(total, target).with_style(style)
     }
 
     /// Prints a table, fitted to the terminal width where possible.

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum;
 use hyper::StatusCode;
 use hyper::header::HeaderName;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
 use kinfold_api::dynamodb::BEARER_AUTH_PATH;
 use kinfold_base::backoff::Backoff;
 use kinfold_client::path::segment;
@@ -167,12 +167,9 @@ impl Checkpoint {
 /// Returns a terminal progress bar that counts items, out of `total` if the total is known. Hidden
 /// with `--json`.
 fn progress_bar(output: &Output, message: &'static str, total: Option<u64>) -> ProgressBar {
-    let target =
-        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let template = match total {
         Some(_) => "{msg} {bar:30} {human_pos} of {human_len} items, {eta} left",
         None => "{msg} {human_pos} items",
     };
-    let style = ProgressStyle::with_template(template).expect("a template");
-    ProgressBar::with_draw_target(total, target).with_style(style).with_message(message)
+    output.progress_bar(total, template).with_message(message)
 }
