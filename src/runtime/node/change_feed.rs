@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::Table;
 use kinfold_protocol::changes::{
@@ -31,6 +31,7 @@ use kinfold_strict::storage::StrictStoreRequest;
 use tokio::sync::Notify;
 
 use self::page::PageBuilder;
+use crate::strict_client::table_request;
 use crate::{Node, lock};
 
 /// Timeout for a Raft group's response, long enough to span a leader election.
@@ -256,12 +257,8 @@ impl Node {
         let mut page = PageBuilder::new(groups, limit);
         while let Some(queries) = page.next_round() {
             let requests = queries.into_iter().map(|(partition, query)| StrictItemRequest {
-                partition,
-                // Use a placeholder item key: the Raft group reads only the table id from the key.
-                key: ItemKey::new(table.id, &[0], None),
-                kind: build_request(query),
-                attempt: None,
                 timeout_ms: GROUP_TIMEOUT_MS,
+                ..table_request(table.id, partition, build_request(query))
             });
             let responses = self.execute_strict_batch(requests.collect()).await;
             let batches = responses.into_iter().map(|response| match response {

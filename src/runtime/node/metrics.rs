@@ -10,7 +10,6 @@
 //! Guarantees: recording never fails or blocks for long. Label cardinality is bounded: paths and
 //! keys are never labels.
 
-mod access;
 mod jobs;
 pub mod legacy_format;
 mod machine;
@@ -35,7 +34,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use self::access::UnauthorizedCounter;
 pub use self::jobs::job_metrics;
 pub use self::machine::{protocol_metrics, strict_metrics};
 pub use self::requests::EndpointKind;
@@ -67,7 +65,7 @@ pub struct Metrics {
     in_flight_requests: Gauge,
     read_siblings: Histogram,
     merge_latency: Histogram,
-    unauthorized_requests: UnauthorizedCounter,
+    unauthorized_requests: Family<[(&'static str, &'static str); 2], Counter>,
     background_failures: Family<[(&'static str, &'static str); 1], Counter>,
     connections: Gauge,
     tables: TableMetrics,
@@ -107,7 +105,12 @@ impl Metrics {
             "Merge latency, including queue time",
             merge_latency.clone(),
         );
-        let unauthorized_requests = UnauthorizedCounter::new(&mut registry);
+        let unauthorized_requests = Family::default();
+        registry.register(
+            "insufficient_keys",
+            "Unauthorized requests, served or rejected",
+            unauthorized_requests.clone(),
+        );
         let background_failures = Family::default();
         registry.register(
             "background_failures",
@@ -164,7 +167,7 @@ impl Metrics {
 
     /// Records a request whose access key is missing or does not permit `action`.
     pub fn record_unauthorized(&self, action: &'static str, reason: &'static str) {
-        self.unauthorized_requests.increment(action, reason);
+        self.unauthorized_requests.get_or_create(&[("action", action), ("reason", reason)]).inc();
     }
 
     /// Records the number of siblings found by a client read.
