@@ -395,6 +395,19 @@ fn acknowledged_writes_survive_crash() {
 }
 
 #[test]
+fn startup_waits_for_an_external_write_lock() {
+    let dir = new_temp_dir();
+    open_store(&dir, 1).close();
+    let connection = external_connection(&dir, 0);
+    connection.execute_batch("BEGIN IMMEDIATE").expect("locks");
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        drop(connection);
+    });
+    assert_eq!(open_store(&dir, 1).incarnation(), 7);
+}
+
+#[test]
 fn data_directory_is_locked_exclusively() {
     let (dir, store) = new_store(1);
     let second_open_result = SqliteStore::open(store_options(dir.path(), 1, 7));

@@ -25,7 +25,7 @@ use std::time::Duration;
 use kinfold_base::shared_file::SharedFile;
 use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, ffi};
+use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
 
 use super::vfs::{checkpoint_pacing, wal_buffer};
 use crate::sqlite::{Durability, OpenError};
@@ -189,7 +189,10 @@ pub fn open_writer(
     let descriptor = SharedFile::open_or_create(path, FILE_MODE)
         .map_err(|source| OpenError::io(path, source))?;
     let connect = || wal_buffer::VFS_SHIM.connect(path, OpenFlags::default());
-    let connection = Database::with_descriptor(descriptor, path, connect)?;
+    let mut connection = Database::with_descriptor(descriptor, path, connect)?;
+    // A transaction that has already read does not wait for the write lock, which even an external
+    // reader takes briefly.
+    connection.set_transaction_behavior(TransactionBehavior::Immediate);
     // Set the busy timeout before the first read: an external reader may be checkpointing the WAL
     // as it closes.
     configure_connection(&connection).map_err(sqlite_error)?;
