@@ -35,7 +35,6 @@ mod validation;
 mod witness;
 
 use kinfold_causality::planted_bugs::PlantedBug;
-pub(crate) use kinfold_causality::random as rng;
 
 use crate::linearizability;
 use crate::tests::{assert_bug_detected, seeded_tests};

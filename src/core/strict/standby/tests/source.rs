@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::random::Rng;
 
 use super::model::Bug;
 use crate::derived::KeyPrefix;
-use crate::groups::tests::rng::Rng;
 use crate::request::{Item, ItemAfterChange, StrictRequestId, Version};
 use crate::standby::batch::ItemChange;
 use crate::standby::messages::{
