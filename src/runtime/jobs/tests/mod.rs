@@ -124,7 +124,7 @@ async fn wait_for_job(
     found.expect("a job")
 }
 
-/// Runs a job to its end, and kills its node after each step or during the following one. The job
+/// Runs a job until it finishes, and kills its node after each step or during the following one. The job
 /// can finish only if each leader resumes where the previous one stopped.
 async fn finish_despite_crashes(cluster: &mut MemoryCluster, name: &str, seed: u64) {
     /// Far more than the number of steps in any test.
