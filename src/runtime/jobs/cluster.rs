@@ -92,14 +92,14 @@ impl Cluster {
         self.publish(CatalogChange::SetTable { name: name.into(), definition, base }).await
     }
 
-    /// Returns the options with which one step reads about `max_items` items of a scan, or fewer if
+    /// Returns the options with which one step reads up to `max_items` items of a scan, or fewer if
     /// the items may be large.
     pub fn batch_options(&self, table: &Table, pager: &Pager, max_items: usize) -> PageOptions {
         let groups =
             (self.partition_count() as usize / MIN_PROGRESS_UPDATES).min(pager.pending.len());
-        let groups = groups.clamp(1, MAX_CONCURRENT_GROUPS);
-        let rows = read_batch_size(table).min(max_items).div_ceil(groups);
-        PageOptions { groups, rows, ..PageOptions::default() }
+        let items = read_batch_size(table).min(max_items);
+        let groups = groups.min(items).clamp(1, MAX_CONCURRENT_GROUPS);
+        PageOptions { groups, rows: items / groups, ..PageOptions::default() }
     }
 
     /// Returns the progress of work that consists of `count` scans of all groups. `pager` belongs to

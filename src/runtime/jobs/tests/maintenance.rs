@@ -113,7 +113,7 @@ async fn joining_node_with_the_lowest_id_does_not_stop_jobs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn verification_repairs_missing_and_stale_entries_daily() {
+async fn index_is_repaired_daily_and_after_a_member_is_removed() {
     for seed in seeds() {
         let clock = VirtualClock::default();
         let mut cluster =
@@ -132,8 +132,13 @@ async fn verification_repairs_missing_and_stale_entries_daily() {
         }
         wait_for_job(&cluster, "index_verification", |job| job.state == JobState::Idle).await;
         assert!(!index_is_correct(&node).await);
-        clock.wall_offset.advance_ms(DAY_MS);
-        finish_despite_crashes(&mut cluster, "index_verification", seed).await;
+        if cluster.nodes.len() > 3 {
+            cluster.kill(3);
+            wait_until("d is removed", async || node.remove_member("d").await.is_ok()).await;
+        } else {
+            clock.wall_offset.advance_ms(DAY_MS);
+            finish_despite_crashes(&mut cluster, "index_verification", seed).await;
+        }
         wait_until("the index is correct", async || index_is_correct(&cluster.nodes[0]).await)
             .await;
     }
