@@ -1,10 +1,10 @@
 //! Tests modules that a config file names, and their logs.
 
 use std::fs;
-use std::process::{Command, Output};
 
 use crate::common::{
-    Cluster, ClusterConfig, KINFOLD_BIN, ResponseExt, item_url, read_module, wait_until,
+    Cluster, ClusterConfig, ResponseExt, item_url, read_module, run_offline, wait_for_response,
+    wait_until,
 };
 
 const CONFIG: &str = r#"
@@ -17,10 +17,6 @@ reconciler = "mine"
 [tables.waiting]
 reconciler = "later"
 "#;
-
-fn run_cli(arguments: &[&str]) -> Output {
-    Command::new(KINFOLD_BIN).env_clear().args(arguments).output().expect("the command runs")
-}
 
 #[test]
 fn config_file_deploys_a_module_but_never_replaces_it() {
@@ -42,12 +38,9 @@ fn config_file_deploys_a_module_but_never_replaces_it() {
     let detail = cluster.client(0).put(&item, "trap").assert_error(503, "not_ready");
     assert!(detail.contains("later"), "{detail}");
     cluster.client(0).get(&item_url("other", "k")).assert_error(404, "no_such_table");
-    let upload = "/v1/reconcilers/later?accept=unlawful&timeout_ms=60000";
-    cluster.client(0).put(upload, read_module("test/misbehave.wasm")).assert_status(201);
+    cluster.client(0).upload_module("later", "test/misbehave.wasm");
     for node in [0, 1] {
-        wait_until("the table is created", || {
-            cluster.client(node).put(&item, "trap").status == 204
-        });
+        wait_for_response(204, || cluster.client(node).put(&item, "trap"));
     }
 
     // Node a reports the trap on node b, and names the node that is down.
@@ -56,11 +49,10 @@ fn config_file_deploys_a_module_but_never_replaces_it() {
         reply.header("kinfold-reconcile-error").is_some_and(|error| error.contains("trap"))
     });
     cluster.nodes[2].kill9();
-    let logs =
-        run_cli(&["--endpoint", &cluster.nodes[0].endpoint(), "reconciler", "logs", "later"]);
+    let logs = cluster.nodes[0].cli(&["reconciler", "logs", "later"]);
     let is_trap = |line: &str| line.contains(" b ") && line.contains("failure waiting/k: ");
-    assert!(String::from_utf8_lossy(&logs.stdout).lines().any(is_trap), "{logs:?}");
-    assert!(String::from_utf8_lossy(&logs.stderr).contains("node c is unreachable"), "{logs:?}");
+    assert!(logs.text().lines().any(is_trap), "{}", logs.text());
+    logs.assert_stderr_contains("node c is unreachable");
 
     cluster.nodes[2].wipe_data();
     install(2, "released/lww.wasm");
@@ -83,9 +75,8 @@ fn config_check_rejects_unusable_module_files() {
     ] {
         fs::write(&config, format!("node.name = 'a'\nreconcilers.mine.path = '{path}'"))
             .expect("a file");
-        let output = run_cli(&["config", "check", config.to_str().expect("UTF-8")]);
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{error}");
+        let output = run_offline(&["config", "check", config.to_str().expect("UTF-8")]);
+        let error = output.assert_code_only(2).stderr;
         assert!(error.contains("reconcilers.mine.path") && error.contains(reason), "{error}");
     }
 }

@@ -2,11 +2,10 @@
 //! written in C can be uploaded and used.
 
 use std::sync::Barrier;
-use std::thread;
 
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, ResponseExt, SharedCluster, eventually, item_url,
-    read_module, wait_for_response,
+    Cluster, ClusterConfig, ClusterHandle, ResponseExt, SharedCluster, concurrently, eventually,
+    item_url, read_module, wait_for_response,
 };
 use serde_json::{Value, json};
 
@@ -27,14 +26,9 @@ fn shared_cluster() -> ClusterHandle {
 /// Applies the operations concurrently, each through the given node.
 fn apply_concurrently(cluster: &Cluster, path: &str, operations: &[(usize, Value)]) {
     let barrier = Barrier::new(operations.len());
-    thread::scope(|scope| {
-        for (node, operation) in operations {
-            let barrier = &barrier;
-            scope.spawn(move || {
-                barrier.wait();
-                cluster.client(*node).apply_operation(path, operation.clone())
-            });
-        }
+    concurrently(operations, |(node, operation)| {
+        barrier.wait();
+        cluster.client(*node).apply_operation(path, operation.clone())
     });
 }
 
@@ -84,21 +78,15 @@ fn or_set_keeps_concurrent_adds_from_all_nodes() {
     let cluster = shared_cluster();
     const ADDS_PER_NODE: usize = 20;
     let path = item_url("tags", "busy");
-    thread::scope(|scope| {
-        for node in 0..3 {
-            let (cluster, path) = (&cluster, &path);
-            scope.spawn(move || {
-                for round in 0..ADDS_PER_NODE {
-                    let element = node * ADDS_PER_NODE + round;
-                    let result = cluster
-                        .client(node)
-                        .apply_operation(path, json!({"add_all": [element, "all"]}));
-                    assert!(
-                        result.as_array().expect("an array").contains(&json!(element)),
-                        "the response must include the added element"
-                    );
-                }
-            });
+    concurrently(0..3, |node| {
+        for round in 0..ADDS_PER_NODE {
+            let element = node * ADDS_PER_NODE + round;
+            let result =
+                cluster.client(node).apply_operation(&path, json!({"add_all": [element, "all"]}));
+            assert!(
+                result.as_array().expect("an array").contains(&json!(element)),
+                "the response must include the added element"
+            );
         }
     });
     let mut expected: Vec<Value> = (0..3 * ADDS_PER_NODE).map(Value::from).collect();
@@ -143,8 +131,7 @@ fn c_module_merges_siblings() {
         .json_body();
     assert_eq!(response["laws"]["verdict"], "no counterexample", "{response}");
     assert_eq!(response["size_bytes"], module.len());
-    let definition = json!({"reconciler": "bitmap"}).to_string();
-    cluster.client(0).put("/v1/tables/days", definition).assert_status(201);
+    cluster.client(0).create_table("days", json!({"reconciler": "bitmap"}));
 
     let path = item_url("days", "alice");
     for node in 0..3 {

@@ -143,10 +143,7 @@ fn cluster_keeps_acknowledged_writes_across_kills() {
     for node in &cluster.nodes {
         node.kill9();
     }
-    for node in &cluster.nodes {
-        node.start();
-    }
-    assert!(cluster.wait_healthy());
+    cluster.start_all();
     cluster.wait_no_hints();
     for node in &cluster.nodes {
         assert_writes_durable(node.http(), "&r=all", &acknowledged_writes);

@@ -77,7 +77,7 @@ fn item_expires_on_all_nodes_and_can_be_recreated() {
     });
     // A blind write after expiry does not conflict with the expired values.
     cluster.client(0).put(&raw_item_url, "new").assert_status(204);
-    assert_eq!(cluster.client(1).get(&raw_item_url).assert_status(200).text(), "new");
+    assert_eq!(cluster.client(1).get_text(&raw_item_url), "new");
 
     // An operation on an expired counter starts from zero.
     let counter = item_url("counters", "a");

@@ -172,10 +172,8 @@ fn explains_rendered_data_type() {
 #[test]
 fn explains_failed_merge_with_reason_and_fuel() {
     let cluster = shared_cluster();
-    let upload_path = "/v1/reconcilers/misbehave?accept=unlawful";
-    cluster.client(0).put(upload_path, read_module("test/misbehave.wasm")).assert_status(201);
-    let definition = json!({"reconciler": "misbehave"}).to_string();
-    cluster.client(0).put("/v1/tables/wild", definition).assert_status(201);
+    cluster.client(0).upload_module("misbehave", "test/misbehave.wasm");
+    cluster.client(0).create_table("wild", json!({"reconciler": "misbehave"}));
     for (request, outcome, limit, expected_reason) in [
         ("spin", "failed", json!("fuel"), "fuel"),
         ("hog", "failed", json!("memory"), "memory"),
@@ -220,16 +218,14 @@ fn explains_missing_module() {
     let file = Digest::of(&bytes).to_string().replace("sha256:", "");
     let file = node.data_dir().join("modules").join(format!("{file}.wasm"));
     node.http().put("/v1/reconcilers/gone?accept=unlawful", bytes).assert_status(201);
-    let definition = json!({"reconciler": "gone", "n": 1}).to_string();
-    node.http().put("/v1/tables/bereft", definition).assert_status(201);
+    node.http().create_table("bereft", json!({"reconciler": "gone", "n": 1}));
     let path = item_url("bereft", "k");
     for _ in 0..2 {
         node.http().put(&path, "x").assert_status(204);
     }
     node.stop();
     fs::remove_file(&file).expect("remove module file");
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     let explanation = explain(node, &path, "");
     assert_eq!(
         (&explanation["outcome"], &explanation["status"]),

@@ -4,10 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common::{
-    Cluster, ClusterConfig, Request, ResponseExt, StopOnDrop, eventually, free_port, item_url,
-    kinfold_command, output_of, wait_until,
+    Cluster, ClusterConfig, Node, Reply, Request, ResponseExt, StopOnDrop, eventually, free_port,
+    item_url, kinfold_command, output_of, wait_until,
 };
-use hyper::Method;
 use serde_json::{Value, json};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n\n[tables.limited]\nmax_value_bytes = 100\n";
@@ -34,10 +33,7 @@ fn cluster_forms_in_any_start_order() {
             .client(order[0])
             .put(&format!("{path}?w=all"), format!("turn {round}"))
             .assert_status(204);
-        assert_eq!(
-            cluster.client(order[2]).get(&path).assert_status(200).text(),
-            format!("turn {round}")
-        );
+        assert_eq!(cluster.client(order[2]).get_text(&path), format!("turn {round}"));
         for node in &cluster.nodes {
             node.kill9();
             node.wipe_data();
@@ -60,7 +56,7 @@ fn cluster_restarts_from_stored_membership_without_seeds() {
     }
     assert!(cluster.wait_healthy());
     for node in &cluster.nodes {
-        assert_eq!(node.http().get(&format!("{path}?r=all")).assert_status(200).text(), "v");
+        assert_eq!(node.http().get_text(&format!("{path}?r=all")), "v");
     }
     // A graceful shutdown does not remove a node from the cluster.
     assert_eq!(cluster.nodes[1].stop().code(), Some(0));
@@ -86,7 +82,7 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
     }
     a.wait_ready();
     b.wait_ready();
-    let wait_for_reason = |node: &crate::common::Node, expected: &[&str]| {
+    let wait_for_reason = |node: &Node, expected: &[&str]| {
         eventually("the node says why it is not ready", || {
             let reason = node.readiness_error().ok_or("the node is ready")?;
             if expected.iter().all(|text| reason.contains(text)) { Ok(()) } else { Err(reason) }
@@ -102,17 +98,15 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
 
     // Once node b has a peer, b's stored membership takes precedence over a changed seed list.
     wait_until("b and e are one cluster", || {
-        let has_joined = |node: &crate::common::Node| {
-            node.readiness_error().is_none() && node.members() == ["b", "e"]
-        };
+        let has_joined =
+            |node: &Node| node.readiness_error().is_none() && node.members() == ["b", "e"];
         has_joined(b) && has_joined(e)
     });
     a.http().put(&item_url("raw", "k"), "of a").assert_error(504, "quorum_unmet");
     a.http().put(&format!("{}?w=1", item_url("raw", "k")), "of a").assert_status(204);
     b.kill9();
     b.configure(&[a.address()], TABLE_CONFIG);
-    b.start();
-    b.wait_ready();
+    b.start_and_wait();
     eventually("b names the cluster that it found", || {
         let output = b.log_text();
         if output.contains("other cluster") || output.contains("belongs to cluster") {
@@ -139,42 +133,20 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
     assert_eq!(b.members(), ["b", "e"]);
 }
 
-fn put_table(
-    cluster: &Cluster,
-    node: usize,
-    name: &str,
-    definition: &Value,
-) -> crate::common::Reply {
+fn put_table(cluster: &Cluster, node: usize, name: &str, definition: &Value) -> Reply {
     cluster.client(node).put(&format!("/v1/tables/{name}"), definition.to_string())
-}
-
-/// Waits until every node's definition of the table contains the expected fields.
-#[track_caller]
-fn wait_for_table(cluster: &Cluster, name: &str, expected: &Value) {
-    for node in &cluster.nodes {
-        eventually(&format!("{} knows the table {name}", node.name), || {
-            let response = node.http().get(&format!("/v1/tables/{name}"));
-            let actual = response.json_body();
-            let expected = expected.as_object().expect("an object");
-            if expected.iter().all(|(key, value)| actual[key] == *value) {
-                Ok(())
-            } else {
-                Err(actual.to_string())
-            }
-        });
-    }
 }
 
 #[test]
 fn tables_can_be_created_updated_and_dropped_on_any_node() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     put_table(&cluster, 0, "wishes", &json!({"n": 3, "r": 1, "w": "all"})).assert_status(201);
-    wait_for_table(&cluster, "wishes", &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}));
+    cluster.wait_for_table("wishes", &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}));
     let path = item_url("wishes", "k");
     cluster.client(2).put(&path, "v").assert_status(204);
     put_table(&cluster, 1, "wishes", &json!({"max_value_bytes": "1KiB", "reconciler": "lww"}))
         .assert_status(200);
-    wait_for_table(&cluster, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
+    cluster.wait_for_table("wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
     cluster.client(0).put(&path, vec![0; 1025]).assert_error(413, "too_large");
     // Repeating the same definition is a no-op.
     put_table(&cluster, 2, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}))
@@ -188,7 +160,7 @@ fn tables_can_be_created_updated_and_dropped_on_any_node() {
         node.http().get(&path).assert_error(404, "no_such_table");
     }
     put_table(&cluster, 2, "wishes", &json!({})).assert_status(201);
-    wait_for_table(&cluster, "wishes", &json!({"reconciler": "none"}));
+    cluster.wait_for_table("wishes", &json!({"reconciler": "none"}));
     for node in &cluster.nodes {
         node.http().get(&path).assert_error(404, "not_found");
     }
@@ -205,33 +177,28 @@ fn tables_can_be_created_updated_and_dropped_on_any_node() {
 #[test]
 fn latest_table_change_wins_between_api_and_config_file() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 100}));
+    cluster.wait_for_table("limited", &json!({"max_value_bytes": 100}));
     put_table(&cluster, 1, "limited", &json!({"max_value_bytes": 200})).assert_status(200);
     put_table(&cluster, 1, "made", &json!({})).assert_status(201);
     // An unchanged config file must not undo a later API change on restart.
-    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
-    for node in &cluster.nodes {
-        node.kill9();
-    }
-    for node in &cluster.nodes {
-        node.start();
-    }
-    assert!(cluster.wait_healthy());
-    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
-    wait_for_table(&cluster, "made", &json!({}));
+    cluster.wait_for_table("limited", &json!({"max_value_bytes": 200}));
+    cluster.nodes.iter().for_each(Node::kill9);
+    cluster.start_all();
+    cluster.wait_for_table("limited", &json!({"max_value_bytes": 200}));
+    cluster.wait_for_table("made", &json!({}));
 
     // Editing one node's config file overrides the API change.
     let edited_config = TABLE_CONFIG.replace("= 100", "= 300");
     cluster.nodes[2].stop();
     cluster.nodes[2].configure(&cluster.seeds(), &edited_config);
     cluster.nodes[2].start();
-    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
+    cluster.wait_for_table("limited", &json!({"max_value_bytes": 300}));
     // Restarting the nodes whose files are unchanged does not revert the edit.
     for index in [0, 1] {
         cluster.nodes[index].stop();
         cluster.restart(index);
     }
-    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
+    cluster.wait_for_table("limited", &json!({"max_value_bytes": 300}));
     let path = item_url("limited", "k");
     cluster.client(0).send(Request::put(&path, vec![0; 300])).assert_status(204);
     cluster.client(1).put(&path, vec![0; 301]).assert_error(413, "too_large");
@@ -241,10 +208,8 @@ fn latest_table_change_wins_between_api_and_config_file() {
 fn config_file_edit_changes_only_edited_settings() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let changed_settings = json!({"w": 3, "max_siblings": 50, "reconciler": "lww"});
-    let request =
-        Request::new(hyper::Method::PATCH, "/v1/tables/raw").body(changed_settings.to_string());
-    cluster.client(0).send(request).assert_status(200);
-    wait_for_table(&cluster, "raw", &changed_settings);
+    cluster.client(0).patch("/v1/tables/raw", changed_settings.to_string()).assert_status(200);
+    cluster.wait_for_table("raw", &changed_settings);
     cluster.client(0).put(&item_url("raw", "k"), "v").assert_status(204);
     // Every node logs the change, and the node that received it also logs the client's address.
     wait_until("the change is in the logs", || {
@@ -260,14 +225,13 @@ fn config_file_edit_changes_only_edited_settings() {
         let node = &cluster.nodes[node];
         node.stop();
         node.configure(&cluster.seeds(), &TABLE_CONFIG.replace(from, to));
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     };
     restart_with_edit(1, "[tables.raw]", "[tables.raw]\nmax_value_bytes = \"2MiB\"");
     let expected = json!({
         "w": 3, "max_siblings": 50, "reconciler": "lww", "max_value_bytes": 2 << 20,
     });
-    wait_for_table(&cluster, "raw", &expected);
+    cluster.wait_for_table("raw", &expected);
     let expected_line = "the config file changes table raw: max_value_bytes: 1048576 → 2097152";
     let output = cluster.nodes[1].log_text();
     assert!(output.contains(expected_line), "{output}");
@@ -275,8 +239,8 @@ fn config_file_edit_changes_only_edited_settings() {
     // An edit that would make items unreadable is logged but not applied.
     restart_with_edit(2, "[tables.raw]", "[tables.raw]\nreconciler = \"or-cart\"");
     wait_until("the node says why", || cluster.nodes[2].log_text().contains("--confirm raw"));
-    wait_for_table(&cluster, "raw", &expected);
-    assert_eq!(cluster.client(2).get(&item_url("raw", "k")).assert_status(200).text(), "v");
+    cluster.wait_for_table("raw", &expected);
+    assert_eq!(cluster.client(2).get_text(&item_url("raw", "k")), "v");
 }
 
 /// Runs a `kinfold cluster` command and asserts its exit code. Returns its stdout and stderr.
@@ -311,11 +275,8 @@ fn wait_for_members(cluster: &Cluster, names: &[&str]) {
 }
 
 #[track_caller]
-fn wait_not_ready(node: &crate::common::Node, expected: &str) {
-    eventually(&format!("{} says why it is not ready", node.name), || {
-        let reason = node.readiness_error().ok_or("the node is ready")?;
-        if reason.contains(expected) { Ok(()) } else { Err(reason) }
-    });
+fn wait_not_ready(node: &Node, expected: &str) {
+    node.wait_for_readiness_error(expected);
     node.http().put(&item_url("raw", "k"), "v").assert_error(503, "not_ready");
 }
 
@@ -352,7 +313,7 @@ fn decommissioned_node_can_rejoin_only_when_wiped() {
     wait_not_ready(d, "has left the cluster and may be stopped");
     for key in 0..20 {
         let path = item_url("raw", format!("k{key}"));
-        let read = cluster.client(key % 3).get(&path).assert_status(200).text();
+        let read = cluster.client(key % 3).get_text(&path);
         assert_eq!(read, format!("v{key}"));
         cluster.client(key % 3).put(&format!("{path}?w=all"), "new").assert_status(204);
     }
@@ -444,7 +405,7 @@ fn no_request_fails_during_join_and_leave() {
             assert!(write_count > 0);
             for number in 0..write_count {
                 let path = item_url("raw", format!("c{index}-{number}"));
-                let read = cluster.client((index + 1) % 3).get(&path).assert_status(200).text();
+                let read = cluster.client((index + 1) % 3).get_text(&path);
                 assert_eq!(read, format!("{number}"));
             }
         }
@@ -466,8 +427,7 @@ fn wiped_node_does_not_reapply_stale_config() {
     wait_until("the file's settings are there", || {
         ["raw", "gone"].map(|name| table_ttl(0, name)) == [Some(json!("90d")), Some(json!("90d"))]
     });
-    let remove_ttl = Request::new(Method::PATCH, "/v1/tables/raw").body(r#"{"expire_after":null}"#);
-    cluster.client(0).send(remove_ttl).assert_status(200);
+    cluster.client(0).patch("/v1/tables/raw", r#"{"expire_after":null}"#).assert_status(200);
     cluster.client(0).delete("/v1/tables/gone?confirm=gone").assert_status(204);
 
     let wiped_node = &cluster.nodes[2];

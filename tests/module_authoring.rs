@@ -388,20 +388,14 @@ fn authoring_errors_suggest_a_remedy() {
 
     let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
     let empty = workspace.home.path().join("nothing here");
-    let result = command.env("KINFOLD_WASM_TOOLCHAIN", &empty).output().expect("run command");
-    let result = CommandOutput::from(result);
+    let result = output_of(command.env("KINFOLD_WASM_TOOLCHAIN", &empty));
     if result.code == Some(0) {
         report_skipped("the error for a missing WebAssembly target: this Rust has the target");
         return;
     }
     result.assert_code_only(1).assert_error_contains("contains no toolchain");
     let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
-    let result = command
-        .env_remove("KINFOLD_WASM_TOOLCHAIN")
-        .env("XDG_CACHE_HOME", &empty)
-        .output()
-        .expect("run command");
-    CommandOutput::from(result)
+    output_of(command.env_remove("KINFOLD_WASM_TOOLCHAIN").env("XDG_CACHE_HOME", &empty))
         .assert_code_only(1)
         .assert_error_contains("rustup target add wasm32-unknown-unknown")
         .assert_error_contains("scripts/install-wasm-toolchain.sh");

@@ -15,13 +15,6 @@ fuel = 10_000_000
 [tables.raw]
 "#;
 
-/// Uploads a prebuilt module under `name`, even if it is unlawful, and returns the response body.
-fn upload(cluster: &Cluster, node: usize, name: &str, file: &str) -> Value {
-    // Use a long timeout, because a debug build compiles the module slowly on every node.
-    let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
-    cluster.client(node).put(&path, read_module(file)).assert_status(201).json_body()
-}
-
 fn create_table(cluster: &Cluster, node: usize, name: &str, definition: &Value) {
     let path = format!("/v1/tables/{name}?timeout_ms=60000");
     cluster.client(node).put(&path, definition.to_string()).assert_status(201);
@@ -50,7 +43,7 @@ fn module_status(cluster: &Cluster, node: usize, name: &str) -> Value {
 fn upload_survives_loss_of_receiving_node() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     create_table(&cluster, 0, "before", &json!({}));
-    let response = upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    let response = cluster.client(0).upload_module("mine", "test/misbehave.wasm");
     create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
     // Kill and wipe the node right after it acknowledges.
     cluster.nodes[0].kill9();
@@ -75,7 +68,7 @@ fn upload_survives_loss_of_receiving_node() {
 #[test]
 fn catalog_changes_require_majority() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    cluster.client(0).upload_module("mine", "test/misbehave.wasm");
     cluster.nodes[1].pause();
     cluster.nodes[2].pause();
     let rejection = cluster.client(0).put("/v1/tables/t?timeout_ms=1000", "{}");
@@ -96,7 +89,7 @@ fn catalog_changes_require_majority() {
     cluster.client(0).get("/v1/reconcilers/mine").assert_status(200);
     // With two of three nodes up, changes succeed again.
     cluster.nodes[1].resume();
-    upload(&cluster, 0, "other", "test/misbehave.core.wasm");
+    cluster.client(0).upload_module("other", "test/misbehave.core.wasm");
     create_table(&cluster, 0, "t", &json!({"reconciler": "other"}));
     cluster.nodes[2].resume();
     wait_for_response(200, || cluster.client(2).get("/v1/tables/t"));
@@ -105,13 +98,13 @@ fn catalog_changes_require_majority() {
 #[test]
 fn restarted_node_fetches_missed_module_version() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let first_upload = upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    let first_upload = cluster.client(0).upload_module("mine", "test/misbehave.wasm");
     create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
     let path = item_url("wishes", "k");
     write_siblings(&cluster, 0, &path, "x");
     assert_eq!(wait_for_merged_value(&cluster, 2, &path).0, "xx");
     cluster.nodes[2].kill9();
-    let second_upload = upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
+    let second_upload = cluster.client(0).upload_module("mine", "test/misbehave.core.wasm");
     assert_ne!(first_upload["digest"], second_upload["digest"]);
     cluster.restart(2);
     // While catching up, the node may merge with the old or the new module version, or return
@@ -144,8 +137,9 @@ fn restarted_node_fetches_missed_module_version() {
 fn rollback_skips_pinned_tables_and_is_reversible() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let digest = |response: &Value| response["digest"].as_str().expect("a digest").to_owned();
-    let first_digest = digest(&upload(&cluster, 0, "mine", "test/misbehave.wasm"));
-    let second_digest = digest(&upload(&cluster, 1, "mine", "test/misbehave.core.wasm"));
+    let first_digest = digest(&cluster.client(0).upload_module("mine", "test/misbehave.wasm"));
+    let second_digest =
+        digest(&cluster.client(1).upload_module("mine", "test/misbehave.core.wasm"));
     create_table(&cluster, 0, "follows", &json!({"reconciler": "mine"}));
     let pinned_definition = json!({"reconciler": "mine", "reconciler_digest": second_digest});
     create_table(&cluster, 0, "pinned", &pinned_definition);
@@ -210,7 +204,7 @@ fn rollback_skips_pinned_tables_and_is_reversible() {
 #[test]
 fn module_deletion_is_blocked_while_in_use_and_then_permanent() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    cluster.client(0).upload_module("mine", "test/misbehave.wasm");
     create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
     let path = "/v1/reconcilers/mine?confirm=mine&timeout_ms=60000";
     cluster.client(0).delete("/v1/reconcilers/mine").assert_error(400, "bad_request");
@@ -229,7 +223,7 @@ fn module_deletion_is_blocked_while_in_use_and_then_permanent() {
         wait_for_response(404, || cluster.client(node).get("/v1/reconcilers/mine"));
     }
     // A new module with the same name starts with an empty history.
-    upload(&cluster, 2, "mine", "test/misbehave.core.wasm");
+    cluster.client(2).upload_module("mine", "test/misbehave.core.wasm");
     let document = module_status(&cluster, 2, "mine");
     assert_eq!(document["versions"].as_array().map(Vec::len), Some(1));
     assert_eq!(document["history"].as_array().map(Vec::len), Some(1));
@@ -238,7 +232,7 @@ fn module_deletion_is_blocked_while_in_use_and_then_permanent() {
 #[test]
 fn failing_item_does_not_affect_other_items() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
-    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    cluster.client(0).upload_module("mine", "test/misbehave.wasm");
     let definition = json!({"reconciler": "mine", "n": 1, "r": 1, "w": 1});
     create_table(&cluster, 0, "t", &definition);
     let poison_item = item_url("t", "poison");
@@ -272,8 +266,8 @@ fn failing_item_does_not_affect_other_items() {
 #[test]
 fn failing_module_is_quarantined_until_probe_or_rollback() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
-    upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
-    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    cluster.client(0).upload_module("mine", "test/misbehave.core.wasm");
+    cluster.client(0).upload_module("mine", "test/misbehave.wasm");
     let definition = json!({"reconciler": "mine", "n": 1, "r": 1, "w": 1});
     create_table(&cluster, 0, "t", &definition);
     for number in 0..16 {
@@ -309,7 +303,7 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
         cluster.client(0).get(&healthy_item);
         !is_quarantined()
     });
-    assert_eq!(cluster.client(0).get(&healthy_item).assert_status(200).text(), "xx");
+    assert_eq!(cluster.client(0).get_text(&healthy_item), "xx");
     assert_eq!(cluster.nodes[0].metric(gauge), 0.0);
 
     // Trigger the quarantine again; a rollback must end it immediately.
@@ -322,5 +316,5 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
     let path = "/v1/reconcilers/mine/rollback?timeout_ms=60000";
     let response = cluster.client(0).post(path, "{}").assert_status(200).json_body();
     assert_eq!(response["health"]["quarantined_since"], Value::Null);
-    assert_eq!(cluster.client(0).get(&healthy_item).assert_status(200).text(), "xx");
+    assert_eq!(cluster.client(0).get_text(&healthy_item), "xx");
 }

@@ -27,15 +27,14 @@ fn run_client(
         let path = item_url("raw", format!("{label}-{round}"));
         let value = format!("{label} {round}");
         let (first_node, other) = (nodes[round % 2], nodes[(round + 1) % 2]);
-        let token =
-            cluster.client(first_node).put(&path, value.clone()).assert_status(204).context_token();
-        assert_eq!(cluster.client(other).get(&path).assert_status(200).text(), value);
+        let token = cluster.client(first_node).write(&path, value.clone());
+        assert_eq!(cluster.client(other).get_text(&path), value);
         let updated_value = format!("{value} again");
         cluster
             .client(other)
             .put_with_context(&path, updated_value.clone(), &token)
             .assert_status(204);
-        assert_eq!(cluster.client(first_node).get(&path).assert_status(200).text(), updated_value);
+        assert_eq!(cluster.client(first_node).get_text(&path), updated_value);
         round += 1;
         completed_rounds.fetch_add(1, Ordering::Relaxed);
     }
@@ -50,16 +49,10 @@ fn all_requests_succeed_with_one_node_down() {
         let label = format!("turn{iteration}");
         let updated_item = item_url("raw", format!("{label}-kept"));
         let deleted_item = item_url("raw", format!("{label}-gone"));
-        let deleted_context = cluster
-            .client(dead_node)
-            .put(&format!("{deleted_item}?w=all"), "gone")
-            .assert_status(204)
-            .context_token();
-        let updated_context = cluster
-            .client(dead_node)
-            .put(&format!("{updated_item}?w=all"), "old")
-            .assert_status(204)
-            .context_token();
+        let deleted_context =
+            cluster.client(dead_node).write(&format!("{deleted_item}?w=all"), "gone");
+        let updated_context =
+            cluster.client(dead_node).write(&format!("{updated_item}?w=all"), "old");
 
         let (completed_rounds, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
         let before = thread::scope(|scope| {
@@ -87,10 +80,7 @@ fn all_requests_succeed_with_one_node_down() {
                 .client(live_nodes[0])
                 .put_with_context(&updated_item, "new", &updated_context)
                 .assert_status(204);
-            assert_eq!(
-                cluster.client(live_nodes[1]).get(&updated_item).assert_status(200).text(),
-                "new"
-            );
+            assert_eq!(cluster.client(live_nodes[1]).get_text(&updated_item), "new");
             let request = Request::delete(&deleted_item).context(&deleted_context).unwrap();
             cluster.client(live_nodes[1]).send(request).assert_status(204);
             wait_for_requests(60);
@@ -112,7 +102,7 @@ fn all_requests_succeed_with_one_node_down() {
             cluster.nodes[node].kill9();
         }
         let sole_node = cluster.client(dead_node);
-        assert_eq!(sole_node.get(&format!("{updated_item}?r=1")).assert_status(200).text(), "new");
+        assert_eq!(sole_node.get_text(&format!("{updated_item}?r=1")), "new");
         sole_node.get(&format!("{deleted_item}?r=1")).assert_error(404, "not_found");
         for writer in 0..3 {
             let mut item_count = 0;
@@ -152,8 +142,8 @@ fn only_quorum_of_one_succeeds_with_two_nodes_down() {
         let path = item_url("raw", format!("one-{round}"));
         survivor.put(&format!("{path}?w=1"), "one").assert_status(204);
         survivor.put(&format!("{path}-strict?w=1&quorum=strict"), "one").assert_status(204);
-        assert_eq!(survivor.get(&format!("{path}?r=1")).assert_status(200).text(), "one");
-        assert_eq!(survivor.get(&format!("{existing_item}?r=1")).assert_status(200).text(), "old");
+        assert_eq!(survivor.get_text(&format!("{path}?r=1")), "one");
+        assert_eq!(survivor.get_text(&format!("{existing_item}?r=1")), "old");
 
         let quorum_item = item_url("raw", format!("two-{round}"));
         for query in ["", "?w=2", "?w=all", "?quorum=strict"] {
@@ -185,10 +175,7 @@ fn only_quorum_of_one_succeeds_with_two_nodes_down() {
     for node in [1, 2] {
         let http = cluster.client(node);
         for round in 0..20 {
-            assert_eq!(
-                http.get(&item_url("raw", format!("one-{round}"))).assert_status(200).text(),
-                "one"
-            );
+            assert_eq!(http.get_text(&item_url("raw", format!("one-{round}"))), "one");
             // The four writes that returned 504 were stored anyway, as siblings.
             assert_eq!(http.siblings(&item_url("raw", format!("two-{round}"))).len(), 4);
         }
@@ -213,11 +200,7 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
     let cluster = start_cluster(5);
     let (path, preference) = find_item_with_primary(&cluster, 4, "handed");
     let (dead_node, fallback, non_replica) = (preference[0], preference[3], preference[4]);
-    let context = cluster
-        .client(non_replica)
-        .put(&format!("{path}?w=all"), "before")
-        .assert_status(204)
-        .context_token();
+    let context = cluster.client(non_replica).write(&format!("{path}?w=all"), "before");
     cluster.nodes[dead_node].kill9();
     // `w=all` succeeds immediately, because a fallback replaces the dead primary.
     let request = Request::put(format!("{path}?w=all"), "soon").context(&context).unwrap();
@@ -228,10 +211,7 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
     let request = Request::put(format!("{path}?w=all"), "meanwhile").context(&context).unwrap();
     cluster.client(non_replica).send(request).assert_status(204);
     for node in [fallback, non_replica, preference[1]] {
-        assert_eq!(
-            cluster.client(node).get(&format!("{path}?r=all")).assert_status(200).text(),
-            "meanwhile"
-        );
+        assert_eq!(cluster.client(node).get_text(&format!("{path}?r=all")), "meanwhile");
     }
     let reply = cluster
         .client(non_replica)
@@ -254,8 +234,7 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
         cluster.client(node).put(&format!("{path}?w=all"), path.clone()).assert_status(204);
     }
 
-    cluster.nodes[dead_node].start();
-    cluster.nodes[dead_node].wait_ready();
+    cluster.restart(dead_node);
     cluster.wait_no_hints();
     // After hinted handoff, the restarted node alone has every item for which it is a primary.
     for node in 0..5 {
@@ -271,10 +250,7 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
     let mut primary_item_count = 0;
     for (number, path) in paths.iter().enumerate() {
         if cluster.preference_list("raw", &format!("many-{number}"))[..3].contains(&dead_node) {
-            assert_eq!(
-                sole_node.get(&format!("{path}?r=1&quorum=strict")).assert_status(200).text(),
-                *path
-            );
+            assert_eq!(sole_node.get_text(&format!("{path}?r=1&quorum=strict")), *path);
             primary_item_count += 1;
         }
     }
@@ -286,11 +262,7 @@ fn paused_node_only_blocks_strict_quorums() {
     let cluster = start_cluster(4);
     let (path, preference) = find_item_with_primary(&cluster, 3, "paused");
     let (paused_node, other) = (preference[0], preference[1]);
-    let token = cluster
-        .client(other)
-        .put(&format!("{path}?w=all"), "before")
-        .assert_status(204)
-        .context_token();
+    let token = cluster.client(other).write(&format!("{path}?w=all"), "before");
     // A paused node keeps its connections open, so only a timeout reveals the failure.
     cluster.nodes[paused_node].pause();
     let detail = cluster

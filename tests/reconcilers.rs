@@ -40,18 +40,12 @@ fn shared_cluster() -> ClusterHandle {
 /// Uploads the `misbehave` test module under `name`. The module treats an item's value as a
 /// command, for example `trap` or `spin`.
 fn upload_misbehave(cluster: &Cluster, node: usize, name: &str) -> Value {
-    let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
-    cluster
-        .client(node)
-        .put(&path, read_module("test/misbehave.wasm"))
-        .assert_status(201)
-        .json_body()
+    cluster.client(node).upload_module(name, "test/misbehave.wasm")
 }
 
 /// Creates a table with this reconciler, and waits until every node merges with it.
 fn create_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
-    let definition = json!({"reconciler": reconciler}).to_string();
-    cluster.client(node).put(&format!("/v1/tables/{name}"), definition).assert_status(201);
+    cluster.client(node).create_table(name, json!({"reconciler": reconciler}));
     let probe = item_url(name, "probe");
     for _ in 0..2 {
         cluster.client(node).put(&probe, "probe").assert_status(204);
@@ -168,7 +162,7 @@ fn lawful_component_and_core_module_are_accepted() {
     let path = item_url("cored", "k");
     cluster.client(0).put(&path, "x").assert_status(204);
     cluster.client(1).put(&path, "x").assert_status(204);
-    assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "xx");
+    assert_eq!(cluster.client(2).get_text(&path), "xx");
 }
 
 #[test]
@@ -189,7 +183,7 @@ fn module_failure_affects_only_its_request() {
     let stateful_item = write_siblings("remember");
     for _ in 0..3 {
         assert_eq!(
-            cluster.client(2).get(&stateful_item).assert_status(200).text(),
+            cluster.client(2).get_text(&stateful_item),
             "0",
             "a module must not keep state between calls"
         );
@@ -197,14 +191,14 @@ fn module_failure_affects_only_its_request() {
     // An item without siblings is returned without calling the module.
     let single_value_item = item_url("wild", "lone");
     cluster.client(0).put(&single_value_item, "trap").assert_status(204);
-    assert_eq!(cluster.client(1).get(&single_value_item).assert_status(200).text(), "trap");
+    assert_eq!(cluster.client(1).get_text(&single_value_item), "trap");
 
     // A merge that traps returns the siblings, which the client can then overwrite. The `explain`
     // tests cover the error details.
     let context = cluster.client(2).get(&write_siblings("trap")).assert_status(300).context_token();
     let path = item_url("wild", "trap");
     cluster.client(2).put_with_context(&path, "settled", &context).assert_status(204);
-    assert_eq!(cluster.client(0).get(&path).assert_status(200).text(), "settled");
+    assert_eq!(cluster.client(0).get_text(&path), "settled");
     let health = cluster.client(2).get("/v1/reconcilers/misbehave").assert_status(200).json_body();
     assert!(health["failures"].as_u64() >= Some(1), "{health}");
     assert!(health["folds"].as_u64() > Some(0), "{health}");
@@ -227,7 +221,7 @@ fn lww_keeps_the_newest() {
         cluster.client(round % 3).put(&path, last.clone()).assert_status(204);
     }
     for node in &cluster.nodes {
-        assert_eq!(node.http().get(&format!("{path}?r=all")).assert_status(200).text(), last);
+        assert_eq!(node.http().get_text(&format!("{path}?r=all")), last);
     }
     // `lww` merges eagerly, so blind writes do not accumulate siblings.
     assert!(cluster.client(0).siblings(&path).len() <= 3);
@@ -235,7 +229,7 @@ fn lww_keeps_the_newest() {
     cluster.client(1).delete(&path).assert_status(204);
     cluster.client(2).get(&path).assert_error(404, "not_found");
     cluster.client(0).put(&path, "again").assert_status(204);
-    assert_eq!(cluster.client(1).get(&path).assert_status(200).text(), "again");
+    assert_eq!(cluster.client(1).get_text(&path), "again");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use crate::common::http::runtime;
-use crate::common::{Cluster, ClusterConfig, ResponseExt, StopOnDrop, wait_until};
+use crate::common::{Cluster, ClusterConfig, ResponseExt, StopOnDrop, wait_for_more};
 use kinfold_client::{Answer, Ask, Client, Key};
 
 const TABLE_CONFIG: &str = "[tables.events]\nsort_keys = true\n\n[tables.raw]\n";
@@ -61,12 +61,7 @@ fn scan_is_complete_while_nodes_crash_and_lose_disks() {
                 });
             }
         });
-        let wait_for_more_scans = || {
-            let before = completed_scans.load(Ordering::SeqCst);
-            wait_until("two more scans complete", || {
-                completed_scans.load(Ordering::SeqCst) >= before + 2
-            });
-        };
+        let wait_for_more_scans = || wait_for_more(&completed_scans, 2);
         wait_for_more_scans();
         for node in 0..3 {
             cluster.nodes[node].kill9();

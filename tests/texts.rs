@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, Reply, Request, ResponseExt, SharedCluster, eventually,
-    item_url, read_module, wait_until,
+    item_url, read_module, wait_for_response, wait_until,
 };
 
 const TABLE_CONFIG: &str = r#"
@@ -80,7 +80,7 @@ fn repeated_concurrent_saves_preserve_both_users_edits() {
 #[test]
 fn edit_positions_refer_to_version_in_context() {
     let (cluster, path) = (shared_cluster(), item_url("notes", "typed"));
-    let old_context = cluster.client(0).put(&path, "añ fox").assert_status(204).context_token();
+    let old_context = cluster.client(0).write(&path, "añ fox");
     let first = json!({"at": 0, "insert": "Look: "}).to_string();
     cluster.client(1).post(&format!("{path}/operations"), first).assert_status(200);
 
@@ -109,7 +109,7 @@ fn retried_save_is_applied_once() {
         let request = with_header(Request::put(&path, text.to_owned()), "idempotency-key", text);
         cluster.client(node).send(with_header(request, "kinfold-context", context))
     };
-    let start = cluster.client(0).put(&path, "b").assert_status(204).context_token();
+    let start = cluster.client(0).write(&path, "b");
     save(0, "a-b", &start).assert_status(204);
     let first = save(1, "b-c", &start).assert_status(204).context_token();
     assert_eq!(save(2, "b-c", &start).assert_status(204).context_token(), first);
@@ -121,7 +121,7 @@ fn retried_save_is_applied_once() {
 #[test]
 fn text_survives_context_truncation() {
     let (cluster, path) = (shared_cluster(), item_url("forgetful", "long"));
-    let oldest_context = cluster.client(0).put(&path, "start").assert_status(204).context_token();
+    let oldest_context = cluster.client(0).write(&path, "start");
     for node in [1, 2, 0, 1] {
         let current = read(&cluster, &path);
         let edited_value = format!("{} {node}", current.text());
@@ -141,11 +141,7 @@ fn text_survives_context_truncation() {
 #[test]
 fn list_merges_move_with_batched_save() {
     let (cluster, path) = (shared_cluster(), item_url("plans", "today"));
-    let start = cluster
-        .client(0)
-        .put(&path, r#"["wash", {"buy": 1}, "rest"]"#)
-        .assert_status(204)
-        .context_token();
+    let start = cluster.client(0).write(&path, r#"["wash", {"buy": 1}, "rest"]"#);
     let move_request = operation_request(&path, json!({"at": 2, "move": 1, "to": 0}), &start);
     cluster.client(1).send(move_request).assert_status(200);
     let edited_value = json!(["wash", "rest", {"buy": 1}, "cook"]);
@@ -180,13 +176,10 @@ fn equivalent_merge_results_with_different_bytes_converge() {
     let module = read_module("test/unsorted.wasm");
     let response = cluster.client(0).put("/v1/reconcilers/words", module);
     assert_eq!(response.assert_status(201).json_body()["laws"]["verdict"], "no counterexample");
-    let definition = json!({"reconciler": "words", "r": 1, "w": 1}).to_string();
-    cluster.client(0).put("/v1/tables/words", definition).assert_status(201);
+    cluster.client(0).create_table("words", json!({"reconciler": "words", "r": 1, "w": 1}));
     let path = item_url("words", "colours");
     for node in &cluster.nodes {
-        wait_until("the node has the table", || {
-            node.http().put(&item_url("words", "other"), "").status == 204
-        });
+        wait_for_response(204, || node.http().put(&item_url("words", "other"), ""));
     }
     [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill9());
     for (node, words) in [(0, ["red", "blue"]), (1, ["blue", "red"])] {
@@ -198,7 +191,7 @@ fn equivalent_merge_results_with_different_bytes_converge() {
             let put = || cluster.client(node).try_send(Request::put(&path, word));
             wait_until("the write succeeds", || put().is_ok_and(|reply| reply.status == 204));
         }
-        assert_eq!(cluster.client(node).get(&path).assert_status(200).text(), words.join(" "));
+        assert_eq!(cluster.client(node).get_text(&path), words.join(" "));
     }
     [0, 2].into_iter().for_each(|node| cluster.nodes[node].start());
     // With `r = 1`, each node reads only its own replica, so convergence does not depend on read

@@ -100,6 +100,6 @@ fn cross_origin_requests_are_rejected_unless_origin_is_allowed() {
     cluster.restart(0);
     let dom = render_page(&browser, port);
     assert!(dom.contains("put: cors 204; read: cors 200;"), "{dom}");
-    assert_eq!(http.get(&item_url("raw", "a")).assert_status(200).text(), "theirs");
-    assert_eq!(http.get(&item_url("counts", "a")).assert_status(200).text(), "1");
+    assert_eq!(http.get_text(&item_url("raw", "a")), "theirs");
+    assert_eq!(http.get_text(&item_url("counts", "a")), "1");
 }

@@ -14,8 +14,7 @@ fn start_secured_node() -> Cluster {
     let access = format!("[access]\nsecret_file = {secret:?}\nmode = \"enforce\"\n");
     let node = &cluster.nodes[0];
     node.configure(&cluster.seeds(), &access);
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     cluster
 }
 

@@ -6,14 +6,17 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::{self, ScopedJoinHandle};
+use std::thread;
 
 use kinfold_client::{Access, Client, DEFAULT_TIMEOUT};
 use serde_json::Value;
 
 use super::{run_cli, run_cli_ok};
 use crate::common::http::runtime;
-use crate::common::{Cluster, ClusterConfig, HttpClient, ResponseExt, eventually, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, HttpClient, ResponseExt, StopOnDrop, eventually, wait_for_more,
+    wait_for_response, wait_until,
+};
 
 const TABLE_CONFIG: &str = "[tables.notes]\nreconciler = \"lww\"\n";
 /// Minimum number of client requests that must complete between two rollout steps.
@@ -46,10 +49,7 @@ impl AuthRollout {
 
     #[track_caller]
     fn wait_for_traffic(&self) {
-        let target = self.completed_requests.load(Ordering::Relaxed) + MIN_REQUESTS_PER_STEP;
-        wait_until("clients are served", || {
-            self.completed_requests.load(Ordering::Relaxed) >= target
-        });
+        wait_for_more(&self.completed_requests, MIN_REQUESTS_PER_STEP);
     }
 
     /// Writes and reads until stopped, like an application. The client library retries where that
@@ -80,18 +80,16 @@ impl AuthRollout {
     fn with_traffic<T>(&self, name: &str, access: &Access, work: impl FnOnce() -> T) -> T {
         self.stop.store(false, Ordering::Relaxed);
         thread::scope(|scope| {
-            let client: ScopedJoinHandle<()> = scope.spawn(|| self.run_client(name, access));
+            let _stop = StopOnDrop(&self.stop);
+            scope.spawn(|| self.run_client(name, access));
             self.wait_for_traffic();
-            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-            self.stop.store(true, Ordering::Relaxed);
-            client.join().expect("no request failed");
-            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            work()
         })
     }
 
     /// Returns the sum of a node's metrics whose names start with `name`.
     fn metric_sum(&self, index: usize, name: &str) -> f64 {
-        let metrics = self.cluster.client(index).get("/metrics").assert_status(200).text();
+        let metrics = self.cluster.client(index).get_text("/metrics");
         let lines = metrics.lines().filter(|line| line.starts_with(name));
         lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
     }
@@ -202,9 +200,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     for node in &rollout.cluster.nodes {
         let endpoint = format!("https://{}", node.address());
         let old_key_client = HttpClient::with_access(&endpoint, &with_key(&old));
-        wait_until("the node knows that it is revoked", || {
-            old_key_client.get("/v1/tables/notes/items/none").status.as_u16() == 401
-        });
+        wait_for_response(401, || old_key_client.get("/v1/tables/notes/items/none"));
         old_key_client.get("/v1/tables/notes/items/none").assert_error(401, "revoked");
         // The log names the revoked access key once, not per request. Wait for the line, because
         // logging is asynchronous.

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{BackupFixture, TABLE_CONFIG};
 use crate::common::{
-    Cluster, ClusterConfig, KINFOLD_BIN, ResponseExt, eventually, free_port, item_url,
+    Cluster, ClusterConfig, KINFOLD_BIN, ResponseExt, eventually, free_port, item_url, output_of,
     report_skipped, wait_for_child,
 };
 
@@ -98,12 +98,8 @@ fn documented_disaster_recovery_restores_cluster() {
         panic!("unexpected steps in the page: {steps:?}");
     };
     let run = |script: &str| {
-        let output = bash_command(dir, &endpoints, script).output().expect("run command");
-        let output_text = String::from_utf8_lossy(&output.stderr).into_owned();
-        (
-            output.status.success(),
-            String::from_utf8_lossy(&output.stdout).into_owned() + &output_text,
-        )
+        let output = output_of(&mut bash_command(dir, &endpoints, script));
+        (output.code == Some(0), output.text() + &output.stderr)
     };
     let (succeeded, output_text) = run(verify_step);
     assert!(succeeded, "{verify_step}: {output_text}");
@@ -195,9 +191,7 @@ fn read_with_duckdb(fixture: &BackupFixture) {
         return;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backup/look.py");
-    let output =
-        Command::new(python).arg(script).arg(fixture.backup_path()).output().expect("run command");
-    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{output:?}");
+    let output = output_of(Command::new(python).arg(script).arg(fixture.backup_path()));
+    let stdout = output.assert_exit_code(0).text();
     assert!(stdout.contains("items 1") && stdout.contains("Alice"), "{stdout}");
 }

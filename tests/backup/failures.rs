@@ -217,7 +217,7 @@ fn restore_killed_while_replacing_empty_table_resumes() {
     fixture.run(&restore, 0);
     // The restored value does not conflict with the tombstone, which was dropped with the old
     // table.
-    assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "value");
+    assert_eq!(cluster.client(2).get_text(&path), "value");
 }
 
 #[test]

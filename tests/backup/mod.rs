@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{Cluster, KINFOLD_BIN, ResponseExt};
+use crate::common::{Cluster, KINFOLD_BIN, ResponseExt, output_of};
 use rusqlite::Connection;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -77,14 +77,8 @@ impl BackupFixture {
     /// otherwise.
     #[track_caller]
     fn run(&self, arguments: &[&str], exit_code: i32) -> Value {
-        let output = self.command(arguments).output().expect("run command");
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert_eq!(output.status.code(), Some(exit_code), "{arguments:?}: {stdout}{stderr}");
-        match exit_code {
-            0 => serde_json::from_str(&stdout).unwrap_or_else(|_| panic!("{stdout}")),
-            _ => Value::String(stderr),
-        }
+        let output = output_of(&mut self.command(arguments)).assert_code_only(exit_code);
+        if exit_code == 0 { output.json() } else { Value::String(output.stderr) }
     }
 
     /// Asserts that a command fails with `exit_code` and that its stderr contains `expected`.

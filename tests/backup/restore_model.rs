@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::common::http::with_header;
-use crate::common::{ClusterConfig, HttpClient, item_url, wait_until};
+use crate::common::{ClusterConfig, HttpClient, item_url, output_of, wait_until};
 
 fn now_us() -> u64 {
     SystemClock::new().now().wall_us
@@ -415,9 +415,7 @@ fn inexact_restores_of_items_and_of_all_tables_warn() {
     scenario.run(&[Step::Backup]);
     let assert_warns = |options: &[&str], warning: &str| {
         let mut command = scenario.fixture.command(&["restore", "all.backup", "--at", &between.at]);
-        let output = command.args(options).output().expect("run command");
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && stderr.contains(warning), "{stderr}");
+        output_of(command.args(options)).assert_exit_code(0).assert_stderr_contains(warning);
     };
     assert_warns(&["--table", "source", "--key", "0", "--into", "source"], "has no history");
     scenario.drop_table("source");

@@ -259,7 +259,7 @@ fn single_items_are_restored_into_live_table() {
     assert_eq!(cluster.client(1).get(&alice).text(), "worse", "a dry run writes nothing");
     restore_into("profiles", "alice", &[]);
     assert_eq!(
-        cluster.client(1).get(&alice).assert_status(200).text(),
+        cluster.client(1).get_text(&alice),
         "{\"n\": 1.50,\n \"pi\": 3.14159265358979323846}"
     );
     assert_eq!(restore_into("profiles", "alice", &[])[0]["done"], "is the same now");
@@ -270,7 +270,7 @@ fn single_items_are_restored_into_live_table() {
     assert_eq!(cluster.client(1).get(&item_url("counters", "visits")).json_body(), json!(7));
     let events = restore_into("events", "alice", &["--sort-key", "2"]);
     assert_eq!(events.as_array().map(Vec::len), Some(1), "{events}");
-    assert_eq!(cluster.client(1).get(&second).assert_status(200).text(), "two");
+    assert_eq!(cluster.client(1).get_text(&second), "two");
     restore_into("raw", "conflict", &[]);
     assert_eq!(cluster.client(2).siblings(&item_url("raw", "conflict")).len(), 2);
     let missing_key_args =
@@ -326,6 +326,6 @@ fn deleted_item_is_restored_without_conflict() {
         cluster.client(1).delete(&path).assert_status(204);
         fixture.run(&["restore", "all.backup", "--all"], 0);
         // The restored value must not conflict with the tombstone of the earlier delete.
-        assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "value");
+        assert_eq!(cluster.client(2).get_text(&path), "value");
     }
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::proxy::{PAYLOAD_TOO_LARGE_RESPONSE, TestProxy, content_length};
 use super::{BackupFixture, query, table_contents};
-use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url};
+use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, output_of};
 
 /// Enough siblings to exceed the size of one restore batch.
 const SIBLING_COUNT: usize = 17;
@@ -65,14 +65,12 @@ fn rejected_item_is_reported_and_rest_is_restored() {
         ..TestProxy::default()
     };
     let proxied_fixture = BackupFixture { endpoints: proxy.start(&cluster), ..fixture };
-    let output =
-        proxied_fixture.command(&["restore", "all.backup", "--all"]).output().expect("run command");
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("a report");
+    let output = output_of(&mut proxied_fixture.command(&["restore", "all.backup", "--all"]));
+    let report = output.assert_code_only(1).json();
     assert_eq!(report["refused"][0]["name"], "notes/large", "{report}");
     assert_eq!(report["refused"].as_array().map(Vec::len), Some(1));
     for path in [item_url("notes", "n7"), item_url("other", "k")] {
-        assert_eq!(cluster.client(0).get(&path).assert_status(200).text(), "small");
+        assert_eq!(cluster.client(0).get_text(&path), "small");
     }
     cluster.client(0).get(&large_item_url).assert_status(404);
 }

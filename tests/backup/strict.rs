@@ -1,7 +1,7 @@
 //! Tests that restoring a strict table preserves item versions and never reuses a version.
 
 use super::*;
-use crate::common::{ClusterConfig, Reply, item_url};
+use crate::common::{ClusterConfig, item_url, item_version};
 
 const TABLE_CONFIG: &str = r#"
 [tables.locks]
@@ -16,11 +16,6 @@ sort_keys = true
 consistency = "strict"
 reconciler = "pn-counter"
 "#;
-
-fn version(response: &Reply) -> u64 {
-    let version = response.header("kinfold-version").expect("a version");
-    version.parse().expect("an integer")
-}
 
 #[test]
 fn restore_preserves_strict_item_versions() {
@@ -54,17 +49,17 @@ fn restore_preserves_strict_item_versions() {
     restore("locks", "again");
     let restored_item = node.get(&item_url("again", "k7")).assert_status(200);
     assert_eq!(
-        (restored_item.text(), version(&restored_item)),
-        ("second".to_owned(), version(&update_response))
+        (restored_item.text(), item_version(&restored_item)),
+        ("second".to_owned(), item_version(&update_response))
     );
     node.get(&item_url("again", "k8")).assert_error(404, "not_found");
     assert!(
-        version(&node.put(&item_url("again", "k7"), "third").assert_status(204))
-            > version(&restored_item)
+        item_version(&node.put(&item_url("again", "k7"), "third").assert_status(204))
+            > item_version(&restored_item)
     );
     restore("numbers", "sums");
     let sum = node.get(&item_url("sums", "n")).assert_status(200);
-    assert_eq!((sum.text(), version(&sum)), ("7".to_owned(), version(&counter_response)));
+    assert_eq!((sum.text(), item_version(&sum)), ("7".to_owned(), item_version(&counter_response)));
     assert_eq!(add("sums").text(), "14");
 
     // After a restore under a previously used table name, item versions are higher than any in the
@@ -74,7 +69,7 @@ fn restore_preserves_strict_item_versions() {
     restore("locks", "locks");
     let recreated_item = node.get(&item_url("locks", "k7")).assert_status(200);
     assert_eq!(recreated_item.text(), "second");
-    assert!(version(&recreated_item) > version(&last_write));
+    assert!(item_version(&recreated_item) > item_version(&last_write));
     // Restoring an item into a live table is a normal write, which increases the item's version.
     node.put(&item_url("locks", "k7"), "wrong").assert_status(204);
     let restore_args =
@@ -82,5 +77,5 @@ fn restore_preserves_strict_item_versions() {
     fixture.run(&restore_args, 0);
     let repaired_item = node.get(&item_url("locks", "k7")).assert_status(200);
     assert_eq!(repaired_item.text(), "second");
-    assert!(version(&repaired_item) > version(&recreated_item));
+    assert!(item_version(&repaired_item) > item_version(&recreated_item));
 }

@@ -490,10 +490,7 @@ impl ConformanceRunner<'_> {
                 let node = self.node(args);
                 // Start the node inside `block_in_place`: `wait_ready` calls `block_on`, which is
                 // not allowed directly in an async task.
-                return tokio::task::block_in_place(|| {
-                    node.start();
-                    node.wait_ready();
-                });
+                return tokio::task::block_in_place(|| node.start_and_wait());
             }
             "changes" => Ok(self.changes(args, expected).await),
             _ if step["eventually"] == true => self.poll(verb, args, expected).await,

@@ -6,20 +6,16 @@ use std::process::{Command, Stdio};
 use kinfold_client::Request;
 use serde_json::json;
 
-use super::{CommandOutput, cli_command, run_cli};
+use super::{cli_command, run_ok};
 use crate::common::{
     Cluster, ClusterConfig, KINFOLD_BIN, LaunchOptions, Node, ResponseExt, cancel_kill_on_exit,
-    item_url, kill_on_exit, module_cache, report_skipped, signals, wait_for_child, wait_until,
+    item_url, kill_on_exit, module_cache, output_of, report_skipped, run_offline, signals,
+    wait_for_child, wait_until,
 };
 
 fn send_sighup(node: &Node) {
     let status = Command::new("kill").args(["-s", "HUP", &node.pid().to_string()]).status();
     assert!(status.expect("run kill").success());
-}
-
-/// Runs a CLI command that needs no server.
-fn run_offline(arguments: &[&str]) -> CommandOutput {
-    cli_command("http://127.0.0.1:1", arguments).output().expect("run command").into()
 }
 
 /// Returns launch options without a controlling terminal. With a terminal, SIGHUP would shut the
@@ -33,8 +29,7 @@ fn sighup_reloads_config() {
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
     let node = &cluster.nodes[0];
     node.set_launch(detached_launch_options());
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     let file = cluster.dir().join(&node.name).join("node.toml");
     let text = fs::read_to_string(&file).expect("its config");
     let updated_config =
@@ -98,9 +93,7 @@ fn node_exits_when_its_terminal_closes() {
         report_skipped("`script` not found; it is needed to create a terminal");
         return;
     };
-    wait_until("the node is ready", || {
-        node.http().try_send(Request::get("/readyz")).is_ok_and(|response| response.status == 200)
-    });
+    wait_until("the node is ready", || node.readiness_error().is_none());
     terminal.kill().expect("kill process");
     terminal.wait().expect("wait for process");
     wait_until("the node has exited", || node.http().try_send(Request::get("/healthz")).is_err());
@@ -110,21 +103,19 @@ fn node_exits_when_its_terminal_closes() {
 fn drained_node_fails_readiness_but_serves_requests() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
     let node = &cluster.nodes[0];
-    let stdout = run_cli(&cluster, 0, &["cluster", "drain"]).assert_exit_code(0).text();
+    let stdout = run_ok(&cluster, 0, &["cluster", "drain"]).text();
     assert!(stdout.contains("is draining and still serves"), "{stdout}");
     let reason = node.readiness_error().expect("a drained node is not ready");
     assert!(reason.contains("cluster drain --end"), "{reason}");
     let put_response = node.http().put(&item_url("raw", "late"), "v").assert_status(204);
     assert_eq!(put_response.header("connection"), Some("close"));
-    run_cli(&cluster, 0, &["cluster", "drain", "--end"]).assert_exit_code(0);
+    run_ok(&cluster, 0, &["cluster", "drain", "--end"]);
     assert_eq!(node.readiness_error(), None);
     let read = node.http().get(&item_url("raw", "late")).assert_status(200);
     assert_eq!(read.header("connection"), None);
     let two_endpoints = format!("{0},{0}", node.endpoint());
-    let error_output = cli_command(&two_endpoints, &["cluster", "drain"]).output();
-    CommandOutput::from(error_output.expect("run command"))
-        .assert_exit_code(2)
-        .assert_stderr_contains("--endpoint");
+    output_of(&mut cli_command(&two_endpoints, &["cluster", "drain"]))
+        .assert_fails(2, "--endpoint");
 }
 
 #[test]

@@ -1,17 +1,15 @@
 //! Tests `kinfold dev --nodes`, which applications use as a test fixture.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Stdio;
 
 use serde_json::{Value, json};
 
 use super::{CommandOutput, cli_command};
 use crate::common::{
-    HttpClient, ResponseExt, cancel_kill_on_exit, item_url, kill_on_exit, signals, wait_for_child,
-    wait_until,
+    DevCluster, HttpClient, ResponseExt, cancel_kill_on_exit, item_url, kill_on_exit,
+    kinfold_command, run_offline, signals, wait_for_child, wait_until,
 };
 
 /// Runs `test` against a single dev node.
@@ -25,24 +23,13 @@ fn with_one_node(dir: &Path, options: &[&str], test: impl FnOnce(&HttpClient)) {
 /// Starts one dev node per site with temporary files and cache under `dir`, passes the command's
 /// output to `test`, and stops the nodes.
 fn with_dev(dir: &Path, options: &[&str], test: impl FnOnce(&Value)) {
-    let arguments = ["dev", "--nodes", "1", "--port-base", "0", "--json"];
-    let mut child = cli_command("http://127.0.0.1:1", &arguments)
-        .args(options)
-        .env("TMPDIR", dir)
-        .env("XDG_CACHE_HOME", dir.join("caches"))
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("run command");
-    kill_on_exit(&child);
-    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    let line = lines.next().expect("a line").expect("text");
-    let cluster_info: Value = serde_json::from_str(&line).expect("JSON");
-    assert_eq!(cluster_info["nodes"].as_array().map(Vec::len), Some(1), "{cluster_info}");
-    test(&cluster_info);
-    signals::terminate(&child);
-    assert_eq!(wait_for_child(&mut child).code(), Some(0));
-    cancel_kill_on_exit(&child);
-    let data_dir = cluster_info["data_dir"].as_str().expect("a directory");
+    let mut command = kinfold_command(&["dev", "--nodes", "1"]);
+    command.args(options).env("TMPDIR", dir).env("XDG_CACHE_HOME", dir.join("caches"));
+    let mut dev = DevCluster::start(&mut command);
+    assert_eq!(dev.info["nodes"].as_array().map(Vec::len), Some(1), "{}", dev.info);
+    test(&dev.info);
+    dev.stop();
+    let data_dir = dev.info["data_dir"].as_str().expect("a directory");
     assert!(data_dir.starts_with(dir.to_str().expect("text")) && !Path::new(data_dir).exists());
 }
 
@@ -99,7 +86,7 @@ fn replication_commands_manage_two_secure_dev_sites() {
         wait_until("the write reaches the first site", || {
             run(first, "get raw both").code == Some(0)
         });
-        run(second, "put accounts ada 2").assert_exit_code(4).assert_stderr_contains("read_only");
+        run(second, "put accounts ada 2").assert_fails(4, "read_only");
         for (verb, is_paused) in [("pause", true), ("resume", false)] {
             let status = succeed(first, &format!("replication {verb} site-2 --json")).json();
             assert_eq!(status["paused"], is_paused);
@@ -108,9 +95,7 @@ fn replication_commands_manage_two_secure_dev_sites() {
         let key = format!("--source-key-file {}", text(&first["key_file"]));
         let source = format!("--from {} {key} --source-ca {}", url(first), text(&first["ca"]));
         succeed(second, &format!("replication add site-1 {source} --table accounts --table raw"));
-        run(second, "replication verify site-1")
-            .assert_exit_code(2)
-            .assert_stderr_contains("--source-key-file");
+        run(second, "replication verify site-1").assert_fails(2, "--source-key-file");
         let verify = format!("replication verify site-1 {key} --json");
         assert_eq!(succeed(second, &verify).json()["tables"][0]["items"], 1);
 
@@ -149,7 +134,6 @@ fn signal_during_the_announcement_stops_dev() {
     while stdout.write(&[0; 4096]).is_ok() {}
     stdout.set_nonblocking(false).unwrap();
     let mut child = cli_command("http://127.0.0.1:1", &["dev", "--nodes", "1", "--port-base", "0"])
-        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
         .stdout(OwnedFd::from(stdout))
         .spawn()
         .expect("run command");
@@ -170,8 +154,5 @@ fn dev_rejects_data_dir_of_larger_cluster() {
     std::fs::create_dir(dir.path().join("b")).unwrap();
     let data_dir = dir.path().to_str().expect("text");
     let arguments = ["dev", "--nodes", "1", "--port-base", "0", "--data-dir", data_dir];
-    let output: CommandOutput =
-        cli_command("http://127.0.0.1:1", &arguments).output().expect("run command").into();
-    assert_eq!(output.code, Some(2), "{}", output.stderr);
-    assert!(output.stderr.contains("--nodes 2"), "{}", output.stderr);
+    run_offline(&arguments).assert_code_only(2).assert_stderr_contains("--nodes 2");
 }

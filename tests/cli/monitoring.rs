@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::{run_cli, shared_cluster};
+use super::{run_cli, run_ok, shared_cluster};
 use crate::common::{ResponseExt, item_url, wait_until};
 
 /// Metrics that the test cluster does not export, because they require backups, authentication,
@@ -44,10 +44,10 @@ fn metric_names(text: &str) -> BTreeSet<String> {
 fn referenced_metrics_are_exported_and_documented() {
     let cluster = shared_cluster();
     let node = &cluster.nodes[0];
-    run_cli(&cluster, 0, &["put", "raw", "watched", "1"]).assert_exit_code(0);
+    run_ok(&cluster, 0, &["put", "raw", "watched", "1"]);
     node.http().get(&item_url("raw", "watched")).assert_status(200);
     node.http().get("/v1/tables/feed/changes").assert_status(200);
-    let text = node.http().get("/metrics").assert_status(200).text();
+    let text = node.http().get_text("/metrics");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let exported_metrics: BTreeSet<String> =
         types.filter_map(|line| line.split(' ').next().map(str::to_owned)).collect();
@@ -90,7 +90,7 @@ fn referenced_metrics_are_exported_and_documented() {
 #[test]
 fn hot_keys_from_another_node_are_printed_safely() {
     let cluster = shared_cluster();
-    run_cli(&cluster, 0, &["table", "set", "skewed"]).assert_exit_code(0);
+    run_ok(&cluster, 0, &["table", "set", "skewed"]);
     let hot = |flags: &[&str]| run_cli(&cluster, 1, &[&["table", "hot", "skewed"], flags].concat());
     // Repeat the reads until they are listed, because they leave the window if the test stalls.
     wait_until("the key is listed", || {
@@ -103,7 +103,5 @@ fn hot_keys_from_another_node_are_printed_safely() {
             && text.contains("primaries")
             && text.contains(r"a\u001bb")
     });
-    run_cli(&cluster, 0, &["table", "hot", "absent"])
-        .assert_exit_code(3)
-        .assert_stderr_contains("kinfold table list");
+    run_cli(&cluster, 0, &["table", "hot", "absent"]).assert_fails(3, "kinfold table list");
 }

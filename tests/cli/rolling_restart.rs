@@ -71,8 +71,7 @@ fn a_rolling_restart_fails_no_request() {
         stop: AtomicBool::new(false),
         successful_requests: AtomicU64::new(0),
     };
-    let addresses = cluster.nodes.iter().map(|node| node.address());
-    let addresses: Vec<String> = addresses.collect();
+    let addresses = cluster.seeds();
     // Each client has its own keep-alive connections.
     let connect = || -> Vec<HttpClient> {
         let nodes = addresses.iter();

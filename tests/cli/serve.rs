@@ -10,15 +10,14 @@ use serde_json::json;
 use super::{CommandOutput, cli_command};
 use crate::common::{
     Cluster, ClusterConfig, LaunchOptions, Node, ResponseExt, cancel_kill_on_exit, free_port,
-    item_url, kill_on_exit, module_cache, signals, wait_for_child, wait_until,
+    item_url, kill_on_exit, module_cache, run_offline, signals, wait_for_child, wait_until,
 };
 
 /// Runs `kinfold serve` with the given config text and waits for it to exit.
 fn run_serve(dir: &Path, text: &str) -> CommandOutput {
     let path: PathBuf = dir.join("node.toml");
     fs::write(&path, text).unwrap();
-    let arguments = ["serve", "--config", path.to_str().unwrap()];
-    cli_command("http://127.0.0.1:1", &arguments).output().expect("run command").into()
+    run_offline(&["serve", "--config", path.to_str().unwrap()])
 }
 
 #[test]
@@ -35,19 +34,15 @@ fn config_errors_name_the_key_and_the_line() {
         ("[node]\nname = \"a\"\n[serving]\nscheduling = \"idle\"\n", 4, "scheduling"),
         ("[node]\nname = \n", 2, ""),
     ] {
-        let output = run_serve(dir.path(), text)
-            .assert_exit_code(2)
-            .assert_stderr_contains("node.toml")
-            .assert_stderr_contains(key);
+        let output =
+            run_serve(dir.path(), text).assert_fails(2, "node.toml").assert_stderr_contains(key);
         output.assert_stderr_contains(&format!("line {line}"));
     }
-    run_serve(dir.path(), "[cluster]\n").assert_exit_code(2).assert_stderr_contains("--name");
+    run_serve(dir.path(), "[cluster]\n").assert_fails(2, "--name");
     fs::remove_file(dir.path().join("node.toml")).unwrap();
     let missing_path = dir.path().join("none.toml");
     let arguments = ["serve", "--config", missing_path.to_str().unwrap()];
-    let output: CommandOutput =
-        cli_command("http://127.0.0.1:1", &arguments).output().expect("run command").into();
-    output.assert_exit_code(2).assert_stderr_contains("none.toml");
+    run_offline(&arguments).assert_fails(2, "none.toml");
 }
 
 #[test]
@@ -121,7 +116,7 @@ fn node_keeps_serving_during_stop_delay() {
     assert!(status.expect("run kill").success());
     wait_until("the node reports not ready", || node.readiness_error().is_some());
     node.http().put(&item_url("raw", "late"), "v").assert_status(204);
-    assert_eq!(node.http().get(&item_url("raw", "late")).assert_status(200).text(), "v");
+    assert_eq!(node.http().get_text(&item_url("raw", "late")), "v");
     // A second SIGTERM skips the stop delay.
     assert_eq!(node.stop().code(), Some(130));
 }
@@ -138,8 +133,7 @@ fn node_starts_with_limited_address_space() {
         wrapper: ulimit_wrapper.map(str::to_owned).to_vec(),
         ..LaunchOptions::default()
     });
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     let path = item_url("baskets", "bob");
     node.http().put(&path, r#"{"apple":1}"#).assert_status(204);
     node.http().put(&path, r#"{"pear":1}"#).assert_status(204);

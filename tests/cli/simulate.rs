@@ -5,12 +5,12 @@ use std::fs;
 use kinfold_causality::planted_bugs;
 
 use super::{CommandOutput, cli_command, prebuilt_module_path};
-use crate::common::{Cluster, ClusterConfig, LaunchOptions, ResponseExt, item_url, report_skipped};
+use crate::common::{
+    Cluster, ClusterConfig, LaunchOptions, ResponseExt, item_url, report_skipped, run_offline,
+};
 
 fn simulate(arguments: &[&str]) -> CommandOutput {
-    let mut full_args = vec!["reconciler", "simulate"];
-    full_args.extend(arguments);
-    cli_command("http://127.0.0.1:1", &full_args).output().expect("run command").into()
+    run_offline(&[&["reconciler", "simulate"], arguments].concat())
 }
 
 #[test]
@@ -58,9 +58,7 @@ fn divergence_report_includes_replay_command() {
     // The printed replay command must reproduce the same counterexample.
     let (_, replay) = text.split_once("reproduce: kinfold ").expect("a command");
     let replay: Vec<&str> = replay.lines().next().expect("a line").split(' ').collect();
-    let replay: CommandOutput =
-        cli_command("http://127.0.0.1:1", &replay).output().expect("run command").into();
-    let replay = replay.assert_exit_code(1);
+    let replay = run_offline(&replay).assert_exit_code(1);
     let paths = |text: &str| -> Vec<String> {
         let lines = text.lines().filter(|line| line.contains("  =  "));
         lines.map(str::to_owned).collect()
@@ -77,13 +75,9 @@ fn divergence_report_includes_replay_command() {
 #[test]
 fn unsupported_faults_and_modules_are_rejected() {
     let module = prebuilt_module_path("lww.wasm");
-    simulate(&[&module, "--faults", "wipe"])
-        .assert_exit_code(2)
-        .assert_stderr_contains("removes data or replicas");
-    simulate(&[&prebuilt_module_path("test/imports.wasm")])
-        .assert_exit_code(1)
-        .assert_stderr_contains("imports");
-    simulate(&["no-such.wasm"]).assert_exit_code(1).assert_stderr_contains("no-such.wasm");
+    simulate(&[&module, "--faults", "wipe"]).assert_fails(2, "removes data or replicas");
+    simulate(&[&prebuilt_module_path("test/imports.wasm")]).assert_fails(1, "imports");
+    simulate(&["no-such.wasm"]).assert_fails(1, "no-such.wasm");
 }
 
 /// `kinfold simulate` reports how often each invariant check ran, and succeeds even if some checks
@@ -92,8 +86,7 @@ fn unsupported_faults_and_modules_are_rejected() {
 fn simulate_reports_how_often_each_check_ran() {
     let run = |extra_args: &[&str]| -> CommandOutput {
         let arguments = ["simulate", "--seed", "2", "--minutes", "0.02", "--faults", "none"];
-        let mut command = cli_command("http://127.0.0.1:1", &[&arguments[..], extra_args].concat());
-        CommandOutput::from(command.output().expect("run command")).assert_exit_code(0)
+        run_offline(&[&arguments[..], extra_args].concat()).assert_exit_code(0)
     };
     let text = run(&[]).text();
     assert!(text.contains("linearizability 1"), "{text}");
@@ -132,7 +125,7 @@ fn only_the_simulator_enables_a_planted_bug_from_the_environment() {
     cluster.start_all();
     let (client, path) = (cluster.client(0), item_url("raw", "key"));
     client.put(&path, "first").assert_status(204);
-    let context = client.put(&path, "second").assert_status(204).context_token();
+    let context = client.write(&path, "second");
     client.put_with_context(&path, "third", &context).assert_status(204);
     client.get(&path).assert_status(300);
 }

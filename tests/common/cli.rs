@@ -26,6 +26,11 @@ pub fn output_of(command: &mut Command) -> CommandOutput {
     command.output().expect("run command").into()
 }
 
+/// Runs a `kinfold` command that needs no server.
+pub fn run_offline(arguments: &[&str]) -> CommandOutput {
+    output_of(&mut cli_command("http://127.0.0.1:1", arguments))
+}
+
 /// The exit code and captured output of a command.
 pub struct CommandOutput {
     pub code: Option<i32>,
@@ -64,6 +69,12 @@ impl CommandOutput {
     pub fn assert_stderr_contains(self, expected: &str) -> Self {
         assert!(self.stderr.contains(expected), "{expected:?} is not in {}", self.stderr);
         self
+    }
+
+    /// Asserts that the command failed with this exit code and one line that contains `expected`.
+    #[track_caller]
+    pub fn assert_fails(self, code: i32, expected: &str) -> Self {
+        self.assert_exit_code(code).assert_stderr_contains(expected)
     }
 
     /// Returns stdout as text.

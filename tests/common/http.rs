@@ -102,8 +102,39 @@ impl HttpClient {
     }
 
     #[track_caller]
+    pub fn patch(&self, path: &str, body: impl Into<bytes::Bytes>) -> Reply {
+        self.send(Request::new(hyper::Method::PATCH, path).body(body))
+    }
+
+    #[track_caller]
     pub fn delete(&self, path: &str) -> Reply {
         self.send(Request::delete(path))
+    }
+
+    /// Creates a table that must not exist yet.
+    #[track_caller]
+    pub fn create_table(&self, name: &str, definition: Value) {
+        self.put(&format!("/v1/tables/{name}"), definition.to_string()).assert_status(201);
+    }
+
+    /// Uploads a prebuilt module under `name`, even if it is unlawful, and returns its description.
+    #[track_caller]
+    pub fn upload_module(&self, name: &str, file: &str) -> Value {
+        // Use a long timeout, because a debug build compiles the module slowly on every node.
+        let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
+        self.put(&path, super::read_module(file)).assert_status(201).json_body()
+    }
+
+    /// Sends a GET request that must return 200, and returns the body as text.
+    #[track_caller]
+    pub fn get_text(&self, path: &str) -> String {
+        self.get(path).assert_status(200).text()
+    }
+
+    /// Writes a value, which must succeed, and returns the causal context of the write.
+    #[track_caller]
+    pub fn write(&self, path: &str, body: impl Into<bytes::Bytes>) -> String {
+        self.put(path, body).assert_status(204).context_token()
     }
 
     /// Applies an operation to an item and returns the resulting value.
@@ -127,6 +158,20 @@ pub fn wait_for_response(status: u16, mut send: impl FnMut() -> Reply) -> Reply 
         response if response.status == status => Ok(response),
         other => Err(format!("{}: {}", other.status, String::from_utf8_lossy(&other.body))),
     })
+}
+
+/// Repeats a request while it gets a 5xx response, and returns the first other response.
+#[track_caller]
+pub fn retry_server_errors(mut send: impl FnMut() -> Reply) -> Reply {
+    super::eventually("the request is served", || {
+        let response = send();
+        if response.status.is_server_error() { Err(response.text()) } else { Ok(response) }
+    })
+}
+
+/// Returns the version of the strict item in a response.
+pub fn item_version(reply: &Reply) -> u64 {
+    reply.header("kinfold-version").expect("a version").parse().expect("an integer")
 }
 
 /// Adds a header to a request.

@@ -24,15 +24,17 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-pub use cli::{CommandOutput, DevCluster, cli_command, kinfold_command, output_of};
-pub use http::{HttpClient, ResponseExt, item_url, wait_for_response};
+pub use cli::{CommandOutput, DevCluster, cli_command, kinfold_command, output_of, run_offline};
+pub use http::{
+    HttpClient, ResponseExt, item_url, item_version, retry_server_errors, wait_for_response,
+};
 pub use kinfold_client::{Reply, Request};
 pub use logs::assert_no_logged_errors;
 pub use priority::use_batch_scheduling;
@@ -79,6 +81,19 @@ pub fn prebuilt_module_path(name: &str) -> String {
 /// Reads a file in `reconcilers/prebuilt`.
 pub fn read_module(name: &str) -> Vec<u8> {
     fs::read(prebuilt_module_path(name)).expect("a prebuilt module")
+}
+
+/// Runs `task` on each input in its own thread, and returns the results in input order.
+pub fn concurrently<I: Send, T: Send>(
+    inputs: impl IntoIterator<Item = I>,
+    task: impl Fn(I) -> T + Sync,
+) -> Vec<T> {
+    let task = &task;
+    thread::scope(|scope| {
+        let spawn = |input| scope.spawn(move || task(input));
+        let threads: Vec<_> = inputs.into_iter().map(spawn).collect();
+        threads.into_iter().map(|thread| thread.join().expect("the task succeeds")).collect()
+    })
 }
 
 /// Returns a TCP port that is currently unused.
@@ -277,6 +292,13 @@ impl Node {
         *process = Some(child);
     }
 
+    /// Starts the node's process and waits until it is ready.
+    #[track_caller]
+    pub fn start_and_wait(&self) {
+        self.start();
+        self.wait_ready();
+    }
+
     /// Returns the node's process id. Panics if the node is not running.
     pub fn pid(&self) -> u32 {
         self.lock().as_ref().expect("the node runs").id()
@@ -429,6 +451,15 @@ impl Node {
         module_cache::save_from_node(&self.data_dir());
     }
 
+    /// Waits until the node's `/readyz` fails with a reason containing `expected`.
+    #[track_caller]
+    pub fn wait_for_readiness_error(&self, expected: &str) {
+        eventually(&format!("node {} reports {expected:?}", self.name), || {
+            let reason = self.readiness_error().ok_or("the node is ready")?;
+            if reason.contains(expected) { Ok(()) } else { Err(reason) }
+        });
+    }
+
     /// Returns the number of hints that this node holds for each peer, omitting zeros.
     pub fn hints(&self) -> BTreeMap<String, u64> {
         let cluster_status = self.try_cluster_status().expect("the node runs");
@@ -447,6 +478,13 @@ pub fn wait_fully_replicated(node: &Node) {
     wait_until("strict tables are fully replicated", || {
         node.try_cluster_status().unwrap_or_default()["strict"]["says"] == json!([])
     });
+}
+
+/// Waits until background clients have increased `counter` by `count`.
+#[track_caller]
+pub fn wait_for_more(counter: &AtomicUsize, count: usize) {
+    let target = counter.load(Ordering::Relaxed) + count;
+    wait_until("clients make progress", || counter.load(Ordering::Relaxed) >= target);
 }
 
 /// Waits for a child process to exit. Panics on timeout.
@@ -559,8 +597,7 @@ impl Cluster {
     /// Starts a stopped node and waits until it is ready.
     #[track_caller]
     pub fn restart(&self, index: usize) {
-        self.nodes[index].start();
-        self.nodes[index].wait_ready();
+        self.nodes[index].start_and_wait();
     }
 
     /// Returns an HTTP client connected only to the given node.
@@ -579,6 +616,19 @@ impl Cluster {
             let members = cluster_status["members"].as_array().expect("members");
             members.iter().any(|member| member["node"] == **name && member["up"] == up)
         });
+    }
+
+    /// Waits until the table has the given settings on every node.
+    #[track_caller]
+    pub fn wait_for_table(&self, name: &str, settings: &Value) {
+        for node in &self.nodes {
+            eventually(&format!("{name} has {settings}"), || {
+                let table = node.http().get(&format!("/v1/tables/{name}")).json_body();
+                let mut settings = settings.as_object().expect("an object").iter();
+                let matches = settings.all(|(key, value)| table[key] == *value);
+                if matches { Ok(()) } else { Err(table.to_string()) }
+            });
+        }
     }
 
     /// Waits until no running node holds a hint.

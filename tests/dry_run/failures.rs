@@ -7,8 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{
-    TABLE_CONFIG, dry_run, dry_run_path, numbered_keys, read_module, wait_for_replication,
-    write_siblings,
+    TABLE_CONFIG, dry_run, dry_run_path, numbered_keys, wait_for_replication, write_siblings,
 };
 use crate::common::{Cluster, ClusterConfig, HttpClient, ResponseExt, item_url, wait_for_response};
 
@@ -51,9 +50,7 @@ fn dry_runs_are_exclusive_and_cancelled_on_disconnect() {
     for key in numbered_keys("spin", 80) {
         write_siblings(&cluster, "slow", &key, &["spin", "spin"]);
     }
-    let bytes = read_module("test/misbehave.wasm");
-    let upload_response = node.http().put("/v1/reconcilers/misbehave?accept=unlawful", bytes);
-    upload_response.assert_status(201);
+    node.http().upload_module("misbehave", "test/misbehave.wasm");
     let body = r#"{"reconciler":"misbehave"}"#;
     let mut first_connection = TcpStream::connect(node.address()).expect("a connection");
     write!(

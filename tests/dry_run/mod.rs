@@ -240,7 +240,7 @@ fn dry_run_does_not_store_uploaded_module() {
 
     assert_eq!((files("modules"), files("compiled")), files_before);
     for node in &cluster.nodes {
-        let list = node.http().get("/v1/reconcilers").assert_status(200).text();
+        let list = node.http().get_text("/v1/reconcilers");
         assert!(!list.contains(&digest), "{list}");
     }
     // An invalid module is rejected with the same error as in a normal upload.

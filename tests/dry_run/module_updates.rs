@@ -108,7 +108,7 @@ fn states_stay_readable_across_module_versions() {
             .clone();
     assert_eq!(health["regressed_items"], 1, "{health}");
     assert_eq!(health["last_regression"]["item"], item_url("bags", "old"));
-    let metrics = cluster.client(0).get("/metrics").assert_status(200).text();
+    let metrics = cluster.client(0).get_text("/metrics");
     assert!(metrics.contains("kinfold_reconciler_regressed_items{name=\"bag\"} 1"), "{metrics}");
     let failures = cluster.nodes[2].cli(&["reconciler", "failures", "bag"]);
     assert_eq!(failures.code, Some(7), "{}", failures.stderr);

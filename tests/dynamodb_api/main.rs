@@ -126,6 +126,13 @@ fn assert_rejected(operation: &str, request: Value, exception: &str) -> Value {
     response
 }
 
+/// Asserts that a request fails with a `ValidationException` whose message contains `text`.
+#[track_caller]
+fn assert_invalid(operation: &str, request: Value, text: &str) {
+    let error = assert_rejected(operation, request, "ValidationException");
+    assert!(error["message"].as_str().is_some_and(|message| message.contains(text)), "{error}");
+}
+
 /// Returns the JSON object `object` extended with the fields of `extra`.
 fn merge_objects(mut object: Value, extra: Value) -> Value {
     let Value::Object(extra) = extra else {

@@ -3,14 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{TestTable, assert_rejected, call, key, key_schema, merge_objects};
-
-/// Asserts that a request fails with a `ValidationException` whose message contains `text`.
-#[track_caller]
-fn assert_invalid(operation: &str, request: Value, text: &str) {
-    let error = assert_rejected(operation, request, "ValidationException");
-    assert!(error["message"].as_str().is_some_and(|message| message.contains(text)), "{error}");
-}
+use crate::{TestTable, assert_invalid, assert_rejected, call, key, key_schema, merge_objects};
 
 /// Returns the item with the key `("a", 1)` and these attributes.
 fn item(attributes: Value) -> Value {

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::{
-    TestTable, assert_rejected, call, key, key_schema, merge_objects, table_definition, wait_until,
+    TestTable, assert_invalid, assert_rejected, call, key, key_schema, merge_objects,
+    table_definition, wait_until,
 };
 
 fn is_listed(name: &str) -> bool {
@@ -36,13 +37,6 @@ fn a_key_without_an_attribute_definition_creates_no_table() {
         "ValidationException",
     );
     assert!(!is_listed("undefined"));
-}
-
-/// Asserts that a request fails with a `ValidationException` whose message contains `reason`.
-#[track_caller]
-fn assert_invalid(operation: &str, request: Value, reason: &str) {
-    let response = assert_rejected(operation, request, "ValidationException");
-    assert!(response["message"].to_string().contains(reason), "{reason}: {response}");
 }
 
 /// Builds the `CreateTable` parameter for one global index, named `inverted`.

@@ -38,7 +38,7 @@ fn clock_skew_and_jumps_lose_no_writes() {
         .client(1)
         .put_with_context(&format!("{path}?w=all"), "behind", &read.context_token())
         .assert_status(204);
-    assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "behind");
+    assert_eq!(cluster.client(2).get_text(&path), "behind");
     drop(first);
     let written_at = |node: usize| {
         let siblings = cluster.client(node).siblings(&path);
@@ -80,7 +80,7 @@ fn clock_skew_and_jumps_lose_no_writes() {
         .assert_status(204);
     assert!(written_at(1) > before, "{} after {before}", written_at(1));
     for node in &cluster.nodes {
-        assert_eq!(node.http().get(&path).assert_status(200).text(), "last");
+        assert_eq!(node.http().get_text(&path), "last");
     }
 }
 

@@ -4,12 +4,12 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::thread;
 
 use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
 use crate::common::{
-    Cluster, ClusterConfig, Node, Request, ResponseExt, eventually, item_url, wait_until,
+    Cluster, ClusterConfig, Node, Request, ResponseExt, concurrently, eventually, item_url,
+    wait_until,
 };
 
 const LWW_TABLE_CONFIG: &str = "[tables.latest]\nreconciler = \"lww\"\n";
@@ -47,8 +47,7 @@ fn forwarded_write_delayed_by_partition_is_dropped() {
     }
     let mut network = TestNetwork::new(5);
     let cluster = network.prepare(ClusterConfig::from_toml(LWW_TABLE_CONFIG));
-    cluster.nodes.iter().for_each(|node| node.start());
-    assert!(cluster.wait_healthy());
+    cluster.start_all();
     // Choose keys for which node 0 is not a replica and forwards to node 1.
     let is_forwarded = |key: &String| {
         let primaries = cluster.preference_list("latest", key);
@@ -57,22 +56,15 @@ fn forwarded_write_delayed_by_partition_is_dropped() {
     let keys = (0..).map(|number| format!("k{number}"));
     let paths: Vec<String> =
         keys.filter(is_forwarded).take(ITEM_COUNT).map(|key| item_url("latest", key)).collect();
-    let tokens: Vec<String> = paths
-        .iter()
-        .map(|path| cluster.client(2).put(path, "first").assert_status(204).context_token())
-        .collect();
+    let tokens: Vec<String> =
+        paths.iter().map(|path| cluster.client(2).write(path, "first")).collect();
     network.cut(0, 1);
-    thread::scope(|scope| {
-        for (path, token) in paths.iter().zip(&tokens) {
-            let cluster = &cluster;
-            scope.spawn(move || {
-                let stale_write_url = format!("{path}?timeout_ms=500");
-                // Ignore the result, like a client that gives up and moves on.
-                cluster.client(0).put_with_context(&stale_write_url, "old", token);
-                let context = cluster.client(2).get(path).assert_status(200).context_token();
-                cluster.client(2).put_with_context(path, "new", &context).assert_status(204);
-            });
-        }
+    concurrently(paths.iter().zip(&tokens), |(path, token)| {
+        let stale_write_url = format!("{path}?timeout_ms=500");
+        // Ignore the result, like a client that gives up and moves on.
+        cluster.client(0).put_with_context(&stale_write_url, "old", token);
+        let context = cluster.client(2).get(path).assert_status(200).context_token();
+        cluster.client(2).put_with_context(path, "new", &context).assert_status(204);
     });
     // Wait until node 0 marks node 1 as down. By then, the queued forwarded requests have outlived
     // their timeouts.

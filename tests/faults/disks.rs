@@ -55,7 +55,7 @@ impl WriteTracker {
     #[track_caller]
     fn check(&self, http: &HttpClient) {
         for (path, value) in &self.stored_values {
-            assert_eq!(&http.get(path).assert_status(200).text(), value, "{path}");
+            assert_eq!(&http.get_text(path), value, "{path}");
         }
         for path in &self.rejected_paths {
             http.get(path).assert_error(404, "not_found");
@@ -140,8 +140,7 @@ fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
             || last_line.contains("items-");
         assert!(names_cause, "the error must name the cause or the file: {last_line}");
         set_full(false);
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
     eventually("writes succeed again", || writes.put(http).then_some(()).ok_or("507".to_owned()));
     writes.check(http);
@@ -415,11 +414,7 @@ fn node_with_full_disk_forwards_writes_to_peers() {
     for shim in &shims {
         shim.set_disk_full(false);
     }
-    eventually("writes succeed again", || {
-        let response = cluster.client(1).put(&item_url("raw", "again"), "v");
-        let status = response.status.as_u16();
-        (status == 204).then_some(()).ok_or(status.to_string())
-    });
+    wait_for_response(204, || cluster.client(1).put(&item_url("raw", "again"), "v"));
 }
 
 /// A node with a full disk cannot persist its latest heartbeats, so after a restart it resembles a
@@ -455,6 +450,6 @@ fn strict_tables_recover_after_restart_from_full_disks() {
         shim.set_disk_full(false);
         cluster.restart(node);
     }
-    assert_eq!(first.get(&path).assert_status(200).text(), "kept");
+    assert_eq!(first.get_text(&path), "kept");
     first.put(&path, "more").assert_status(204);
 }

@@ -82,7 +82,7 @@ impl AcknowledgedWrites {
     #[track_caller]
     fn check(&self, cluster: &Cluster) {
         for (path, value) in &self.0 {
-            assert!(&cluster.client(0).get(path).assert_status(200).text() == value, "{path}");
+            assert!(&cluster.client(0).get_text(path) == value, "{path}");
         }
     }
 }

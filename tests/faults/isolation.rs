@@ -69,17 +69,12 @@ pub fn enable_loopback() {
     run_command("ip", &["link", "set", "lo", "up"]);
 }
 
-/// Runs a command and asserts that it succeeds.
+/// Runs a command that must succeed and returns its trimmed stdout.
 #[track_caller]
-pub fn run_command(program: &str, args: &[&str]) {
-    let output = Command::new(program)
-        .args(args)
-        .output()
-        .unwrap_or_else(|error| panic!("{program}: {error}"));
-    assert!(
-        output.status.success(),
-        "{program} {}: {}",
-        args.join(" "),
-        String::from_utf8_lossy(&output.stderr)
-    );
+pub fn run_command(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).output();
+    let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {args:?}: {stderr}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
 
 use super::checker::{History, check_history};
+use super::env_number;
 use super::heal::{wait_for_convergence, wait_for_recovery};
 use super::isolation::{IsolationState, try_isolate};
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
@@ -161,12 +162,6 @@ impl FaultInjector {
             }
         }
     }
-}
-
-/// Parses an environment variable as a number. Returns `None` if it is unset.
-fn env_number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
 }
 
 fn format_median_and_max(durations: &[Duration]) -> String {

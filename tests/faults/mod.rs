@@ -39,3 +39,9 @@ mod strict_faults;
 mod table_creation;
 mod undo_log;
 mod workload;
+
+/// Parses an environment variable as a number. Returns `None` if it is unset.
+fn env_number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
+}

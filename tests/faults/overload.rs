@@ -10,7 +10,8 @@ use kinfold_base::clock::{Clock, SystemClock};
 use super::startup::{assert_dynamodb_error, read_until_closed, send_dynamodb_request};
 use super::workload::WORKLOAD_TABLES;
 use crate::common::{
-    Cluster, ClusterConfig, LaunchOptions, Request, ResponseExt, eventually, item_url, wait_until,
+    Cluster, ClusterConfig, LaunchOptions, Request, ResponseExt, concurrently, eventually,
+    item_url, wait_for_response, wait_until,
 };
 
 /// File descriptor limit of the overloaded node.
@@ -122,7 +123,7 @@ fn body_exceeding_memory_budget_is_rejected_before_upload() {
     assert!(response.starts_with("HTTP/1.1 503"), "{response}");
     // Reads, and writes that fit in the remaining budget, still succeed.
     cluster.client(0).put(&item_url("raw", "small"), "v").assert_status(204);
-    assert_eq!(cluster.client(0).get(&item_url("raw", "small")).assert_status(200).text(), "v");
+    assert_eq!(cluster.client(0).get_text(&item_url("raw", "small")), "v");
     for client in uploads {
         let response = client.finish();
         assert!(response.starts_with("HTTP/1.1 204"), "{response}");
@@ -175,13 +176,10 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     let response = read_response_head(&mut stream);
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     cluster.nodes[1].kill9();
-    cluster.nodes[1].start();
-    cluster.nodes[1].wait_ready();
+    cluster.restart(1);
     cluster.wait_for_peer_status(1, 0, true);
-    wait_until("the overloaded node responds to its peer", || {
-        let response = cluster.client(1).get(&format!("{}?r=all", item_url("raw", "k")));
-        response.status == 200
-    });
+    // The overloaded node still responds to its peer.
+    wait_for_response(200, || cluster.client(1).get(&format!("{}?r=all", item_url("raw", "k"))));
     drop(idle_connections);
     eventually("new connections are accepted again", || {
         let (response, _) = get_on_new_connection();
@@ -217,12 +215,7 @@ fn idle_connections_are_closed() {
         let idle_ms = now_ms() - start_ms;
         assert!(idle_ms >= MIN_IDLE_TIME.as_millis(), "{request_text:?}: {idle_ms} ms");
     };
-    std::thread::scope(|scope| {
-        for request_text in ["", "GET /healthz HT", get] {
-            let assert_closed_when_idle = &assert_closed_when_idle;
-            scope.spawn(move || assert_closed_when_idle(request_text));
-        }
-    });
+    concurrently(["", "GET /healthz HT", get], assert_closed_when_idle);
 }
 
 #[test]
@@ -242,22 +235,18 @@ fn concurrent_reads_of_large_item_use_bounded_memory() {
     let list = "/v1/tables/raw/items".to_owned();
     for (path, status) in [(path, 300), (list, 200)] {
         let path = format!("{path}?timeout_ms=60000");
-        std::thread::scope(|scope| {
-            for _ in 0..READER_COUNT {
-                scope.spawn(|| {
-                    // Retry: a node that was starved of CPU for a second rejects the requests that
-                    // queued up meanwhile. On a busy machine, a read can also time out in the queue.
-                    let response = eventually("the node serves the read", || {
-                        let response = cluster.client(0).get(&path);
-                        let is_transient = |code: &str| matches!(code, "not_ready" | "overloaded");
-                        if response.status == 503 && is_transient(&response.problem().code) {
-                            return Err(response.text());
-                        }
-                        Ok(response)
-                    });
-                    response.assert_status(status)
-                });
-            }
+        concurrently(0..READER_COUNT, |_| {
+            // Retry: a node that was starved of CPU for a second rejects the requests that
+            // queued up meanwhile. On a busy machine, a read can also time out in the queue.
+            let response = eventually("the node serves the read", || {
+                let response = cluster.client(0).get(&path);
+                let is_transient = |code: &str| matches!(code, "not_ready" | "overloaded");
+                if response.status == 503 && is_transient(&response.problem().code) {
+                    return Err(response.text());
+                }
+                Ok(response)
+            });
+            response.assert_status(status);
         });
     }
     let growth_mib = (cluster.nodes[0].peak_memory_bytes() >> 20) - before;

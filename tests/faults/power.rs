@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
 
 use super::isolation::{enable_loopback, enter_namespaces, run_command};
 use crate::common::{
@@ -25,19 +24,9 @@ const PREALLOCATED_BLOCKS_ARG: &str = "count=4300";
 /// promptly.
 const VALUE_BYTES: usize = 100_000;
 
-/// Runs a command that must succeed and returns its trimmed stdout.
-#[track_caller]
-fn command_stdout(program: &str, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).output();
-    let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {args:?}: {stderr}");
-    String::from_utf8_lossy(&output.stdout).trim().to_owned()
-}
-
 /// Mounts a disk image through a loop device, which is released on unmount.
 fn mount_image(image: &str, mount_point: &str) {
-    let device = command_stdout("losetup", &["--show", "--find", image]);
+    let device = run_command("losetup", &["--show", "--find", image]);
     // Limit each I/O request to one block, so that none can fail partially.
     let name = device.trim_start_matches("/dev/");
     let limit = format!("/sys/block/{name}/queue/max_sectors_kb");
@@ -139,7 +128,7 @@ fn writes_acknowledged_after_failed_fsync_survive_power_loss() {
     mount_image(&crash_image, &mount_point);
     cluster.restart(0);
     for (path, value) in &acknowledged_writes {
-        assert_eq!(&node.http().get(path).assert_status(200).text(), value, "{path}");
+        assert_eq!(&node.http().get_text(path), value, "{path}");
     }
     let first = node.http().get(&item_url("raw", "before0")).assert_status(200);
     assert!(first.body == random_bytes(0), "previously synced data must be intact");

@@ -22,6 +22,7 @@ use kinfold_causality::planted_bugs;
 use kinfold_strict::linearizability::{Operation, RegisterRequest, RegisterResponse, check};
 use kinfold_strict::request::{Condition, Version, WriteOutcome};
 
+use super::env_number;
 use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
 use super::shim::{FaultShim, shim_available};
@@ -29,7 +30,7 @@ use super::strict_faults::{FAULT_SCHEDULE, Fault, FaultInjector, NODE_COUNT};
 use crate::common::http::with_header;
 use crate::common::{
     ClusterConfig, HttpClient, LaunchOptions, Node, Reply, Request, ResponseExt, StopOnDrop,
-    eventually, item_url, report_skipped, wait_until,
+    eventually, item_url, report_skipped, wait_for_more,
 };
 
 /// Number of concurrent clients. It exceeds the number of items, so that clients contend.
@@ -61,10 +62,7 @@ impl WorkloadState {
     /// Waits until clients have completed [`OPS_BETWEEN_FAULTS`] more requests.
     #[track_caller]
     pub fn wait_for_progress(&self) {
-        let target = self.completed_requests.load(Ordering::Relaxed) + OPS_BETWEEN_FAULTS;
-        wait_until("clients make progress", || {
-            self.completed_requests.load(Ordering::Relaxed) >= target
-        });
+        wait_for_more(&self.completed_requests, OPS_BETWEEN_FAULTS);
     }
 }
 
@@ -198,10 +196,6 @@ impl Client<'_> {
 
 /// The operation history of each item, keyed by item key.
 type Histories = BTreeMap<String, Vec<Operation>>;
-
-fn env_number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
-}
 
 fn seed() -> u64 {
     let seed = env_number("KINFOLD_FAULTS_SEED").unwrap_or(1);

@@ -10,23 +10,17 @@ use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
 use crate::common::http::runtime;
 use crate::common::{
-    Cluster, ClusterConfig, Node, Reply, Request, ResponseExt, eventually, item_url,
+    Cluster, ClusterConfig, Node, Reply, Request, ResponseExt, concurrently, item_url,
     wait_fully_replicated, wait_until,
 };
 
 const TABLE_PATH: &str = "/v1/tables/names";
 
 /// Sends two nodes concurrent requests to create the same table with different definitions.
-fn create_table_concurrently(cluster: &Cluster, nodes: [usize; 2]) -> [Reply; 2] {
-    thread::scope(|scope| {
-        let handle = nodes.map(|node| {
-            let definition = json!({"consistency": "strict", "max_value_bytes": 1_000 + node});
-            scope.spawn(move || {
-                let path = format!("{TABLE_PATH}?timeout_ms=8000");
-                cluster.client(node).put(&path, definition.to_string())
-            })
-        });
-        handle.map(|handle| handle.join().expect("a response"))
+fn create_table_concurrently(cluster: &Cluster, nodes: [usize; 2]) -> Vec<Reply> {
+    concurrently(nodes, |node| {
+        let definition = json!({"consistency": "strict", "max_value_bytes": 1_000 + node});
+        cluster.client(node).put(&format!("{TABLE_PATH}?timeout_ms=8000"), definition.to_string())
     })
 }
 
@@ -76,7 +70,7 @@ fn only_one_side_of_partition_creates_table() {
             let response = cluster.client(node).get(TABLE_PATH);
             response.status == 200 && response.json_body()["max_value_bytes"] == json!(limit)
         });
-        assert_eq!(cluster.client(node).get(&path).assert_status(200).text(), "here");
+        assert_eq!(cluster.client(node).get_text(&path), "here");
     }
 
     // After the table is dropped, its name can be reused and none of its items remain.
@@ -88,17 +82,6 @@ fn only_one_side_of_partition_creates_table() {
 fn ensure_table(node: &Node, name: &str, settings: &Value) {
     let client = Client::new(&node.endpoint()).expect("an endpoint");
     runtime().block_on(client.ensure_table(name, settings.to_string())).expect("ensure_table");
-}
-
-/// Waits until the table has the given settings on every node.
-fn wait_for_settings(cluster: &Cluster, name: &str, settings: &Value) {
-    for node in &cluster.nodes {
-        eventually(&format!("{name} has {settings}"), || {
-            let table = node.http().get(&format!("/v1/tables/{name}")).json_body();
-            let mut settings = settings.as_object().expect("an object").iter();
-            settings.all(|(key, value)| table[key] == *value).then_some(()).ok_or(table.to_string())
-        });
-    }
 }
 
 #[test]
@@ -122,7 +105,7 @@ fn concurrent_ensure_table_calls_all_take_effect() {
                 }
             }
         });
-        wait_for_settings(&cluster, name, &wanted);
+        cluster.wait_for_table(name, &wanted);
     }
 }
 
@@ -149,5 +132,5 @@ fn ensure_table_on_a_node_that_missed_the_table_keeps_its_settings() {
         scope.spawn(|| ensure_table(&cluster.nodes[2], "names", &json!({"max_siblings": 7})));
         network.heal();
     });
-    wait_for_settings(&cluster, "names", &json!({"reconciler": "lww", "n": 2, "max_siblings": 7}));
+    cluster.wait_for_table("names", &json!({"reconciler": "lww", "n": 2, "max_siblings": 7}));
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use super::wait_for_readiness_error;
 use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, wait_until};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n";
@@ -18,8 +17,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
     }
     let first_seed = &cluster.nodes[0];
     first_seed.wipe_data();
-    first_seed.start();
-    first_seed.wait_ready();
+    first_seed.start_and_wait();
     let provisional_id = first_seed.try_cluster_status().expect("a status")["cluster"].clone();
     // Writes that the wiped seed accepts before it finds the old cluster must survive.
     for table in ["mine", "gone"] {
@@ -56,10 +54,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
     first_seed.http().get(&item_url("gone", "k")).assert_error(404, "no_such_table");
     first_seed.wait_for_log("imported the items");
     let new_table = format!("gone-from-{}", provisional_id.as_str().expect("an id"));
-    assert_eq!(
-        first_seed.http().get(&item_url(&new_table, "k")).assert_status(200).text(),
-        "taken"
-    );
+    assert_eq!(first_seed.http().get_text(&item_url(&new_table, "k")), "taken");
     for (url, expiry) in expiries {
         let response = first_seed.http().get(&url);
         assert_eq!(
@@ -81,25 +76,23 @@ fn standalone_node_does_not_merge_into_another_cluster() {
     let standalone = Cluster::prepare(1, ClusterConfig::from_toml(TABLE_CONFIG));
     let staging = &standalone.nodes[0];
     staging.configure(&[], TABLE_CONFIG);
-    staging.start();
-    staging.wait_ready();
+    staging.start_and_wait();
     let write_url = format!("{}?w=1", item_url("raw", "staging"));
     staging.http().put(&write_url, "v").assert_status(204);
     staging.stop();
     let production = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     staging.configure(&production.seeds(), TABLE_CONFIG);
     staging.start();
-    wait_for_readiness_error(staging, "cluster that was bootstrapped without other seeds");
+    staging.wait_for_readiness_error("cluster that was bootstrapped without other seeds");
     staging.stop();
     for node in &production.nodes {
         node.http().get(&item_url("raw", "staging")).assert_status(404);
     }
     // Removing the seeds, as the error message advises, lets the node start again.
     staging.configure(&[], TABLE_CONFIG);
-    staging.start();
-    staging.wait_ready();
+    staging.start_and_wait();
     let read = format!("{}?r=1", item_url("raw", "staging"));
-    assert_eq!(staging.http().get(&read).assert_status(200).text(), "v");
+    assert_eq!(staging.http().get_text(&read), "v");
 }
 
 #[test]
@@ -107,8 +100,7 @@ fn single_node_cluster_can_grow_and_add_seeds() {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let first_seed = &cluster.nodes[0];
     first_seed.configure(&[], TABLE_CONFIG);
-    first_seed.start();
-    first_seed.wait_ready();
+    first_seed.start_and_wait();
     let write_url = format!("{}?w=1", item_url("raw", "old"));
     first_seed.http().put(&write_url, "v").assert_status(204);
     cluster.nodes[1].start();
@@ -120,6 +112,6 @@ fn single_node_cluster_can_grow_and_add_seeds() {
     assert!(cluster.wait_healthy());
     for node in &cluster.nodes {
         assert_eq!(node.members(), ["a", "b", "c"]);
-        assert_eq!(node.http().get(&item_url("raw", "old")).assert_status(200).text(), "v");
+        assert_eq!(node.http().get_text(&item_url("raw", "old")), "v");
     }
 }

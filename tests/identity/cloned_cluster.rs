@@ -1,12 +1,7 @@
 //! Tests `--as-new-cluster`, which starts an independent cluster from copied data directories.
 
 use super::copy_dir;
-use crate::common::{Cluster, ClusterConfig, LaunchOptions, Reply, ResponseExt, item_url};
-
-fn item_version(response: &Reply) -> u64 {
-    let version = response.header("kinfold-version").expect("a version");
-    version.parse().expect("an integer")
-}
+use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, item_version};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n[tables.sets]\nreconciler = \"or-set\"\n";
 
@@ -21,16 +16,12 @@ fn cloned_cluster_is_independent_of_original() {
     for (node, cloned_node) in cluster.nodes.iter().zip(&clones.nodes) {
         node.stop();
         copy_dir(&node.data_dir(), &cloned_node.data_dir());
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
     // Restarting with the same `--as-new-cluster` value keeps the same cluster.
     for _ in 0..2 {
         for cloned_node in &clones.nodes {
-            cloned_node.set_launch(LaunchOptions {
-                args: vec!["--as-new-cluster".to_owned(), "rehearsal".to_owned()],
-                ..LaunchOptions::default()
-            });
+            cloned_node.set_args(&["--as-new-cluster", "rehearsal"]);
             cloned_node.start();
         }
         assert!(clones.wait_healthy());
@@ -46,14 +37,14 @@ fn cloned_cluster_is_independent_of_original() {
     // The cloned cluster stays separate from the original even when restarted without
     // `--as-new-cluster`.
     for cloned_node in &clones.nodes {
-        cloned_node.set_launch(LaunchOptions::default());
+        cloned_node.set_args(&[]);
         cloned_node.start();
     }
     assert!(clones.wait_healthy());
     clones.client(0).delete("/v1/tables/raw?confirm=raw").assert_status(204);
     for node in &cluster.nodes {
         assert_eq!(node.members(), ["a", "b", "c"]);
-        assert_eq!(node.http().get(&item_url("raw", "k1")).assert_status(200).text(), "v1");
+        assert_eq!(node.http().get_text(&item_url("raw", "k1")), "v1");
     }
 }
 
@@ -75,15 +66,11 @@ fn cloned_strict_tables_work_without_original() {
         {
             copy_dir(&node.data_dir(), &cloned_cluster.nodes[index].data_dir());
         }
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
     for cloned_cluster in &clones {
         for cloned_node in &cloned_cluster.nodes {
-            cloned_node.set_launch(LaunchOptions {
-                args: vec!["--as-new-cluster".to_owned(), "rehearsal".to_owned()],
-                ..LaunchOptions::default()
-            });
+            cloned_node.set_args(&["--as-new-cluster", "rehearsal"]);
             cloned_node.start();
         }
         assert!(cloned_cluster.wait_healthy());
@@ -106,10 +93,7 @@ fn cloned_strict_tables_work_without_original() {
 fn as_new_cluster_rejects_empty_directory() {
     let cluster = Cluster::prepare(1, ClusterConfig::default());
     let node = &cluster.nodes[0];
-    node.set_launch(LaunchOptions {
-        args: vec!["--as-new-cluster".to_owned(), "rehearsal".to_owned()],
-        ..LaunchOptions::default()
-    });
+    node.set_args(&["--as-new-cluster", "rehearsal"]);
     node.start();
     assert!(!node.wait_for_exit().success());
     assert!(node.log_text().contains("belongs to no cluster"), "{}", node.log_text());

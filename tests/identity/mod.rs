@@ -14,8 +14,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::common::{Node, eventually};
-
 /// Reads all files under a directory recursively, keyed by path.
 fn dir_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
@@ -47,13 +45,4 @@ pub fn copy_dir(from: &Path, to: &Path) {
             fs::copy(&path, &target).expect("a copy");
         }
     }
-}
-
-/// Waits until a node's `/readyz` fails with a reason containing `expected`.
-#[track_caller]
-fn wait_for_readiness_error(node: &Node, expected: &str) {
-    eventually(&format!("node {} reports {expected:?}", node.name), || {
-        let reason = node.readiness_error().ok_or("the node is ready")?;
-        if reason.contains(expected) { Ok(()) } else { Err(reason) }
-    });
 }

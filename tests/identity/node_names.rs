@@ -1,9 +1,7 @@
 //! Tests node names. If two nodes claim the same name, the running member keeps it.
 
-use super::{copy_dir, wait_for_readiness_error};
-use crate::common::{
-    Cluster, ClusterConfig, LaunchOptions, ResponseExt, free_port, item_url, wait_until,
-};
+use super::copy_dir;
+use crate::common::{Cluster, ClusterConfig, ResponseExt, free_port, item_url, wait_until};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n";
 
@@ -14,13 +12,13 @@ fn new_node_with_duplicate_name_cannot_join() {
     let newcomer = &other.nodes[0];
     newcomer.configure(&cluster.seeds(), TABLE_CONFIG);
     newcomer.start();
-    wait_for_readiness_error(newcomer, &cluster.nodes[0].address());
-    wait_for_readiness_error(newcomer, "--as-new-cluster");
+    newcomer.wait_for_readiness_error(&cluster.nodes[0].address());
+    newcomer.wait_for_readiness_error("--as-new-cluster");
     // The node with the duplicate name must not join, even while the original node restarts.
     cluster.nodes[0].stop();
     cluster.wait_for_peer_status(1, 0, false);
     cluster.restart(0);
-    wait_for_readiness_error(newcomer, "keeps it");
+    newcomer.wait_for_readiness_error("keeps it");
     for index in 0..3 {
         let key = item_url("raw", format!("k{index}"));
         cluster.client(index).put(&format!("{key}?w=3"), "v").assert_status(204);
@@ -36,20 +34,19 @@ fn copied_directories_cannot_modify_running_cluster() {
     for (node, cloned_node) in cluster.nodes.iter().zip(&clones.nodes) {
         node.stop();
         copy_dir(&node.data_dir(), &cloned_node.data_dir());
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
     assert!(cluster.wait_healthy());
     for (node, cloned_node) in cluster.nodes.iter().zip(&clones.nodes) {
         cloned_node.start();
-        wait_for_readiness_error(cloned_node, &node.address());
+        cloned_node.wait_for_readiness_error(&node.address());
     }
     for cloned_node in &clones.nodes {
         let reply = cloned_node.http().delete("/v1/tables/raw?confirm=raw");
         assert!(reply.status.as_u16() >= 400, "{reply:?}");
     }
     for node in &cluster.nodes {
-        assert_eq!(node.http().get(&item_url("raw", "k")).assert_status(200).text(), "v");
+        assert_eq!(node.http().get_text(&item_url("raw", "k")), "v");
         assert_eq!(node.members(), ["a", "b", "c"]);
     }
 }
@@ -67,10 +64,9 @@ fn copied_node_yields_when_original_resumes() {
     cluster.wait_for_peer_status(0, 2, false);
     cluster.wait_for_peer_status(1, 2, false);
     cloned_node.configure(&cluster.seeds(), TABLE_CONFIG);
-    cloned_node.start();
-    cloned_node.wait_ready();
+    cloned_node.start_and_wait();
     original.resume();
-    wait_for_readiness_error(cloned_node, &original.address());
+    cloned_node.wait_for_readiness_error(&original.address());
     wait_until("the original is back", || {
         let view = cluster.nodes[0].try_cluster_status().expect("the node is running");
         let members = view["members"].as_array().expect("members");
@@ -102,10 +98,7 @@ fn path_like_node_names_are_rejected() {
     let port = free_port();
     node.write_config(&format!("[node]\nlisten = \"127.0.0.1:{port}\"\n"));
     for name in [".", ".."] {
-        node.set_launch(LaunchOptions {
-            args: vec!["--name".to_owned(), name.to_owned()],
-            ..LaunchOptions::default()
-        });
+        node.set_args(&["--name", name]);
         node.start();
         assert!(!node.wait_for_exit().success());
         assert!(node.log_text().contains("node.name"), "{}", node.log_text());

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{copy_dir, wait_for_readiness_error};
+use super::copy_dir;
 use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
 
 /// Writes ten items with the given key prefix to all three replicas.
@@ -112,7 +112,7 @@ fn outdated_directory_with_unreplicated_table_needs_operator() {
     let node = &cluster.nodes[2];
     let before = super::dir_contents(&node.data_dir());
     node.start();
-    wait_for_readiness_error(node, "restore a newer copy");
+    node.wait_for_readiness_error("restore a newer copy");
     node.stop();
     assert!(before == super::dir_contents(&node.data_dir()), "something changed");
 }

@@ -4,8 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::wait_for_readiness_error;
-use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, Node, ResponseExt, item_url, wait_for_response, wait_until,
+};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n[tables.latest]\nreconciler = \"lww\"\n";
 const IMPORT_FINISHED: &str = "imported the items";
@@ -82,9 +83,8 @@ fn all_members_rejoin_and_merge_their_writes() {
     }
     // Only d has the value of this item, and only a has its tombstone.
     put(d, "raw", "deleted", "provisional");
-    wait_until("both nodes have the item", || {
-        a.http().get(&format!("{}?r=1", item_url("raw", "deleted"))).status == 200
-    });
+    // Wait until both nodes have the item.
+    wait_for_response(200, || a.http().get(&format!("{}?r=1", item_url("raw", "deleted"))));
     stop_all(&[d]);
     a.http().delete(&format!("{}?r=1&w=1", item_url("raw", "deleted"))).assert_status(204);
     stop_all(&[a]);
@@ -165,9 +165,9 @@ fn require_all_seeds_delays_only_the_bootstrap() {
     let [a, b, c] = [0, 1, 2].map(|index| &cluster.nodes[index]);
     a.set_args(&["--require-all-seeds"]);
     a.start();
-    wait_for_readiness_error(a, &format!("start {}, {}, or", b.address(), c.address()));
+    a.wait_for_readiness_error(&format!("start {}, {}, or", b.address(), c.address()));
     b.start();
-    wait_for_readiness_error(a, &format!("start {}, or", c.address()));
+    a.wait_for_readiness_error(&format!("start {}, or", c.address()));
     c.start();
     assert!(cluster.wait_healthy());
     let id = status(a)["cluster"].clone();

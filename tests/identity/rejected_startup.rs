@@ -1,6 +1,6 @@
 //! Tests that a rejected startup changes nothing on disk and is rejected again on every attempt.
 
-use super::{copy_dir, dir_contents, wait_for_readiness_error};
+use super::{copy_dir, dir_contents};
 use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url, wait_until};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n";
@@ -12,7 +12,7 @@ fn assert_startup_rejected(node: &Node, expected: &str) {
     let files_before = dir_contents(&node.data_dir());
     for attempt in 0..2 {
         node.start();
-        wait_for_readiness_error(node, expected);
+        node.wait_for_readiness_error(expected);
         node.http().get("/healthz").assert_status(200);
         match attempt {
             0 => node.kill9(),
@@ -36,8 +36,7 @@ fn start_with_wrong_name_leaves_data_intact() {
     // Test after a clean shutdown, and after a crash that leaves recent writes in the WAL.
     for is_crash in [false, true] {
         if is_crash {
-            node.start();
-            node.wait_ready();
+            node.start_and_wait();
             node.http().put(&item_url("notes", "k2"), "precious").assert_status(204);
             node.kill9();
         } else {
@@ -52,8 +51,7 @@ fn start_with_wrong_name_leaves_data_intact() {
         assert_startup_rejected(node, "belongs to another node");
         node.configure(&cluster.seeds(), "");
     }
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     for key in ["k", "k2"] {
         let reply = node.http().get(&item_url("notes", key)).assert_status(200);
         assert_eq!(reply.text(), "precious");

@@ -1,10 +1,8 @@
 //! Tests that retries with the same `Idempotency-Key` are applied once, whichever nodes they reach
 //! and even if they are concurrent.
 
-use std::thread;
-
 use super::*;
-use crate::common::HttpClient;
+use crate::common::{HttpClient, concurrently};
 
 /// Number of times that the attempts are raced, so that different nodes get to win.
 const RACE_ROUNDS: usize = 20;
@@ -15,13 +13,7 @@ fn with_idempotency_key(request: Request, key: &str) -> Request {
 
 /// Sends the same request to every node concurrently and returns the responses.
 fn send_to_all_concurrently(cluster: &Cluster, request: impl Fn() -> Request + Sync) -> Vec<Reply> {
-    thread::scope(|scope| {
-        let attempts = cluster.nodes.iter();
-        let attempts: Vec<_> =
-            attempts.map(|node| scope.spawn(|| node.http().send(request()))).collect();
-        let responses = attempts.into_iter().map(|attempt| attempt.join());
-        responses.map(|response| response.expect("a response")).collect()
-    })
+    concurrently(&cluster.nodes, |node| node.http().send(request()))
 }
 
 #[test]

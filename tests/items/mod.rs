@@ -9,7 +9,6 @@ use crate::common::http::{values, with_header};
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, Reply, Request, ResponseExt, SharedCluster, item_url,
 };
-use hyper::Method;
 use serde_json::json;
 
 const TABLE_CONFIG: &str = r#"
@@ -36,13 +35,13 @@ fn shared_cluster() -> ClusterHandle {
 fn causal_context_determines_which_siblings_are_superseded() {
     let cluster = shared_cluster();
     let path = item_url("raw", "contexts");
-    let first_context = cluster.client(0).put(&path, "first").assert_status(204).context_token();
+    let first_context = cluster.client(0).write(&path, "first");
     let second_context = cluster
         .client(1)
         .put_with_context(&path, "second", &first_context)
         .assert_status(204)
         .context_token();
-    assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "second");
+    assert_eq!(cluster.client(2).get_text(&path), "second");
 
     // A blind write and a write with a stale context both become siblings.
     cluster.client(2).put(&path, "blind").assert_status(204);

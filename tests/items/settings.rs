@@ -1,9 +1,7 @@
 //! Tests that concurrent updates to different settings of one table are all preserved.
 
-use std::thread;
-
 use super::*;
-use crate::common::eventually;
+use crate::common::{concurrently, eventually};
 
 const TABLE_PATH: &str = "/v1/tables/changed?timeout_ms=60000";
 
@@ -13,13 +11,9 @@ fn concurrent_updates_of_different_settings_are_merged() {
     cluster.client(0).put(TABLE_PATH, r#"{"n":3}"#).assert_status(201);
     for race in 1..=10 {
         let settings = ["max_siblings", "max_actors", "max_value_bytes"];
-        let patch_for = |setting: &str| json!({ setting: 100 + race });
-        thread::scope(|scope| {
-            for (node, setting) in cluster.nodes.iter().zip(settings) {
-                let body = patch_for(setting).to_string();
-                let change = Request::new(Method::PATCH, TABLE_PATH).body(body);
-                scope.spawn(move || node.http().send(change).assert_status(200));
-            }
+        concurrently(cluster.nodes.iter().zip(settings), |(node, setting)| {
+            let change = json!({ setting: 100 + race });
+            node.http().patch(TABLE_PATH, change.to_string()).assert_status(200)
         });
         for node in &cluster.nodes {
             eventually(&format!("node {} has all updates", node.name), || {

@@ -7,8 +7,7 @@ use crate::common::eventually;
 const TABLE_PATH: &str = "/v1/tables/checked";
 
 fn patch_table(cluster: &Cluster, definition: &str) -> Reply {
-    let change = Request::new(Method::PATCH, TABLE_PATH).body(definition.to_owned());
-    cluster.client(1).send(change).assert_status(200)
+    cluster.client(1).patch(TABLE_PATH, definition.to_owned()).assert_status(200)
 }
 
 /// Waits until every node reports the given `check_values` setting. Release 0.1 lacks the setting,

@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::{Link, add, start_site, wait_caught_up, wait_for_status};
 use crate::common::http::with_header;
-use crate::common::{Cluster, HttpClient, Request, ResponseExt, eventually, item_url, wait_until};
+use crate::common::{
+    Cluster, HttpClient, Request, ResponseExt, eventually, item_url, wait_for_response, wait_until,
+};
 
 const TABLES: [&str; 4] = ["counters", "carts", "notes", "raw"];
 
@@ -23,12 +25,10 @@ const OPERATIONS: usize = 20;
 
 /// Applies an operation exactly once to the item `k`, retrying while a node is failing.
 fn apply(http: &HttpClient, table: &str, operation: &Value, idempotency_key: &str) {
-    eventually("the operation is acknowledged", || {
-        let request =
-            Request::post(format!("{}/operations", item_url(table, "k")), operation.to_string());
-        let reply = http.send(with_header(request, "idempotency-key", idempotency_key));
-        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
-    });
+    let request =
+        Request::post(format!("{}/operations", item_url(table, "k")), operation.to_string());
+    let request = with_header(request, "idempotency-key", idempotency_key);
+    wait_for_response(200, || http.send(request.clone()));
 }
 
 /// Increments the counter and adds to the cart at both sites, concurrently with `event`.

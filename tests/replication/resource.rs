@@ -1,16 +1,16 @@
 //! Tests `/v1/replications`: validation, table creation, status, identity and the loss of nodes.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::path::Path;
 use std::thread;
 
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{Link, add, send_json, start_site, wait_caught_up, wait_for_status};
-use crate::common::{HttpClient, ResponseExt, item_url, wait_until};
+use crate::common::{
+    HttpClient, ResponseExt, item_url, read_module, wait_for_response, wait_until,
+};
 
 const PATH: &str = "/v1/replications/east";
 
@@ -21,12 +21,6 @@ fn put_table(http: &HttpClient, name: &str, definition: Value) {
 
 fn drop_table(http: &HttpClient, name: &str) {
     http.delete(&format!("/v1/tables/{name}?confirm={name}&timeout_ms=60000")).assert_status(204);
-}
-
-fn upload(http: &HttpClient, name: &str, file: &str) {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt").join(file);
-    let path = format!("/v1/reconcilers/{name}?timeout_ms=60000");
-    http.put(&path, fs::read(file).expect("a module")).assert_status(201);
 }
 
 /// Starts a server that sends `response` to one request, and returns its URL.
@@ -141,7 +135,8 @@ fn tables_are_created_and_stay_comparable_with_the_source() {
     let (source, destination) = (start_site(1, 4, ""), start_site(1, 8, ""));
     let (east, west, link) = (source.client(0), destination.client(0), Link::to(&source));
     // A validator is transferred like a merge module, and its law check is much faster.
-    upload(east, "rules", "test/accounts/validator.wasm");
+    let validator = read_module("test/accounts/validator.wasm");
+    east.put("/v1/reconcilers/rules?timeout_ms=60000", validator).assert_status(201);
     let notes = json!({"n": 1, "changes": "1h", "reconciler": "lww"});
     put_table(east, "notes", notes.clone());
     put_table(
@@ -202,9 +197,7 @@ fn replication_survives_lost_nodes_and_every_node_reports_it() {
     let source = start_site(3, 4, "[tables.notes]\nchanges = \"1h\"");
     let (destination, link) = (start_site(3, 8, ""), Link::to(&source));
     let write = |key| {
-        wait_until("the source accepts the write", || {
-            source.client(2).put(&item_url("notes", key), "v").status == 204
-        });
+        wait_for_response(204, || source.client(2).put(&item_url("notes", key), "v"));
     };
     let exists = |http: &HttpClient, key| {
         matches!(http.get(&item_url("notes", key)).status.as_u16(), 200 | 300)

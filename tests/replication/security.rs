@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use hyper::Method;
 use kinfold_client::Access;
 use serde_json::json;
 
 use super::{prepare_site, send_json, wait_caught_up};
-use crate::common::{Cluster, HttpClient, KINFOLD_BIN, ResponseExt, item_url, wait_until};
+use crate::common::{Cluster, HttpClient, ResponseExt, cli_command, item_url, output_of};
 
 const PATH: &str = "/v1/replications/east";
 const CA_FILE: &str = "certificates/authority.pem";
@@ -53,13 +52,10 @@ impl SecureSite {
 
     /// Runs a command against this site, and returns its output.
     fn run(&self, arguments: &str) -> String {
-        let mut command = Command::new(KINFOLD_BIN);
-        command.args(arguments.split(' ')).current_dir(self.0.dir()).env_clear();
-        command.env("KINFOLD_ENDPOINT", self.url());
+        let mut command = cli_command(&self.url(), &[]);
+        command.args(arguments.split(' ')).current_dir(self.0.dir());
         command.envs(self.0.dir().join(CA_FILE).exists().then_some(("KINFOLD_CA", CA_FILE)));
-        let output = command.output().expect("the command runs");
-        assert!(output.status.success(), "{arguments}: {output:?}");
-        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+        output_of(&mut command).assert_exit_code(0).text().trim().to_owned()
     }
 
     fn key(&self, allow: &str) -> String {
@@ -121,9 +117,7 @@ fn source_key_stays_secret_and_survives_secret_rotation() {
     };
     destination.run("access init --append");
     restart();
-    wait_until("the key is encrypted again", || {
-        node.log_text().contains("re-encrypted the source keys")
-    });
+    node.wait_for_log("re-encrypted the source keys");
     let secrets = destination.read("kinfold.secret");
     fs::write(
         destination.0.dir().join("kinfold.secret"),

@@ -5,24 +5,19 @@ use std::thread;
 
 use super::*;
 use crate::common::http::with_header;
-use crate::common::{item_url, wait_until};
+use crate::common::{StopOnDrop, item_url, item_version, retry_server_errors, wait_until};
 
 const TABLES: [&str; 2] = ["checking", "savings"];
 const WRITERS: u64 = 3;
 
 fn set_table(http: &HttpClient, method: Method, name: &str, settings: Value) -> Reply {
-    eventually("the cluster handles the table change", || {
-        let reply = send_json(http, method.clone(), &format!("/v1/tables/{name}"), &settings);
-        if reply.status.is_server_error() { Err(reply.problem().detail) } else { Ok(reply) }
+    retry_server_errors(|| {
+        send_json(http, method.clone(), &format!("/v1/tables/{name}"), &settings)
     })
 }
 
 fn promote(http: &HttpClient, name: &str, force: bool) -> Reply {
     http.post(&format!("/v1/replications/{name}/promote?force={force}"), "")
-}
-
-fn version(reply: &Reply) -> u64 {
-    reply.header("kinfold-version").expect("a version").parse().expect("an integer")
 }
 
 /// Returns the sum of the accounts in each table.
@@ -32,15 +27,6 @@ fn totals(http: &HttpClient) -> [i64; 2] {
         if reply.status == 404 { 0 } else { reply.json_body().as_i64().expect("a balance") }
     };
     TABLES.map(|table| (0..WRITERS).map(|account| balance(table, account)).sum())
-}
-
-/// Stops the writers when dropped, including on panic.
-struct StopGuard<'a>(&'a AtomicBool);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
 }
 
 /// Transfers single units from checking to savings while `scenario` runs. The scenario gets a
@@ -66,7 +52,7 @@ fn with_transfers(http: &HttpClient, scenario: impl FnOnce(&dyn Fn(u64) -> u64))
                 }
             });
         }
-        let _guard = StopGuard(stop);
+        let _guard = StopOnDrop(stop);
         scenario(&|more| {
             let target = count.load(Relaxed) + more;
             wait_until("transfers commit", || count.load(Relaxed) >= target);
@@ -126,7 +112,7 @@ fn bank_survives_forced_promotion_and_fails_back_without_loss() {
     primary.apply_operation(&account, json!({"add": 0}));
     let after = primary.get(&account);
     assert_eq!(after.json_body(), before.json_body());
-    assert!(version(&after) >= version(&before) + (1 << 40));
+    assert!(item_version(&after) >= item_version(&before) + (1 << 40));
 }
 
 fn dynamodb(http: &HttpClient, operation: &str, body: Value) -> Value {
@@ -189,9 +175,9 @@ fn standby_has_indexes_and_a_stream_and_fails_at_a_gap() {
     let key = json!({"pk": {"S": "p"}, "sk": {"S": "2"}});
     dynamodb(primary, "DeleteItem", json!({"TableName": "orders", "Key": key}));
     let lock = item_url("locks", "a");
-    let token = version(&primary.put(&lock, "held"));
+    let token = item_version(&primary.put(&lock, "held"));
     wait_caught_up(standby, "dr");
-    assert_eq!(version(&standby.get(&lock)), token);
+    assert_eq!(item_version(&standby.get(&lock)), token);
     for index in ["global", "local"] {
         wait_until("the index has the new item", || {
             let page =
@@ -215,6 +201,6 @@ fn standby_has_indexes_and_a_stream_and_fails_at_a_gap() {
     promote(standby, "dr", false).assert_status(409);
     primary.put(&lock, "still writable").assert_status(204);
     promote(standby, "dr", true).assert_status(200);
-    assert!(version(&standby.put(&lock, "taken")) >= token + (1 << 40));
+    assert!(item_version(&standby.put(&lock, "taken")) >= token + (1 << 40));
     assert_eq!(put(standby, "3", "new"), json!({}));
 }

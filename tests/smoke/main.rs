@@ -61,7 +61,7 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
 
     // These requests are the examples from the README and the introductory docs.
     nodes[0].put(&item_url("profiles", "alice"), "{}").assert_status(204);
-    assert_eq!(nodes[1].get(&item_url("profiles", "alice")).assert_status(200).text(), "{}");
+    assert_eq!(nodes[1].get_text(&item_url("profiles", "alice")), "{}");
     let basket = item_url("baskets", "bob");
     nodes[0].put(&basket, r#"{"apple":1}"#).assert_status(204);
     nodes[1].put(&basket, r#"{"pear":2}"#).assert_status(204);

@@ -17,6 +17,7 @@ use tokio::net::TcpSocket;
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, eventually,
+    output_of, retry_server_errors,
 };
 
 /// An archived cluster from an earlier release, with the node addresses in its membership records.
@@ -66,10 +67,7 @@ pub fn reserve_addresses(addresses: &[&str]) -> Vec<TcpSocket> {
 /// Unpacks an archive from `tests/released/` into `dir`, and returns its `expected.json`.
 pub fn unpack_archive(name: &str, dir: &Path) -> Value {
     let archive = format!("{}/tests/released/{name}", env!("CARGO_MANIFEST_DIR"));
-    let tar_output =
-        Command::new("tar").args(["-xzf", &archive, "-C"]).arg(dir).output().expect("run tar");
-    let stderr = String::from_utf8_lossy(&tar_output.stderr);
-    assert!(tar_output.status.success(), "{archive}: {stderr}");
+    output_of(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(dir)).assert_exit_code(0);
     let expected = fs::read(dir.join("expected.json")).expect("read expected.json");
     serde_json::from_slice(&expected).expect("JSON")
 }
@@ -218,7 +216,7 @@ fn check_old_context_tokens(cluster: &Cluster, expected: &Value) {
     // token.
     let (conflict_path, token) = recorded_context(expected, "raw/items/k0");
     cluster.client(0).put_with_context(&conflict_path, "settled", token).assert_status(204);
-    assert_eq!(cluster.client(1).get(&conflict_path).assert_status(200).text(), "settled");
+    assert_eq!(cluster.client(1).get_text(&conflict_path), "settled");
     cluster.client(1).put_with_context(&conflict_path, "later", token).assert_status(204);
     let siblings = cluster.client(2).get(&conflict_path).assert_status(300).siblings();
     let siblings: Vec<_> = siblings.into_iter().filter_map(|sibling| sibling.value).collect();
@@ -235,11 +233,11 @@ fn check_old_context_tokens(cluster: &Cluster, expected: &Value) {
     let (deleted_path, token) = recorded_context(expected, "raw/items/k14");
     cluster.client(1).get(&deleted_path).assert_error(404, "not_found");
     cluster.client(1).put_with_context(&deleted_path, "recreated", token).assert_status(204);
-    assert_eq!(cluster.client(2).get(&deleted_path).assert_status(200).text(), "recreated");
+    assert_eq!(cluster.client(2).get_text(&deleted_path), "recreated");
 
     let (event_path, token) = recorded_context(expected, "events/items/user0/0000");
     cluster.client(0).put_with_context(&event_path, "again", token).assert_status(204);
-    assert_eq!(cluster.client(1).get(&event_path).assert_status(200).text(), "again");
+    assert_eq!(cluster.client(1).get_text(&event_path), "again");
 }
 
 /// Checks that operations apply correctly to CRDT states written by the old release.
@@ -385,10 +383,7 @@ fn check_recorded_reads(cluster: &Cluster, expected: &Value) {
         let recorded_response = &read["answer"];
         for node in &cluster.nodes {
             // Retry while the Raft groups elect leaders after startup.
-            let response = eventually("the read is served", || {
-                let response = node.http().send(request.clone());
-                if response.status.is_server_error() { Err(response.text()) } else { Ok(response) }
-            });
+            let response = retry_server_errors(|| node.http().send(request.clone()));
             assert_eq!(response.status.as_u16(), recorded_response["status"], "{path}");
             for (name, value) in recorded_response["headers"].as_object().expect("headers") {
                 assert_eq!(response.header(name), value.as_str(), "{name} of {path}");

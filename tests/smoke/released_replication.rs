@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::LONG_TIMEOUT_PARAM;
 use crate::common::{
-    Cluster, ClusterConfig, HttpClient, Reply, ResponseExt, assert_no_logged_errors, eventually,
-    free_port, item_url, wait_for_response,
+    Cluster, ClusterConfig, HttpClient, Reply, ResponseExt, assert_no_logged_errors, free_port,
+    item_url, retry_server_errors, wait_for_response,
 };
 use crate::released_data::{reserve_addresses, unpack_archive};
 use crate::shim::{FaultShim, shim_available};
@@ -98,10 +98,7 @@ fn replication_standby_and_validator_from_0_4_still_work() {
         assert_eq!(item.json_body(), json!({"balance": 4}), "{table}");
     }
 
-    let promotion = eventually("the promotion ends", || {
-        let response = destination.post("/v1/replications/east/promote", "");
-        if response.status.is_server_error() { Err(response.text()) } else { Ok(response) }
-    });
+    let promotion = retry_server_errors(|| destination.post("/v1/replications/east/promote", ""));
     promotion.assert_status(200);
     put_balance(source, "accounts", 4).assert_error(409, "read_only");
     for table in ["notes", "accounts"] {

@@ -105,7 +105,7 @@ fn routes(http: &HttpClient) -> Value {
 
 /// Returns the metric names from the `# TYPE` lines of `/metrics`.
 fn metrics(http: &HttpClient) -> Value {
-    let text = http.get("/metrics").assert_status(200).text();
+    let text = http.get_text("/metrics");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let names: BTreeSet<_> = types.filter_map(|line| line.split(' ').next()).collect();
     json!(names)
@@ -148,8 +148,7 @@ fn public_interface_is_backward_compatible() {
         .replace("127.0.0.1:8101", &node.address())
         .replace("\"data/a\"", &format!("{:?}", node.data_dir()));
     node.write_config(&config);
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
 
     let table = node.http().get("/v1/tables/carts").assert_status(200).json_body();
     let config: toml::Value = toml::from_str(&config).expect("TOML");

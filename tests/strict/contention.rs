@@ -50,7 +50,7 @@ fn conditional_create_has_one_winner_despite_node_crash() {
         }
         cluster.restart(victim);
         for node in 0..3 {
-            assert_eq!(cluster.client(node).get(&path).assert_status(200).text(), *name);
+            assert_eq!(cluster.client(node).get_text(&path), *name);
         }
     }
 }

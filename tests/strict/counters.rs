@@ -109,9 +109,8 @@ fn strict_only_module_is_rejected_for_eventual_tables() {
     let detail = create_response.json_body()["detail"].to_string();
     assert!(detail.contains("strict tables only") && detail.contains("consistency"), "{detail}");
     create_response.assert_error(422, "invalid_table");
-    let patch = Request::new(hyper::Method::PATCH, "/v1/tables/visits");
-    let patch = node.send(patch.body(r#"{"reconciler":"counter"}"#));
-    patch.assert_error(422, "invalid_table");
+    node.patch("/v1/tables/visits", r#"{"reconciler":"counter"}"#)
+        .assert_error(422, "invalid_table");
     let module_info = node.get("/v1/reconcilers/counter").assert_status(200).json_body();
     assert_eq!(
         (&module_info["strict_only"], &module_info["built_in"]),

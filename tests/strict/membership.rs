@@ -16,7 +16,7 @@ fn assert_tolerates_loss_of(cluster: &Cluster, node: usize, reader: usize, value
     cluster.nodes.iter().for_each(wait_fully_replicated);
     cluster.nodes[node].kill9();
     for path in (0..ITEM_COUNT).map(path) {
-        assert_eq!(cluster.client(reader).get(&path).assert_status(200).text(), value);
+        assert_eq!(cluster.client(reader).get_text(&path), value);
     }
     cluster.restart(node);
 }
@@ -26,8 +26,7 @@ fn items_are_replicated_to_new_and_wiped_nodes() {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
     let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
     a.configure(&[a.address()], STRICT_TABLE_CONFIG);
-    a.start();
-    a.wait_ready();
+    a.start_and_wait();
     for number in 0..ITEM_COUNT {
         a.http().put(&path(number), "first").assert_status(204);
     }
@@ -62,8 +61,7 @@ fn membership_changes_cause_no_client_errors() {
         let mut nodes = [a, b, c].into_iter();
         nodes.all(|node| node.readiness_error().is_none() && node.live_member_count() == Ok(3))
     });
-    let strict = r#"{"consistency":"strict"}"#;
-    a.http().put("/v1/tables/locks", strict).assert_status(201);
+    a.http().create_table("locks", json!({"consistency": "strict"}));
     wait_fully_replicated(a);
     let wait_for_members = |names: &[&str]| {
         wait_until("the members are as they should be", || {
@@ -106,7 +104,7 @@ fn write_items(node: &Node, value: &'static str) {
 
 fn assert_items(node: &Node, value: &str) {
     for path in (0..ITEM_COUNT).map(path) {
-        assert_eq!(node.http().get(&path).assert_status(200).text(), value);
+        assert_eq!(node.http().get_text(&path), value);
     }
 }
 
@@ -121,7 +119,7 @@ fn replacing_all_volumes_waiting_only_for_readyz_loses_nothing() {
         let path = path(ITEM_COUNT + request_count % ITEM_COUNT);
         let count = request_count / ITEM_COUNT;
         if count > 0 {
-            assert_eq!(client.get(&path).assert_status(200).text(), count.to_string());
+            assert_eq!(client.get_text(&path), count.to_string());
         }
         client.put(&path, (count + 1).to_string()).assert_status(204);
         request_count += 1;
@@ -155,7 +153,7 @@ fn stopped_cluster_restarts_in_order_waiting_for_readyz() {
     (0..3).for_each(|node| cluster.restart(node));
     // The last node has applied the writes that it missed, although no request woke their groups.
     for path in (0..ITEM_COUNT).map(path) {
-        assert_eq!(c.http().get(&format!("{path}&stale=true")).assert_status(200).text(), "second");
+        assert_eq!(c.http().get_text(&format!("{path}&stale=true")), "second");
     }
     assert_items(b, "second");
 }

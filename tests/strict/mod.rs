@@ -20,17 +20,12 @@ use serde_json::{Value, json};
 
 use crate::common::http::with_header;
 use crate::common::{
-    Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, Node, Reply, Request, ResponseExt, eventually,
-    item_url, wait_fully_replicated, wait_until,
+    Cluster, ClusterConfig, HttpClient, Node, Reply, Request, ResponseExt, eventually, item_url,
+    item_version, wait_for_response, wait_fully_replicated, wait_until,
 };
 
 /// Config of the strict table that most tests use.
 const STRICT_TABLE_CONFIG: &str = "[tables.locks]\nconsistency = \"strict\"\n";
-
-fn item_version(response: &Reply) -> u64 {
-    let version = response.header("kinfold-version").expect("a version");
-    version.parse().expect("an integer")
-}
 
 fn etag(response: &Reply) -> String {
     response.header("etag").expect("an ETag").to_owned()
@@ -40,11 +35,9 @@ fn etag(response: &Reply) -> String {
 /// and tolerates one failure.
 fn start_replicated_cluster() -> Cluster {
     let cluster = Cluster::start(3, ClusterConfig::default());
-    let strict = r#"{"consistency":"strict"}"#;
-    cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
-    wait_until("strict tables are available", || {
-        cluster.client(0).get(&item_url("locks", "none")).status == 404
-    });
+    cluster.client(0).create_table("locks", json!({"consistency": "strict"}));
+    // Wait until strict tables are available.
+    wait_for_response(404, || cluster.client(0).get(&item_url("locks", "none")));
     cluster
 }
 
@@ -77,7 +70,7 @@ fn check_item_lifecycle(nodes: &[&HttpClient], path: &str) {
     assert!(item_version(&update_response) > item_version(&create_response));
     let stale_write = next_node().put_with_context(path, "d", &read.context_token());
     stale_write.assert_error(412, "precondition_failed");
-    assert_eq!(next_node().get(path).assert_status(200).text(), "c");
+    assert_eq!(next_node().get_text(path), "c");
     let delete = with_header(Request::delete(path), "if-match", &etag(&update_response));
     let delete_response = next_node().send(delete).assert_status(204);
     assert!(item_version(&delete_response) > item_version(&update_response));
@@ -107,15 +100,14 @@ fn strict_items_and_idempotency_keys_survive_restart() {
             (read.text(), item_version(&read)),
             ("second".to_owned(), item_version(&second))
         );
-        assert_eq!(node.get(&item_url("locks", "a")).assert_status(200).text(), "e");
+        assert_eq!(node.get_text(&item_url("locks", "a")), "e");
     }
 }
 
 #[test]
 fn reads_on_any_node_see_latest_write() {
     let cluster = Cluster::start(3, ClusterConfig::default());
-    let create_response = cluster.client(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
-    create_response.assert_status(201);
+    cluster.client(0).create_table("locks", json!({"consistency": "strict"}));
     let nodes: Vec<&HttpClient> = (0..3).map(|node| cluster.client(node)).collect();
     // Use enough items that every node is the Raft leader for some of them.
     for number in 0..12 {

@@ -4,6 +4,7 @@
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
 use super::*;
+use crate::common::read_module;
 
 const MODULE_PATH: &str = "/v1/reconcilers/account";
 const CONFIRM: &str = "&confirm=account";
@@ -11,37 +12,28 @@ const CONFIRM: &str = "&confirm=account";
 const IDLE_ACCOUNTS: usize = 20;
 
 fn push(node: &HttpClient, version: &str, query: &str) -> Reply {
-    let root = env!("CARGO_MANIFEST_DIR");
-    let bytes = std::fs::read(format!("{root}/reconcilers/prebuilt/test/accounts/{version}.wasm"));
-    let request = Request::put(
-        format!("{MODULE_PATH}?timeout_ms=60000{query}"),
-        bytes.expect("read the module"),
-    );
+    let module = read_module(&format!("test/accounts/{version}.wasm"));
+    let request = Request::put(format!("{MODULE_PATH}?timeout_ms=60000{query}"), module);
     node.send(with_header(request, "content-type", "application/wasm"))
 }
 
 /// Sends a request, and retries it while a node is still loading the module. A write with an
 /// idempotency key then gets 504, because it could be a retry.
-fn send_with_retries(node: &HttpClient, request: impl Fn() -> Request) -> Reply {
+fn send_with_retries(node: &HttpClient, request: Request) -> Reply {
     eventually("the table is available", || {
-        let reply = node.send(request());
+        let reply = node.send(request.clone());
         if reply.status == 503 || reply.status == 504 { Err(reply.text()) } else { Ok(reply) }
     })
 }
 
 fn apply(node: &HttpClient, account: &str, request_id: u64, operation: &Value) -> Reply {
     let path = format!("{}/operations", item_url("bank", account));
-    send_with_retries(node, || {
-        with_header(
-            Request::post(&path, operation.to_string()),
-            "idempotency-key",
-            &format!("id{request_id}"),
-        )
-    })
+    let request = Request::post(path, operation.to_string());
+    send_with_retries(node, with_header(request, "idempotency-key", &format!("id{request_id}")))
 }
 
 fn read(node: &HttpClient, account: &str) -> Reply {
-    send_with_retries(node, || Request::get(item_url("bank", account))).assert_status(200)
+    send_with_retries(node, Request::get(item_url("bank", account))).assert_status(200)
 }
 
 /// Deposits and withdraws through all nodes until `stop` closes, and checks every response.
@@ -100,11 +92,8 @@ fn check_idle_accounts(node: &HttpClient, format: u32) {
 }
 
 fn run_cli(cluster: &Cluster, arguments: &str, exit_code: i32) -> String {
-    let mut command = std::process::Command::new(KINFOLD_BIN);
-    command.args(arguments.split(' ')).env("KINFOLD_ENDPOINT", cluster.nodes[0].endpoint());
-    let output = command.output().expect("run command");
-    assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    cluster.nodes[0].cli(&arguments).assert_code_only(exit_code).text()
 }
 
 /// Pushes a version without the overdraft rule, lets it overdraw an account, and rolls it back.

@@ -53,8 +53,7 @@ fn outdated_node_cannot_elect_leader_missing_committed_writes() {
     c.start();
     c.wait_for_log("older copy");
     a.pause();
-    b.start();
-    b.wait_ready();
+    b.start_and_wait();
     cluster.wait_for_peer_status(1, 2, true);
     let read = b.http().get(&path(0, 6_000));
     let text = read.text();
@@ -71,8 +70,7 @@ fn restored_single_node_state_yields_to_grown_cluster() {
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     // The node is its own only seed, so it has no peer to consult at startup.
     a.configure(&[a.address()], STRICT_TABLE_CONFIG);
-    a.start();
-    a.wait_ready();
+    a.start_and_wait();
     write_all(a, "first");
     let snapshot = snapshot(&cluster, 0);
     b.start();

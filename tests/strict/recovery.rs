@@ -27,7 +27,7 @@ fn restart_lost_nodes(cluster: &Cluster) {
         });
         assert_eq!(node.http().get(&path(0)).status, 503);
     }
-    assert_eq!(a.http().get(&path(1)).assert_status(200).text(), "second");
+    assert_eq!(a.http().get_text(&path(1)), "second");
 
     // Once wiped, the nodes join as new members and receive replicas.
     for node in [b, c] {
@@ -90,7 +90,7 @@ fn last_node_recovers_after_losing_majority() {
     }
     a.kill9();
     cluster.restart(0);
-    assert_eq!(a.http().get(&path(0)).assert_status(200).text(), "second");
+    assert_eq!(a.http().get_text(&path(0)), "second");
 
     restart_lost_nodes(&cluster);
 }

@@ -17,8 +17,7 @@ fn status_names_unavailable_strict_replicas() {
     let cluster = Cluster::start(3, ClusterConfig::default());
     assert!(!status(&cluster, 0).contains("strict"));
     assert_eq!(cluster.client(0).get("/v1/cluster").json_body()["strict"], Value::Null);
-    let strict = r#"{"consistency":"strict"}"#;
-    cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
+    cluster.client(0).create_table("locks", json!({"consistency": "strict"}));
     for node in &cluster.nodes {
         assert_eq!(
             node.readiness_error(),

@@ -2,20 +2,18 @@
 //! with a node temporarily down.
 
 use std::collections::BTreeMap;
-use std::process::{Command, Output};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use super::*;
+use crate::common::{CommandOutput, cli_command, output_of, wait_for_more};
 
 const KEYS_PER_WRITER: u64 = 40;
 
 /// Runs a CLI command with all nodes as endpoints.
-fn run_cli(cluster: &Cluster, arguments: &[&str]) -> Output {
+fn run_cli(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
-    let mut command = Command::new(KINFOLD_BIN);
-    command.args(arguments).env("KINFOLD_ENDPOINT", endpoints.join(","));
-    command.output().expect("run command")
+    output_of(&mut cli_command(&endpoints.join(","), arguments))
 }
 
 /// Runs `kinfold table copy` and asserts its exit code. Returns the JSON report and stderr.
@@ -28,10 +26,8 @@ fn copy_table(
     extra_args: &[&str],
 ) -> (Value, String) {
     let arguments = ["table", "copy", from, to, "--consistency", "strict", "--json"];
-    let output = run_cli(cluster, &[&arguments[..], extra_args].concat());
-    assert_eq!(output.status.code(), Some(code), "{output:?}");
-    let report = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    (report, String::from_utf8_lossy(&output.stderr).into_owned())
+    let output = run_cli(cluster, &[&arguments[..], extra_args].concat()).assert_code_only(code);
+    (serde_json::from_slice(&output.stdout).unwrap_or_default(), output.stderr)
 }
 
 /// For each item key, the range of values that the item may hold: from the last acknowledged write
@@ -39,7 +35,7 @@ fn copy_table(
 type ValueBounds = BTreeMap<String, (u64, u64)>;
 
 /// Writes increasing numbers until the table rejects writes as `moved`.
-fn write_until_moved(node: &HttpClient, writer: u64, write_count: &AtomicU64) -> ValueBounds {
+fn write_until_moved(node: &HttpClient, writer: u64, write_count: &AtomicUsize) -> ValueBounds {
     let mut bounds = ValueBounds::new();
     for number in 1.. {
         let key = format!("{writer}-{}", number % KEYS_PER_WRITER);
@@ -81,7 +77,7 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
     let tables =
         "[tables.notes]\nreconciler = \"lww\"\n\n[tables.hits]\nreconciler = \"pn-counter\"\n";
     let cluster = Cluster::start(3, ClusterConfig::from_toml(tables));
-    let write_count = AtomicU64::new(0);
+    let write_count = AtomicUsize::new(0);
     let (notes, hits) = thread::scope(|scope| {
         let (cluster, write_count) = (&cluster, &write_count);
         let writers = [0, 1].map(|index| {
@@ -89,10 +85,7 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
             let notes = scope.spawn(move || write_until_moved(node, index, write_count));
             (notes, scope.spawn(move || increment_until_moved(node, index)))
         });
-        let wait_for_writes = || {
-            let before = write_count.load(Ordering::Relaxed);
-            wait_until("clients write", || write_count.load(Ordering::Relaxed) > before + 100);
-        };
+        let wait_for_writes = || wait_for_more(write_count, 100);
         wait_for_writes();
         copy_table(cluster, 0, "notes", "firm", &[]);
         cluster.client(0).get(&item_url("firm", "0-1")).assert_error(503, "not_ready");
@@ -112,11 +105,11 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
             eventually("the table has moved", || {
                 let arguments = ["table", "copy", from, to, "--consistency", "strict", "--switch"];
                 let output = run_cli(cluster, &arguments);
-                match output.status.code() {
+                match output.code {
                     Some(0) => Ok(()),
                     // Retry until the writes made during the outage have reached all replicas.
-                    Some(5) => Err(format!("{output:?}")),
-                    _ => panic!("{output:?}"),
+                    Some(5) => Err(output.stderr),
+                    _ => panic!("{}", output.stderr),
                 }
             });
         }
@@ -136,7 +129,7 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
         };
         assert!((*min..=*max).contains(&number), "{key}: {number}, and {min} to {max}");
     }
-    let sum = cluster.client(2).get(&item_url("sums", "all")).assert_status(200).text();
+    let sum = cluster.client(2).get_text(&item_url("sums", "all"));
     let sum: u64 = sum.parse().expect("a number");
     assert!((hits.0..=hits.1).contains(&sum), "{sum}, and {hits:?}");
     // Every node rejects writes to the old table, even after a restart.
@@ -203,12 +196,10 @@ fn copy_preserves_items_and_reports_conflicts() {
     let batch = json!({ "requests": [put] }).to_string();
     node.post("/v1/batch", batch).assert_error(503, "moved");
     node.delete(&path("papers", b"both")).assert_error(503, "moved");
-    let listing = run_cli(&cluster, &["table", "list"]);
-    let listing = String::from_utf8_lossy(&listing.stdout).into_owned();
+    let listing = run_cli(&cluster, &["table", "list"]).text();
     assert!(listing.contains("moved to") && listing.contains("files"), "{listing}");
     assert_eq!(copy_table(&cluster, 0, "papers", "files", &["--switch"]).0["switched"], true);
-    let undo_output = run_cli(&cluster, &["table", "set", "papers", "--moved-to", ""]);
-    assert!(undo_output.status.success(), "{undo_output:?}");
+    run_cli(&cluster, &["table", "set", "papers", "--moved-to", ""]).assert_exit_code(0);
     node.put(&path("papers", b"again"), "x").assert_status(204);
     let (_, stderr) = copy_table(&cluster, 1, "papers", "files", &[]);
     assert!(stderr.contains("table files already has items"), "{stderr}");

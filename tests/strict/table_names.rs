@@ -1,25 +1,12 @@
 //! Tests that concurrent requests to create a table with the same name create only one table.
 
-use std::thread;
-
 use super::*;
+use crate::common::concurrently;
 
 /// Sends all three nodes a concurrent request to create the table, each with its own definition.
 fn create_table_concurrently(cluster: &Cluster, table: &str, definitions: [&str; 3]) -> Vec<Reply> {
     let path = format!("/v1/tables/{table}");
-    thread::scope(|scope| {
-        let path = &path;
-        let handle: Vec<_> = definitions
-            .into_iter()
-            .enumerate()
-            .map(|(node, definition)| {
-                let definition = definition.to_owned();
-                scope.spawn(move || cluster.client(node).put(path, definition))
-            })
-            .collect();
-        let responses = handle.into_iter().map(|handle| handle.join());
-        responses.map(|response| response.expect("a response")).collect()
-    })
+    concurrently(0..3, |node| cluster.client(node).put(&path, definitions[node].to_owned()))
 }
 
 fn count_status(responses: &[Reply], status: u16) -> usize {
@@ -88,24 +75,21 @@ fn wiped_first_seed_rejects_strict_writes_until_peers_return() {
     cluster.nodes.iter().for_each(Node::kill9);
 
     cluster.nodes[0].wipe_data();
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_ready();
+    cluster.restart(0);
     let rejected = cluster.client(0).send(create_if_absent("second")).assert_status(503).text();
     assert!(rejected.contains(&cluster.nodes[2].address()), "{rejected}");
 
     cluster.nodes[1..].iter().for_each(Node::start);
     assert!(cluster.wait_healthy(), "another process took a node's port");
-    wait_until("the wiped node sees the existing item", || {
-        cluster.client(0).send(create_if_absent("second")).status == 412
-    });
+    // The wiped node must see the existing item.
+    wait_for_response(412, || cluster.client(0).send(create_if_absent("second")));
 }
 
 #[test]
 fn first_seed_serves_strict_tables_once_all_seeds_are_ready() {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
     let path = item_url("locks", "ann");
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_ready();
+    cluster.restart(0);
     cluster.client(0).get(&path).assert_error(503, "not_ready");
     cluster.nodes[1..].iter().for_each(Node::start);
     cluster.nodes.iter().rev().for_each(Node::wait_ready);

@@ -12,8 +12,7 @@ use super::*;
 #[ignore = "long tier"]
 fn five_nodes_tolerate_two_sequential_failures() {
     let cluster = Cluster::start(5, ClusterConfig::default());
-    let strict = r#"{"consistency":"strict"}"#;
-    cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
+    cluster.client(0).create_table("locks", json!({"consistency": "strict"}));
     wait_fully_replicated(&cluster.nodes[0]);
     increment_during_faults(&cluster, [0, 1], |wait_for_progress| {
         cluster.nodes[4].kill9();

@@ -5,8 +5,6 @@
 //! node; and that every node merges with an uploaded module.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -21,7 +19,7 @@ max_siblings = 50
 const UPDATED_TABLE: &str = "changing";
 
 /// A test module that concatenates siblings by default.
-const MODULE_PATH: &str = "reconcilers/prebuilt/test/misbehave.wasm";
+const MODULE_PATH: &str = "test/misbehave.wasm";
 
 /// A long timeout, because a debug build is slow to compile and check a module on every node.
 const LONG_TIMEOUT_PARAM: &str = "timeout_ms=60000";
@@ -92,10 +90,7 @@ impl ExpectedCatalog {
     #[track_caller]
     pub fn upload_module_on(&mut self, cluster: &Cluster, node: usize) {
         let name = format!("module-{}", self.modules.len());
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(MODULE_PATH);
-        let path = format!("/v1/reconcilers/{name}?accept=unlawful&{LONG_TIMEOUT_PARAM}");
-        let module = fs::read(file).expect("a module");
-        cluster.client(node).put(&path, module).assert_status(201);
+        cluster.client(node).upload_module(&name, MODULE_PATH);
         self.put_table(cluster, node, &name, json!({"reconciler": name}));
         self.wait_for_tables(cluster);
         for _ in 0..2 {

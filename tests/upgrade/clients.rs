@@ -15,7 +15,7 @@ use kinfold_client::path::item_path;
 use serde_json::json;
 
 use super::history::{ClientHistory, ItemFormat, WriteOutcome};
-use crate::common::{Cluster, HttpClient, Reply, Request, item_url, wait_until};
+use crate::common::{Cluster, HttpClient, Reply, Request, item_url, wait_for_more};
 
 /// Config of the tables that the workload uses.
 pub const TABLE_CONFIG: &str = "
@@ -51,10 +51,7 @@ impl WorkloadProgress<'_> {
     /// Waits until the given number of additional requests has succeeded.
     #[track_caller]
     pub fn wait_for(&self, request_count: usize) {
-        let target = self.completed_requests.load(Ordering::Relaxed) + request_count;
-        wait_until("clients are served", || {
-            self.completed_requests.load(Ordering::Relaxed) >= target
-        });
+        wait_for_more(self.completed_requests, request_count);
     }
 }
 

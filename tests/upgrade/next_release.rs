@@ -13,8 +13,8 @@ use super::release::Release;
 use super::rolling::{restart_with_release, upgrade_and_downgrade};
 use crate::common::http::with_header;
 use crate::common::{
-    Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, eventually,
-    item_url, wait_until,
+    Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, item_url,
+    wait_for_response, wait_until,
 };
 
 /// The table on which the test enables the setting added by the simulated next release.
@@ -38,12 +38,7 @@ fn new_field_values(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
 
 /// Upgrades a cluster from `previous_release` to `next_release` and enables the new table setting.
 fn upgrade_and_enable_setting(previous_release: &Release, next_release: &Release) {
-    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(catalog::TABLE_CONFIG));
-    for node in &cluster.nodes {
-        previous_release.install_on(node);
-        node.start();
-    }
-    assert!(cluster.wait_healthy(), "another process took a node's port");
+    let cluster = previous_release.start_cluster(ClusterConfig::from_toml(catalog::TABLE_CONFIG));
     cluster.client(0).put(&item_url(TABLE, "old"), "value").assert_status(204);
     for (index, outdated_nodes) in [(0, "nodes b, c are"), (1, "node c is")] {
         restart_with_release(&cluster, index, next_release);
@@ -55,10 +50,8 @@ fn upgrade_and_enable_setting(previous_release: &Release, next_release: &Release
         cluster.client(index).put(&item_url(TABLE, "mixed"), "value").assert_status(204);
     }
     restart_with_release(&cluster, 2, next_release);
-    eventually("b knows that all are upgraded", || {
-        let reply = enable_new_setting(&cluster, 1);
-        (reply.status == 200).then_some(()).ok_or_else(|| reply.text())
-    });
+    // Node b accepts the setting once it knows that all nodes are upgraded.
+    wait_for_response(200, || enable_new_setting(&cluster, 1));
     wait_until("all know the setting", || {
         (0..cluster.nodes.len()).all(|node| {
             let table = cluster.client(node).get(&format!("/v1/tables/{TABLE}"));

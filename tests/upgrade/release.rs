@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::common::{KINFOLD_BIN, Node, remove_on_exit, report_skipped};
+use crate::common::{Cluster, ClusterConfig, KINFOLD_BIN, Node, remove_on_exit, report_skipped};
 
 /// The version and commit of each earlier release.
 const EARLIER_RELEASES: [(&str, &str); 4] =
@@ -52,6 +52,14 @@ impl Release {
             name: "the next release".to_owned(),
             binary: NEXT_RELEASE_BINARY.get_or_init(build_next).clone(),
         }
+    }
+
+    /// Starts three nodes of this release, and waits until the cluster is healthy.
+    pub fn start_cluster(&self, config: ClusterConfig) -> Cluster {
+        let cluster = Cluster::prepare(3, config);
+        cluster.nodes.iter().for_each(|node| self.install_on(node));
+        cluster.start_all();
+        cluster
     }
 
     /// Makes a node run this release from its next start.

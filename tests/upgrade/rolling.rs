@@ -57,12 +57,7 @@ pub fn rolling_restart(
 pub fn upgrade_and_downgrade(from: &Release, to: &Release) {
     let tables = [clients::TABLE_CONFIG, catalog::TABLE_CONFIG].concat();
     let cluster =
-        Cluster::prepare(3, ClusterConfig::from_toml(&tables).with_partitions(DEFAULT_PARTITIONS));
-    for node in &cluster.nodes {
-        from.install_on(node);
-        node.start();
-    }
-    assert!(cluster.wait_healthy(), "another process took a node's port");
+        from.start_cluster(ClusterConfig::from_toml(&tables).with_partitions(DEFAULT_PARTITIONS));
 
     let mut catalog = ExpectedCatalog::from_cluster(&cluster);
     let history = run_workload(&cluster, |progress| {
@@ -122,9 +117,7 @@ fn rolling_upgrade_from_0_4_and_downgrade() {
 #[test]
 fn wiped_node_rebuilds_from_nodes_of_each_earlier_release() {
     for release in ["0.1", "0.2", "0.3", "0.4"].into_iter().filter_map(Release::earlier) {
-        let cluster = Cluster::prepare(3, ClusterConfig::default());
-        cluster.nodes.iter().for_each(|node| release.install_on(node));
-        cluster.start_all();
+        let cluster = release.start_cluster(ClusterConfig::default());
         let path = item_url("notes", "a");
         cluster.client(0).put("/v1/tables/notes", r#"{"reconciler":"lww"}"#).assert_status(201);
         cluster.client(0).put(&format!("{path}?w=all"), "kept").assert_status(204);

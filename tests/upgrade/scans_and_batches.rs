@@ -27,12 +27,7 @@ fn scans_and_batches_require_all_nodes_upgraded_from_0_1() {
     let Some(old_release) = Release::earlier("0.1") else {
         return;
     };
-    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    for node in &cluster.nodes {
-        old_release.install_on(node);
-        node.start();
-    }
-    assert!(cluster.wait_healthy(), "another process took a node's port");
+    let cluster = old_release.start_cluster(ClusterConfig::from_toml(TABLE_CONFIG));
     for item in 0..ITEM_COUNT {
         let path = format!("/v1/tables/events/items/alice/{item:03}");
         cluster.client(item % 3).put(&path, "of 0.1").assert_status(204);

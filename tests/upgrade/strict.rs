@@ -6,9 +6,7 @@
 
 use super::release::Release;
 use super::rolling::restart_with_release;
-use crate::common::{
-    Cluster, ClusterConfig, ResponseExt, assert_no_logged_errors, eventually, item_url,
-};
+use crate::common::{ClusterConfig, ResponseExt, assert_no_logged_errors, eventually, item_url};
 
 /// Config for upgraded nodes, which adds a strict table.
 const UPGRADED_CONFIG: &str = "[tables.raw]\n\n[tables.locks]\nconsistency = \"strict\"\n";
@@ -18,12 +16,7 @@ fn strict_tables_require_all_nodes_upgraded_from_0_2() {
     let Some(old_release) = Release::earlier("0.2") else {
         return;
     };
-    let cluster = Cluster::prepare(3, ClusterConfig::from_toml("[tables.raw]\n"));
-    for node in &cluster.nodes {
-        old_release.install_on(node);
-        node.start();
-    }
-    assert!(cluster.wait_healthy(), "another process took a node's port");
+    let cluster = old_release.start_cluster(ClusterConfig::from_toml("[tables.raw]\n"));
     cluster.client(0).put(&item_url("raw", "old"), "of 0.2").assert_status(204);
 
     let new_release = Release::under_test();
@@ -36,10 +29,7 @@ fn strict_tables_require_all_nodes_upgraded_from_0_2() {
         assert!(detail.contains(outdated_nodes), "{outdated_nodes:?} is not in {detail}");
         for node in &cluster.nodes {
             node.http().get("/v1/tables/locks").assert_error(404, "no_such_table");
-            assert_eq!(
-                node.http().get(&item_url("raw", "old")).assert_status(200).text(),
-                "of 0.2"
-            );
+            assert_eq!(node.http().get_text(&item_url("raw", "old")), "of 0.2");
         }
     }
     cluster.nodes[2].configure(&cluster.seeds(), UPGRADED_CONFIG);
@@ -70,5 +60,5 @@ fn strict_tables_require_all_nodes_upgraded_from_0_2() {
     assert!(last_line.contains("start that release"), "{last_line}");
     new_release.install_on(node);
     cluster.restart(0);
-    assert_eq!(node.http().get(&item_url("locks", "0")).assert_status(200).text(), "now");
+    assert_eq!(node.http().get_text(&item_url("locks", "0")), "now");
 }

@@ -186,9 +186,8 @@ fn upgrade_and_downgrade(old_version: &str, check_upgraded_node: fn(&Cluster, us
         return;
     };
     let new_release = Release::under_test();
-    let cluster = Cluster::prepare(3, ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
-    cluster.nodes.iter().for_each(|node| old_release.install_on(node));
-    cluster.start_all();
+    let cluster =
+        old_release.start_cluster(ClusterConfig::default().with_partitions(DEFAULT_PARTITIONS));
     create_tables(&cluster);
 
     let (rounds, stop) = (AtomicU64::new(0), AtomicBool::new(false));

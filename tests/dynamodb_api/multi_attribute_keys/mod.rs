@@ -11,7 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use kinfold_client::Request;
 use serde_json::{Value, json};
 
-use crate::{SERVER, TestTable, call, key, merge_objects, send, table_definition, wait_until};
+use crate::{
+    SERVER, TestTable, assert_invalid, call, key, merge_objects, send, table_definition, wait_until,
+};
 
 fn binary(bytes: &[u8]) -> Value {
     json!({"B": STANDARD.encode(bytes)})
@@ -81,12 +83,6 @@ fn select(table: &TestTable, clauses: &str, values: &[Value]) -> Vec<i64> {
             return found;
         }
     }
-}
-
-#[track_caller]
-fn assert_invalid(operation: &str, request: Value, reason: &str) {
-    let response = crate::assert_rejected(operation, request, "ValidationException").to_string();
-    assert!(response.contains(reason), "{reason:?} is not in {response}");
 }
 
 /// Queries the index through the native API. Returns the number of items, or the error status.

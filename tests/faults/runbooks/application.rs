@@ -5,7 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use super::operator::running_nodes;
-use crate::common::{Cluster, Node, Request, ResponseExt, StopOnDrop, eventually, item_url};
+use crate::common::{
+    Cluster, Node, Request, ResponseExt, StopOnDrop, concurrently, eventually, item_url,
+};
 use crate::faults::stored_keys::{stored_keys, unique_key};
 
 /// Items per table in a batch, enough to reach nearly every partition.
@@ -59,11 +61,7 @@ pub fn write_items(node: &Node, tables: &[&'static str]) -> Vec<Item> {
     let tables = tables.iter().flat_map(|table| [*table; BATCH_ITEMS]);
     let items: Vec<Item> = tables.map(Item::new).collect();
     // Write concurrently, so that the cluster gets little time to catch up between two steps.
-    thread::scope(|scope| {
-        for item in &items {
-            scope.spawn(|| node.http().put(&item.url(), item.value()).assert_status(204));
-        }
-    });
+    concurrently(&items, |item| node.http().put(&item.url(), item.value()).assert_status(204));
     items
 }
 
@@ -126,16 +124,9 @@ pub fn assert_none_lost(cluster: &Cluster, items: &[Item]) {
     // A write that only fallback nodes have stored is invisible until they hand it off.
     cluster.wait_no_hints();
     let nodes: Vec<&Node> = running_nodes(cluster).collect();
-    thread::scope(|scope| {
-        for (batch, node) in items.chunks(BATCH_ITEMS).zip(nodes.iter().cycle()) {
-            scope.spawn(move || {
-                for item in batch {
-                    item.assert_readable(
-                        node,
-                        if item.table == STRICT_TABLE { "" } else { "&r=all" },
-                    );
-                }
-            });
+    concurrently(items.chunks(BATCH_ITEMS).zip(nodes.iter().cycle()), |(batch, node)| {
+        for item in batch {
+            item.assert_readable(node, if item.table == STRICT_TABLE { "" } else { "&r=all" });
         }
     });
 }

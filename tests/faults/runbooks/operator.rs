@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use hyper::Method;
 use kinfold_client::Access;
 use serde_json::{Value, json};
 
 use super::manifest;
 use crate::common::{
-    Cluster, ClusterConfig, HttpClient, LaunchOptions, Node, Request, ResponseExt, TEST_PARTITIONS,
+    Cluster, ClusterConfig, HttpClient, LaunchOptions, Node, ResponseExt, TEST_PARTITIONS,
     cli_command, eventually, output_of, wait_until,
 };
 use crate::faults::latency::start_proxy;
@@ -117,8 +116,8 @@ impl<'c> Operator<'c> {
 
     /// Changes a table's replication factor through the first node.
     pub fn set_n(&self, table: &str, n: usize) {
-        let request = Request::new(Method::PATCH, format!("/v1/tables/{table}"));
-        self.cluster.client(0).send(request.body(json!({"n": n}).to_string())).assert_status(200);
+        let path = format!("/v1/tables/{table}");
+        self.cluster.client(0).patch(&path, json!({"n": n}).to_string()).assert_status(200);
     }
 }
 
