@@ -185,7 +185,7 @@ fn latest_table_change_wins_between_api_and_config_file() {
     cluster.nodes.iter().for_each(Node::kill9);
     cluster.start_all();
     cluster.wait_for_table("limited", &json!({"max_value_bytes": 200}));
-    cluster.wait_for_table("made", &json!({}));
+    cluster.wait_for_table("made", &json!({"name": "made"}));
 
     // Editing one node's config file overrides the API change.
     let edited_config = TABLE_CONFIG.replace("= 100", "= 300");

@@ -265,23 +265,27 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
     assert_eq!(fs::read(&module).expect("the module"), before);
 }
 
-#[test]
-fn data_type_template_applies_operations() {
-    let Some(workspace) = ModuleWorkspace::new(&["tally", "--data-type"]) else {
-        return;
-    };
+/// Creates a data type from a template, and tests, builds, checks and pushes it.
+fn push_template(name: &str, flag: &str) -> Option<ModuleWorkspace> {
+    let (workspace, module) = (ModuleWorkspace::new(&[name, flag])?, format!("{name}.wasm"));
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
         .assert_output_contains("test tests::data_type_passes_law_check ... ok");
     if !workspace.build() {
-        return;
+        return None;
     }
     workspace
-        .run_cli(&["reconciler", "check", "tally.wasm"])
+        .run_cli(&["reconciler", "check", &module])
         .assert_exit_code(0)
         .assert_output_contains("data type");
-    workspace.push("tally.wasm").assert_exit_code(0);
+    workspace.push(&module).assert_exit_code(0);
+    Some(workspace)
+}
+
+#[test]
+fn data_type_template_applies_operations() {
+    let Some(workspace) = push_template("tally", "--data-type") else { return };
     workspace
         .run_cli_with_retries(&["table", "set", "polls", "--reconciler", "tally"])
         .assert_exit_code(0);
@@ -312,21 +316,7 @@ fn data_type_template_applies_operations() {
 
 #[test]
 fn strict_type_template_rejects_invalid_operations() {
-    let Some(workspace) = ModuleWorkspace::new(&["till", "--strict"]) else {
-        return;
-    };
-    workspace
-        .run("cargo", &["test"])
-        .assert_exit_code(0)
-        .assert_output_contains("test tests::data_type_passes_law_check ... ok");
-    if !workspace.build() {
-        return;
-    }
-    workspace
-        .run_cli(&["reconciler", "check", "till.wasm"])
-        .assert_exit_code(0)
-        .assert_output_contains("data type");
-    workspace.push("till.wasm").assert_exit_code(0);
+    let Some(workspace) = push_template("till", "--strict") else { return };
     workspace
         .run_cli(&["table", "set", "tills", "--reconciler", "till"])
         .assert_code_only(1)

@@ -208,40 +208,19 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     if output.json {
         return output.json(response);
     }
+    let columns =
+        ["node", "address", "release", "status", "up", "zone", "weight", "partitions", "hints"];
     let rows = array_field(response, "members")
         .iter()
         .map(|member| {
             let offset = member["clock_offset_us"]
                 .as_i64()
                 .map_or_else(|| "-".to_owned(), format_clock_offset);
-            let columns = [
-                "node",
-                "address",
-                "release",
-                "status",
-                "up",
-                "zone",
-                "weight",
-                "partitions",
-                "hints",
-            ];
             let cells = columns.iter().map(|key| cell(&member[key]));
             cells.chain([offset]).collect()
         })
         .collect();
-    let header = [
-        "node",
-        "address",
-        "release",
-        "status",
-        "up",
-        "zone",
-        "weight",
-        "partitions",
-        "hints",
-        "clock",
-    ];
-    output.table(&header, rows)?;
+    output.table(&[&columns[..], &["clock"]].concat(), rows)?;
     let (newest_layout_version, read_layout_version) =
         (&response["layout_version"], &response["layout_read"]);
     let transition_suffix =

@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use kinfold_base::clock::{Clock, ManualClock, Now, SeededRng};
 use kinfold_causality::id::NodeId;
+use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
 use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_node::{Node, NodeServices};
 use kinfold_protocol::effect::{Address, Input, StoreRequest};
+use kinfold_protocol::jobs::JobStatus;
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_protocol::message::Message;
 use kinfold_store::Store;
@@ -176,6 +178,33 @@ impl MemoryCluster {
             node.load_balancer_readiness().is_ok()
                 && node.serving_members().len() == self.nodes.len()
         })
+    }
+
+    /// Creates or replaces a table, and waits until all nodes have the change.
+    pub async fn set_table(&self, name: &str, definition: TableDefinition) {
+        let node = &self.nodes[0];
+        let base = node.catalog().table(name).cloned().map(Box::new);
+        let change = CatalogChange::SetTable { name: name.into(), definition, base };
+        node.publish_catalog_change(change, 60_000).await.expect("the change is valid");
+        let is_known = async || self.nodes.iter().all(|other| other.tables() == node.tables());
+        wait_until("all nodes have the table", is_known).await;
+    }
+
+    /// Waits until a job has a status that satisfies `condition`. Returns its node and the status.
+    pub async fn wait_for_job(
+        &self,
+        name: &str,
+        condition: impl Fn(&JobStatus) -> bool,
+    ) -> (usize, JobStatus) {
+        let find = || {
+            let nodes = self.nodes.iter().enumerate();
+            nodes.filter(|(_, node)| !node.is_shutting_down()).find_map(|(index, node)| {
+                let mut jobs = node.local_jobs().into_iter();
+                Some((index, jobs.find(|job| job.name == name && condition(job))?))
+            })
+        };
+        wait_until(&format!("{name} has the expected status"), async || find().is_some()).await;
+        find().expect("a job")
     }
 
     /// Partitions all nodes from each other, or heals the partition.

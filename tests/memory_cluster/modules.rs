@@ -28,17 +28,8 @@ impl Default for FakeModules {
 }
 
 fn module_info(digest: Digest, size: usize, kind: ModuleKind) -> ModuleInfo {
-    ModuleInfo {
-        digest,
-        size_bytes: size as u64,
-        kind,
-        eager: false,
-        summary: "".into(),
-        version: "1.0.0".into(),
-        law_check: LawCheckResult::NoCounterexample { cases: 100 },
-        built_in: false,
-        interfaces: Default::default(),
-    }
+    let law_check = LawCheckResult::NoCounterexample { cases: 100 };
+    ModuleInfo { law_check, ..ModuleInfo::new(digest, size as u64, kind, "1.0.0") }
 }
 
 /// Returns the test cluster's built-in modules: the reconciler `lines` and the CRDT `sum`.

@@ -283,22 +283,12 @@ pub fn makes_items_unreadable(
 
 #[cfg(test)]
 mod tests {
-    use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, QuorumSize};
+    use kinfold_cluster::catalog::{Digest, ModuleInfo, QuorumSize};
 
     use super::*;
 
     fn module(bytes: &[u8], kind: ModuleKind) -> ModuleInfo {
-        ModuleInfo {
-            digest: Digest::of(bytes),
-            size_bytes: 1,
-            kind,
-            eager: false,
-            summary: "".into(),
-            version: "".into(),
-            law_check: LawCheckResult::Unchecked,
-            built_in: false,
-            interfaces: Default::default(),
-        }
+        ModuleInfo::new(Digest::of(bytes), 1, kind, "")
     }
 
     fn catalog() -> Catalog {

@@ -169,13 +169,13 @@ mod tests {
     use kinfold_protocol::effect::{Address, RequestId};
     use kinfold_protocol::machine::Machine;
     use kinfold_protocol::message::{ItemOperation, ItemRequest, Message, Response};
-    use kinfold_protocol::strict_tables::StrictItemRequest;
     use kinfold_store::memory::MemoryStore;
+    use kinfold_strict::request::RequestKind;
     use kinfold_transport::Transport;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::metrics::Metrics;
+    use crate::strict_client::table_request;
     use crate::{NoModules, NodeServices};
 
     /// A transport that discards all messages.
@@ -234,7 +234,7 @@ mod tests {
             store: Arc::new(MemoryStore::new(7)),
             module_runner: Arc::new(NoModules),
             modules: Arc::new(NoModules),
-            metrics: Arc::new(Metrics::new()),
+            metrics: Arc::default(),
         };
         let node = Node::new("n1".into(), machine, services);
         node.start(Arc::new(NullTransport), initial_effects, |_| {});
@@ -288,13 +288,7 @@ mod tests {
         let node = start_node(Arc::default(), should_panic.clone());
         wait_until(|| node.readiness().is_ok()).await;
         should_panic.store(true, Ordering::SeqCst);
-        let item = StrictItemRequest {
-            partition: Partition(0),
-            key: ItemKey::new(TableId(1), b"ann", None),
-            kind: kinfold_strict::request::RequestKind::Get,
-            attempt: None,
-            timeout_ms: 1_000,
-        };
+        let item = table_request(TableId(1), Partition(0), RequestKind::Get);
         // Make the chosen task draw a random number, which panics. A strict request draws its id,
         // and a tick draws the next gossip time. The runtime has one thread, so no tick runs before
         // the request is submitted.

@@ -119,20 +119,12 @@ async fn read_strict(
             prefix: sort_key.unwrap_or_default().to_vec(),
             ..SortKeyBounds::default()
         };
-        StrictItemRequest {
-            partition: node.partition(&table.name, &partition_key),
-            key: ItemKey::new(table.id, &partition_key, None),
-            kind: StrictRequestKind::Scan(RangeScan {
-                range: KeyRange::for_partition_key(table.id, &partition_key, &sort_keys),
-                reverse: false,
-                limit: 1,
-                max_bytes: 1,
-                projection: ScanProjection::ValuesAndState,
-                background,
-            }),
-            attempt: None,
-            timeout_ms: quorum.timeout_ms,
-        }
+        let range = KeyRange::for_partition_key(table.id, &partition_key, &sort_keys);
+        let projection = ScanProjection::ValuesAndState;
+        let scan = RangeScan { projection, background, ..RangeScan::new(range, 1, 1) };
+        let key = ItemKey::new(table.id, &partition_key, None);
+        let request = node.strict().item_request(table, &key, StrictRequestKind::Scan(scan));
+        StrictItemRequest { timeout_ms: quorum.timeout_ms, ..request }
     };
     let response = node.execute_strict_batch(keys.iter().map(to_request).collect()).await;
     let sibling_sets = keys.iter().zip(response).map(|(key, response)| match response {

@@ -26,7 +26,7 @@ async fn add_filled_table(
     definition: TableDefinition,
     items: u32,
 ) {
-    set_table(cluster, name, definition).await;
+    cluster.set_table(name, definition).await;
     write_items(&cluster.nodes[0], name, 0..items, |number| put(json!({"n": number}))).await;
 }
 
@@ -68,13 +68,13 @@ async fn index_is_built_and_deleted() {
     for seed in seeds() {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
         add_filled_table(&cluster, "orders", definition(json!({})), ITEMS).await;
-        set_table(&cluster, "orders", indexed_table()).await;
+        cluster.set_table("orders", indexed_table()).await;
         finish_despite_crashes(&mut cluster, "index_backfill", seed).await;
         assert!(index_is_correct(&cluster.nodes[0]).await);
 
         let range = index_range(&cluster.nodes[0]);
-        wait_for_job(&cluster, "index_cleanup", |job| job.state == JobState::Idle).await;
-        set_table(&cluster, "orders", definition(json!({}))).await;
+        cluster.wait_for_job("index_cleanup", |job| job.state == JobState::Idle).await;
+        cluster.set_table("orders", definition(json!({}))).await;
         finish_despite_crashes(&mut cluster, "index_cleanup", seed).await;
         assert_eq!(read_rows(&cluster.nodes[0], range).await, []);
     }
@@ -85,11 +85,11 @@ async fn small_backfill_overtakes_a_large_one_that_clients_write_to() {
     let cluster = MemoryCluster::start(setup(6)).await;
     add_filled_table(&cluster, "orders", definition(json!({})), 400).await;
     add_filled_table(&cluster, "small", definition(json!({})), 1).await;
-    set_table(&cluster, "orders", indexed_table()).await;
-    wait_for_job(&cluster, "index_backfill", |job| job.remaining_seconds.is_some()).await;
-    set_table(&cluster, "small", indexed_table()).await;
+    cluster.set_table("orders", indexed_table()).await;
+    cluster.wait_for_job("index_backfill", |job| job.remaining_seconds.is_some()).await;
+    cluster.set_table("small", indexed_table()).await;
     let (_, first) =
-        wait_for_job(&cluster, "index_backfill", |job| job.state == JobState::Done).await;
+        cluster.wait_for_job("index_backfill", |job| job.state == JobState::Done).await;
     assert_eq!(first.subject, "small");
     write_items(&cluster.nodes[1], "orders", 380..420, |_| put(json!({"n": "new"}))).await;
     wait_until("the index is correct", async || index_is_correct(&cluster.nodes[0]).await).await;
@@ -130,7 +130,7 @@ async fn index_is_repaired_daily_and_after_a_member_is_removed() {
                 });
             node.strict().request_all(removals.collect(), Some).await.expect("rows are removed");
         }
-        wait_for_job(&cluster, "index_verification", |job| job.state == JobState::Idle).await;
+        cluster.wait_for_job("index_verification", |job| job.state == JobState::Idle).await;
         assert!(!index_is_correct(&node).await);
         if cluster.nodes.len() > 3 {
             cluster.kill(3);
@@ -148,7 +148,7 @@ async fn index_is_repaired_daily_and_after_a_member_is_removed() {
 async fn migration_visits_each_item_once() {
     for seed in seeds() {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
-        set_table(&cluster, "counters", definition(json!({"reconciler": "sum"}))).await;
+        cluster.set_table("counters", definition(json!({"reconciler": "sum"}))).await;
         let (expiry, condition) = (ExpiryPolicy::Never, Condition::None);
         let add = RequestKind::ApplyOperation { operation: "1".into(), expiry, condition };
         write_items(&cluster.nodes[0], "counters", 0..ITEMS, |_| add.clone()).await;
@@ -180,12 +180,12 @@ async fn migration_visits_each_item_once() {
 
 /// Creates a DynamoDB table with items, of which the first `invalid` are unreadable, and enables TTL.
 async fn enable_ttl(cluster: &MemoryCluster, invalid: u32) {
-    set_table(cluster, "sessions", dynamodb_table(0, Value::Null)).await;
+    cluster.set_table("sessions", dynamodb_table(0, Value::Null)).await;
     let ttl = ((START_TIME_MS + DAY_MS) / 1_000).to_string();
     let item = |number: u32| put(json!({"id": {"S": number.to_string()}, "ttl": {"N": ttl}}));
     write_items(&cluster.nodes[0], "sessions", 0..invalid, |_| put(json!("not an item"))).await;
     write_items(&cluster.nodes[0], "sessions", invalid..ITEMS, item).await;
-    set_table(cluster, "sessions", dynamodb_table(1, Value::Null)).await;
+    cluster.set_table("sessions", dynamodb_table(1, Value::Null)).await;
 }
 
 async fn count_expiring_items(node: &Node) -> u32 {
@@ -201,8 +201,8 @@ async fn ttl_reaches_all_items_and_is_not_backfilled_again() {
         finish_despite_crashes(&mut cluster, "ttl_backfill", seed).await;
         assert_eq!(count_expiring_items(&cluster.nodes[0]).await, ITEMS);
         let is_done = |job: &JobStatus| job.state == JobState::Done;
-        cluster.kill(wait_for_job(&cluster, "ttl_backfill", is_done).await.0);
-        assert_eq!(wait_for_job(&cluster, "ttl_backfill", is_done).await.1.steps, 1);
+        cluster.kill(cluster.wait_for_job("ttl_backfill", is_done).await.0);
+        assert_eq!(cluster.wait_for_job("ttl_backfill", is_done).await.1.steps, 1);
     }
 }
 
@@ -210,7 +210,7 @@ async fn ttl_reaches_all_items_and_is_not_backfilled_again() {
 async fn failing_item_blocks_no_other_and_is_reported_by_every_node() {
     let cluster = MemoryCluster::start(setup(0)).await;
     enable_ttl(&cluster, 2).await;
-    let (leader, _) = wait_for_job(&cluster, "ttl_backfill", |job| job.stalled_seconds == 20).await;
+    let (leader, _) = cluster.wait_for_job("ttl_backfill", |job| job.stalled_seconds == 20).await;
     let metric = r#"kinfold_job_stalled_seconds{task="ttl_backfill",subject="sessions"} 20"#;
     assert!(cluster.nodes[leader].metrics_text().contains(metric));
     assert_eq!(count_expiring_items(&cluster.nodes[0]).await, ITEMS - 2);
@@ -221,15 +221,15 @@ async fn failing_item_blocks_no_other_and_is_reported_by_every_node() {
     }
     let delete = |_| RequestKind::Delete { condition: Condition::None };
     write_items(&cluster.nodes[0], "sessions", 0..2, delete).await;
-    wait_for_job(&cluster, "ttl_backfill", |job| job.state == JobState::Done).await;
+    cluster.wait_for_job("ttl_backfill", |job| job.state == JobState::Done).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn expired_stream_is_removed() {
     let mut cluster = MemoryCluster::start(setup(0)).await;
     let stream = json!({"view": "KEYS_ONLY", "begun_us": 0, "is_on": false, "is_late": false, "ended_us": 1});
-    set_table(&cluster, "sessions", dynamodb_table(0, stream)).await;
-    let (leader, _) = wait_for_job(&cluster, "stream_cleanup", |_| true).await;
+    cluster.set_table("sessions", dynamodb_table(0, stream)).await;
+    let (leader, _) = cluster.wait_for_job("stream_cleanup", |_| true).await;
     cluster.kill(leader);
     let history = || cluster.nodes[(leader + 1) % 3].tables()["sessions"].definition.history;
     assert!(history().is_some());
@@ -241,9 +241,9 @@ async fn tables_that_predate_the_raft_groups_get_reservations() {
     for seed in seeds() {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
         for name in ["one", "two", "three"] {
-            set_table(&cluster, name, TableDefinition::default()).await;
+            cluster.set_table(name, TableDefinition::default()).await;
         }
-        set_table(&cluster, "strict", definition(json!({}))).await;
+        cluster.set_table("strict", definition(json!({}))).await;
         finish_despite_crashes(&mut cluster, "table_name_sync", seed).await;
         let records = KeyRange::for_table(TableId::from_name("", 1));
         assert_eq!(read_rows(&cluster.nodes[0], records).await.len(), 4);

@@ -50,16 +50,6 @@ fn definition(mut settings: Value) -> TableDefinition {
     TableDefinition { max_value_bytes: 16 << 20, ..definition.expect("valid settings") }
 }
 
-/// Creates or replaces a table, and waits until all nodes have the change.
-async fn set_table(cluster: &MemoryCluster, name: &str, definition: TableDefinition) {
-    let node = &cluster.nodes[0];
-    let base = node.catalog().table(name).cloned().map(Box::new);
-    let change = CatalogChange::SetTable { name: name.into(), definition, base };
-    node.publish_catalog_change(change, 60_000).await.expect("the change is valid");
-    let is_known = async || cluster.nodes.iter().all(|other| other.tables() == node.tables());
-    wait_until("all nodes have the table", is_known).await;
-}
-
 fn put(value: Value) -> RequestKind {
     let (value, content_type) = (value.to_string().into(), "application/json".into());
     RequestKind::Put {
@@ -102,37 +92,15 @@ async fn read_rows(node: &Node, range: KeyRange) -> Vec<(Partition, ItemKey, Ite
     rows
 }
 
-/// Waits until a job has a status that satisfies `condition`. Returns its node and the status.
-async fn wait_for_job(
-    cluster: &MemoryCluster,
-    name: &str,
-    condition: impl Fn(&JobStatus) -> bool,
-) -> (usize, JobStatus) {
-    let mut found = None;
-    wait_until(&format!("{name} has the expected status"), async || {
-        let mut nodes =
-            cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_shutting_down());
-        found = nodes.find_map(|(index, node)| {
-            Some((
-                index,
-                node.local_jobs().into_iter().find(|job| job.name == name && condition(job))?,
-            ))
-        });
-        found.is_some()
-    })
-    .await;
-    found.expect("a job")
-}
-
 /// Runs a job until it finishes, and kills its node after each step or during the following one. The job
 /// can finish only if each leader resumes where the previous one stopped.
 async fn finish_despite_crashes(cluster: &mut MemoryCluster, name: &str, seed: u64) {
     /// Far more than the number of steps in any test.
     const MAX_CRASHES: usize = 150;
     let (mut rng, mut dead_node) = (SeededRng::from_seed(seed), None);
-    wait_for_job(cluster, name, |job| job.state.is_active()).await;
+    cluster.wait_for_job(name, |job| job.state.is_active()).await;
     for crashes in 0..MAX_CRASHES {
-        let (leader, status) = wait_for_job(cluster, name, |job| job.steps > 0).await;
+        let (leader, status) = cluster.wait_for_job(name, |job| job.steps > 0).await;
         if let Some(node) = dead_node.take() {
             cluster.restart(node);
         }

@@ -68,7 +68,7 @@ fn pauses_ms(log: &StepLog) -> Vec<u128> {
 #[tokio::test(start_paused = true)]
 async fn subjects_take_turns_and_share_the_throttle() {
     let (cluster, _runner, log) = start(["..........", "----------"]).await;
-    let (_, job) = wait_for_job(&cluster, "scripted", |job| job.steps == 4).await;
+    let (_, job) = cluster.wait_for_job("scripted", |job| job.steps == 4).await;
     assert_eq!(job.remaining_seconds, Some(6 * 4));
     assert_eq!(pauses_ms(&log), [1_000; 6]);
     assert!(log.lock().unwrap().windows(2).all(|steps| steps[0].0 != steps[1].0));
@@ -77,9 +77,9 @@ async fn subjects_take_turns_and_share_the_throttle() {
 #[tokio::test(start_paused = true)]
 async fn failed_and_blocked_steps_back_off_and_count_as_stalled() {
     let (cluster, _runner, log) = start(["eeeebbbb.e"]).await;
-    let (_, job) = wait_for_job(&cluster, "scripted", |job| job.stalled_seconds == 20).await;
+    let (_, job) = cluster.wait_for_job("scripted", |job| job.stalled_seconds == 20).await;
     assert_eq!((job.state, job.last_error.as_deref()), (JobState::Waiting, Some("blocked")));
-    let (_, job) = wait_for_job(&cluster, "scripted", |job| job.state == JobState::Done).await;
+    let (_, job) = cluster.wait_for_job("scripted", |job| job.state == JobState::Done).await;
     assert_eq!((job.stalled_seconds, job.last_error), (0, Some("€".repeat(333))));
     assert_eq!(pauses_ms(&log), [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 1_000, 100]);
     let metric = r#"kinfold_background_failures_total{task="scripted"} 2"#;
@@ -92,13 +92,13 @@ async fn state_survives_an_error_but_not_a_panic_or_a_hung_step() {
         [("..e.", 3, "€"), ("..p.", 1, "panicked"), ("..h.", 1, "took over")]
     {
         let (cluster, _runner, _) = start([script]).await;
-        let (_, job) = wait_for_job(&cluster, "scripted", |job| job.steps == 3).await;
+        let (_, job) = cluster.wait_for_job("scripted", |job| job.steps == 3).await;
         assert_eq!(job.progress, Some(JobProgress { done, total: 4 }));
         assert!(job.last_error.is_some_and(|text| text.contains(error)), "{script}");
     }
     // Without scripts, the job panics when it lists its targets.
     let (cluster, _runner, _) = start([""; 0]).await;
-    let (_, job) = wait_for_job(&cluster, "scripted", |job| job.stalled_seconds == 1).await;
+    let (_, job) = cluster.wait_for_job("scripted", |job| job.stalled_seconds == 1).await;
     assert_eq!(job.state, JobState::Failing);
 }
 

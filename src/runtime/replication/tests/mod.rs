@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kinfold_causality::id::ItemKey;
-use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use kinfold_cluster::catalog::{ChangeOutcome, TableDefinition};
 use kinfold_jobs::Runner;
 use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
-use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind};
+use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response as StrictResponse};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -80,8 +80,7 @@ impl Sites {
             _ => json!({"changes": "1h", "r": 1, "w": 1}),
         };
         let definition = TableDefinition::from_json(settings.as_object().unwrap().clone()).unwrap();
-        let change = CatalogChange::SetTable { name: table.into(), definition, base: None };
-        sites.source.nodes[0].publish_catalog_change(change, 60_000).await.expect("a new table");
+        sites.source.set_table(table, definition).await;
         for _ in 0..10 {
             sites.write().await;
         }
@@ -114,17 +113,11 @@ impl Sites {
     /// Writes one more item at the source.
     async fn write(&mut self) {
         let (node, key) = (&self.source.nodes[0], self.item_count.to_string());
-        let table = &node.tables()[self.table];
         let (value, content_type) = (key.clone().into(), "text/plain".into());
-        if table.definition.is_strict() {
+        if self.table == STRICT {
             let (expiry, condition) = (ExpiryPolicy::Never, Condition::None);
             let put = RequestKind::Put { value, content_type, expiry, condition };
-            let put = node.strict().item_request(
-                table,
-                &ItemKey::new(table.id, key.as_bytes(), None),
-                put,
-            );
-            node.strict().request_all(vec![put], Some).await.expect("the write succeeds");
+            execute_strict(node, &key, put).await;
         } else {
             let client_context = Default::default();
             let put =
@@ -149,16 +142,10 @@ impl Sites {
 
     async fn assert_has_all_items(&self, index: usize) {
         let node = &self.destination.nodes[index];
-        let table = &node.tables()[self.table];
         for key in (0..self.item_count).map(|number| number.to_string()) {
-            if table.definition.is_strict() {
-                let get = node.strict().item_request(
-                    table,
-                    &ItemKey::new(table.id, key.as_bytes(), None),
-                    RequestKind::Get,
-                );
-                let item = node.strict().get_all(vec![get]).await.expect("a quorum").remove(0);
-                assert_eq!(item.map(|item| item.value), Some(key.into()));
+            if self.table == STRICT {
+                let response = execute_strict(node, &key, RequestKind::Get).await;
+                assert!(matches!(response, StrictResponse::Item(Some(item)) if item.value == key));
             } else {
                 let response =
                     execute_eventual(node, &key, ItemOperation::Get { raw: false }).await;
@@ -169,6 +156,12 @@ impl Sites {
             }
         }
     }
+}
+
+async fn execute_strict(node: &Node, key: &str, kind: RequestKind) -> StrictResponse {
+    let (table, strict) = (&node.tables()[STRICT], node.strict());
+    let request = strict.item_request(table, &ItemKey::new(table.id, key.as_bytes(), None), kind);
+    strict.request_all(vec![request], Some).await.expect("a quorum").remove(0)
 }
 
 async fn execute_eventual(node: &Node, key: &str, operation: ItemOperation) -> Response {

@@ -9,15 +9,7 @@ use crate::Error;
 impl Sites {
     /// Waits until the worker's job satisfies `condition`. Returns its node and its status.
     async fn wait_for_job(&self, condition: impl Fn(&JobStatus) -> bool) -> (usize, JobStatus) {
-        let find = || {
-            let nodes = self.destination.nodes.iter().enumerate();
-            nodes.filter(|(_, node)| !node.is_shutting_down()).find_map(|(index, node)| {
-                let mut jobs = node.local_jobs().into_iter();
-                Some((index, jobs.find(|job| job.name == "replication" && condition(job))?))
-            })
-        };
-        wait_until("the job has the expected status", async || find().is_some()).await;
-        find().expect("a job")
+        self.destination.wait_for_job("replication", condition).await
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::TableId;
+use kinfold_node::strict_client::{PageOptions, Pager};
 use kinfold_protocol::scan::KeyRange;
-use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::derived::hidden_table_id;
-use kinfold_strict::request::{RangeScan, RequestKind, Response as StrictResponse, ScanProjection};
 
 use super::*;
 
@@ -77,43 +76,17 @@ async fn wait_for_index_results(server: &TestServer, query: &str, keys: &[&str])
     wait_until(server, &format!("{query} gives {keys:?}"), matches).await;
 }
 
-/// Sends an internal request directly to a partition's Raft group, bypassing the HTTP API.
-async fn execute_in_partition(
-    server: &TestServer,
-    partition: Partition,
-    kind: RequestKind,
-) -> StrictResponse {
-    let node = &server.cluster.nodes[0];
-    let item = StrictItemRequest {
-        partition,
-        key: ItemKey::new(node.tables()["orders"].id, b"any", None),
-        kind,
-        attempt: None,
-        timeout_ms: 5_000,
-    };
-    node.execute_strict(item).await
-}
-
-/// Returns the keys of all rows in `range`, across all partitions.
-async fn scan_row_keys(server: &TestServer, range: KeyRange) -> Vec<(Partition, ItemKey)> {
-    let mut rows = Vec::new();
-    for partition in (0..server.cluster.nodes[0].partition_count()).map(Partition) {
-        let range_scan = RangeScan {
-            range: range.clone(),
-            reverse: false,
-            limit: 1_000,
-            max_bytes: 1 << 20,
-            projection: ScanProjection::Metadata,
-            background: false,
-        };
-        let StrictResponse::ScanPage(scan_page) =
-            execute_in_partition(server, partition, RequestKind::Scan(range_scan)).await
-        else {
-            panic!("scan of {partition:?} failed");
-        };
-        rows.extend(scan_page.items.into_iter().map(|(key, _)| (partition, key)));
+/// Returns whether any partition has index or history rows of `table`.
+async fn has_derived_rows(server: &TestServer, table: TableId) -> bool {
+    let (node, range) = (&server.cluster.nodes[0], KeyRange::for_table(hidden_table_id(table)));
+    let mut pager = Pager::new(node.tables()["orders"].id, range, node.strict().groups());
+    while !pager.is_done() {
+        let pages = pager.next(node.strict(), PageOptions::default()).await.expect("a page");
+        if !pages[0].items.is_empty() {
+            return true;
+        }
     }
-    rows
+    false
 }
 
 #[tokio::test]
@@ -236,8 +209,7 @@ async fn index_is_added_dropped_and_rebuilt_on_populated_table() {
     }
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let lookup = r#"by_colour/"red"?keys_only=true&limit=7"#;
-    let index_range =
-        KeyRange::for_table(hidden_table_id(server.cluster.nodes[0].tables()["orders"].id));
+    let table = server.cluster.nodes[0].tables()["orders"].id;
     for deleted_count in 0..2 {
         patch_table(&server, json!({"indexes": {"by_colour": "/colour"}})).await;
         let is_complete = async || {
@@ -248,7 +220,7 @@ async fn index_is_added_dropped_and_rebuilt_on_populated_table() {
         };
         wait_until(&server, "the index is complete", is_complete).await;
         patch_table(&server, json!({"indexes": null})).await;
-        let is_purged = async || scan_row_keys(&server, index_range.clone()).await.is_empty();
+        let is_purged = async || !has_derived_rows(&server, table).await;
         wait_until(&server, "the index rows are deleted", is_purged).await;
         server.delete(&format!("{ORDERS_PATH}/items/p100/100"), &[]).await;
     }
@@ -267,7 +239,7 @@ async fn index_is_dropped_with_its_table() {
     let delete_response = server.delete(&format!("{ORDERS_PATH}?confirm=orders"), &[]).await;
     assert_eq!(delete_response.status, 204);
     server.put(ORDERS_PATH, &[], r#"{"consistency":"strict"}"#).await;
-    assert_eq!(scan_row_keys(&server, KeyRange::for_table(hidden_table_id(table.id))).await, []);
+    assert!(!has_derived_rows(&server, table.id).await);
 }
 
 #[tokio::test]
