@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kinfold_causality::id::ItemKey;
-use kinfold_cluster::catalog::{ChangeOutcome, TableDefinition};
+use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
 use kinfold_jobs::Runner;
 use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
 use kinfold_node::{AdminError, Node};

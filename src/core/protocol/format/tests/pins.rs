@@ -130,7 +130,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     if version >= 6 {
         messages.extend((600..).zip(release_0_4::messages()));
     }
-    messages.extend((700..).zip(job_messages()));
+    if version >= 7 {
+        messages.extend((700..).zip(job_messages()));
+    }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();
         match frame::encode(message, version, &mut frame) {
