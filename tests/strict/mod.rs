@@ -4,6 +4,7 @@ mod bank;
 mod contention;
 mod corruption;
 mod counters;
+mod indexes;
 mod leader_failover;
 mod membership;
 mod module_upgrades;
