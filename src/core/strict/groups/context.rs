@@ -131,6 +131,7 @@ pub(crate) enum Job {
     /// Reads the item at this position of a single-group transaction.
     ReadTransactionPart {
         group: Partition,
+        table: TableId,
         transaction_id: u64,
         position: usize,
     },
@@ -326,10 +327,16 @@ impl GroupContext {
         self.needs_membership_check = true;
     }
 
-    /// Returns the minimum version of a group's items, which is 0 unless it was forcibly
-    /// reconfigured.
-    pub fn min_version(&self, group: Partition) -> Version {
-        self.min_versions.get(&group).copied().unwrap_or(Version(0))
+    /// Returns the minimum version of a table's items in a group, which is 0 unless the group was
+    /// forcibly reconfigured.
+    ///
+    /// A standby has no minimum until its promotion. Its source assigns the versions, and a minimum
+    /// would give successive values of an item the same version.
+    pub fn min_version(&self, group: Partition, table: TableId) -> Version {
+        match self.min_versions.get(&group) {
+            Some(version) if !self.ttl_settings.standby_tables.contains(&table) => *version,
+            _ => Version(0),
+        }
     }
 
     /// Cancels all timers and jobs except bootstrap writes, before the groups are reloaded.

@@ -87,7 +87,8 @@ impl LocalGroups {
         let (group, key) = (pending.request.partition, &pending.request.key);
         let overlay = self.running.get(&group).map(|group| &group.core.overlay);
         if let Some(mut row) = overlay.and_then(|overlay| overlay.find_committed_item(key)) {
-            row.iter_mut().for_each(|row| intent::raise_versions(row, ctx.min_version(group)));
+            let min_version = ctx.min_version(group, key.table());
+            row.iter_mut().for_each(|row| intent::raise_versions(row, min_version));
             return ctx.respond(pending.sender, Response::Item(intent::ignore_intent(row)));
         }
         let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };

@@ -1,6 +1,6 @@
 //! Dispatches store replies to the code that requested them.
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 
 use super::RaftGroups;
 use super::context::{GroupContext, Job, PendingRequest};
@@ -14,12 +14,14 @@ use crate::storage::{StorageError, StorageFailure, StorageResult, StrictStoreRep
 use crate::transactions::intent;
 
 impl Job {
-    /// Returns the group if this job reads items for a client, and `None` otherwise.
-    fn client_read_group(&self) -> Option<Partition> {
+    /// Returns the group and table if this job reads items for a client, and `None` otherwise.
+    fn client_read_target(&self) -> Option<(Partition, TableId)> {
         match self {
             Job::LeaderRead { read: LeaderRead::Client(pending_request, _), .. }
-            | Job::StaleRead(pending_request) => Some(pending_request.request.partition),
-            Job::ReadTransactionPart { group, .. } => Some(*group),
+            | Job::StaleRead(pending_request) => {
+                Some((pending_request.request.partition, pending_request.request.key.table()))
+            }
+            Job::ReadTransactionPart { group, table, .. } => Some((*group, *table)),
             _ => None,
         }
     }
@@ -50,8 +52,8 @@ impl RaftGroups {
         let Some(job) = self.ctx.jobs.remove(&job_id) else {
             return;
         };
-        if let (Some(group), Ok(reply)) = (job.client_read_group(), &mut reply) {
-            let min_version = self.ctx.min_version(group);
+        if let (Some((group, table)), Ok(reply)) = (job.client_read_target(), &mut reply) {
+            let min_version = self.ctx.min_version(group, table);
             if min_version > Version(0) {
                 let items = items_in_reply(reply).into_iter();
                 items.for_each(|item| intent::raise_versions(item, min_version));
@@ -78,7 +80,7 @@ impl RaftGroups {
                 };
                 self.ctx.respond(pending.sender, response);
             }
-            Job::ReadTransactionPart { group, transaction_id, position } => {
+            Job::ReadTransactionPart { group, transaction_id, position, .. } => {
                 self.with_group(group, |group, ctx| {
                     group.on_transaction_part_read(ctx, (transaction_id, position), reply);
                 });

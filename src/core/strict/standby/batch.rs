@@ -92,7 +92,9 @@ impl GroupBatch {
         GroupBatch { standby_id, sequence: u64::MAX, min_version, changes: Vec::new() }
     }
 
-    pub(crate) fn watermark_key(&self, table: TableId) -> ItemKey {
+    /// Returns the key of the row in which each group stores the sequence number of the last batch
+    /// that it applied, as eight big-endian bytes.
+    pub fn watermark_key(&self, table: TableId) -> ItemKey {
         WATERMARK_PREFIX.history_key(table, Version(self.standby_id))
     }
 

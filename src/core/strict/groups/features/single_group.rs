@@ -105,9 +105,13 @@ impl SingleGroupTransactions {
         let first_job_id = ctx.last_job_id() + 1;
         let mut read_job_ids = Vec::with_capacity(items.len());
         for (position, (key, request_id)) in items.into_iter().enumerate() {
+            let job = Job::ReadTransactionPart {
+                group: core.id,
+                table: key.table(),
+                transaction_id: first_job_id,
+                position,
+            };
             let read = StrictStoreRequest::Read { group: core.id, key, request_id };
-            let job =
-                Job::ReadTransactionPart { group: core.id, transaction_id: first_job_id, position };
             let job = ctx.submit_to_store(read, job);
             core.overlay.begin_read(job);
             read_job_ids.push(job);

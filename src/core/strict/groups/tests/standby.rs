@@ -53,6 +53,37 @@ fn versions_stay_above_a_promotion_after_forced_reconfiguration() {
 }
 
 #[test]
+fn standby_in_a_recovered_group_has_the_versions_of_its_source() {
+    let mut cluster = three_node_cluster();
+    let delete = RequestKind::Delete { condition: Condition::None };
+    assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
+    cluster.run_until(cluster.now_ms + 1_000);
+    cluster.crash(0);
+    cluster.crash(2);
+    cluster.run_until(cluster.now_ms + 2_000);
+    force_reconfiguration(&mut cluster, 1, &[0, 2]).expect("the group recovers");
+
+    cluster.step(1, Event::SetStandbyTables([key(0).table()].into()));
+    for sequence in 1..=2 {
+        let version = Version(sequence);
+        let item = Item { version, expires_at_us: None, ..crate::tests::pins::item() };
+        let changes = vec![ItemChange::copy_of(key(0), item)];
+        let batch = Box::new(GroupBatch { sequence, changes, ..GroupBatch::default() });
+        assert!(is_success(&call_node(&mut cluster, 1, &RequestKind::Replicate(batch), 1_000)));
+        // Let the item move from the overlay to the store.
+        cluster.run_until(cluster.now_ms + 1_000);
+        for read in [RequestKind::Get, RequestKind::GetStale] {
+            assert_eq!(item_version(&call_node(&mut cluster, 1, &read, 1_000)), version.0);
+        }
+    }
+
+    cluster.step(1, Event::SetStandbyTables([].into()));
+    let promoted = item_version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    let written = item_version(&call_node(&mut cluster, 1, &put("next"), 1_000));
+    assert!(2 <= promoted && promoted < written, "{promoted}, {written}");
+}
+
+#[test]
 fn commit_of_version_bump_keeps_the_versions_of_later_proposals() {
     let mut overlay = WriteOverlay::new(0);
     overlay.set_version_offset(1, 100);
