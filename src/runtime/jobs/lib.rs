@@ -14,6 +14,7 @@ mod status;
 mod table_job;
 #[cfg(test)]
 mod tests;
+mod throttle;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub use kinfold_protocol::jobs::JobProgress;
 pub use self::cluster::Cluster;
 pub use self::runner::Runner;
 pub use self::table_job::TableJob;
+pub use self::throttle::Throttle;
 
 /// One kind of background work.
 pub trait Job: Send + Sync + 'static {
