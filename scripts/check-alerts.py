@@ -75,6 +75,7 @@ class Scenario:
         add("kinfold_reconciler_quarantined", 0, name="cart-union")
         add("kinfold_reconciler_regressed_items", 0, name="cart-union")
         add("kinfold_replication_lag_seconds", 0.4, replication="west", table="carts")
+        add("kinfold_replication_differing_settings", 0, replication="west", table="carts")
         add("kinfold_replication_failed", 0, replication="west", table="carts")
         for task in ("index_backfill", "replication"):
             add("kinfold_job_stalled_seconds", lambda minute: minute % 5 * 60, task=task, subject="carts")
@@ -320,6 +321,11 @@ def one_node_has_stale_replication_status(scenario):
 def replication_failed(scenario):
     source_cluster_unreachable(scenario)
     scenario.set("kinfold_replication_failed", 1)
+
+
+@case(100, "ReplicationSettingsDiffer replication=west table=carts")
+def replication_settings_differ(scenario):
+    scenario.set("kinfold_replication_differing_settings", 2)
 
 
 @case(70, "ModuleQuarantined instance=b name=cart-union")

@@ -237,7 +237,14 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "Replication {{ $labels.replication }} has failed for table {{ $labels.table }} and needs an operator"
+          summary: "Replication {{ $labels.replication }} has failed for table {{ $labels.table }}; `kinfold replication status {{ $labels.replication }}` names the remedy"
+      - alert: KinfoldReplicationSettingsDiffer
+        expr: "min by (job, replication, table) (kinfold_replication_differing_settings) > 0"
+        for: 30m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Table {{ $labels.table }} of replication {{ $labels.replication }} has other settings than its source"
       - alert: KinfoldModuleQuarantined
         expr: "kinfold_reconciler_quarantined == 1"
         for: 5m

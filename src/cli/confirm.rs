@@ -19,7 +19,7 @@ pub struct ConfirmArgs {
 
 impl ConfirmArgs {
     /// Returns whether a change to `name` is confirmed. Fails if `--confirm` has another name.
-    fn is_confirmed(&self, name: &str) -> Result<bool, CliError> {
+    pub fn is_confirmed(&self, name: &str) -> Result<bool, CliError> {
         match &self.confirm {
             Some(other) if other != name => Err(CliError::Usage(format!(
                 "--confirm is {other:?}, but this command changes {name:?}; nothing was changed"

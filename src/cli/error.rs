@@ -85,6 +85,9 @@ pub enum CliError {
          eventual table needs a running replication in each direction"
     )]
     ClustersDiffer { items: String },
+    /// `replication verify` has printed problems other than items that differ.
+    #[error("the replication has {problems}; see above")]
+    ReplicationProblems { problems: String },
     /// A module failed to merge an item's siblings. The siblings have already been printed.
     #[error("{module} failed to merge these siblings: {reason}")]
     MergeFailed { module: String, reason: String },
@@ -246,6 +249,7 @@ impl CliError {
             }
             CliError::DryRunDiffers { .. }
             | CliError::DryRunFailed { .. }
+            | CliError::ReplicationProblems { .. }
             | CliError::ClustersDiffer { .. } => EXIT_DIFFERS,
             _ => 1,
         }
@@ -276,8 +280,8 @@ impl CliError {
         CliError::Rejected {
             status: status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
             hint: remedy_hint(&code, None),
+            detail: with_cli_flags(&code, text("detail")),
             code,
-            detail: text("detail"),
         }
     }
 
@@ -328,11 +332,7 @@ impl CliError {
         CliError::Rejected {
             status: reply.status,
             hint: remedy_hint(&code, reply.header("retry-after")),
-            detail: match &*code {
-                // Refer to the CLI flag instead of the query parameter.
-                "needs_confirm" => detail.replace("?confirm=", "--yes or --confirm "),
-                _ => detail,
-            },
+            detail: with_cli_flags(&code, detail),
             code,
         }
     }
@@ -349,6 +349,15 @@ fn endpoint_hint(error: &ClientError) -> &'static str {
 /// Returns whether a 404's error code means an unknown route rather than a missing resource.
 fn is_path_unknown(code: &str) -> bool {
     matches!(code, "no_such_path" | "HTTP 404")
+}
+
+/// Makes a rejection refer to the CLI's flags instead of query parameters.
+fn with_cli_flags(code: &str, detail: String) -> String {
+    if code == "needs_confirm" {
+        detail.replace("?confirm=", "--yes or --confirm ")
+    } else {
+        detail
+    }
 }
 
 /// Returns the suggested remedy for an error code, or an empty string if there is none.

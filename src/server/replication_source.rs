@@ -16,13 +16,14 @@ use kinfold_client::{Access, Endpoint};
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
 use kinfold_replication::description::{
-    FORMAT_VERSION, IDENTITY_HEADER, OTHER_CLUSTER, READ_ONLY_VERSION_HEADER, TableDescription,
+    FORMAT_VERSION, IDENTITY_HEADER, OTHER_CLUSTER, READ_ONLY_VERSION_HEADER, SUCCESSOR_HEADER,
+    TableDescription,
 };
 use kinfold_replication::source::{
     ReadOnlyStatus, Source, SourceConfig, SourceError, SourceFuture, SourceTable,
 };
+use kinfold_replication::successor::Change;
 use kinfold_strict::standby::messages::{PullRequest, PullResponse};
-use kinfold_strict::standby::promotion::ReadOnly;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -158,12 +159,16 @@ impl Source for SourceClient {
     fn set_read_only(
         &self,
         table: &SourceTable,
-        change: Option<ReadOnly>,
+        change: Option<Change>,
     ) -> SourceFuture<'_, ReadOnlyStatus> {
-        let body = change.map_or(json!({}), |change| json!({"read_only": change.is_set}));
+        let mut body = json!({});
         let mut call = SourceCall::new(table, "");
-        if let Some(version) = change.and_then(|change| change.version) {
-            call.headers.push((READ_ONLY_VERSION_HEADER, version.to_string()));
+        if let Some(Change { cluster, setting }) = change {
+            body["read_only"] = setting.is_set.into();
+            call.headers.push((SUCCESSOR_HEADER, format!("{cluster} {}", setting.is_successor)));
+            call.headers.extend(
+                setting.version.map(|version| (READ_ONLY_VERSION_HEADER, version.to_string())),
+            );
         }
         self.fetch(call.with_body(Method::PATCH, "application/json", body.to_string()), |body| {
             serde_json::from_slice(&body).map_err(|_| "expected a table definition".to_owned())

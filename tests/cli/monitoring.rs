@@ -12,12 +12,13 @@ use crate::common::{ResponseExt, item_url, wait_until};
 
 /// Metrics that the test cluster does not export, because they require backups, authentication,
 /// TLS, a second cluster or a failure.
-const OPTIONAL_METRICS: [&str; 8] = [
+const OPTIONAL_METRICS: [&str; 9] = [
     "kinfold_background_failures",
     "kinfold_backup_finished_seconds",
     "kinfold_certificate_days_left",
     "kinfold_insufficient_keys",
     "kinfold_plain_connections",
+    "kinfold_replication_differing_settings",
     "kinfold_replication_failed",
     "kinfold_replication_lag_seconds",
     "kinfold_unproven_peers",

@@ -1,5 +1,7 @@
 //! Management of replication between clusters (see `docs/replication.md`).
 
+use std::collections::BTreeMap;
+
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -36,7 +38,7 @@ pub struct Replication {
     pub has_key: bool,
     /// The source's cluster id.
     pub source_cluster: String,
-    /// `copying`, `following`, `paused` or `failed`.
+    /// `copying`, `following`, `paused` or `failed`; `promoted` if no table is left.
     pub state: String,
     /// The highest lag of any table, in milliseconds.
     pub lag_ms: u64,
@@ -64,6 +66,9 @@ pub struct ReplicatedTable {
     pub error: Option<String>,
     /// A problem that does not stop the replication.
     pub warning: Option<String>,
+    /// The names of the settings that differ from the source's.
+    #[serde(default)]
+    pub differences: Vec<String>,
     /// The node that pulls the table.
     pub node: Option<String>,
     /// Preserves the remaining fields for serialization.
@@ -121,10 +126,54 @@ impl Client {
         successful(self.send(request).await?)?.json()
     }
 
+    /// Deletes `tables`, or else the failed standby tables, and starts to copy them again. Fails with
+    /// the code `needs_confirm` if that would delete a table and `is_confirmed` is false.
+    pub async fn resync_replication(
+        &self,
+        name: &str,
+        tables: &[String],
+        is_confirmed: bool,
+    ) -> Result<Replication, ClientError> {
+        let mut request = Request::post(format!("{}/resync", replication_path(name)), "");
+        if !tables.is_empty() {
+            request = request.query("tables", tables.join(",").as_str());
+        }
+        if is_confirmed {
+            request = request.query("confirm", name);
+        }
+        successful(self.send(request).await?)?.json()
+    }
+
+    /// Returns the names of the settings that differ from the source's, by table.
+    pub async fn compare_replication_settings(
+        &self,
+        name: &str,
+    ) -> Result<BTreeMap<String, Vec<String>>, ClientError> {
+        let request = Request::get(format!("{}/settings", replication_path(name)));
+        setting_differences(self.send_with_retries(&request).await?)
+    }
+
+    /// Copies the source's settings and modules. Returns the names of those that changed, by table.
+    pub async fn sync_replication_settings(
+        &self,
+        name: &str,
+    ) -> Result<BTreeMap<String, Vec<String>>, ClientError> {
+        let request = Request::post(format!("{}/settings", replication_path(name)), "");
+        setting_differences(self.send(request).await?)
+    }
+
     /// Removes a replication and keeps its data. Promote or drop its standby tables first.
     pub async fn remove_replication(&self, name: &str) -> Result<(), ClientError> {
         successful(self.delete(&replication_path(name)).await?).map(drop)
     }
+}
+
+fn setting_differences(reply: Reply) -> Result<BTreeMap<String, Vec<String>>, ClientError> {
+    #[derive(Deserialize)]
+    struct Response {
+        differences: BTreeMap<String, Vec<String>>,
+    }
+    Ok(successful(reply)?.json::<Response>()?.differences)
 }
 
 fn replication_path(name: &str) -> String {

@@ -22,7 +22,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffere
 use crate::lookup_errors::no_such_table;
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::{ApiRequest, ApiResult, path};
+use crate::{Api, ApiRequest, ApiResult, path};
 
 impl Endpoint {
     /// Returns the cluster status as seen by this node.
@@ -31,9 +31,7 @@ impl Endpoint {
         category: EndpointCategory::Cluster,
         permission: RequiredPermission::Global(Action::Observe),
         metric_label: "cluster",
-        handler: Handler::Function(|api, _, request| {
-            buffered(get_cluster_status(&api.node, request))
-        }),
+        handler: Handler::Function(|api, _, request| buffered(get_cluster_status(api, request))),
         paths: &[(
             "/v1/cluster",
             r#"{
@@ -66,7 +64,10 @@ impl Endpoint {
         },
         "warnings": {
           "type": "array", "items": {"type": "string"},
-          "description": "Present if repairs keep failing, `n` is changing or `w` cannot be met."
+          "description": [
+            "Present if repairs keep failing, `n` is changing, `w` cannot be met or a replication",
+            "has failed."
+          ]
         },
         "importing": {
           "type": "boolean",
@@ -159,7 +160,8 @@ impl Endpoint {
 }
 
 /// Handles `GET /v1/cluster`.
-async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
+    let node = &api.node;
     Query::parse(request.parts.uri.query(), &[])?;
     let strict = node.strict_status().await;
     let view = node.cluster_view();
@@ -176,7 +178,8 @@ async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult 
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
-    let warnings = warnings::status_warnings(node, view.members.len());
+    let mut warnings = warnings::status_warnings(node, view.members.len());
+    warnings.extend(api.replicator.failure_warnings(node));
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
     }

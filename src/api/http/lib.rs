@@ -149,6 +149,8 @@ impl Endpoint {
         Self::REPLICATIONS,
         Self::REPLICATION,
         Self::PROMOTE,
+        Self::RESYNC,
+        Self::REPLICATION_SETTINGS,
         Self::REPLICATION_SOURCE,
         Self::STANDBY_SOURCE,
         Self::REPLICATION_ITEMS,

@@ -24,6 +24,7 @@ use kinfold_cluster::catalog::{
     CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
 };
 use kinfold_node::{AdminError, Node, cluster_events};
+use kinfold_replication::successor;
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
 
@@ -32,7 +33,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffere
 use crate::lookup_errors::{no_such_table, require_catalog};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
-use crate::replication::description::check_read_only_version;
+use crate::replication::description::promotion_change;
 use crate::{ApiRequest, ApiResult, dry_run, headers, json_body, path};
 
 /// Maximum size of a table definition, enough for the largest `json_schema` with indentation.
@@ -283,7 +284,12 @@ async fn create_or_update(
         node.wait_for_missed_table(&name, timeout_ms).await?;
     }
     let _guard = lock_table_changes(node, timeout_ms).await?;
-    check_read_only_version(node, &name, request.parts)?;
+    let read_only = body.get("read_only").and_then(Value::as_bool);
+    let promotion =
+        match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
+            Some(Some(change)) => Some(successor::prepare(node, &name, &change).await?),
+            _ => None,
+        };
     let existing_table = node.tables().get(name.as_str()).cloned();
     let current = existing_table.as_ref().map(|table| &table.definition);
     if is_create_only(request)? && current.is_some() {
@@ -321,6 +327,15 @@ async fn create_or_update(
             .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     }
     let change_outcome = publish(node, request, change, timeout_ms).await?;
+    if let Some(promotion) = promotion {
+        promotion.finish(node).await?;
+    } else if read_only == Some(false)
+        && current.is_some()
+        && let Err(error) = successor::clear(node, &name).await
+    {
+        warnings
+            .push(format!("standbys may not follow the table yet; repeat the request: {error}"));
+    }
     Ok(change_response(node, &name, &definition, &change_outcome, &warnings))
 }
 

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::GlobalArgs;
 use super::access::read_key;
+use super::confirm::ConfirmArgs;
 use super::error::CliError;
 use super::output::{Output, array_field, cell, warn};
 
@@ -62,6 +63,18 @@ pub enum ReplicationCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Delete the failed standby tables, and copy them from the source again
+    Resync {
+        #[command(flatten)]
+        replication: NameArg,
+        /// Replace this table instead, even if it is eventual or has not failed; can be repeated
+        #[arg(long, value_delimiter = ',')]
+        table: Vec<String>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Copy the source's TTL, indexes, history, validation rules, modules and size limits
+    SyncSettings(NameArg),
     /// Remove a replication and keep its data; promote or delete its standby tables first
     Remove(NameArg),
 }
@@ -98,6 +111,8 @@ pub async fn run(global_args: &GlobalArgs, command: ReplicationCommand) -> Resul
         command,
         ReplicationCommand::Add { .. }
             | ReplicationCommand::Promote { .. }
+            | ReplicationCommand::Resync { .. }
+            | ReplicationCommand::SyncSettings(_)
             | ReplicationCommand::Verify(_)
     );
     let client = global_args.client_with_timeout(is_slow.then_some(REQUEST_TIMEOUT_MS))?;
@@ -136,7 +151,23 @@ async fn execute(
         ReplicationCommand::Verify(args) => verify::run(client, output, args).await,
         ReplicationCommand::Promote { replication, force } => {
             let report = client.promote_replication(&replication.name, force).await?;
-            print_promotion(output, &report, force)
+            print_promotion(output, &report)
+        }
+        ReplicationCommand::Resync { replication: NameArg { name }, table, confirm } => {
+            let is_confirmed = confirm.is_confirmed(&name)?;
+            print_status(output, &client.resync_replication(&name, &table, is_confirmed).await?)
+        }
+        ReplicationCommand::SyncSettings(NameArg { name }) => {
+            let differences = client.sync_replication_settings(&name).await?;
+            if output.json {
+                return output.json(&json!({"differences": differences}));
+            }
+            differences.iter().try_for_each(|(table, settings)| {
+                match settings.join(", ").as_str() {
+                    "" => output.line(&format!("{table}: the settings already match")),
+                    settings => output.line(&format!("{table}: copied {settings}")),
+                }
+            })
         }
         ReplicationCommand::Remove(NameArg { name }) => {
             client.remove_replication(&name).await?;
@@ -213,19 +244,24 @@ fn print_status(output: &Output, replication: &Replication) -> Result<(), CliErr
     Ok(())
 }
 
-fn print_promotion(output: &Output, report: &Value, is_forced: bool) -> Result<(), CliError> {
+fn print_promotion(output: &Output, report: &Value) -> Result<(), CliError> {
     if output.json {
         return output.json(report);
     }
     let tables: Vec<String> = array_field(report, "tables").iter().map(cell).collect();
-    let consequence = if is_forced {
+    let consequence = if report["forced"] == true {
         format!(
             "writes after {} are lost; keep clients away from the source, which may still \
              accept writes",
             cell(&report["cut"])
         )
-    } else {
+    } else if report["lossless"] == true {
         "no write was lost, and the source tables are read-only".to_owned()
+    } else {
+        "the source tables are read-only; writes may be missing if either site was recovered or \
+         rolled back"
+            .to_owned()
     };
+    array_field(report, "warnings").iter().filter_map(Value::as_str).for_each(warn);
     output.line(&format!("promoted {}: {consequence}", tables.join(", ")))
 }

@@ -27,7 +27,8 @@ const HELP: &str = "\
 Reads every item from both clusters, so both access keys need the read permission. The
 destination never reveals its stored source key: pass one with --source-key-file. Items that
 differ are read again after the replications have caught up, so clients can keep writing.
-Exits with code 7 if any item differs, and lists up to 1,000 such items per table.";
+Exits with code 7 if an item or a setting differs, or if a table is missing or has failed.
+Lists up to 1,000 items per table.";
 
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
@@ -41,27 +42,70 @@ pub struct VerifyArgs {
     credentials: SourceCredentials,
 }
 
+/// The result for one table.
+struct TableReport {
+    name: String,
+    report: ComparisonReport,
+    /// What is wrong besides the items.
+    problems: Vec<String>,
+}
+
 pub async fn run(client: &Client, output: &Output, args: VerifyArgs) -> Result<(), CliError> {
     let replication = client.replication(&args.replication.name).await?;
     let source = ClusterClient::new(source_client(&replication, &args)?, Handle::current());
     let destination = ClusterClient::new(client.clone(), Handle::current());
     let mut on_progress = progress_reporter(output);
+    let settings = match client.compare_replication_settings(&replication.name).await {
+        Ok(settings) => settings,
+        Err(error) => {
+            warn(&format!("using the last known settings of the source: {error}"));
+            replication
+                .tables
+                .iter()
+                .map(|table| (table.name.clone(), table.differences.clone()))
+                .collect()
+        }
+    };
+    // The comparison of the settings has updated the status.
+    let replication = client.replication(&replication.name).await?;
     let reports = run_blocking(move || {
         check_source(&source, &replication)?;
         let mut reports = Vec::new();
-        for ReplicatedTable { name, .. } in replication.tables {
+        for ReplicatedTable { name, state, error, .. } in replication.tables {
+            let mut problems = Vec::from_iter(error.filter(|_| state == "failed"));
+            if let Some(settings) = settings.get(&name).filter(|settings| !settings.is_empty()) {
+                problems.push(format!(
+                    "these settings differ: {}; `kinfold replication sync-settings {}` copies the source's",
+                    settings.join(", "), replication.name
+                ));
+            }
             let catch_up = || wait_for_replications([&source, &destination], &name);
-            let report = compare_table(&name, &source, &destination, &catch_up, &mut on_progress)?;
-            reports.push((name, report));
+            let report = match compare_table(&name, &source, &destination, &catch_up, &mut on_progress) {
+                Err(error) if is_missing([&source, &destination], &name) => {
+                    problems.push(format!("not compared: {error}"));
+                    ComparisonReport::default()
+                }
+                report => report?,
+            };
+            reports.push(TableReport { name, report, problems });
         }
         Ok(reports)
     })
     .await?;
     if output.json { print_json(output, &reports) } else { print_text(output, &reports) }?;
-    match reports.iter().map(|(_, report)| report.different).sum() {
-        0 => Ok(()),
+    let problems = reports.iter().map(|table| table.problems.len() as u64).sum();
+    match reports.iter().map(|table| table.report.different).sum() {
+        0 if problems == 0 => Ok(()),
+        0 => Err(CliError::ReplicationProblems { problems: pluralize(problems, "problem") }),
         count => Err(CliError::ClustersDiffer { items: pluralize(count, "item") }),
     }
+}
+
+/// Returns whether either cluster lacks the table, which may have been dropped during its scan.
+fn is_missing(clusters: [&ClusterClient; 2], table: &str) -> bool {
+    clusters.iter().any(|cluster| {
+        cluster.tables().is_ok_and(|tables| tables.iter().all(|info| info.name != table))
+    })
 }
 
 /// Creates a client of the source. It never sends the destination's access key.
@@ -150,13 +194,14 @@ fn difference_code(difference: Difference) -> &'static str {
     }
 }
 
-fn print_json(output: &Output, reports: &[(String, ComparisonReport)]) -> Result<(), CliError> {
-    let tables = reports.iter().map(|(name, report)| {
+fn print_json(output: &Output, reports: &[TableReport]) -> Result<(), CliError> {
+    let tables = reports.iter().map(|TableReport { name, report, problems }| {
         let differences = report.differences.iter();
         let differences =
             differences.map(|(item, kind)| json!({"item": item, "kind": difference_code(*kind)}));
         json!({
             "name": name,
+            "problems": problems,
             "items": report.items,
             "in_flight": report.in_flight,
             "different": report.different,
@@ -166,9 +211,13 @@ fn print_json(output: &Output, reports: &[(String, ComparisonReport)]) -> Result
     output.json(&json!({"tables": tables.collect::<Value>()}))
 }
 
-fn print_text(output: &Output, reports: &[(String, ComparisonReport)]) -> Result<(), CliError> {
+fn print_text(output: &Output, reports: &[TableReport]) -> Result<(), CliError> {
     let mut rows = Vec::new();
-    for (name, ComparisonReport { items, in_flight, different, differences }) in reports {
+    for TableReport { name, report, problems } in reports {
+        let ComparisonReport { items, in_flight, different, differences } = report;
+        for problem in problems {
+            output.line(&format!("{name}: {problem}"))?;
+        }
         for (item, kind) in differences {
             output.line(&format!("{item}: {}", difference_code(*kind).replace('_', " ")))?;
         }

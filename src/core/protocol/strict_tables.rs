@@ -30,6 +30,7 @@ use kinfold_strict::groups::{
 use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
+use kinfold_strict::standby::timeline::Timeline;
 use kinfold_strict::storage::{StorageError, StorageResult, StoredNode, StrictStoreReply};
 use kinfold_strict::validation::{ValidationResult, WriteRules};
 
@@ -551,6 +552,11 @@ impl StrictTables {
     /// failed permanently. Passing `None` cancels the reconfiguration.
     pub fn force_reconfiguration(&mut self, io: &mut Io<'_>, lost_nodes: Option<Vec<NodeId>>) {
         self.deliver_event(io, Event::Recover { lost_nodes });
+    }
+
+    /// Returns the timeline of the Raft groups, or `None` before their bootstrap.
+    pub fn timeline(&self) -> Option<Timeline> {
+        self.groups.as_ref()?.timeline()
     }
 
     /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in

@@ -8,6 +8,7 @@ use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::catalog::CatalogChangeError;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
+use kinfold_strict::standby::timeline::Timeline;
 
 use crate::{AdminError, Node};
 
@@ -26,6 +27,16 @@ impl Node {
         machine.membership().cluster().ok_or(AdminError::Busy("the node has not joined a cluster"))
     }
 
+    /// Returns the cluster's id, or `None` if this node has not joined one.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.machine.lock().membership().cluster()
+    }
+
+    /// Returns the timeline of the Raft groups. It is current after a successful request to them.
+    pub fn timeline(&self) -> Timeline {
+        self.machine.lock().timeline().unwrap_or_default()
+    }
+
     /// Durably excludes the releases that predate replication from the cluster.
     pub async fn require_replication_format(&self) -> Result<(), AdminError> {
         let version = REPLICATION_FORMAT_VERSION;
@@ -33,6 +44,13 @@ impl Node {
             self.update_local_catalog(|catalog| catalog.require_format_version(version)).await?;
         }
         Ok(())
+    }
+
+    /// Returns the number of members that have not been removed.
+    pub fn member_count(&self) -> u32 {
+        let machine = self.machine.lock();
+        let members = machine.membership().members();
+        members.filter(|member| member.status != MemberStatus::Removed).count() as u32
     }
 
     /// Returns the names of the members that are up and are neither joining nor leaving.

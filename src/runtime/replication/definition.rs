@@ -1,4 +1,5 @@
 //! The stored definitions of replications. They are JSON, so field names must not change.
+//! A node of release 0.4 discards the fields that have a default.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,8 +7,11 @@ use std::sync::Arc;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::catalog::{Catalog, Table};
 use kinfold_node::Node;
+use kinfold_strict::standby::TIMELINE_FORMAT_VERSION;
 use serde::{Deserialize, Serialize};
 
+use super::comparison::Comparison;
+use super::description::TableDescription;
 use super::source_key::SourceKey;
 
 /// All replications into this cluster, by name.
@@ -25,6 +29,16 @@ pub struct Replication {
     pub source_partitions: u32,
     pub paused: bool,
     pub tables: Vec<TableEntry>,
+    /// The id of the destination cluster, by which a clone recognizes what it has inherited.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cluster: Option<String>,
+    /// Whether this cluster has inherited the replication as a clone. It must not change the source.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_inherited: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// How a table is replicated.
@@ -58,9 +72,14 @@ pub struct TableEntry {
     /// Whether the initial copy has finished.
     pub is_copied: bool,
     pub failure: Option<Failure>,
+    /// The id of this cluster's timeline when the copy began.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub timeline: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub comparison: Comparison,
 }
 
-/// An error that stops a table's replication until an operator adds it again.
+/// An error that stops a table's replication until an operator adds or resynchronizes it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Failure {
     pub reason: String,
@@ -74,6 +93,39 @@ pub fn is_dropped(catalog: &Catalog, name: &str, generation: u64) -> bool {
 }
 
 impl TableEntry {
+    /// Creates the entry of a table that has yet to be copied.
+    pub(crate) fn new(
+        node: &Node,
+        name: &str,
+        source: &TableDescription,
+        id: u64,
+        standby_worker_id: u64,
+    ) -> Self {
+        let is_strict = source.definition.is_strict();
+        TableEntry {
+            name: name.to_owned(),
+            id,
+            worker_id: if is_strict { standby_worker_id } else { id },
+            mode: if is_strict { Mode::Standby } else { Mode::Active },
+            generation: node.catalog().generation(name),
+            source_generation: source.generation,
+            added_us: node.cluster_time_us(),
+            source_added_us: source.time_us,
+            is_copied: false,
+            failure: None,
+            timeline: node.timeline().id,
+            comparison: Comparison::default(),
+        }
+    }
+
+    /// Returns true for an eventual table that may have lost replicated items in a recovery. The
+    /// source does not resend them.
+    pub(crate) fn needs_new_copy(&self, node: &Node) -> bool {
+        self.mode == Mode::Active
+            && self.timeline < node.timeline().id
+            && node.all_members_support(TIMELINE_FORMAT_VERSION)
+    }
+
     /// Returns the destination table, or `None` if it was dropped or has not reached this node.
     pub fn local_table(&self, node: &Node) -> Option<Arc<Table>> {
         let id = TableId::from_name(&self.name, self.generation);

@@ -5,7 +5,6 @@
 //! Guarantees: such a request succeeds only in the same cluster, on the same generation of the
 //! table, and in a supported [`FORMAT_VERSION`].
 
-use kinfold_cluster::catalog::settings::READ_ONLY_SETTING;
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table, TableDefinition, table_spec};
 use kinfold_cluster::layout::MAX_PARTITIONS;
 use kinfold_node::{AdminError, Node};
@@ -13,7 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use super::definition::is_dropped;
+use super::source::SourceError;
 use super::status::State;
+use super::successor::Successor;
 use super::{Error, Replicator};
 
 /// The version of all requests and responses between clusters.
@@ -23,6 +24,10 @@ pub const FORMAT_VERSION: u32 = 1;
 pub const IDENTITY_HEADER: &str = "x-kinfold-replication";
 /// Makes a table change conditional on [`TableDescription::read_only_version`].
 pub const READ_ONLY_VERSION_HEADER: &str = "x-kinfold-read-only-version";
+/// Holds a promotion's cluster id, a space, and `true` or `false` for whether it stays the successor.
+pub const SUCCESSOR_HEADER: &str = "x-kinfold-successor";
+/// The `mismatch` of a standby whose position is not on the source's timeline.
+pub const OTHER_TIMELINE: &str = "other_timeline";
 /// The `mismatch` of a change whose [`READ_ONLY_VERSION_HEADER`] is not current.
 pub const OTHER_VERSION: &str = "other_version";
 /// The `mismatch` of a request that reached another cluster.
@@ -47,9 +52,15 @@ pub struct TableDescription {
     pub validator: Option<ModuleDescription>,
     /// The source's own replications into this table.
     pub inbound: Vec<InboundReplication>,
-    /// Rises whenever `read_only` changes. Release 0.4 neither sends nor checks it.
+    /// Changes with a strict table's `read_only` or successor. `None` if a node runs release 0.4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only_version: Option<u64>,
+    /// The cluster whose standby has taken over the table, or is doing so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub successor: Option<String>,
+    /// The number of nodes. `None` from release 0.4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<u32>,
 }
 
 /// The version of a module that a source table uses.
@@ -84,12 +95,23 @@ fn read_definition<'de, D: Deserializer<'de>>(input: D) -> Result<TableDefinitio
     TableDefinition::from_json(settings).map_err(serde::de::Error::custom)
 }
 
+/// Returns whether `text` is short and plain enough to be stored and shown as a cluster id.
+pub fn is_successor_id(text: &str) -> bool {
+    (1..=16).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// Returns whether the source no longer has the table that a request identified.
+pub(crate) fn is_gone(error: &SourceError) -> bool {
+    [TABLE_DROPPED, OTHER_CLUSTER].contains(&error.code())
+}
+
 impl TableDescription {
     /// Returns whether a received description has the supported format and valid fields.
     pub fn is_well_formed(&self) -> bool {
         self.format == FORMAT_VERSION
             && self.cluster.len() == 16
             && self.cluster.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && self.successor.as_deref().is_none_or(is_successor_id)
             && (1..=MAX_PARTITIONS).contains(&self.partitions)
     }
 
@@ -103,6 +125,12 @@ impl TableDescription {
                  here"
             )
         })
+    }
+
+    /// Returns whether the source's validator differs from that of `local`.
+    pub fn has_other_validator(&self, local: &Table) -> bool {
+        self.validator.as_ref().map(|module| module.digest.clone())
+            != local.validator.as_ref().map(|module| module.digest.to_string())
     }
 
     /// Returns the first limit of an eventual table that differs from `local`, or `None`.
@@ -137,15 +165,16 @@ impl Replicator {
     pub async fn describe(&self, node: &Node, name: &str) -> Result<TableDescription, Error> {
         let cluster = node.replication_cluster_id()?.to_string();
         let definitions = self.definitions(node).await?;
+        let successor = Successor::load(node, name).await?;
         // The definition and the version of `read_only` must come from the same catalog.
         let catalog = node.catalog();
         let generation = catalog.generation(name);
         let definition = catalog.table(name).ok_or(AdminError::NoSuchTable)?.clone();
         let table = node.tables().get(name).cloned().ok_or(AdminError::NoSuchTable)?;
         let time_us = node.cluster_time_us();
-        let inbound = definitions.values().filter_map(|replication| {
+        let inbound = definitions.iter().filter_map(|(replication_name, replication)| {
             let entry = replication.table(name).filter(|entry| entry.generation == generation)?;
-            let status = self.table_status(node, replication, entry);
+            let status = self.table_status(node, replication_name, replication, entry);
             Some(InboundReplication {
                 source_cluster: replication.source_cluster.clone(),
                 state: status.state,
@@ -167,12 +196,16 @@ impl Replicator {
             module: table.module.as_ref().map(describe_module),
             validator: table.validator.as_ref().map(describe_module),
             inbound: inbound.collect(),
-            read_only_version: Some(catalog.setting_version(name, READ_ONLY_SETTING).unwrap_or(0)),
+            read_only_version: successor
+                .as_ref()
+                .map(|successor| successor.combined_version(&catalog)),
+            successor: successor.and_then(|successor| successor.record.cluster),
+            nodes: Some(node.member_count()),
         })
     }
 }
 
-fn mismatch(code: &'static str, detail: impl std::fmt::Display) -> Error {
+pub(crate) fn mismatch(code: &'static str, detail: impl std::fmt::Display) -> Error {
     Error::Mismatch { code, detail: detail.to_string() }
 }
 
@@ -185,14 +218,6 @@ pub fn check_format(format: Option<&str>) -> Result<(), Error> {
         "the source supports only replication format {FORMAT_VERSION}; upgrade the older cluster"
     );
     Err(mismatch("unsupported_format", detail))
-}
-
-/// Rejects a delayed request of a promotion. The caller must hold the lock for table changes.
-pub fn check_read_only_version(node: &Node, name: &str, version: u64) -> Result<(), Error> {
-    if node.catalog().setting_version(name, READ_ONLY_SETTING).unwrap_or(0) != version {
-        return Err(mismatch(OTHER_VERSION, "read_only has changed since the promotion read it"));
-    }
-    Ok(())
 }
 
 /// Rejects a request whose `identity`, the value of [`IDENTITY_HEADER`], does not match the table.

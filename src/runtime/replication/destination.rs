@@ -1,4 +1,4 @@
-//! Validates a table that is added to a replication, and creates it with its modules if necessary.
+//! Validates, creates, replaces and updates the tables of a replication, with their modules.
 //!
 //! Guarantees: the module version that another table uses is never replaced.
 
@@ -11,15 +11,17 @@ use kinfold_node::{AdminError, Node, UploadOptions, cluster_events};
 use super::description::{ModuleDescription, TableDescription};
 use super::setup::Requester;
 use super::source::{Source, SourceTable};
-use super::{CHANGE_TIMEOUT_MS, Error, invalid, standby};
+use super::{CHANGE_TIMEOUT_MS, Error, invalid, settings, standby};
 
 /// The validated changes that prepare one destination table.
 pub struct TablePlan {
     pub name: String,
     existing: Option<Arc<Table>>,
+    /// The table to drop first.
+    replaced: Option<Arc<Table>>,
     /// The table's definition before it becomes a standby.
     definition: TableDefinition,
-    /// The digest of the source's module, for a new table.
+    /// The digest of the source's module, if the table gets that module.
     digest: Option<Digest>,
     /// The modules that this cluster lacks, with their names.
     uploads: Vec<(Arc<str>, Bytes, UploadOptions)>,
@@ -34,43 +36,120 @@ impl TablePlan {
         name: &str,
         source: &TableDescription,
     ) -> Result<Self, Error> {
-        check_source(name, &source.definition)?;
-        let existing = node.tables().get(name).cloned();
-        let definition = match &existing {
-            Some(table) => {
-                check_existing(table, source)?;
-                check_empty_if_strict(node, table).await?;
-                table.definition.clone()
-            }
-            None => new_definition(node, source.definition.clone()),
+        let Some(table) = node.tables().get(name).cloned() else {
+            let plan = TablePlan::replace(node, requester, client, name, source).await?;
+            return Ok(TablePlan { replaced: None, ..plan });
         };
-        let mut plan = TablePlan {
+        check_source(name, &source.definition)?;
+        check_existing(&table, source)?;
+        check_empty_if_strict(node, &table).await?;
+        Ok(TablePlan::without_modules(name, table.definition.clone(), Some(table)))
+    }
+
+    /// Like [`Self::new`], but plans a new table. It keeps the N/R/W and rate limits of an old one.
+    pub async fn replace(
+        node: &Node,
+        requester: &dyn Requester,
+        client: &dyn Source,
+        name: &str,
+        source: &TableDescription,
+    ) -> Result<Self, Error> {
+        check_source(name, &source.definition)?;
+        let mut plan = TablePlan::without_modules(name, new_definition(node, source), None);
+        plan.replaced = node.tables().get(name).cloned();
+        if let Some(old) = plan
+            .replaced
+            .as_ref()
+            .filter(|old| old.definition.consistency == source.definition.consistency)
+        {
+            let TableDefinition { n, r, w, strict, limits, .. } = old.definition;
+            plan.definition = TableDefinition { n, r, w, strict, limits, ..plan.definition };
+        }
+        plan.add_reconciler(node, requester, client, source).await?;
+        plan.add_validator(node, requester, client, source).await?;
+        Ok(plan)
+    }
+
+    /// Plans to give a replicated table the source's settings and modules. Changes nothing.
+    pub async fn copy_settings(
+        node: &Node,
+        requester: &dyn Requester,
+        client: &dyn Source,
+        table: &Arc<Table>,
+        source: &TableDescription,
+    ) -> Result<Self, Error> {
+        let definition =
+            settings::copy(&table.definition, &source.definition, node.cluster_time_us());
+        let mut plan = TablePlan::without_modules(&table.name, definition, Some(table.clone()));
+        if source.module_difference(table).is_some() {
+            plan.add_reconciler(node, requester, client, source).await?;
+        }
+        if source.has_other_validator(table) {
+            plan.add_validator(node, requester, client, source).await?;
+        }
+        Ok(plan)
+    }
+
+    fn without_modules(
+        name: &str,
+        definition: TableDefinition,
+        existing: Option<Arc<Table>>,
+    ) -> Self {
+        TablePlan {
             name: name.to_owned(),
             existing,
+            replaced: None,
             definition,
             digest: None,
             uploads: Vec::new(),
-        };
-        if plan.existing.is_none() {
-            if let Some(name) = &source.definition.reconciler {
-                plan.digest = Some(
-                    plan.add_module(node, requester, client, name, source.module.as_ref()).await?,
-                );
-            }
-            if let Some(name) = &source.definition.validator {
-                let digest = plan
-                    .add_module(node, requester, client, name, source.validator.as_ref())
-                    .await?;
-                // A table cannot pin a version of its validator.
-                if node.catalog().reconciler(name).is_some_and(|module| module.current != digest) {
-                    return Err(invalid(format_args!(
-                        "this cluster has another version of the validator {name}; upload the \
-                         source's version ({digest}), or create the table first"
-                    )));
-                }
-            }
         }
-        Ok(plan)
+    }
+
+    /// Returns whether [`Self::apply`] drops a table.
+    pub fn drops_table(&self) -> bool {
+        self.replaced.is_some()
+    }
+
+    async fn add_reconciler(
+        &mut self,
+        node: &Node,
+        requester: &dyn Requester,
+        client: &dyn Source,
+        source: &TableDescription,
+    ) -> Result<(), Error> {
+        self.definition.reconciler = source.definition.reconciler.clone();
+        self.definition.reconciler_digest = source.definition.reconciler_digest;
+        if let Some(name) = &source.definition.reconciler {
+            let module = source.module.as_ref();
+            self.digest =
+                Some(self.add_module(node, requester, client, name, module, false).await?);
+        }
+        Ok(())
+    }
+
+    async fn add_validator(
+        &mut self,
+        node: &Node,
+        requester: &dyn Requester,
+        client: &dyn Source,
+        source: &TableDescription,
+    ) -> Result<(), Error> {
+        self.definition.validator = source.definition.validator.clone();
+        let Some(name) = &source.definition.validator else { return Ok(()) };
+        // A table cannot pin a version of its validator.
+        let catalog = node.catalog();
+        let is_only_user =
+            catalog.tables_using(name).map(|table| &**table).eq([self.name.as_str()]);
+        let module = source.validator.as_ref();
+        let digest = self.add_module(node, requester, client, name, module, is_only_user).await?;
+        if !is_only_user && catalog.reconciler(name).is_some_and(|module| module.current != digest)
+        {
+            return Err(invalid(format_args!(
+                "this cluster has another version of the validator {name}; upload the source's \
+                 version ({digest}) first"
+            )));
+        }
+        Ok(())
     }
 
     /// Downloads a module unless this cluster has it under `name`. Returns its digest.
@@ -81,6 +160,7 @@ impl TablePlan {
         client: &dyn Source,
         name: &Arc<str>,
         module: Option<&ModuleDescription>,
+        must_be_current: bool,
     ) -> Result<Digest, Error> {
         let module = module.ok_or_else(|| {
             invalid(format_args!(
@@ -89,7 +169,9 @@ impl TablePlan {
         })?;
         let digest: Digest = module.digest.parse().map_err(invalid)?;
         let catalog = node.catalog();
-        if catalog.reconciler(name).is_some_and(|versions| versions.module(digest).is_some()) {
+        if catalog.reconciler(name).is_some_and(|versions| {
+            versions.current == digest || !must_be_current && versions.module(digest).is_some()
+        }) {
             return Ok(digest);
         }
         // Other tables may fall back to the new version, so require the rights for an upload.
@@ -106,7 +188,7 @@ impl TablePlan {
         let options = UploadOptions {
             accept_unlawful: module.is_unlawful,
             is_confirmed: true,
-            keep_current_version: true,
+            keep_current_version: !must_be_current,
         };
         self.uploads.push((name.clone(), bytes, options));
         Ok(digest)
@@ -148,6 +230,11 @@ impl TablePlan {
         requester: &dyn Requester,
         replication: &str,
     ) -> Result<u64, Error> {
+        if let Some(table) = &self.replaced {
+            check_unchanged(node, table)?;
+            publish(node, requester, CatalogChange::DeleteTable { name: table.name.clone() })
+                .await?;
+        }
         let mut definition = self.pinned_definition(node);
         if definition.is_strict() {
             definition = standby::destination_definition(definition, replication);
@@ -161,6 +248,24 @@ impl TablePlan {
             check_empty_if_strict(node, table).await?;
         }
         Ok(node.catalog().generation(&self.name))
+    }
+
+    /// Applies a plan of [`Self::copy_settings`].
+    pub async fn apply_settings(
+        &self,
+        node: &Node,
+        requester: &dyn Requester,
+    ) -> Result<(), Error> {
+        let (table, definition) =
+            (self.existing.as_ref().expect("a table"), self.pinned_definition(node));
+        check_unchanged(node, table)?;
+        if cluster_events::makes_items_unreadable(&node.catalog(), &table.definition, &definition) {
+            return Err(invalid(
+                "the source's reconciler cannot read the items that are stored here; replace them \
+                 with `kinfold replication resync`",
+            ));
+        }
+        self.publish(node, requester, Some(&table.definition), definition).await
     }
 
     /// Makes a strict table writable again after the replication could not be stored.
@@ -182,11 +287,26 @@ impl TablePlan {
         definition: TableDefinition,
     ) -> Result<(), Error> {
         let (name, base) = (self.name.as_str().into(), base.cloned().map(Box::new));
-        let change = CatalogChange::SetTable { name, definition, base };
-        let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
-        let result = node.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await;
-        requester.log_change(node, &description, &result);
-        Ok(result.map(drop)?)
+        publish(node, requester, CatalogChange::SetTable { name, definition, base }).await
+    }
+}
+
+async fn publish(
+    node: &Node,
+    requester: &dyn Requester,
+    change: CatalogChange,
+) -> Result<(), Error> {
+    let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
+    let result = node.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await;
+    requester.log_change(node, &description, &result);
+    Ok(result.map(drop)?)
+}
+
+/// Rejects a plan that was made for an earlier state of the table.
+fn check_unchanged(node: &Node, table: &Table) -> Result<(), AdminError> {
+    match node.tables().get(&table.name) {
+        Some(current) if current.id == table.id && current.definition == table.definition => Ok(()),
+        _ => Err(AdminError::Busy("the table was changed concurrently; retry the request")),
     }
 }
 
@@ -249,21 +369,32 @@ async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Error> 
     Ok(())
 }
 
+/// Returns the least `n` that an eventual table should have here. That is the default if this cluster
+/// is large enough, unless the source has chosen less than its own size allows.
+pub fn suitable_n(node: &Node, source: &TableDescription) -> u32 {
+    let n = TableDefinition::default().n.min(node.member_count());
+    if source.nodes > Some(source.definition.n) { n.min(source.definition.n) } else { n }
+}
+
 /// Adapts the source's definition to this cluster.
-fn new_definition(node: &Node, source: TableDefinition) -> TableDefinition {
-    let mut definition = TableDefinition { moved_to: None, read_only: false, ..source };
+fn new_definition(node: &Node, source: &TableDescription) -> TableDefinition {
+    let mut definition =
+        TableDefinition { moved_to: None, read_only: false, ..source.definition.clone() };
     let now_us = node.cluster_time_us();
     definition.restart_stream(now_us);
     if let Some(schema) = &mut definition.schema {
         Arc::make_mut(schema).created_us = now_us;
     }
     // As in a restore, reduce the replication factor if this cluster could not reach the quorums.
-    let node_count = node.cluster_view().members.len() as u32;
+    let node_count = node.member_count();
     let TableDefinition { n, r, w, .. } = definition;
     if !definition.is_strict() && r.resolve(n).max(w.resolve(n)) > Some(node_count) {
         let fit =
             |quorum: QuorumSize| quorum.resolve(node_count).map_or(QuorumSize::Quorum, |_| quorum);
         (definition.n, definition.r, definition.w) = (node_count, fit(r), fit(w));
+    } else if !definition.is_strict() && source.nodes.is_some() && n < suitable_n(node, source) {
+        let TableDefinition { r, w, .. } = TableDefinition::default();
+        (definition.n, definition.r, definition.w) = (suitable_n(node, source), r, w);
     }
     definition
 }

@@ -22,6 +22,11 @@ pub enum Error {
     /// The source table is not what the destination expects. `code` is sent to the destination.
     #[error("{detail}")]
     Mismatch { code: &'static str, detail: String },
+    /// The request would delete data.
+    #[error("{0}")]
+    NeedsConfirm(String),
+    #[error("no replication into this cluster has this name; GET /v1/replications lists them")]
+    NoSuchReplication,
     #[error("{0} is malformed")]
     Malformed(&'static str),
     #[error("the request needs the permission to define the table {0}")]
@@ -48,7 +53,26 @@ pub fn invalid(detail: impl Display) -> Error {
     Error::Invalid(detail.to_string())
 }
 
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        Error::Admin(rejection.into())
+    }
+}
+
 impl Error {
+    /// Creates the error of a node whose catalog is behind the definitions.
+    pub(crate) fn missing_tables() -> Self {
+        Error::NotReady("this node has not received the replicated tables yet; retry".to_owned())
+    }
+
+    /// Names the table that the error concerns.
+    pub(crate) fn for_table(self, table: &str) -> Self {
+        match self {
+            Error::MayNotDefine(_) => self,
+            _ => self.context(format_args!("table {table}")),
+        }
+    }
+
     /// Prepends `context` to the message.
     pub(crate) fn context(self, context: impl Display) -> Self {
         Error::Context(context.to_string(), Box::new(self))
@@ -81,7 +105,7 @@ pub enum WorkerError {
     /// The clusters differ. The worker resumes when they match.
     #[error("{0}")]
     Paused(String),
-    /// A permanent error. The worker stops until an operator adds the replication again.
+    /// A permanent error. The worker stops until an operator follows the advice in the message.
     #[error("{0}")]
     Failed(String),
     /// Changes may have been missed. Like `Failed`, but also fails the reverse direction.

@@ -4,24 +4,31 @@
 //! - `registry` stores the [`definition`]s and the checkpoints in a system table.
 //! - `scheduler` assigns each `worker` to a live node, where `supervisor` runs it as a job.
 //! - `active` replicates one eventual table, and [`standby`] all strict tables of a replication.
-//! - [`description`] identifies a table at the source.
+//! - [`description`] identifies a table at the source, and [`successor`] records who took it over.
+//! - `comparison` tracks how the sites differ, and [`settings`] copies settings.
+//! - `recovery` stops what a recovery or a clone has invalidated, and [`resync`] copies it again.
 //! - `status` derives states and lag from the progress that nodes broadcast.
 //!
 //! Guarantees: definitions and checkpoints are linearizable. Two nodes may briefly run the same
 //! worker, but only one of them can replace a given checkpoint.
 
 mod active;
+mod comparison;
 pub mod definition;
 pub mod description;
 mod destination;
 mod error;
+mod recovery;
 mod registry;
+pub mod resync;
 mod scheduler;
+pub mod settings;
 pub mod setup;
 pub mod source;
 mod source_key;
 pub mod standby;
 mod status;
+pub mod successor;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -30,6 +37,7 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use kinfold_base::clock::SeededRng;
 use kinfold_base::secret::SharedSecrets;
 use kinfold_causality::id::NodeId;
 use kinfold_jobs::Runner;
@@ -52,6 +60,7 @@ pub struct Replicator {
     secrets: Option<SharedSecrets>,
     connector: Connector,
     cache: Mutex<Cache>,
+    rng: Mutex<SeededRng>,
 }
 
 /// A node's in-memory view of the replications.
@@ -82,11 +91,22 @@ impl Replicator {
         secrets: Option<SharedSecrets>,
         connector: Connector,
     ) -> Arc<Self> {
+        Replicator::with_seed(node, secrets, connector, SeededRng::from_system().next_u64())
+    }
+
+    /// Like [`Self::new`], but with reproducible ids. Each process needs another seed.
+    pub fn with_seed(
+        node: &Arc<Node>,
+        secrets: Option<SharedSecrets>,
+        connector: Connector,
+        seed: u64,
+    ) -> Arc<Self> {
         Arc::new(Replicator {
             node: Arc::downgrade(node),
             secrets,
             connector,
             cache: Mutex::default(),
+            rng: Mutex::new(SeededRng::from_seed(seed)),
         })
     }
 
@@ -94,6 +114,10 @@ impl Replicator {
     pub fn start(self: &Arc<Self>, node: &Arc<Node>, runner: &mut Runner) {
         runner.add(supervisor::Workers { replicator: self.clone(), node: node.clone() });
         runner.add(scheduler::Maintenance { replicator: self.clone(), node: node.clone() });
+    }
+
+    fn new_id(&self) -> u64 {
+        self.rng.lock().unwrap_or_else(PoisonError::into_inner).next_u64()
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {

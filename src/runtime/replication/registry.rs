@@ -1,7 +1,7 @@
 //! Stores the definitions and checkpoints in a system table, which backups do not include.
 //!
 //! All definitions share one item, so one compare-and-set enforces the rules between replications.
-//! Each worker has an item for its checkpoint.
+//! Each worker has an item for its checkpoint, and each source table one for its successor.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,15 +13,17 @@ use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 use kinfold_strict::request::{Condition, Version};
 use tokio::time::{Instant, sleep};
 
-use super::definition::{Definitions, entries};
+use super::definition::{Definitions, Replication, TableEntry, entries};
 use super::scheduler::{FIRST_REPORT_TIMEOUT, TICK};
-use super::{Error, Replicator, invalid};
+use super::{Error, Replicator, invalid, recovery};
 
 const DEFINITIONS_KEY: &str = "definitions";
 /// Timeout of a request. It covers an election, or the bootstrap of the Raft groups.
 const TIMEOUT_MS: u64 = 15_000;
 /// Timeout of a read that can fall back to the cache, so that the status needs no quorum.
 const STATUS_TIMEOUT_MS: u64 = 1_000;
+/// Timeout of a read for a table's description, within the time for which a destination waits.
+const SUCCESSOR_TIMEOUT_MS: u64 = 3_500;
 /// Maximum number of compare-and-set attempts. Many workers may finish their copy at once.
 const MAX_CAS_ATTEMPTS: usize = 32;
 /// Maximum size of all definitions, which every node reads after each change.
@@ -64,6 +66,25 @@ pub async fn write_checkpoint(
     write(node, &checkpoint_key(worker_id), version, value).await
 }
 
+/// Reads the record of a table's successor; see [`read`].
+pub async fn read_successor(node: &Node, table: &str) -> Result<Option<(u64, Bytes)>, Error> {
+    read(node, &format!("successor/{table}"), SUCCESSOR_TIMEOUT_MS).await
+}
+
+/// Writes the record of a table's successor; see [`write()`].
+pub async fn write_successor(
+    node: &Node,
+    table: &str,
+    version: u64,
+    value: Bytes,
+) -> Result<Option<u64>, Error> {
+    write(node, &format!("successor/{table}"), version, value).await
+}
+
+fn encode(definitions: &Definitions) -> Bytes {
+    serde_json::to_vec(definitions).expect("all map keys are strings").into()
+}
+
 /// Deletes the checkpoints of removed workers. A failure only leaves an unused item.
 async fn delete_unused_checkpoints(node: &Node, old: &Definitions, new: &Definitions) {
     let [old, new]: [BTreeSet<u64>; 2] =
@@ -83,16 +104,31 @@ impl Replicator {
         self.load_within(node, TIMEOUT_MS).await
     }
 
+    /// Reads one replication.
+    pub async fn load_replication(&self, node: &Node, name: &str) -> Result<Replication, Error> {
+        node.readiness().map_err(|reason| Error::NotReady(reason.to_string()))?;
+        if !self.may_have_definitions(node).await {
+            return Err(Error::NoSuchReplication);
+        }
+        self.load(node).await?.0.get(name).cloned().ok_or(Error::NoSuchReplication)
+    }
+
     async fn load_within(
         &self,
         node: &Node,
         timeout_ms: u64,
     ) -> Result<(Arc<Definitions>, u64), Error> {
-        let cached_version = self.cache().version;
-        let item = read(node, DEFINITIONS_KEY, timeout_ms).await?;
+        let (cached, cached_version) = self.cached_definitions();
+        let mut item = read(node, DEFINITIONS_KEY, timeout_ms).await?;
+        // The item is never deleted, but `cluster recover` may have lost all of its replicas.
+        if item.is_none() && !cached.is_empty() {
+            write(node, DEFINITIONS_KEY, 0, encode(&cached)).await?;
+            item = read(node, DEFINITIONS_KEY, timeout_ms).await?;
+        }
         let (version, bytes) = item.unwrap_or((0, Bytes::from_static(b"{}")));
-        let definitions: Arc<Definitions> =
+        let mut definitions: Arc<Definitions> =
             serde_json::from_slice(&bytes).map_err(Error::Corrupt)?;
+        recovery::adapt(node, Arc::make_mut(&mut definitions));
         self.update_cache(cached_version, &definitions, version);
         Ok((definitions, version))
     }
@@ -144,6 +180,21 @@ impl Replicator {
         }
     }
 
+    /// Applies `edit` to the tables with these ids.
+    pub(super) async fn edit_entries(
+        &self,
+        node: &Node,
+        ids: &[u64],
+        edit: &(dyn Fn(&mut TableEntry) + Sync),
+    ) -> Result<Arc<Definitions>, Error> {
+        let update = self.update(node, |definitions| {
+            let entries = definitions.values_mut().flat_map(|replication| &mut replication.tables);
+            entries.filter(|entry| ids.contains(&entry.id)).for_each(edit);
+            Ok(())
+        });
+        update.await
+    }
+
     /// Applies `edit` atomically, and returns the new definitions. Writes only if they changed.
     pub async fn update<E: From<Error>>(
         &self,
@@ -154,15 +205,16 @@ impl Replicator {
             let (old, old_version) = self.load(node).await?;
             let mut new = old.clone();
             edit(Arc::make_mut(&mut new))?;
+            recovery::adapt(node, Arc::make_mut(&mut new));
             if new == old {
                 return Ok(new);
             }
-            let bytes = serde_json::to_vec(&new).expect("all map keys are strings");
+            let bytes = encode(&new);
             if bytes.len() > MAX_DEFINITIONS_BYTES {
                 let detail = "the replications are too large to store; remove one first";
                 return Err(invalid(detail).into());
             }
-            if let Some(version) = write(node, DEFINITIONS_KEY, old_version, bytes.into()).await? {
+            if let Some(version) = write(node, DEFINITIONS_KEY, old_version, bytes).await? {
                 self.update_cache(old_version, &new, version);
                 delete_unused_checkpoints(node, &old, &new).await;
                 return Ok(new);

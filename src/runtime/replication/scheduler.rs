@@ -63,8 +63,9 @@ pub enum Subject {
 pub struct MaintenanceState {
     /// Number of successful steps.
     tick: u64,
-    /// At the last reload: whether definitions could exist, their version, and the table count.
-    reloaded_for: (bool, u64, usize),
+    /// At the last reload: whether definitions could exist, their version, the table count and the
+    /// timeline.
+    reloaded_for: (bool, u64, usize, u64),
 }
 
 impl Job for Maintenance {
@@ -92,8 +93,12 @@ impl Job for Maintenance {
         match subject {
             Subject::Definitions => {
                 let has_definitions = replicator.may_have_definitions(node).await;
-                let inputs =
-                    (has_definitions, replicator.cached_definitions().1, node.tables().len());
+                let inputs = (
+                    has_definitions,
+                    replicator.cached_definitions().1,
+                    node.tables().len(),
+                    node.timeline().id,
+                );
                 let is_outdated = replicator.cache().is_outdated || inputs != state.reloaded_for;
                 if is_outdated || state.tick.is_multiple_of(TICKS_PER_RELOAD) {
                     replicator.reload(node, has_definitions).await?;
@@ -133,7 +138,7 @@ impl Replicator {
         specs
     }
 
-    /// Returns the workers for the selected tables that have not failed, by id.
+    /// Returns the workers for the selected tables, by id.
     fn worker_specs(
         &self,
         node: &Node,
@@ -148,6 +153,11 @@ impl Replicator {
                     groups.entry(entry.worker_id).or_default().push(entry);
                 }
             }
+            // Failed standbys need a worker too, which ends an interrupted promotion.
+            let standbys = replication.standby_tables(node);
+            if let Some(first) = standbys.first().filter(|first| is_selected(first)) {
+                groups.entry(first.worker_id).or_insert(standbys);
+            }
             specs.extend(groups.into_iter().filter_map(|(id, entries)| {
                 Some((id, WorkerSpec::new(self, node, name, replication, &entries)?))
             }));
@@ -156,13 +166,14 @@ impl Replicator {
     }
 
     fn receive_reports(&self, node: &Node) {
+        let now_us = node.cluster_time_us();
         for (peer, bytes) in node.take_replication_reports() {
             let Ok(report) = serde_json::from_slice::<Report>(&bytes) else { continue };
             let mut cache = self.cache();
             cache.is_outdated |= report.version > cache.version;
             cache.scheduled_versions.insert(peer, report.version);
             for (id, progress) in report.progress {
-                cache.progress.entry(id).or_default().merge(progress);
+                cache.progress.entry(id).or_default().merge(progress, now_us);
             }
         }
     }

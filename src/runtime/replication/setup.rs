@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kinfold_base::clock::SeededRng;
 use kinfold_cluster::catalog::ChangeOutcome;
 use kinfold_node::{AdminError, Node};
+use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -50,11 +50,7 @@ pub async fn put(
     let cluster = node.replication_cluster_id()?.to_string();
     let key = encrypt_key(replicator, &request)?;
     let (source, descriptions) = describe_tables(replicator, &request, &cluster).await?;
-    let lock =
-        timeout(Duration::from_millis(CHANGE_TIMEOUT_MS), node.table_edit_lock().lock_owned());
-    let _guard = lock.await.map_err(|_| {
-        AdminError::Busy("other table changes are in progress on this node; retry the request")
-    })?;
+    let _guard = lock_tables(node).await?;
     let definitions = replicator.definitions(node).await?;
     let old = definitions.get(name);
     let mut new = Replication {
@@ -64,18 +60,17 @@ pub async fn put(
         source_cluster: descriptions[0].cluster.clone(),
         source_partitions: descriptions[0].partitions,
         paused: false,
-        tables: table_entries(node, old, &request.tables, &descriptions),
+        tables: table_entries(replicator, node, old, &request.tables, &descriptions),
+        cluster: Some(cluster),
+        is_inherited: false,
     };
     check_conflicts(node, &definitions, name, &new)?;
     let mut plans = Vec::new();
     for (index, (entry, description)) in new.tables.iter().zip(&descriptions).enumerate() {
         if old.and_then(|old| old.table(&entry.name)) != Some(entry) {
+            check_not_restored(node, old, entry, description).await?;
             let plan = TablePlan::new(node, requester, &*source, &entry.name, description).await;
-            let plan = plan.map_err(|error| match error {
-                Error::MayNotDefine(_) => error,
-                _ => error.context(format_args!("table {}", entry.name)),
-            });
-            plans.push((index, plan?));
+            plans.push((index, plan.map_err(|error| error.for_table(&entry.name))?));
         }
     }
     // Create no table unless the Raft group of the definitions is available.
@@ -87,6 +82,7 @@ pub async fn put(
         node.require_replication_format().await?;
         for (index, plan) in &plans {
             new.tables[*index].generation = plan.apply(node, requester, name).await?;
+            new.tables[*index].timeline = node.timeline().id;
         }
         replicator.update(node, |definitions| commit(node, definitions, name, old, &new)).await
     };
@@ -104,6 +100,40 @@ pub async fn put(
         }
     }
     Ok((result?, old.is_none()))
+}
+
+/// Acquires this node's lock for table changes.
+pub(crate) async fn lock_tables(node: &Node) -> Result<OwnedMutexGuard<()>, AdminError> {
+    let lock =
+        timeout(Duration::from_millis(CHANGE_TIMEOUT_MS), node.table_edit_lock().lock_owned());
+    lock.await.map_err(|_| {
+        AdminError::Busy("other table changes are in progress on this node; retry the request")
+    })
+}
+
+/// Rejects a table that was dropped and filled again, unless the source has a new table too. The
+/// source's later writes and deletes would undo a restore.
+async fn check_not_restored(
+    node: &Node,
+    old: Option<&Replication>,
+    entry: &TableEntry,
+    source: &TableDescription,
+) -> Result<(), Error> {
+    let name = &entry.name;
+    let old =
+        old.filter(|old| old.source_cluster == source.cluster).and_then(|old| old.table(name));
+    if old.is_some_and(|old| old.is_dropped(node) && old.source_generation == source.generation)
+        && let Some(table) = entry.local_table(node).filter(|_| entry.mode == Mode::Active)
+        && node.may_hold_items(table.id).await
+    {
+        return Err(invalid(format_args!(
+            "table {name}: it was dropped and has items again, and the source's writes and deletes \
+             would undo a restore. To keep this site's items, first run `kinfold replication \
+             resync` with `--table {name}` at the source. To merge both sites, first remove the \
+             table from this replication"
+        )));
+    }
+    Ok(())
 }
 
 fn encrypt_key(
@@ -132,7 +162,7 @@ fn unusable_source(table: &str, error: &SourceError) -> Error {
 
 /// Describes the requested tables. Some URLs may be unreachable, but the others must belong to one
 /// cluster that is not this one. Also returns a client for the reachable URLs.
-async fn describe_tables(
+pub(crate) async fn describe_tables(
     replicator: &Replicator,
     request: &ReplicationRequest,
     cluster: &str,
@@ -188,6 +218,7 @@ async fn describe_tables(
 
 /// Returns the entries of the requested tables. Reuses those of `old` that can continue.
 fn table_entries(
+    replicator: &Replicator,
     node: &Node,
     old: Option<&Replication>,
     names: &[String],
@@ -200,23 +231,12 @@ fn table_entries(
         let can_continue = entry.failure.is_none() || entry.mode == Mode::Standby;
         (is_same_table && can_continue).then(|| entry.clone())
     };
-    let mut rng = SeededRng::from_system();
     let standby =
         names.iter().zip(sources).filter_map(continuing).find(|entry| entry.mode == Mode::Standby);
-    let standby_worker_id = standby.map_or_else(|| rng.next_u64(), |entry| entry.worker_id);
+    let standby_worker_id = standby.map_or_else(|| replicator.new_id(), |entry| entry.worker_id);
     let entries = names.iter().zip(sources).map(|(name, source)| {
-        let (id, is_strict) = (rng.next_u64(), source.definition.is_strict());
-        continuing((name, source)).unwrap_or_else(|| TableEntry {
-            name: name.clone(),
-            id,
-            worker_id: if is_strict { standby_worker_id } else { id },
-            mode: if is_strict { Mode::Standby } else { Mode::Active },
-            generation: node.catalog().generation(name),
-            source_generation: source.generation,
-            added_us: node.cluster_time_us(),
-            source_added_us: source.time_us,
-            is_copied: false,
-            failure: None,
+        continuing((name, source)).unwrap_or_else(|| {
+            TableEntry::new(node, name, source, replicator.new_id(), standby_worker_id)
         })
     });
     entries.collect()
@@ -244,7 +264,7 @@ fn check_conflicts(
                 }
                 (true, Some(new)) if is_standby && new.id != entry.id => {
                     "the standby follows a different source table, and a new standby must be \
-                     empty; delete the table first, or promote it by force"
+                     empty; run `kinfold replication resync`, or promote it by force"
                         .to_owned()
                 }
                 (false, Some(_)) if is_standby => {
@@ -282,10 +302,12 @@ fn commit(
     let mut new = new.clone();
     if let Some(current) = definitions.get(name) {
         new.paused = current.paused;
+        let is_inherited = current.is_inherited;
         for entry in &mut new.tables {
             if let Some(current) =
                 current.table(&entry.name).filter(|current| current.id == entry.id)
             {
+                new.is_inherited = is_inherited;
                 let failure = current.failure.clone().filter(|_| entry.failure.is_none());
                 *entry = TableEntry { failure, ..current.clone() };
             }

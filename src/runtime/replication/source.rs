@@ -8,10 +8,10 @@ use kinfold_cluster::access::Token;
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::replication::{SourceRequest, SourceResponse};
 use kinfold_strict::standby::messages::{PullRequest, PullResponse};
-use kinfold_strict::standby::promotion::ReadOnly;
 use serde::Deserialize;
 
 use super::description::TableDescription;
+use super::successor::Change;
 
 /// The pending response of a [`Source`].
 pub type SourceFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, SourceError>> + Send + 'a>>;
@@ -40,7 +40,7 @@ pub trait Source: Send + Sync {
     fn set_read_only(
         &self,
         table: &SourceTable,
-        change: Option<ReadOnly>,
+        change: Option<Change>,
     ) -> SourceFuture<'_, ReadOnlyStatus>;
 }
 

@@ -1,9 +1,10 @@
 //! Standby replication of strict tables. [`kinfold_strict::standby`] describes the protocol.
 //!
-//! - `export` serves the source's side.
+//! - `export` serves the source's side, where `anchors` checks the standby's timeline.
 //! - `session` performs the I/O of the follower state machine, and `redo_log` stores its batches.
 //! - `promotion` makes the tables writable.
 
+mod anchors;
 mod export;
 pub(crate) mod promotion;
 mod redo_log;
@@ -12,11 +13,12 @@ mod session;
 use kinfold_cluster::catalog::{STREAM_RETENTION_MS, TableDefinition};
 
 pub use self::export::export;
+use self::promotion::MAX_TAKEOVER_ATTEMPTS;
 pub(crate) use self::promotion::recover_promotion;
 pub use self::promotion::{Promoted, promote};
 pub use self::redo_log::broadcast_batch;
 pub(crate) use self::session::Session;
-use self::session::load_checkpoint;
+use self::session::{encode, load_checkpoint, read_checkpoint};
 use super::WorkerError;
 use super::worker::Worker;
 
@@ -26,7 +28,33 @@ pub(crate) async fn follow(worker: &Worker) -> Result<Session, WorkerError> {
     if checkpoint.promotion.is_some() {
         return Err(WorkerError::Fenced);
     }
-    Session::start(worker, checkpoint).await
+    let session = Session::start(worker, checkpoint).await?;
+    session.check_watermarks().await?;
+    Ok(session)
+}
+
+/// Returns whether a promotion of the worker's tables is in progress.
+pub(crate) async fn is_promoting(worker: &Worker) -> Result<bool, WorkerError> {
+    Ok(read_checkpoint(&worker.detached()).await?.promotion.is_some())
+}
+
+/// Removes tables from the checkpoint, after which they cannot be promoted. Fails with `Fenced`
+/// during a promotion.
+pub(crate) async fn forget_tables(worker: &Worker, ids: &[u64]) -> Result<(), WorkerError> {
+    for _ in 0..MAX_TAKEOVER_ATTEMPTS {
+        let mut checkpoint = load_checkpoint(worker).await?;
+        if checkpoint.promotion.is_some() {
+            break;
+        }
+        let kept: Vec<u64> =
+            checkpoint.tables.keys().copied().filter(|id| !ids.contains(id)).collect();
+        checkpoint.retain_tables(&kept);
+        match worker.save_checkpoint(encode(&checkpoint)).await {
+            Err(WorkerError::Fenced) => {}
+            result => return result,
+        }
+    }
+    Err(WorkerError::Fenced)
 }
 
 /// Makes a table a standby. It keeps a history, so that it can be a source after its promotion.

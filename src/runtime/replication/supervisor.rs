@@ -11,12 +11,13 @@ use kinfold_jobs::{Job, Policy, Step};
 use kinfold_node::Node;
 use tokio::time::sleep;
 
-use super::definition::{self, Failure, TableEntry};
-use super::description::{OTHER_CLUSTER, TABLE_DROPPED, TableDescription};
+use super::definition::{Failure, TableEntry};
+use super::description::{OTHER_CLUSTER, TableDescription, is_gone};
 use super::scheduler::TICK;
 use super::setup::MAX_REPLICATIONS;
+use super::status::MAX_CLOCK_SKEW_US;
 use super::worker::{ReplicatedTable, Worker, WorkerSpec};
-use super::{Error, Replicator, WorkerError, active, standby};
+use super::{Error, Replicator, WorkerError, active, comparison, resync, standby};
 
 /// Interval between comparisons with the source.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -137,6 +138,7 @@ async fn advance(
         }
     };
     let step = tokio::select! {
+        biased;
         result = &mut tasks.batch => {
             let (session, step) = result?;
             tasks.batch = Box::pin(session.run_batch());
@@ -163,10 +165,12 @@ async fn start(worker: &Worker) -> Result<Running, WorkerError> {
 
 /// Compares the tables of a running worker with the source, until the worker has to stop.
 async fn monitor(worker: &Worker) -> Result<(), WorkerError> {
+    let started_us = worker.now_us();
     for tables in worker.tables.chunks(TABLES_PER_CHECK).cycle() {
         sleep(CHECK_INTERVAL).await;
         record_finished_copies(worker).await?;
         check_tables(worker, tables).await?;
+        copy_again_after_recovery(worker, started_us).await?;
         for table in &worker.tables {
             worker.report(&table.local.name, |progress| progress.error = None);
         }
@@ -174,23 +178,38 @@ async fn monitor(worker: &Worker) -> Result<(), WorkerError> {
     Ok(())
 }
 
+/// Restarts an eventual table's copy if it needs one. The worker must first catch up with
+/// `started_us`, because a new checkpoint would hide a gap.
+async fn copy_again_after_recovery(worker: &Worker, started_us: u64) -> Result<(), Error> {
+    let (node, table) = (&worker.node, &worker.tables[0]);
+    if worker.entry(table).is_some_and(|entry| entry.needs_new_copy(node))
+        && worker.progress(table).applied_until_us
+            >= started_us.min(worker.now_us() - MAX_CLOCK_SKEW_US)
+    {
+        let (id, timeline) = (worker.replicator.new_id(), node.timeline().id);
+        let restart = |entry: &mut TableEntry| {
+            *entry = TableEntry { id, worker_id: id, timeline, is_copied: false, ..entry.clone() };
+        };
+        worker.replicator.edit_entries(node, &[table.id], &restart).await?;
+    }
+    Ok(())
+}
+
 /// Fails unless each table still exists at the source and can be replicated now.
 async fn check_tables(worker: &Worker, tables: &[ReplicatedTable]) -> Result<(), WorkerError> {
     for table in tables {
-        let description = match worker.describe(table).await {
-            Err(WorkerError::Source(error))
-                if [TABLE_DROPPED, OTHER_CLUSTER].contains(&error.code()) =>
-            {
+        let description = match comparison::refresh(worker, table).await {
+            Err(WorkerError::Source(error)) if is_gone(&error) => {
                 // Fail only this table. The scheduler restarts the worker with the others.
                 record_error(
                     worker,
                     std::slice::from_ref(table),
-                    &identity_error(table, error.code()),
+                    &identity_error(&worker.name, table, error.code()),
                 )
                 .await?;
                 return Err(error.into());
             }
-            result => result?,
+            result => result?.0,
         };
         if description.definition.restoring.is_some() || table.local.definition.restoring.is_some()
         {
@@ -201,7 +220,8 @@ async fn check_tables(worker: &Worker, tables: &[ReplicatedTable]) -> Result<(),
             check_eventual_table(worker, table, &description)?;
         }
         worker.report(&table.local.name, |progress| {
-            progress.warning = description.module_difference(&table.local);
+            // Only workers of release 0.4 set this.
+            progress.warning = None;
             if std::mem::take(&mut progress.is_paused) {
                 progress.error = None;
             }
@@ -210,7 +230,7 @@ async fn check_tables(worker: &Worker, tables: &[ReplicatedTable]) -> Result<(),
     Ok(())
 }
 
-fn identity_error(table: &ReplicatedTable, code: &str) -> WorkerError {
+fn identity_error(replication: &str, table: &ReplicatedTable, code: &str) -> WorkerError {
     let cause = if code == OTHER_CLUSTER {
         "the source URLs now belong to another cluster, whose table is a different table"
     } else {
@@ -218,9 +238,16 @@ fn identity_error(table: &ReplicatedTable, code: &str) -> WorkerError {
          table"
     };
     let remedy = if table.local.definition.is_strict() {
-        "promote the standby by force, or delete it and add the replication again"
+        format!(
+            "{}. If the source has no such table, delete the standby or promote it by force",
+            resync::standby_remedy(replication)
+        )
     } else {
-        "add the replication again to merge the new table into this one"
+        format!(
+            "if it was restored from a backup, replace this site's table with `kinfold replication \
+             resync {replication} --table {}`. Otherwise, add the replication again to merge both",
+            table.local.name
+        )
     };
     WorkerError::Failed(format!("{cause}; {remedy}"))
 }
@@ -231,7 +258,7 @@ fn check_eventual_table(
     table: &ReplicatedTable,
     source: &TableDescription,
 ) -> Result<(), WorkerError> {
-    let cluster = worker.node.replication_cluster_id().map_err(Error::from)?.to_string();
+    let cluster = worker.cluster_id()?;
     // Ignore a gap from before this direction was added: the operator adds one side at a time.
     let mut reverse = source.inbound.iter().filter(|inbound| inbound.source_cluster == cluster);
     if reverse.any(|inbound| inbound.gap_at_us > Some(table.source_added_us)) {
@@ -270,16 +297,14 @@ async fn record_error(
     let fail = |entry: &mut TableEntry| {
         entry.failure.get_or_insert_with(|| Failure { reason: error.to_string(), gap_at_us });
     };
-    edit_entries(worker, &ids, &fail).await
+    worker.replicator.edit_entries(&worker.node, &ids, &fail).await.map(drop)
 }
 
 /// Stores which tables have finished their copy, so that their state survives a restart.
 async fn record_finished_copies(worker: &Worker) -> Result<(), Error> {
-    let (definitions, _) = worker.replicator.cached_definitions();
     let mut ids = Vec::new();
     for table in &worker.tables {
-        let is_stored =
-            definition::entries(&definitions).any(|entry| entry.id == table.id && entry.is_copied);
+        let is_stored = worker.entry(table).is_some_and(|entry| entry.is_copied);
         if !is_stored && worker.progress(table).applied_until_us > 0 {
             ids.push(table.id);
         }
@@ -287,18 +312,9 @@ async fn record_finished_copies(worker: &Worker) -> Result<(), Error> {
     if ids.is_empty() {
         return Ok(());
     }
-    edit_entries(worker, &ids, &|entry| entry.is_copied = true).await
-}
-
-async fn edit_entries(
-    worker: &Worker,
-    ids: &[u64],
-    edit: &(dyn Fn(&mut TableEntry) + Sync),
-) -> Result<(), Error> {
-    let update = worker.replicator.update(&worker.node, |definitions| {
-        let entries = definitions.values_mut().flat_map(|replication| &mut replication.tables);
-        entries.filter(|entry| ids.contains(&entry.id)).for_each(edit);
-        Ok(())
-    });
-    update.await.map(drop)
+    worker
+        .replicator
+        .edit_entries(&worker.node, &ids, &|entry| entry.is_copied = true)
+        .await
+        .map(drop)
 }

@@ -2,17 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
-use super::definition::{Replication, TableEntry};
+use super::definition::{Replication, TableEntry, entries};
 use super::description::{FORMAT_VERSION, TableDescription};
 use super::source::{Source, SourceConfig, SourceError, SourceTable};
-use super::status::Progress;
+use super::status::{MAX_CLOCK_SKEW_US, Progress};
 use super::{Error, Replicator, WorkerError, registry};
+
+/// Lag up to which a worker throttles its requests. Beyond it, catching up has priority.
+const MAX_THROTTLED_LAG_US: u64 = 2_000_000;
 
 /// A table that a worker replicates. It has the same name in both clusters.
 #[derive(Clone, PartialEq)]
@@ -64,26 +69,37 @@ impl WorkerSpec {
                 },
             })
         });
+        let id = entries.first()?.worker_id;
+        // The id is random, which spreads the workers over the source's URLs.
+        let source = replicator.source_config(replication, id as usize);
+        Some(WorkerSpec {
+            id,
+            is_paused: replication.paused || entries.iter().all(|entry| entry.failure.is_some()),
+            tables: tables.collect::<Option<_>>()?,
+            name: name.to_owned(),
+            source,
+        })
+    }
+}
+
+impl Replicator {
+    /// Returns how to reach a replication's source, or why this node cannot.
+    pub(super) fn source_config(
+        &self,
+        replication: &Replication,
+        first_url: usize,
+    ) -> Result<SourceConfig, &'static str> {
         let key = replication.key.as_ref().map(|key| {
-            replicator.secrets.as_ref().and_then(|secrets| key.decrypt(&secrets.get())).ok_or(
+            self.secrets.as_ref().and_then(|secrets| key.decrypt(&secrets.get())).ok_or(
                 "this node's cluster secret cannot decrypt the source key; add the replication \
                  again with the key",
             )
         });
-        let id = entries.first()?.worker_id;
-        let source = key.transpose().map(|key| SourceConfig {
+        Ok(SourceConfig {
             urls: replication.from.clone(),
-            key,
+            key: key.transpose()?,
             ca: replication.ca.clone(),
-            // The id is random, which spreads the workers over the source's URLs.
-            first_url: id as usize,
-        });
-        Some(WorkerSpec {
-            id,
-            is_paused: replication.paused,
-            tables: tables.collect::<Option<_>>()?,
-            name: name.to_owned(),
-            source,
+            first_url,
         })
     }
 }
@@ -134,6 +150,36 @@ impl Worker {
         self.node.cluster_time_us()
     }
 
+    /// Returns the destination's cluster id.
+    pub fn cluster_id(&self) -> Result<String, Error> {
+        Ok(self.node.replication_cluster_id()?.to_string())
+    }
+
+    /// Returns a table's entry in the cached definitions.
+    pub fn entry(&self, table: &ReplicatedTable) -> Option<TableEntry> {
+        entries(&self.replicator.cached_definitions().0).find(|entry| entry.id == table.id).cloned()
+    }
+
+    /// Returns the time over which to spread requests: `period`, or zero if the table is behind.
+    pub fn throttle_period(&self, table: &ReplicatedTable, period: Duration) -> Duration {
+        let lag_us = self.now_us().abs_diff(self.progress(table).applied_until_us);
+        if lag_us < MAX_THROTTLED_LAG_US { period } else { Duration::ZERO }
+    }
+
+    /// Returns a copy whose checkpoint reads do not affect this worker's saves.
+    pub fn detached(&self) -> Worker {
+        Worker { checkpoint: Arc::default(), ..self.clone() }
+    }
+
+    /// Fails with `Fenced` if another worker has saved a checkpoint since this one loaded or saved.
+    pub async fn check_not_fenced(&self) -> Result<(), WorkerError> {
+        let checkpoint = self.checkpoint.lock().await;
+        match registry::read_checkpoint(&self.node, self.id).await? {
+            Some((version, _)) if version == checkpoint.0 => Ok(()),
+            _ => Err(WorkerError::Fenced),
+        }
+    }
+
     /// Reads the checkpoint. Returns `None` if none was saved.
     pub async fn load_checkpoint(&self) -> Result<Option<Bytes>, WorkerError> {
         let mut checkpoint = self.checkpoint.lock().await;
@@ -145,9 +191,14 @@ impl Worker {
             .map_err(|error| {
                 WorkerError::Retry(format!("failed to decode the checkpoint: {error}"))
             })?;
-        for (id, applied_until_us) in applied_until_us {
-            let progress = Progress { applied_until_us, ..Progress::default() };
-            self.replicator.cache().progress.entry(id).or_default().merge(progress);
+        let now_us = self.now_us();
+        for (id, stored_us) in applied_until_us {
+            let mut cache = self.replicator.cache();
+            let progress = cache.progress.entry(id).or_default();
+            if progress.applied_until_us == 0 && stored_us <= now_us + MAX_CLOCK_SKEW_US {
+                progress.applied_until_us = stored_us;
+            }
+            progress.advanced_at.get_or_insert_with(Instant::now);
         }
         *checkpoint = (version, state.clone());
         Ok(state)
@@ -193,6 +244,7 @@ impl Worker {
             let mut cache = self.replicator.cache();
             let progress = cache.progress.entry(table.id).or_default();
             edit(progress);
+            progress.advanced_at.get_or_insert_with(Instant::now);
             progress.updated_us = now_us.max(progress.updated_us + 1);
         }
     }
@@ -204,11 +256,10 @@ impl Worker {
 
     /// Reports that all source changes before `applied_until_us`, a [`Self::now_us`], are applied.
     pub fn report_following(&self, table: &str, applied_until_us: u64) {
+        let now_us = self.now_us();
         self.report(table, |progress| {
             progress.is_copying = Some(false);
-            if applied_until_us > progress.applied_until_us {
-                (progress.applied_until_us, progress.error) = (applied_until_us, None);
-            }
+            progress.advance(applied_until_us, now_us);
         });
     }
 

@@ -104,7 +104,7 @@ function renderReplication(replication, refresh) {
     h('div', { class: 'apart' }, facts, pauseButton(replication, refresh)),
     ...renderMessages(tables, 'error'),
     ...renderMessages(tables, 'warning'),
-    rows.length > 0 ? table(`Tables of ${name}`, COLUMNS, rows) : h('p', {}, 'No tables.'),
+    rows.length > 0 ? table(`Tables of ${name}`, COLUMNS, rows) : h('p', {}, 'All tables were promoted.'),
     tables.some(({ mode }) => mode === 'standby') &&
       h(
         'p',

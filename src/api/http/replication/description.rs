@@ -6,7 +6,11 @@ use hyper::{Response, StatusCode};
 use kinfold_cluster::access::Action;
 use kinfold_node::Node;
 use kinfold_replication::Error;
-use kinfold_replication::description::{self, IDENTITY_HEADER, READ_ONLY_VERSION_HEADER};
+use kinfold_replication::description::{
+    self, IDENTITY_HEADER, READ_ONLY_VERSION_HEADER, SUCCESSOR_HEADER,
+};
+use kinfold_replication::successor::{Change, UNKNOWN_CLUSTER};
+use kinfold_strict::standby::promotion::ReadOnly;
 
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
@@ -62,10 +66,23 @@ pub fn check_identity(node: &Node, parts: &Parts) -> Result<(), Problem> {
     Ok(description::check_identity(node, name, header.to_str().unwrap_or_default())?)
 }
 
-/// Rejects a change to the table `name` whose [`READ_ONLY_VERSION_HEADER`] is not current.
-pub fn check_read_only_version(node: &Node, name: &str, parts: &Parts) -> Result<(), Error> {
-    let Some(header) = parts.headers.get(READ_ONLY_VERSION_HEADER) else { return Ok(()) };
-    let version = header.to_str().ok().and_then(|version| version.parse().ok());
-    let version = version.ok_or(Error::Malformed(READ_ONLY_VERSION_HEADER))?;
-    description::check_read_only_version(node, name, version)
+/// Returns the change of a promotion that sets `read_only` to `is_set`, or `None` if the request is
+/// from an ordinary client.
+pub fn promotion_change(parts: &Parts, is_set: bool) -> Result<Option<Change>, Error> {
+    let header = |name| parts.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let version = header(READ_ONLY_VERSION_HEADER).map(str::parse).transpose();
+    let version = version.or(Err(Error::Malformed(READ_ONLY_VERSION_HEADER)))?;
+    let (cluster, is_successor) = match header(SUCCESSOR_HEADER) {
+        Some(value) => value
+            .split_once(' ')
+            .filter(|(cluster, _)| description::is_successor_id(cluster))
+            .and_then(|(cluster, is_successor)| Some((cluster, is_successor.parse().ok()?)))
+            .ok_or(Error::Malformed(SUCCESSOR_HEADER))?,
+        None if version.is_some() || header(IDENTITY_HEADER).is_some() => (UNKNOWN_CLUSTER, is_set),
+        None => return Ok(None),
+    };
+    Ok(Some(Change {
+        cluster: cluster.to_owned(),
+        setting: ReadOnly { is_set, is_successor, version },
+    }))
 }

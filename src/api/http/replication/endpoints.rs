@@ -101,7 +101,9 @@ impl Endpoint {
       "type": "object", "required": ["paused"], "additionalProperties": false,
       "properties": {"paused": {"type": "boolean"}}
     },
-    "ReplicationState": {"type": "string", "enum": ["copying", "following", "paused", "failed"]},
+    "ReplicationState": {
+      "type": "string", "enum": ["copying", "following", "paused", "failed", "promoted"]
+    },
     "Replication": {
       "type": "object", "required": ["name", "from", "state", "lag_ms", "error", "tables"],
       "properties": {
@@ -124,6 +126,10 @@ impl Endpoint {
           "description": "The age of the oldest change that may not be applied yet."
         },
         "error": {"type": ["string", "null"]}, "warning": {"type": ["string", "null"]},
+        "differences": {
+          "type": "array", "items": {"type": "string"},
+          "description": "The settings that differ from the source's."
+        },
         "node": {"type": ["string", "null"], "description": "The node that replicates the table."}
       }
     }
@@ -157,8 +163,82 @@ impl Endpoint {
       "200": {"description": "Promoted.", "content": {"application/json": {"type": "object"}}},
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_replication`",
-      "409": "`replication_conflict`: there are no standby tables, or they are still being copied",
+      "409": "`replication_conflict`: no standby tables are ready, or writes could be lost",
       "503": "Unavailable", "504": "MaybeStored"
+    }
+  }
+}"#,
+        )],
+    };
+
+    /// Copies tables from the source again. The handler checks the rights on its tables.
+    pub const RESYNC: Self = Endpoint {
+        methods: "POST",
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Operate),
+        metric_label: "replication",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(handlers::resync(api, path_params[0], request))
+        }),
+        paths: &[(
+            "/v1/replications/{name}/resync",
+            r#"{
+  "post": {
+    "tags": ["replications"], "operationId": "resyncReplication",
+    "summary": "Delete tables, and copy them from the source again",
+    "parameters": [
+      {
+        "name": "tables", "in": "query", "schema": {"type": "string"},
+        "description": "Table names, separated by commas. Defaults to the failed standby tables."
+      },
+      {
+        "name": "confirm", "in": "query", "schema": {"type": "string"},
+        "description": "The replication's name, to confirm the deletion."
+      }
+    ],
+    "responses": {
+      "200": {"description": "The copy has started.", "content": {"application/json": "Replication"}},
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_replication`", "409": "`needs_confirm` or `replication_conflict`",
+      "422": "`invalid_replication`", "503": "Unavailable", "504": "MaybeStored"
+    }
+  }
+}"#,
+        )],
+    };
+
+    /// Compares or copies the source's settings. The handler checks the rights on its tables.
+    pub const REPLICATION_SETTINGS: Self = Endpoint {
+        methods: "GET, HEAD, POST",
+        category: EndpointCategory::Cluster,
+        permission: Self::REPLICATION.permission,
+        metric_label: "replication",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(handlers::settings(api, path_params[0], request))
+        }),
+        paths: &[(
+            "/v1/replications/{name}/settings",
+            r#"{
+  "get": {
+    "tags": ["replications"], "operationId": "compareReplicationSettings",
+    "summary": "Compare the tables' settings with the source's",
+    "responses": {
+      "200": {"description": "What differed.", "content": {"application/json": "SettingDifferences"}},
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_replication`", "409": "`replication_conflict`", "503": "Unavailable"
+    }
+  },
+  "post": {
+    "like": "get", "operationId": "syncReplicationSettings",
+    "summary": "Copy the source's settings and modules",
+    "responses": {"422": "`invalid_replication`", "504": "MaybeStored"}
+  },
+  "schemas": {
+    "SettingDifferences": {
+      "type": "object", "required": ["differences"],
+      "properties": {
+        "differences": {"type": "object", "description": "The names of the settings, by table."}
+      }
     }
   }
 }"#,

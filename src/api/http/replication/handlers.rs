@@ -6,7 +6,7 @@ use kinfold_cluster::catalog::{ChangeOutcome, table_spec};
 use kinfold_node::{AdminError, Node};
 use kinfold_replication::definition::{Definitions, Replication};
 use kinfold_replication::setup::{self, Requester};
-use kinfold_replication::{Error, standby};
+use kinfold_replication::{Error, resync, settings, standby};
 use serde_json::{Value, json};
 
 use super::{invalid, request};
@@ -50,11 +50,18 @@ pub async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiR
 }
 
 fn find<'a>(definitions: &'a Definitions, name: &str) -> Result<&'a Replication, Problem> {
-    definitions.get(name).ok_or_else(|| {
-        let detail =
-            "no replication into this cluster has this name; GET /v1/replications lists them";
-        Problem::new(ErrorCode::NoSuchReplication, detail)
-    })
+    Ok(definitions.get(name).ok_or(Error::NoSuchReplication)?)
+}
+
+/// Reads a replication without the cache, and checks that the caller may change it.
+async fn load_authorized(
+    api: &Api,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Replication, Problem> {
+    let replication = api.replicator.load_replication(&api.node, name).await?;
+    authorize(request, &replication)?;
+    Ok(replication)
 }
 
 fn authorize_table(request: &ApiRequest<'_>, table: &str) -> Result<(), Problem> {
@@ -155,19 +162,52 @@ async fn delete(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
 pub async fn promote(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
     let force = Query::parse(request.parts.uri.query(), &["force"])?.flag("force")?;
     let name = &path::decode_string(name)?.unwrap_or_default();
-    let (node, replicator) = (&api.node, &api.replicator);
-    find(&*replicator.definitions(node).await?, name)?;
-    // The first read may have come from the cache.
-    let (definitions, _) = replicator.load(node).await?;
-    let replication = find(&definitions, name)?;
-    authorize(request, replication)?;
-    let promoted = standby::promote(replicator, node, name, replication, force).await?;
+    let replication = load_authorized(api, name, request).await?;
+    let promoted = standby::promote(&api.replicator, &api.node, name, &replication, force).await?;
     let document = json!({
         "name": name,
         "tables": promoted.tables,
         "forced": promoted.is_forced,
         "cut": rfc3339(promoted.cut_us),
+        "lossless": promoted.is_lossless,
+        "warnings": promoted.warnings,
     });
     finish_change(api, request, name, if force { "promoted by force" } else { "promoted" }).await;
     Ok(json_response(StatusCode::OK, &document))
+}
+
+/// Handles `POST /v1/replications/{name}/resync`.
+pub async fn resync(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["confirm", "tables"])?;
+    let name = &path::decode_string(name)?.unwrap_or_default();
+    let tables = query.get("tables").into_iter().flat_map(|tables| tables.split(','));
+    let tables: Vec<String> = tables.map(str::to_owned).collect();
+    if query.bytes("tables").is_some() && tables.is_empty()
+        || !tables.iter().all(|table| table_spec::is_valid_long_name(table))
+    {
+        return Err(invalid(format_args!("tables: a name has {}", table_spec::NAME_RULE)));
+    }
+    load_authorized(api, name, request).await?;
+    let (node, replicator) = (&api.node, &api.replicator);
+    let is_confirmed = query.get("confirm") == Some(name);
+    let definitions =
+        resync::resync(replicator, node, request, name, &tables, is_confirmed).await?;
+    finish_change(api, request, name, "resynchronized").await;
+    Ok(json_response(
+        StatusCode::OK,
+        &replicator.status_json(node, name, find(&definitions, name)?),
+    ))
+}
+
+/// Handles `GET` and `POST /v1/replications/{name}/settings`.
+pub async fn settings(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let name = &path::decode_string(name)?.unwrap_or_default();
+    let differences = if request.parts.method == Method::POST {
+        load_authorized(api, name, request).await?;
+        settings::sync(&api.replicator, &api.node, request, name).await?
+    } else {
+        settings::compare(&api.replicator, &api.node, name).await?
+    };
+    Ok(json_response(StatusCode::OK, &json!({"differences": differences})))
 }

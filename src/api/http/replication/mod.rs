@@ -32,6 +32,8 @@ impl From<Error> for Problem {
             Error::Mismatch { code, .. } => {
                 problem(ErrorCode::ReplicationConflict).with_field("mismatch", code.into())
             }
+            Error::NeedsConfirm(_) => problem(ErrorCode::NeedsConfirm),
+            Error::NoSuchReplication => problem(ErrorCode::NoSuchReplication),
             Error::Malformed(_) => problem(ErrorCode::BadRequest),
             Error::MayNotDefine(_) => problem(ErrorCode::Forbidden),
             Error::NotReady(_) => problem(ErrorCode::NotReady),

@@ -12,6 +12,7 @@ use kinfold_cluster::membership::admission::PeerReport;
 use kinfold_cluster::membership::{BootstrapOptions, LeaveError, MembershipFault, RemoveError};
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::groups::{GroupMetrics, UnderReplicated};
+use kinfold_strict::standby::timeline::Timeline;
 use kinfold_strict::storage::StoredNode;
 
 use super::{
@@ -294,6 +295,11 @@ impl Machine {
         self.strict.force_reconfiguration(io!(self), lost_nodes);
         self.dispatch_internal_events();
         std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Returns the timeline of the Raft groups, or `None` before their bootstrap.
+    pub fn timeline(&self) -> Option<Timeline> {
+        self.strict.timeline()
     }
 
     /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in

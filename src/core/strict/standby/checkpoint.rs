@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::BatchId;
 use super::messages::{Scan, TransactionRef};
+use super::timeline::TableTimeline;
 use crate::derived::KeyPrefix;
 use crate::request::Version;
 
@@ -34,6 +35,9 @@ pub struct Checkpoint {
     /// The progress of each table, by standby id.
     pub tables: BTreeMap<u64, TableProgress>,
     pub promotion: Option<Promotion>,
+    /// By standby id. A node of release 0.4 discards this field, which is then rebuilt.
+    #[serde(with = "super::trailer")]
+    pub(super) timelines: BTreeMap<u64, TableTimeline>,
 }
 
 /// The progress of one standby table.
@@ -76,9 +80,33 @@ impl Checkpoint {
     /// Forgets the tables that have left the replication, and a promotion that has none left.
     pub fn retain_tables(&mut self, standby_ids: &[u64]) {
         self.tables.retain(|id, _| standby_ids.contains(id));
+        self.timelines.retain(|id, _| standby_ids.contains(id));
         if self.tables.is_empty() {
             *self = Checkpoint { epoch: self.epoch, ..Checkpoint::default() };
         }
+    }
+
+    /// Forgets the progress times from a clock that was ahead, which would hide later lag.
+    pub fn forget_times_after(&mut self, now_us: u64) {
+        let tables = self.tables.values_mut().filter_map(|table| table.applied_until_us.as_mut());
+        for time_us in tables.chain([&mut self.local_cut_us]).filter(|time_us| **time_us > now_us) {
+            *time_us = 0;
+        }
+    }
+
+    /// Returns whether a Raft group of the standby can have this watermark. If not, the group or
+    /// the checkpoint was rolled back without the other.
+    pub fn allows_watermark(&self, standby_id: u64, group: Partition, watermark: u64) -> bool {
+        let known = self.timelines.get(&standby_id).and_then(|table| table.watermarks.get(&group));
+        let committed = self.tables.get(&standby_id).map_or(0, |table| table.committed);
+        let is_sealed = self.is_promoted() && watermark == u64::MAX;
+        is_sealed || (known.copied().unwrap_or(0)..=committed).contains(&watermark)
+    }
+
+    /// Returns true if the source has checked the timelines of all tables.
+    pub fn has_checked_timelines(&self) -> bool {
+        let is_checked = |id| self.timelines.get(id).is_some_and(|table| table.source.is_some());
+        self.tables.keys().all(is_checked)
     }
 
     /// Returns true if the last cut includes the table's initial copy.
@@ -113,9 +141,10 @@ impl Checkpoint {
         }
     }
 
-    /// Returns the version above which writes continue after a promotion.
-    pub fn promoted_version(&self) -> Version {
-        Version(self.highest_version.0.saturating_add(PROMOTION_VERSION_GAP))
+    /// Returns the version above which writes continue after a promotion. A recovery or a restore
+    /// that the standby has missed may have raised the source's versions to the current time.
+    pub fn promoted_version(&self, now_us: u64) -> Version {
+        Version(self.highest_version.0.max(now_us).saturating_add(PROMOTION_VERSION_GAP))
     }
 
     /// Returns the next committed batch of each table that has one to apply.

@@ -18,6 +18,7 @@ use super::batch::{BatchId, ItemChange, MAX_BATCH_CHANGES};
 use super::checkpoint::{Checkpoint, Promotion, TableProgress};
 use super::cut::{BufferedRecord, CutBuffer, Round};
 use super::messages::{PullRequest, PullResponse, Scan, ScanTarget};
+use super::timeline::{SourceTimeline, TimelineCheck};
 use crate::request::Version;
 
 /// Number of buffered records above which they move to the redo log to wait for a cut. Covers a
@@ -28,6 +29,9 @@ const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// Size limit of a batch with several changes. With its history and index rows, a batch must fit
 /// into one Raft log entry.
 const MAX_BATCH_BYTES: usize = 2 << 20;
+/// Rounds between checks of the source's idle Raft groups. A rollback interrupts the connection and
+/// moves the groups' positions, so it is nearly always detected without them.
+const ROUNDS_PER_FULL_CHECK: u64 = 32;
 
 /// New batches for the redo log.
 pub type Batches = BTreeMap<BatchId, Vec<ItemChange>>;
@@ -44,6 +48,7 @@ pub struct Follower {
     /// For each table, the last batch and the local time of a cut that is not applied yet.
     lag_marks: BTreeMap<u64, (u64, u64)>,
     is_drained: bool,
+    rounds: u64,
 }
 
 impl Follower {
@@ -68,6 +73,7 @@ impl Follower {
             max_buffered_records: MAX_BUFFERED_RECORDS,
             lag_marks: BTreeMap::new(),
             is_drained: false,
+            rounds: 0,
         };
         follower.update_lag();
         follower
@@ -121,7 +127,9 @@ impl Follower {
 
     /// Returns the requests of the next round, by standby id.
     pub fn requests(&self) -> BTreeMap<u64, PullRequest> {
-        let request = |table: &TableProgress| {
+        let includes_idle_groups =
+            self.state.promotion.is_some() || self.rounds.is_multiple_of(ROUNDS_PER_FULL_CHECK);
+        let request = |id, table: &TableProgress| {
             let mut positions = table.positions.clone();
             for (group, missing) in &table.missing {
                 if let Some(position) = positions.get_mut(group.0 as usize) {
@@ -129,9 +137,11 @@ impl Follower {
                 }
             }
             let (unresolved, scan) = (self.state.unresolved.clone(), table.scan.clone());
-            PullRequest { history: table.history, positions, unresolved, scan }
+            let known = self.state.timelines.get(id).and_then(|timeline| timeline.source.clone());
+            let timeline = Some(TimelineCheck { known, includes_idle_groups });
+            PullRequest { history: table.history, positions, unresolved, scan, timeline }
         };
-        self.state.tables.iter().map(|(id, table)| (*id, request(table))).collect()
+        self.state.tables.iter().map(|(id, table)| (*id, request(id, table))).collect()
     }
 
     /// Handles the responses to all requests of a round, which began at the standby's `sent_us`.
@@ -140,6 +150,7 @@ impl Follower {
         sent_us: u64,
         responses: BTreeMap<u64, PullResponse>,
     ) -> Batches {
+        self.rounds += 1;
         let previously_unresolved = take(&mut self.state.unresolved);
         let mut round =
             Round { records: Vec::new(), started_us: u64::MAX, finished_us: 0, is_caught_up: true };
@@ -148,6 +159,7 @@ impl Follower {
             round.started_us = round.started_us.min(response.started_us);
             round.finished_us = round.finished_us.max(response.finished_us);
             round.is_caught_up &= response.is_caught_up;
+            self.extend_timeline(standby_id, response.timeline.take());
             self.state.unresolved.append(&mut response.unresolved);
             let versions = response.items.iter().map(|item| item.version);
             let versions = versions.chain(response.positions.iter().map(|(_, position)| *position));
@@ -187,13 +199,23 @@ impl Follower {
         writer.batches
     }
 
-    /// Records that all Raft groups have applied a batch.
-    pub fn on_applied(&mut self, batch: BatchId) {
+    /// Records that a batch is applied. `groups` are the Raft groups that had a part of it.
+    pub fn on_applied(&mut self, batch: BatchId, groups: &[Partition]) {
+        let timeline = self.state.timelines.entry(batch.standby_id).or_default();
+        timeline.watermarks.extend(groups.iter().map(|group| (*group, batch.sequence)));
         if let Some(table) = self.state.tables.get_mut(&batch.standby_id) {
             table.applied = batch.sequence;
             table.epochs.remove(&batch.sequence);
         }
         self.update_lag();
+    }
+
+    /// A response without a timeline may contain records that the anchors lack, so it resets them.
+    fn extend_timeline(&mut self, standby_id: u64, update: Option<SourceTimeline>) {
+        match (&mut self.state.timelines.entry(standby_id).or_default().source, update) {
+            (Some(known), Some(update)) => known.anchors.extend(update.anchors),
+            (known, update) => *known = update,
+        }
     }
 
     fn is_buffer_full(&self) -> bool {

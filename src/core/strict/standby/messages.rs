@@ -6,6 +6,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use serde::{Deserialize, Serialize};
 
 use super::batch::ItemChange;
+use super::timeline::{SourceTimeline, TimelineCheck};
 use crate::derived::KeyPrefix;
 use crate::derived::history::HistoryRecord;
 use crate::request::{ChangedItem, ItemAfterChange, StrictRequestId, Version, size_bytes};
@@ -20,6 +21,9 @@ pub struct PullRequest {
     /// The transactions whose status the source must check again.
     pub unresolved: BTreeSet<TransactionRef>,
     pub scan: Option<Scan>,
+    /// `None` from release 0.4.
+    #[serde(with = "super::trailer")]
+    pub timeline: Option<TimelineCheck>,
 }
 
 impl PullRequest {
@@ -27,12 +31,14 @@ impl PullRequest {
     pub fn is_well_formed(&self, group_count: u32) -> bool {
         let scanned = self.scan.as_ref().map_or(&[][..], |scan| &scan.pending);
         let records = self.unresolved.iter().filter_map(|transaction| transaction.record_partition);
+        let known = self.timeline.iter().flat_map(|check| &check.known);
         (self.history.is_none() || self.positions.len() == group_count as usize)
             && scanned.len() <= group_count as usize
             && scanned
                 .iter()
                 .map(|(group, _)| *group)
                 .chain(records)
+                .chain(known.flat_map(|known| known.anchors.keys().copied()))
                 .all(|group| group.0 < group_count)
     }
 }
@@ -60,6 +66,9 @@ pub struct PullResponse {
     pub items: Vec<ItemChange>,
     /// The rest of the request's scan, or `None` if it has finished.
     pub scan: Option<Scan>,
+    /// `None` unless the source has checked the request's timeline, which release 0.4 does not.
+    #[serde(with = "super::trailer")]
+    pub timeline: Option<SourceTimeline>,
 }
 
 /// The progress of a scan over the source's Raft groups.

@@ -13,6 +13,8 @@
 //! | [`checkpoint`] | the follower's durable state, and the stages of a promotion |
 //! | [`batch`] | batches of changes, and how a Raft group applies them |
 //! | [`promotion`] | the state machine that makes the standby tables writable |
+//! | [`successor`] | the source's record of the standby that takes over |
+//! | [`timeline`] | detection of recoveries and rollbacks |
 //!
 //! # Guarantees
 //!
@@ -28,8 +30,13 @@ mod cut;
 pub mod follower;
 pub mod messages;
 pub mod promotion;
+pub mod successor;
 #[cfg(test)]
 mod tests;
+pub mod timeline;
+mod trailer;
 
 /// The format version that all nodes of a standby and of its source must support.
 pub const STANDBY_FORMAT_VERSION: u32 = 6;
+/// The format version from which a source checks timelines and records its successor.
+pub const TIMELINE_FORMAT_VERSION: u32 = 7;

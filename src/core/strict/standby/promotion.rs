@@ -12,6 +12,7 @@
 //!    replaced cannot save, so it cannot use a later version.
 //! 2. An abort raises that version, which invalidates all earlier requests.
 //! 3. A planned promotion starts only after an earlier abort has finished.
+//! 4. The source accepts changes only from its [`successor`](super::successor).
 
 use std::collections::BTreeSet;
 
@@ -32,6 +33,8 @@ pub enum Goal {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ReadOnly {
     pub is_set: bool,
+    /// Whether the source records this standby as the table's successor.
+    pub is_successor: bool,
     /// The version that the setting has, or must have for the change to apply. `None` if the
     /// source runs release 0.4, which applies every change.
     pub version: Option<u64>,
@@ -44,7 +47,7 @@ pub enum Action {
     Load,
     /// Store a stage by compare-and-swap. The first save after a load starts the next epoch.
     Save(Option<Promotion>),
-    /// Check the permission to change each source table, and list the writable ones.
+    /// Check the permission to change each source table.
     CheckSource,
     /// Apply any backlog while clients can still write.
     CatchUp,
@@ -68,8 +71,6 @@ pub enum Action {
 pub enum Event {
     /// The result of [`Action::Load`].
     Loaded { checkpoint: Checkpoint, now_us: u64 },
-    /// The result of [`Action::CheckSource`].
-    WritableTables(BTreeSet<u64>),
     /// The result of [`Action::GetReadOnly`].
     Setting(ReadOnly),
     /// Any other action has succeeded.
@@ -79,7 +80,8 @@ pub enum Event {
     /// The checkpoint or the setting has another version. The driver must limit how often it
     /// reports this or `Unconfirmed`, because both can cause a retry.
     Conflict,
-    /// The source table is gone, or the key has lost its rights. A retry would fail as well.
+    /// The source table is gone or has another successor, or the key has lost its rights. A retry
+    /// would fail as well.
     Denied,
     /// The action has failed. It may have taken effect, or may still do so.
     Failed,
@@ -129,6 +131,8 @@ pub struct Promoter {
     epoch: u64,
     /// The source tables that an abort must make writable.
     blocked: BTreeSet<u64>,
+    /// Whether this or an unfinished earlier promotion may have sent a change to the source.
+    may_be_successor: bool,
     may_have_committed: bool,
 }
 
@@ -143,6 +147,7 @@ impl Promoter {
             after_save: None,
             epoch: 0,
             blocked: BTreeSet::new(),
+            may_be_successor: false,
             may_have_committed: false,
         }
     }
@@ -163,15 +168,14 @@ impl Promoter {
             // The worker may be saving its progress at the same time.
             (Action::Save(_), Event::Conflict) if self.phase == Phase::Starting => Action::Load,
 
-            (Action::CheckSource, Event::WritableTables(tables)) => {
-                self.blocked.extend(tables);
-                Action::CatchUp
-            }
+            (Action::CheckSource, Event::Done) => Action::CatchUp,
             (Action::CatchUp, Event::Done) => self.next_table(None),
             (Action::GetReadOnly(table), Event::Setting(current)) => {
                 self.on_setting(table, current)
             }
-            (Action::SetReadOnly(table, change), Event::Done) if change.is_set == is_draining => {
+            (Action::SetReadOnly(table, change), Event::Done)
+                if change.is_successor == is_draining =>
+            {
                 self.next_table(Some(table))
             }
             (Action::SetReadOnly(table, _), Event::Done | Event::Unconfirmed | Event::Conflict) => {
@@ -208,6 +212,7 @@ impl Promoter {
         let is_active = checkpoint.has_active_promotion(now_us);
         let must_abort = self.goal == Goal::Recover || self.phase == Phase::Aborting;
         self.blocked = checkpoint.blocked_tables();
+        self.may_be_successor |= self.phase == Phase::Starting && checkpoint.promotion.is_some();
         match &checkpoint.promotion {
             Some(_) if self.goal == Goal::Recover && is_active => Action::Finish(Outcome::Busy),
             Some(stage) if checkpoint.is_promoted() => self.commit(stage.clone()),
@@ -262,9 +267,8 @@ impl Promoter {
 
     /// Continues with the source table after `previous`, or ends the phase if none is left.
     fn next_table(&mut self, previous: Option<u64>) -> Action {
-        let mut remaining = self.tables.iter().filter(|table| Some(**table) > previous);
-        let next =
-            remaining.find(|table| self.phase == Phase::Draining || self.blocked.contains(table));
+        let needs_source = self.phase == Phase::Draining || self.may_be_successor;
+        let next = self.tables.iter().find(|table| needs_source && Some(**table) > previous);
         match (next, self.phase) {
             (Some(table), _) => Action::GetReadOnly(*table),
             (None, Phase::Draining) => Action::Drain,
@@ -274,16 +278,24 @@ impl Promoter {
     }
 
     fn on_setting(&mut self, table: u64, current: ReadOnly) -> Action {
-        let (stage, is_set) = if self.phase == Phase::Draining {
-            (Promotion::Draining(self.blocked.clone()), true)
-        } else {
-            // Only a change raises the version, so a writable table first becomes read-only.
-            (
-                Promotion::Aborting(self.blocked.clone()),
-                !current.is_set && current.version.is_some(),
-            )
+        let change = |is_set, is_successor| {
+            Action::SetReadOnly(table, ReadOnly { is_set, is_successor, ..current })
         };
-        self.save(Some(stage), Action::SetReadOnly(table, ReadOnly { is_set, ..current }))
+        if self.phase == Phase::Draining {
+            if !current.is_set {
+                self.blocked.insert(table);
+            }
+            self.may_be_successor = true;
+            return self.save(Some(Promotion::Draining(self.blocked.clone())), change(true, true));
+        }
+        let next = match (self.blocked.contains(&table), current.version) {
+            // Only a change raises the setting's version, so a writable table first becomes read-only.
+            (true, Some(_)) if !current.is_set => change(true, true),
+            (true, _) => change(false, false),
+            (false, Some(_)) => change(current.is_set, false),
+            (false, None) => return self.next_table(Some(table)),
+        };
+        self.save(Some(Promotion::Aborting(self.blocked.clone())), next)
     }
 
     fn on_failure(&mut self) -> Action {

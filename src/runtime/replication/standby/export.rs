@@ -15,11 +15,15 @@ use kinfold_strict::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, Item, RequestKind, Response, ScanProjection,
     StrictRequestId, Version, size_bytes,
 };
+use kinfold_strict::standby::TIMELINE_FORMAT_VERSION;
 use kinfold_strict::standby::batch::ItemChange;
 use kinfold_strict::standby::messages::{
     PullRequest, PullResponse, Scan, ScanTarget, SourceRecord, TransactionRef,
 };
 use kinfold_strict::transactions::{TRANSACTION_RECORD_TABLE, TransactionStep, participant};
+
+use super::anchors::{History, rolled_back};
+use crate::Error;
 
 /// No further history pages or scan pages are read for a response once they reach this size. Large
 /// enough that a round trip between sites takes less time than applying the response.
@@ -31,7 +35,7 @@ const MAX_PAGE_ROWS: u32 = 256;
 /// Maximum number of pages read at the same time, which together fill one response.
 const MAX_CONCURRENT_PAGES: usize = 32;
 /// Number of small reads in flight: a small part of a node's limit, which clients share.
-const MAX_CONCURRENT_READS: usize = 256;
+pub(super) const MAX_CONCURRENT_READS: usize = 256;
 
 fn has_intents(transaction_record: Option<&Item>) -> bool {
     participant::decode_record(transaction_record)
@@ -44,12 +48,13 @@ fn concurrent_pages(table: &Table) -> usize {
 }
 
 /// Responds to a standby. Fails with `CursorExpired` if the history has a gap after the
-/// request's positions, of which there must be one per partition.
+/// request's positions, of which there must be one per partition, and with a mismatch if they are on
+/// another timeline.
 pub async fn export(
     node: &Node,
     table: &Table,
     request: PullRequest,
-) -> Result<PullResponse, Rejection> {
+) -> Result<PullResponse, Error> {
     let prefix = history_definition(table).ok_or(Rejection::CursorExpired)?.key_prefix;
     let mut response = PullResponse {
         history: Some(prefix),
@@ -57,6 +62,8 @@ pub async fn export(
         is_read_only: table.definition.read_only,
         ..PullResponse::default()
     };
+    let ends = group_versions(node, table.id, &node.strict().groups()).await?;
+    let history = History { node, table, prefix, ends: &ends };
     match request.history {
         None => {
             for groups in node.strict().groups().chunks(MAX_CONCURRENT_READS) {
@@ -66,14 +73,25 @@ pub async fn export(
                 response.positions.extend(groups.iter().copied().zip(ends));
             }
         }
-        Some(requested) if requested != prefix => return Err(Rejection::CursorExpired),
-        Some(_) => export_history(node, table, prefix, request.positions, &mut response).await?,
+        Some(requested) if requested != prefix => return Err(Rejection::CursorExpired.into()),
+        Some(_) if request.positions.iter().zip(&ends).any(|(position, end)| position > end) => {
+            // Release 0.4 stops only for a gap.
+            return Err(request
+                .timeline
+                .map_or(Rejection::CursorExpired.into(), |_| rolled_back()));
+        }
+        Some(_) => export_history(&history, request.positions, &mut response).await?,
     }
     let mut transactions = request.unresolved;
     transactions.extend(response.records.iter().filter_map(|record| record.transaction));
     response.unresolved = filter_unresolved(node, transactions).await?;
     if let Some(scan) = request.scan {
         export_scan(node, table, scan, &mut response).await?;
+    }
+    if let Some(check) = request.timeline
+        && node.all_members_support(TIMELINE_FORMAT_VERSION)
+    {
+        response.timeline = Some(history.check_timeline(check, &response).await?);
     }
     Ok(PullResponse { finished_us: node.cluster_time_us(), ..response })
 }
@@ -96,14 +114,18 @@ async fn history_pages(
 }
 
 /// Returns the version counter of each Raft group. Unlike a history read, this is linearizable.
-async fn group_versions(node: &Node, table: TableId) -> Result<Vec<Version>, Rejection> {
+pub(super) async fn group_versions(
+    node: &Node,
+    table: TableId,
+    groups: &[Partition],
+) -> Result<Vec<Version>, Rejection> {
     let read = RequestKind::TransactionStep(Box::new(TransactionStep::Read));
     let version = |response| match response {
         Response::VersionedRead { group_version, .. } => Some(group_version),
         _ => None,
     };
     let mut versions = Vec::new();
-    for groups in node.strict().groups().chunks(MAX_CONCURRENT_READS) {
+    for groups in groups.chunks(MAX_CONCURRENT_READS) {
         let requests =
             groups.iter().map(|group| table_request(hidden_table_id(table), *group, read.clone()));
         versions.extend(node.strict().request_all(requests.collect(), version).await?);
@@ -113,13 +135,10 @@ async fn group_versions(node: &Node, table: TableId) -> Result<Vec<Version>, Rej
 
 /// Adds history records to the response until it is full or caught up.
 async fn export_history(
-    node: &Node,
-    table: &Table,
-    prefix: KeyPrefix,
+    &History { node, table, prefix, ends }: &History<'_>,
     positions: Vec<Version>,
     response: &mut PullResponse,
 ) -> Result<(), Rejection> {
-    let ends = group_versions(node, table.id).await?;
     let is_behind = |(group, position): &(Partition, Version)| *position < ends[group.0 as usize];
     let mut pending: VecDeque<_> = node.strict().groups().into_iter().zip(positions).collect();
     pending.retain(is_behind);

@@ -1,6 +1,5 @@
 //! Performs the I/O of a [`Promoter`], and limits how long it retries.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,14 +13,16 @@ use tokio::time::{Instant, sleep};
 
 use super::redo_log::{RedoLog, broadcast_batch};
 use super::session::{Session, load_checkpoint, table};
-use crate::definition::Replication;
+use crate::definition::{Replication, TableEntry};
 use crate::description::OTHER_VERSION;
+use crate::settings::Ttl;
 use crate::source::SourceError;
+use crate::successor::{self, Change};
 use crate::worker::{ReplicatedTable, Worker, WorkerSpec};
-use crate::{Error, Replicator, WorkerError};
+use crate::{Error, Replicator, WorkerError, comparison};
 
 /// Number of attempts to replace the checkpoint, which the worker may be saving at the same time.
-const MAX_TAKEOVER_ATTEMPTS: usize = 100;
+pub(super) const MAX_TAKEOVER_ATTEMPTS: usize = 100;
 /// How long a planned promotion may take to reach the source's latest write.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long all source nodes may take to store `read_only`. Clients cannot write meanwhile.
@@ -37,6 +38,10 @@ pub struct Promoted {
     pub is_forced: bool,
     /// The source's time up to which the tables have its writes.
     pub cut_us: u64,
+    /// Whether the tables are known to have every write that the source acknowledged.
+    pub is_lossless: bool,
+    /// What the operator should check, such as settings that differ from the source.
+    pub warnings: Vec<String>,
 }
 
 /// Promotes a replication's standby tables. Repeating the call completes an interrupted promotion.
@@ -53,11 +58,14 @@ pub async fn promote(
                       tables are eventual and always writable";
         return Err(Error::Conflict(detail.to_owned()));
     }
-    let spec = WorkerSpec::new(replicator, node, name, replication, &entries).ok_or_else(|| {
-        Error::NotReady("this node has not received the standby tables yet; retry".to_owned())
-    })?;
+    let spec = WorkerSpec::new(replicator, node, name, replication, &entries)
+        .ok_or_else(Error::missing_tables)?;
+    let worker = Worker::new(replicator, node, spec);
+    if !force {
+        check_planned(&worker, replication).await?;
+    }
     let goal = if force { Goal::Forced } else { Goal::Planned };
-    let driver = Driver::new(Worker::new(replicator, node, spec), goal);
+    let driver = Driver::new(worker, goal);
     let (outcome, mut driver) = driver.run().await.map_err(Error::PromotionIncomplete)?;
 
     let cause = driver.cause();
@@ -81,6 +89,45 @@ pub async fn promote(
     })
 }
 
+/// Rejects a planned promotion that could lose writes, or leave a second primary.
+async fn check_planned(worker: &Worker, replication: &Replication) -> Result<(), Error> {
+    let reject =
+        |reason: &str| Err(Error::Conflict(format!("the promotion was rejected: {reason}")));
+    if replication.is_inherited {
+        return reject(
+            "this cluster is a clone, and must not make the original's source read-only; promote by \
+             force, which leaves the source unchanged",
+        );
+    }
+    let checkpoint = load_checkpoint(worker).await?;
+    if checkpoint.is_promoted() {
+        return Ok(());
+    }
+    for table in &worker.tables {
+        let name = &table.local.name;
+        if let Some(failure) = worker.entry(table).and_then(|entry| entry.failure) {
+            return reject(&format!("{name}: {}", failure.reason));
+        }
+        let (source, comparison) = comparison::refresh(worker, table)
+            .await
+            .map_err(|error| Error::from(error).context("the promotion did not start"))?;
+        if let Some(reason) = comparison.superseded {
+            return reject(&format!("{name}: {reason}"));
+        }
+        if source.definition.read_only
+            && source.read_only_version.is_none()
+            && !checkpoint.blocked_tables().contains(&table.id)
+        {
+            return reject(&format!(
+                "{name} is read-only at the source, which runs release 0.4 and does not record \
+                 whether another standby has taken over; if none has, run \
+                 `kinfold table set {name} --read-only false` there"
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Aborts or completes a promotion that has stopped. Succeeds if the tables remain standbys.
 pub async fn recover_promotion(worker: &Worker) -> Result<(), WorkerError> {
     match Driver::new(worker.clone(), Goal::Recover).run().await? {
@@ -97,6 +144,9 @@ pub struct Driver {
     loaded: Option<Checkpoint>,
     session: Option<Session>,
     first_error: Option<WorkerError>,
+    /// Whether this cluster may have lost changes that it had received.
+    is_damaged: bool,
+    warnings: Vec<String>,
     save_conflicts: usize,
     /// When the current change of `read_only` was first sent.
     changing_since: Option<Instant>,
@@ -112,6 +162,8 @@ impl Driver {
             loaded: None,
             session: None,
             first_error: None,
+            is_damaged: false,
+            warnings: Vec::new(),
             save_conflicts: 0,
             changing_since: None,
         }
@@ -136,9 +188,9 @@ impl Driver {
         self.promoter.handle(event);
         let Action::Finish(outcome) = *self.promoter.action() else { return None };
         if let Outcome::Promoted { is_forced } = outcome {
-            let Promoted { tables, cut_us, .. } = self.summary(is_forced);
+            let Promoted { tables, cut_us, warnings, .. } = self.summary(is_forced);
             let cut_at = humantime::format_rfc3339(UNIX_EPOCH + Duration::from_micros(cut_us));
-            tracing::info!(replication = self.worker.name, ?tables, forced = is_forced, %cut_at, "promoted standby tables");
+            tracing::info!(replication = self.worker.name, ?tables, forced = is_forced, %cut_at, ?warnings, "promoted standby tables");
         }
         Some(outcome)
     }
@@ -173,7 +225,15 @@ impl Driver {
 
     fn summary(&mut self, is_forced: bool) -> Promoted {
         let tables = self.worker.tables.iter().map(|table| table.local.name.clone()).collect();
-        Promoted { tables, is_forced, cut_us: self.session().follower.state().cut_us }
+        let (mut warnings, is_damaged) = (self.warnings.clone(), self.is_damaged);
+        let state = self.session().follower.state();
+        if is_damaged {
+            warnings.push(
+                "this cluster was recovered, cloned or rolled back, so the tables may lack earlier \
+                 writes too, and may have partial transactions".to_owned());
+        }
+        let is_lossless = !is_forced && !is_damaged && state.has_checked_timelines();
+        Promoted { tables, is_forced, cut_us: state.cut_us, is_lossless, warnings }
     }
 
     fn session(&mut self) -> &mut Session {
@@ -189,32 +249,32 @@ impl Driver {
             }
             Action::Save(stage) => self.save(stage).await?,
             Action::CheckSource => {
-                return writable_tables(&self.worker).await.map(Event::WritableTables);
+                for table in &self.worker.tables {
+                    self.worker.source()?.set_read_only(&table.remote, None).await?;
+                }
             }
             Action::CatchUp => {
+                self.session().check_watermarks().await?;
                 catch_up(self.session()).await?;
                 self.session().apply_all().await?;
             }
             Action::GetReadOnly(id) => {
                 let source = self.worker.describe(&table(&self.worker, id)?).await?;
-                let is_set = source.definition.read_only;
-                return Ok(Event::Setting(ReadOnly { is_set, version: source.read_only_version }));
+                return Ok(Event::Setting(ReadOnly {
+                    is_set: source.definition.read_only,
+                    is_successor: source.successor == Some(self.worker.cluster_id()?),
+                    version: source.read_only_version,
+                }));
             }
             Action::SetReadOnly(id, change) => return self.set_read_only(id, change).await,
-            Action::Drain => drain(self.session()).await?,
-            Action::Seal => {
-                self.session().apply_all().await?;
-                let version = self.session().follower.state().promoted_version();
+            Action::Drain => {
+                drain(self.session()).await?;
                 for table in &self.worker.tables {
-                    let seal = GroupBatch::seal(table.id, version);
-                    broadcast_batch(&self.worker.node, &table.local, seal).await?;
+                    comparison::refresh(&self.worker, table).await?;
                 }
             }
-            Action::MakeWritable => {
-                for table in &self.worker.tables {
-                    make_writable(&self.worker.node, table).await?;
-                }
-            }
+            Action::Seal => self.seal().await?,
+            Action::MakeWritable => self.make_writable().await?,
             Action::RemoveTables => {
                 for table in &self.worker.tables {
                     RedoLog(&self.worker.node).trim(&table.local, table.id, u64::MAX).await?;
@@ -224,6 +284,35 @@ impl Driver {
             Action::Finish(_) => unreachable!("the promoter has finished"),
         }
         Ok(Event::Done)
+    }
+
+    async fn seal(&mut self) -> Result<(), WorkerError> {
+        match self.session().check_watermarks().await {
+            Err(WorkerError::Failed(_)) => self.is_damaged = true,
+            result => result?,
+        }
+        self.session().apply_all().await?;
+        self.is_damaged |= self.session().has_skipped_batch;
+        let now_us = self.worker.now_us();
+        let version = self.session().follower.state().promoted_version(now_us);
+        for table in &self.worker.tables {
+            broadcast_batch(&self.worker.node, &table.local, GroupBatch::seal(table.id, version))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn make_writable(&mut self) -> Result<(), WorkerError> {
+        let node = &self.worker.node;
+        self.worker.replicator.load(node).await?;
+        for table in &self.worker.tables {
+            // Another promoter may have finished.
+            let Some(entry) = self.worker.entry(table) else { continue };
+            self.is_damaged |= entry.timeline < node.timeline().id;
+            self.warnings.extend(settings_warning(&entry));
+            make_writable(node, table, entry.comparison.source_ttl).await?;
+        }
+        Ok(())
     }
 
     async fn save(&mut self, promotion: Option<Promotion>) -> Result<(), WorkerError> {
@@ -242,9 +331,10 @@ impl Driver {
     async fn set_read_only(&mut self, id: u64, change: ReadOnly) -> Result<Event, WorkerError> {
         let started_at = self.changing_since.take().unwrap_or_else(Instant::now);
         let table = table(&self.worker, id)?.remote;
-        let (event, reason) = match self.worker.source()?.set_read_only(&table, Some(change)).await
+        let request = Change { cluster: self.worker.cluster_id()?, setting: change };
+        let (event, reason) = match self.worker.source()?.set_read_only(&table, Some(request)).await
         {
-            Ok(status) if !change.is_set || status.unconfirmed == Some(Vec::new()) => {
+            Ok(status) if !change.is_successor || status.unconfirmed == Some(Vec::new()) => {
                 return Ok(Event::Done);
             }
             Ok(status) => {
@@ -267,14 +357,13 @@ impl Driver {
     }
 }
 
-async fn writable_tables(worker: &Worker) -> Result<BTreeSet<u64>, WorkerError> {
-    let mut writable = BTreeSet::new();
-    for table in &worker.tables {
-        if !worker.source()?.set_read_only(&table.remote, None).await?.read_only {
-            writable.insert(table.id);
-        }
-    }
-    Ok(writable)
+fn settings_warning(TableEntry { name, comparison, .. }: &TableEntry) -> Option<String> {
+    let advice = match comparison.source_ttl {
+        Some(_) => "the table now has the source's TTL, and keeps its other settings",
+        None => "the table keeps its own",
+    };
+    let settings = Some(comparison.settings.join(", ")).filter(|settings| !settings.is_empty())?;
+    Some(format!("{name}: these settings differed from the source: {settings}; {advice}"))
 }
 
 async fn catch_up(session: &mut Session) -> Result<(), WorkerError> {
@@ -304,16 +393,27 @@ async fn drain(session: &mut Session) -> Result<(), WorkerError> {
     Ok(())
 }
 
-async fn make_writable(node: &Arc<Node>, table: &ReplicatedTable) -> Result<(), WorkerError> {
+/// Ends a table's time as a standby, and replaces an outdated TTL with `ttl`.
+async fn make_writable(
+    node: &Arc<Node>,
+    table: &ReplicatedTable,
+    ttl: Option<Ttl>,
+) -> Result<(), WorkerError> {
     let name = &table.local.name;
     // Publish even an unchanged definition: an earlier attempt may have reached only this node.
     let edit = |definition: &TableDefinition| {
-        let is_same_table = node.tables().get(name)?.id == table.local.id;
-        is_same_table.then(|| TableDefinition {
-            standby: None,
-            read_only: false,
-            ..definition.clone()
-        })
+        let mut definition = definition.clone();
+        if definition.standby.take().is_some() {
+            definition.read_only = false;
+            if let Some(ttl) = ttl {
+                ttl.apply(&mut definition, node.cluster_time_us());
+            }
+        }
+        (node.tables().get(name)?.id == table.local.id).then_some(definition)
     };
+    // An empty table can have become a standby of its own successor.
+    if node.catalog().table(name).is_some_and(|table| table.standby.is_some()) {
+        successor::clear(node, name).await?;
+    }
     Cluster::new(node).edit_table(name, edit).await.map_err(WorkerError::retry)
 }

@@ -1,15 +1,17 @@
 //! Stores and applies the batches of a standby table's redo log. All operations are idempotent.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_cluster::catalog::Table;
+use kinfold_jobs::Throttle;
 use kinfold_node::Node;
 use kinfold_node::strict_client::{PageOptions, Pager, background_request, table_request};
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
-use kinfold_strict::derived::hidden_table_id;
+use kinfold_strict::derived::{hidden_table_id, outbox};
 use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response, ScanProjection};
 use kinfold_strict::standby::batch::{BatchId, GroupBatch, ItemChange};
 
@@ -76,13 +78,14 @@ impl RedoLog<'_> {
     }
 
     /// Applies a committed batch, whose keys have the source's table id. All earlier batches must
-    /// have been applied.
+    /// have been applied. Spreads the writes over `period`, and returns the groups that got one.
     pub async fn apply(
         &self,
         table: &Table,
         BatchId { standby_id, sequence, .. }: BatchId,
         changes: Vec<ItemChange>,
-    ) -> Result<(), Rejection> {
+        period: Duration,
+    ) -> Result<Vec<Partition>, Rejection> {
         let mut parts = BTreeMap::new();
         for change in changes {
             let (_, partition_key, sort_key) = change.key.parts();
@@ -93,10 +96,34 @@ impl RedoLog<'_> {
             let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
             part.changes.push(ItemChange { key, ..change });
         }
+        let groups = parts.keys().copied().collect();
         let requests = parts.into_iter().map(|(group, part)| {
             table_request(table.id, group, RequestKind::Replicate(Box::new(part)))
         });
-        self.write_all(requests.collect()).await
+        let mut throttle = Throttle::new(requests.collect(), period);
+        while let Some(requests) = throttle.next().await {
+            self.write_all(requests).await?;
+        }
+        Ok(groups)
+    }
+
+    /// Returns the last batch that each Raft group has applied.
+    pub async fn watermarks(
+        &self,
+        table: &Table,
+        standby_id: u64,
+    ) -> Result<Vec<(Partition, u64)>, Rejection> {
+        let key = GroupBatch { standby_id, ..GroupBatch::default() }.watermark_key(table.id);
+        let mut watermarks = Vec::new();
+        for groups in self.0.strict().groups().chunks(MAX_CONCURRENT_GROUPS) {
+            let gets = groups
+                .iter()
+                .map(|group| background_request(*group, key.clone(), RequestKind::Get));
+            let rows = self.0.strict().get_all(gets.collect()).await?;
+            let sequences = rows.iter().map(|row| outbox::watermark(row.as_ref()).0);
+            watermarks.extend(groups.iter().copied().zip(sequences));
+        }
+        Ok(watermarks)
     }
 }
 

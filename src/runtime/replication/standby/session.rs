@@ -6,6 +6,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_causality::id::Partition;
 use kinfold_strict::standby::batch::BatchId;
 use kinfold_strict::standby::checkpoint::Checkpoint;
 use kinfold_strict::standby::follower::{Batches, Follower};
@@ -15,8 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::redo_log::RedoLog;
+use crate::description::OTHER_TIMELINE;
+use crate::settings::Ttl;
+use crate::source::SourceError;
+use crate::status::MAX_CLOCK_SKEW_US;
 use crate::worker::{ReplicatedTable, Worker};
-use crate::{WorkerError, definition};
+use crate::{WorkerError, comparison, definition, resync};
 
 /// Minimum interval between rounds that are caught up. Each one reads every Raft group's version.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,19 +37,28 @@ const MAX_APPLY_TIME: Duration = Duration::from_secs(1);
 /// Number of tables that are pulled or written at the same time. The source admits only a few
 /// background requests.
 const MAX_CONCURRENT_TABLES: usize = 8;
+/// Time over which the writes of a batch are spread while the standby keeps up. It adds to the lag.
+const THROTTLE_PERIOD: Duration = Duration::from_millis(250);
+/// Why a standby's checkpoint does not match its items or its redo log.
+const PARTIAL_ROLLBACK: &str =
+    "some partitions of this cluster were rolled back further than others";
 
-fn encode(value: &impl Serialize) -> Bytes {
+/// Encodes a batch or a checkpoint.
+pub fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_stdvec(value).expect("the value encodes into memory").into()
+}
+
+/// Reads the checkpoint as it is stored.
+pub async fn read_checkpoint(worker: &Worker) -> Result<Checkpoint, WorkerError> {
+    let Some(bytes) = worker.load_checkpoint().await? else { return Ok(Checkpoint::default()) };
+    postcard::from_bytes(&bytes)
+        .map_err(|error| WorkerError::Retry(format!("failed to decode the checkpoint: {error}")))
 }
 
 /// Loads the checkpoint. Fails with `Fenced` if the worker's list of tables is out of date.
 pub async fn load_checkpoint(worker: &Worker) -> Result<Checkpoint, WorkerError> {
-    let mut checkpoint: Checkpoint = match worker.load_checkpoint().await? {
-        None => Checkpoint::default(),
-        Some(bytes) => postcard::from_bytes(&bytes).map_err(|error| {
-            WorkerError::Retry(format!("failed to decode the checkpoint: {error}"))
-        })?,
-    };
+    let mut checkpoint = read_checkpoint(worker).await?;
+    checkpoint.forget_times_after(worker.now_us() + MAX_CLOCK_SKEW_US);
     let (definitions, _) = worker.replicator.load(&worker.node).await?;
     let entries =
         || definition::entries(&definitions).filter(|entry| !entry.is_dropped(&worker.node));
@@ -88,34 +102,51 @@ async fn pull(
     let table = table(&worker, id)?;
     let response = match worker.source()?.history(&table.remote, request).await {
         Err(error) if error.code() == "cursor_expired" => {
-            return Err(WorkerError::Failed(format!(
-                "the source's history of {} has a gap, because it was disabled or the standby \
-                 lagged by more than its retention; either drop the standby table and add the \
-                 replication again, or promote it by force (unreplicated writes are lost)",
-                table.local.name
-            )));
+            return Err(failed(
+                &worker,
+                &format!(
+                    "the source's history of {} has a gap, because it was disabled or the standby \
+                 lagged by more than its retention",
+                    table.local.name
+                ),
+            ));
+        }
+        Err(SourceError::Rejected { code, detail, .. }) if code == OTHER_TIMELINE => {
+            return Err(failed(&worker, &format!("{detail}, and is on a new timeline")));
         }
         response => response?,
     };
+    // A forced promotion must know of every TTL change that precedes these items.
+    let has_items = !response.records.is_empty() || !response.items.is_empty();
+    if has_items && Ttl::of(&table.local.definition).attribute.is_some() {
+        comparison::refresh(&worker, &table).await?;
+    }
     Ok((id, response))
+}
+
+fn failed(worker: &Worker, cause: &str) -> WorkerError {
+    WorkerError::Failed(format!("{cause}; {}", resync::standby_remedy(&worker.name)))
 }
 
 async fn store_batch(worker: Worker, id: BatchId, bytes: Bytes) -> Result<(), WorkerError> {
     Ok(RedoLog(&worker.node).store(&table(&worker, id.standby_id)?.local, id, bytes).await?)
 }
 
-async fn apply_batch(worker: Worker, id: BatchId) -> Result<BatchId, WorkerError> {
-    let table = table(&worker, id.standby_id)?.local;
-    let bytes = RedoLog(&worker.node).load(&table, id).await?;
-    let changes = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).ok_or_else(|| {
-        WorkerError::Retry(format!(
-            "batch {} is missing from the redo log of {}; if this persists, drop the table and add \
-             the replication again",
-            id.sequence, table.name
-        ))
-    })?;
-    RedoLog(&worker.node).apply(&table, id, changes).await?;
-    Ok(id)
+/// Applies a batch. Returns the groups that had a part of it, or `None` if the redo log lacks it.
+async fn apply_batch(
+    worker: Worker,
+    id: BatchId,
+    period: Duration,
+) -> Result<(BatchId, Option<Vec<Partition>>), WorkerError> {
+    let (table, log) = (table(&worker, id.standby_id)?, RedoLog(&worker.node));
+    let bytes = log.load(&table.local, id).await?;
+    let Some(changes) = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()) else {
+        // Another worker may have applied and trimmed it.
+        worker.check_not_fenced().await?;
+        return Ok((id, None));
+    };
+    let period = worker.throttle_period(&table, period);
+    Ok((id, Some(log.apply(&table.local, id, changes, period).await?)))
 }
 
 async fn trim_batches(worker: Worker, id: u64, applied: u64) -> Result<(), WorkerError> {
@@ -128,6 +159,8 @@ pub struct Session {
     pub follower: Follower,
     /// True if all source tables were read-only in the last round.
     pub is_source_read_only: bool,
+    /// True if a promotion has skipped a batch that the redo log has lost.
+    pub has_skipped_batch: bool,
     unsaved_batches: Batches,
     saved: Checkpoint,
     saved_at: Instant,
@@ -144,6 +177,7 @@ impl Session {
             worker: worker.clone(),
             follower: Follower::new(checkpoint, &ids),
             is_source_read_only: false,
+            has_skipped_batch: false,
             unsaved_batches: Batches::new(),
             saved: Checkpoint::default(),
             saved_at: Instant::now(),
@@ -152,6 +186,21 @@ impl Session {
         };
         session.save().await?;
         Ok(session)
+    }
+
+    /// Fails with `Failed` unless the tables have the batches that the checkpoint records.
+    pub async fn check_watermarks(&self) -> Result<(), WorkerError> {
+        let (worker, state) = (&self.worker, self.follower.state());
+        for &id in state.tables.keys() {
+            let watermarks =
+                RedoLog(&worker.node).watermarks(&table(worker, id)?.local, id).await?;
+            if watermarks.into_iter().any(|(group, last)| !state.allows_watermark(id, group, last))
+            {
+                worker.check_not_fenced().await?;
+                return Err(failed(worker, PARTIAL_ROLLBACK));
+            }
+        }
+        Ok(())
     }
 
     /// Stores the new batches, and then the checkpoint.
@@ -225,10 +274,24 @@ impl Session {
             if batches.is_empty() || started_at.elapsed() >= MAX_APPLY_TIME {
                 return Ok(());
             }
-            let writes: Vec<_> =
-                batches.into_iter().map(|id| apply_batch(self.worker.clone(), id)).collect();
-            for id in run_all(writes).await? {
-                self.follower.on_applied(id);
+            // Clients wait for a promotion. The batches of one round share the period.
+            let period = match self.follower.state().promotion {
+                Some(_) => Duration::ZERO,
+                None => {
+                    THROTTLE_PERIOD.saturating_sub(started_at.elapsed())
+                        / batches.len().div_ceil(MAX_CONCURRENT_TABLES) as u32
+                }
+            };
+            let writes: Vec<_> = batches
+                .into_iter()
+                .map(|id| apply_batch(self.worker.clone(), id, period))
+                .collect();
+            for (id, groups) in run_all(writes).await? {
+                if groups.is_none() && !self.follower.state().is_promoted() {
+                    return Err(failed(&self.worker, PARTIAL_ROLLBACK));
+                }
+                self.has_skipped_batch |= groups.is_none();
+                self.follower.on_applied(id, &groups.unwrap_or_default());
             }
         }
     }

@@ -33,6 +33,7 @@ use crate::groups::local_groups::LocalGroups;
 use crate::groups::messages::Message;
 use crate::groups::requests::router::RequestRouter;
 use crate::request::Rejection;
+use crate::standby::timeline::Timeline;
 use crate::storage::StorageResult;
 use bootstrap::{BootstrapEnv, OutgoingMessages, TargetLayout};
 use status::UnderReplicated;
@@ -178,6 +179,13 @@ impl RaftGroups {
         if is_first_seed && is_clone && !self.bootstrap.state().is_recovering() {
             self.on_recover(Some(Vec::new()));
         }
+    }
+
+    /// Returns the timeline of the Raft groups, or `None` before their bootstrap.
+    pub fn timeline(&self) -> Option<Timeline> {
+        let decision = self.bootstrap.state().decision()?;
+        let id = decision.resets.iter().map(|reset| reset.min_version().0).max().unwrap_or(0);
+        Some(Timeline { id, is_clone: decision.is_clone })
     }
 
     /// Returns the partitions that were reset since [`Event::Recover`](crate::groups::Event::Recover), or

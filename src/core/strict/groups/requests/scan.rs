@@ -75,6 +75,10 @@ pub(crate) fn complete_scan_page(
     // The page includes the writes through index `up_to`, and the response waits for
     // `required_index` to commit.
     let (mut up_to, mut required_index) = (proposer.core.commit_index, 0);
+    // Only trimming removes history records, whose TTL may be shorter than the retention period.
+    let table = pending.request.key.table();
+    let history = proposer.derivations.history(proposer.core, table);
+    let history_range = history.map(|history| history.key_prefix.range(table));
     let page = loop {
         let page = proposer.core.merge_overlay(scan, &stored, resume_after.as_ref(), up_to);
         let items = page.items.iter();
@@ -82,6 +86,7 @@ pub(crate) fn complete_scan_page(
         let expired_keys = items.filter(|(key, item)| {
             key.table() != TRANSACTION_RECORD_TABLE
                 && is_expired(proposer.leases, ctx, key, Some(item))
+                && !history_range.as_ref().is_some_and(|range| range.contains(key))
         });
         let expired_keys: Vec<ItemKey> = expired_keys.map(|(key, _)| key.clone()).collect();
         if expired_keys.is_empty() {

@@ -4,3 +4,4 @@ mod model;
 mod pins;
 mod promotion;
 mod source;
+mod timeline;

@@ -97,7 +97,7 @@ impl Model {
         for id in &batches {
             self.deliver(*id);
             self.sent.push(*id);
-            self.follower.on_applied(*id);
+            self.follower.on_applied(*id, &[]);
         }
         !batches.is_empty()
     }
@@ -184,7 +184,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), &'static str> {
     while model.apply() {}
     model.check_cut()?;
     let highest = model.versions.values().max().copied().unwrap_or_default();
-    assert!(model.checkpoint.promoted_version().0 >= highest.0 + (1 << 40));
+    assert!(model.checkpoint.promoted_version(0).0 >= highest.0 + (1 << 40));
 
     (0..20).for_each(|_| model.source.step());
     model.source.is_read_only = true;

@@ -3,6 +3,7 @@
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::derived::KeyPrefix;
 use crate::derived::history::{HistoryRecord, RecordTrailer};
@@ -12,6 +13,7 @@ use crate::standby::checkpoint::{Checkpoint, Promotion, TableProgress};
 use crate::standby::messages::{
     PullRequest, PullResponse, Scan, ScanTarget, SourceRecord, TransactionRef,
 };
+use crate::standby::timeline::{Anchor, SourceTimeline, TableTimeline, TimelineCheck};
 
 const HISTORY: Option<KeyPrefix> = Some(KeyPrefix(*b"prefix01"));
 const TRANSACTION: TransactionRef = TransactionRef {
@@ -35,6 +37,7 @@ fn messages_keep_their_encoding() {
         positions: vec![Version(2)],
         unresolved: [TRANSACTION].into(),
         scan: Some(Scan::new(ScanTarget::Transactions, 1)),
+        timeline: None,
     };
     let expected = [b"\x01prefix01\x01\x02", TRANSACTION_BYTES, &[1, 1, 1, 0, 0]];
     assert_eq!(encode(&request), expected.concat());
@@ -59,6 +62,7 @@ fn messages_keep_their_encoding() {
         unresolved: [TRANSACTION].into(),
         items: vec![change],
         scan: None,
+        timeline: None,
     };
     let expected: [&[u8]; 8] = [
         b"\x01prefix01",
@@ -96,6 +100,7 @@ fn checkpoint_keeps_its_encoding() {
         unresolved: [TRANSACTION].into(),
         tables: [(6, table)].into(),
         promotion: None,
+        timelines: [].into(),
     };
     let table_bytes = [1, 2, 1, 3, 4, 0, 1, 5, 6, 7, 1, 8, 9, 1, 10];
     let expected: [&[u8]; 5] =
@@ -108,6 +113,33 @@ fn checkpoint_keeps_its_encoding() {
         Promotion::Sealed { is_forced: false },
     ];
     assert_eq!(encode(&stages), [0, 1, 7, 1, 0, 2, 1, 3, 0]);
+}
+
+/// Checks that `value` encodes as the default value followed by `trailer`, and that both decode.
+fn assert_trailer<T>(value: T, trailer: &[u8])
+where
+    T: Serialize + DeserializeOwned + Default + PartialEq + std::fmt::Debug,
+{
+    let (old, new) = (encode(&T::default()), encode(&value));
+    assert_eq!(new, [&old, trailer].concat());
+    assert_eq!(postcard::from_bytes(&old), Ok(T::default()));
+    assert_eq!(postcard::from_bytes(&new), Ok(value));
+    assert!(postcard::from_bytes::<T>(&new[..new.len() - 1]).is_err());
+}
+
+#[test]
+fn timelines_follow_the_fields_of_release_0_4() {
+    let anchors = [(Partition(3), Anchor::new(Version(9), Version(4), 6))].into();
+    let source = Some(SourceTimeline { id: 2, anchors });
+    let timeline = Some(TimelineCheck { known: source.clone(), includes_idle_groups: false });
+    assert_trailer(PullRequest { timeline, ..Default::default() }, &[1, 1, 1, 2, 1, 3, 9, 5, 6, 0]);
+    let timeline = source.clone();
+    assert_trailer(PullResponse { timeline, ..Default::default() }, &[1, 1, 2, 1, 3, 9, 5, 6]);
+    let timelines = [(7, TableTimeline { source, watermarks: [(Partition(8), 10)].into() })].into();
+    assert_trailer(
+        Checkpoint { timelines, ..Default::default() },
+        &[1, 1, 7, 1, 2, 1, 3, 9, 5, 6, 1, 8, 10],
+    );
 }
 
 #[test]
