@@ -285,11 +285,6 @@ async fn create_or_update(
     }
     let _guard = lock_table_changes(node, timeout_ms).await?;
     let read_only = body.get("read_only").and_then(Value::as_bool);
-    let promotion =
-        match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
-            Some(Some(change)) => Some(successor::prepare(node, &name, &change).await?),
-            _ => None,
-        };
     let existing_table = node.tables().get(name.as_str()).cloned();
     let current = existing_table.as_ref().map(|table| &table.definition);
     if is_create_only(request)? && current.is_some() {
@@ -326,6 +321,11 @@ async fn create_or_update(
         dry_run_result
             .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     }
+    let promotion =
+        match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
+            Some(Some(change)) => Some(successor::prepare(node, &name, &change).await?),
+            _ => None,
+        };
     let change_outcome = publish(node, request, change, timeout_ms).await?;
     if let Some(promotion) = promotion {
         promotion.finish(node).await?;

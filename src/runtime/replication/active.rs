@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kinfold_jobs::Throttle;
 use kinfold_node::Node;
 use kinfold_protocol::message::Response;
 use kinfold_protocol::replication::{
@@ -28,6 +29,9 @@ const CHECKPOINTS_PER_RETENTION: u64 = 4;
 
 /// Interval between requests for the source's status, which only GC and the lag limit need.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Interval between the requests of one chunk while the table keeps up.
+const THROTTLE_PERIOD_PER_REQUEST: Duration = Duration::from_micros(250);
 
 /// The result of one of the worker's concurrent tasks.
 enum Event {
@@ -91,6 +95,7 @@ impl Session {
         }
         let delay = Duration::from_micros(puller.next_poll_us().saturating_sub(now_us));
         let event = tokio::select! {
+            biased;
             Some(event) = tasks.join_next() => event,
             () = sleep(delay.min(STATUS_INTERVAL)) => return Ok(()),
         };
@@ -136,7 +141,14 @@ async fn execute(worker: Worker, id: u64, action: PullAction) -> Result<Event, W
         PullAction::Execute(requests) => {
             // Cached rows are read without waiting, which would starve the requests of clients.
             tokio::task::yield_now().await;
-            Event::Items(id, worker.node.execute_items(requests).await)
+            let period = THROTTLE_PERIOD_PER_REQUEST * requests.len() as u32;
+            let mut throttle =
+                Throttle::new(requests, worker.throttle_period(&worker.tables[0], period));
+            let mut responses = Vec::new();
+            while let Some(requests) = throttle.next().await {
+                responses.extend(worker.node.execute_items(requests).await);
+            }
+            Event::Items(id, responses)
         }
     })
 }

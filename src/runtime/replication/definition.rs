@@ -72,6 +72,9 @@ pub struct TableEntry {
     /// Whether the initial copy has finished.
     pub is_copied: bool,
     pub failure: Option<Failure>,
+    /// Whether the replication created the table, rather than finding it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_created_table: bool,
     /// The id of this cluster's timeline when the copy began.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timeline: u64,
@@ -113,6 +116,7 @@ impl TableEntry {
             source_added_us: source.time_us,
             is_copied: false,
             failure: None,
+            has_created_table: node.catalog().table(name).is_none(),
             timeline: node.timeline().id,
             comparison: Comparison::default(),
         }

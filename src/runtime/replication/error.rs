@@ -105,6 +105,9 @@ pub enum WorkerError {
     /// The clusters differ. The worker resumes when they match.
     #[error("{0}")]
     Paused(String),
+    /// Reported as failed, but not stored. The worker resumes when the cause is gone.
+    #[error("{0}")]
+    Blocked(String),
     /// A permanent error. The worker stops until an operator follows the advice in the message.
     #[error("{0}")]
     Failed(String),

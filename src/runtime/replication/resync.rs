@@ -74,7 +74,7 @@ pub async fn resync(
         plan.install_modules(node).await?;
         let generation = plan.apply(node, requester, name).await?;
         let new = TableEntry::new(node, &plan.name, source, replicator.new_id(), old.worker_id);
-        entries.push(TableEntry { generation, ..new });
+        entries.push(TableEntry { generation, has_created_table: true, ..new });
     }
     replicator
         .update(node, |definitions| {

@@ -68,7 +68,12 @@ pub async fn put(
     let mut plans = Vec::new();
     for (index, (entry, description)) in new.tables.iter().zip(&descriptions).enumerate() {
         if old.and_then(|old| old.table(&entry.name)) != Some(entry) {
-            check_not_restored(node, old, entry, description).await?;
+            // A table that another replication has created was not restored.
+            if !entries(&definitions).any(|other| {
+                other.name == entry.name && other.has_created_table && !other.is_dropped(node)
+            }) {
+                check_not_restored(node, old, entry, description).await?;
+            }
             let plan = TablePlan::new(node, requester, &*source, &entry.name, description).await;
             plans.push((index, plan.map_err(|error| error.for_table(&entry.name))?));
         }

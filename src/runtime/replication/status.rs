@@ -43,6 +43,9 @@ pub struct Progress {
     pub is_copying: Option<bool>,
     /// Whether `error` is a difference between the clusters that pauses the table.
     pub is_paused: bool,
+    /// Whether `error` fails the table until its cause is gone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_blocked: bool,
     pub error: Option<String>,
     pub warning: Option<String>,
     /// When `applied_until_us` last changed. It is sent as an age.
@@ -116,6 +119,24 @@ pub struct TableStatus {
     pub node: Option<String>,
 }
 
+fn dropped_table_error(node: &Node, replication: &str, entry: &TableEntry) -> String {
+    let name = &entry.name;
+    let remedy = match (node.catalog().table(name), entry.mode) {
+        (Some(_), Mode::Active) => format!(
+            "add the replication again to merge the new table with the source's. If it was restored \
+             from a backup, first resynchronize {name} at the source, whose deletes would undo the restore"
+        ),
+        (Some(table), Mode::Standby) if table.standby.is_none() => {
+            "to keep the new table, remove it from the replication; otherwise delete it".to_owned()
+        }
+        _ => format!(
+            "unless you will restore it from a backup, copy it from the source with \
+             `kinfold replication resync {replication} --table {name}`"
+        ),
+    };
+    format!("the table was dropped at the destination; {remedy}")
+}
+
 impl Replicator {
     /// Returns a table's status as this node knows it.
     pub(super) fn table_status(
@@ -127,14 +148,7 @@ impl Replicator {
     ) -> TableStatus {
         let progress = self.cache().progress.get(&entry.id).cloned().unwrap_or_default();
         let (state, error) = if entry.is_dropped(node) {
-            let error = format!(
-                "the table was dropped at the destination. To copy it from the source, run \
-                 `kinfold replication resync {name} --table {}`. If you have restored it from a \
-                 backup, replace the other site's table instead, because its deletes would undo \
-                 the restore; then add the replication again",
-                entry.name
-            );
-            (State::Failed, Some(error))
+            (State::Failed, Some(dropped_table_error(node, name, entry)))
         } else if replication.paused && replication.is_inherited {
             let error = format!(
                 "this cluster is a clone, and has inherited the replication; to pull from the \
@@ -145,6 +159,8 @@ impl Replicator {
             (State::Failed, Some(failure.reason.clone()))
         } else if let Some(reason) = &entry.comparison.superseded {
             (State::Failed, Some(reason.clone()))
+        } else if progress.is_blocked {
+            (State::Failed, progress.error)
         } else if replication.paused {
             (State::Paused, None)
         } else if progress.is_paused {

@@ -132,6 +132,7 @@ async fn advance(
             }
             record_finished_copies(worker).await?;
             if is_paused {
+                unblock(worker);
                 return Ok(Step::Idle(CHECK_INTERVAL));
             }
             start(worker).await?
@@ -141,6 +142,7 @@ async fn advance(
         biased;
         result = &mut tasks.batch => {
             let (session, step) = result?;
+            unblock(worker);
             tasks.batch = Box::pin(session.run_batch());
             step
         }
@@ -163,6 +165,15 @@ async fn start(worker: &Worker) -> Result<Running, WorkerError> {
     Ok(Running { batch: Box::pin(session.run_batch()), monitor })
 }
 
+/// Clears a [`WorkerError::Blocked`] whose cause is gone.
+fn unblock(worker: &Worker) {
+    for table in worker.tables.iter().filter(|table| worker.progress(table).is_blocked) {
+        worker.report(&table.local.name, |progress| {
+            (progress.is_blocked, progress.error) = (false, None)
+        });
+    }
+}
+
 /// Compares the tables of a running worker with the source, until the worker has to stop.
 async fn monitor(worker: &Worker) -> Result<(), WorkerError> {
     let started_us = worker.now_us();
@@ -172,7 +183,9 @@ async fn monitor(worker: &Worker) -> Result<(), WorkerError> {
         check_tables(worker, tables).await?;
         copy_again_after_recovery(worker, started_us).await?;
         for table in &worker.tables {
-            worker.report(&table.local.name, |progress| progress.error = None);
+            worker.report(&table.local.name, |progress| {
+                progress.error.take_if(|_| !progress.is_blocked);
+            });
         }
     }
     Ok(())
@@ -285,6 +298,7 @@ async fn record_error(
         worker.report(&table.local.name, |progress| {
             progress.error = Some(error.to_string());
             progress.is_paused = matches!(error, WorkerError::Paused(_));
+            progress.is_blocked = matches!(error, WorkerError::Blocked(_));
         });
     }
     let gap_at_us = match error {

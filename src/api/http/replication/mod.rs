@@ -58,6 +58,7 @@ impl From<WorkerError> for Problem {
             }
             WorkerError::Source(SourceError::Rejected { status: 409, .. })
             | WorkerError::Paused(_)
+            | WorkerError::Blocked(_)
             | WorkerError::Failed(_)
             | WorkerError::Gap(_) => ErrorCode::ReplicationConflict,
             WorkerError::Source(_) => ErrorCode::SourceUnavailable,
