@@ -95,7 +95,8 @@ impl History<'_> {
                     range: self.prefix.range(table).advance_past(&end, true),
                     reverse: true,
                     limit: 1,
-                    max_bytes: u32::MAX,
+                    // A page includes its first row, however large.
+                    max_bytes: 1,
                     projection: ScanProjection::Metadata,
                     background: false,
                 };
