@@ -2,6 +2,7 @@
 
 mod active;
 mod link;
+mod remedies;
 mod resource;
 mod security;
 mod standby;

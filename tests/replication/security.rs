@@ -105,7 +105,9 @@ fn source_key_stays_secret_and_survives_secret_rotation() {
         let client = destination.client(allow);
         send_json(&client, Method::PUT, "/v1/replications/new", &body).assert_status(403);
         send_json(&client, Method::PATCH, PATH, &json!({"paused": true})).assert_status(403);
-        client.post(&format!("{PATH}/promote"), "").assert_status(403);
+        for action in ["promote", "resync", "settings"] {
+            client.post(&format!("{PATH}/{action}"), "").assert_status(403);
+        }
         client.delete(PATH).assert_status(403);
     }
 

@@ -195,6 +195,26 @@ fn standby_has_indexes_and_a_stream_and_fails_at_a_gap() {
         set_table(standby, Method::PATCH, "locks", settings).assert_status(422);
     }
 
+    let ttl = |is_enabled| json!({"TableName": "orders", "TimeToLiveSpecification": {"AttributeName": "due", "Enabled": is_enabled}});
+    let ttl_status = || {
+        dynamodb(standby, "DescribeTimeToLive", json!({"TableName": "orders"}))["TimeToLiveDescription"]["TimeToLiveStatus"].take()
+    };
+    dynamodb(primary, "UpdateTimeToLive", ttl(true));
+    let updates = json!([{"Delete": {"IndexName": "global"}}]);
+    dynamodb(
+        primary,
+        "UpdateTable",
+        json!({"TableName": "orders", "GlobalSecondaryIndexUpdates": updates}),
+    );
+    let copied =
+        retry_server_errors(|| standby.post("/v1/replications/dr/settings", "")).json_body();
+    assert_eq!(copied["differences"], json!({"orders": ["ttl", "indexes"], "locks": []}));
+    assert_eq!(ttl_status(), "ENABLED");
+    // The standby learns of this change no later than of the next write.
+    dynamodb(primary, "UpdateTimeToLive", ttl(false));
+    put(primary, "1", "newer");
+    wait_caught_up(standby, "dr");
+
     set_table(primary, Method::PATCH, "locks", json!({"history": null})).assert_status(200);
     let status = wait_for_status(standby, "dr", |status| status["state"] == "failed");
     assert!(status["error"].to_string().contains("has a gap"), "{status}");
@@ -203,4 +223,5 @@ fn standby_has_indexes_and_a_stream_and_fails_at_a_gap() {
     promote(standby, "dr", true).assert_status(200);
     assert!(item_version(&standby.put(&lock, "taken")) >= token + (1 << 40));
     assert_eq!(put(standby, "3", "new"), json!({}));
+    assert_eq!(ttl_status(), "DISABLED");
 }

@@ -11,6 +11,7 @@ mod catalog;
 mod clients;
 mod ensure_table;
 mod history;
+mod linked_sites;
 mod next_release;
 mod release;
 mod rolling;

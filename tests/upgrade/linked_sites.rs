@@ -1,0 +1,60 @@
+//! Tests replication between a site of release 0.4 and a site of the current build.
+
+use serde_json::json;
+
+use super::release::Release;
+use crate::common::{HttpClient, ResponseExt, item_url, retry_server_errors, wait_for_response};
+use crate::replication::{Link, add, prepare_site, start_site, wait_caught_up};
+
+const TABLES: &str = "[tables.accounts]\nconsistency = \"strict\"\nhistory = \"1d\"\n\
+                      [tables.notes]\nn = 1\nchanges = \"1d\"\n";
+
+#[track_caller]
+fn assert_replicates(source: &HttpClient, destination: &HttpClient, key: &'static str) {
+    for table in ["accounts", "notes"] {
+        wait_for_response(204, || source.put(&item_url(table, key), key));
+        wait_caught_up(destination, "dr");
+        assert_eq!(destination.get_text(&item_url(table, key)), key);
+    }
+}
+
+#[test]
+fn sites_of_different_releases_replicate_and_switch_over_in_both_directions() {
+    let Some(release) = Release::earlier("0.4") else { return };
+    let (east, west) = (prepare_site(1, 4, TABLES), start_site(1, 2, ""));
+    release.install_on(&east.nodes[0]);
+    east.start_all();
+    let (old, new, to_old, to_new) =
+        (east.client(0), west.client(0), Link::to(&east), Link::to(&west));
+    let promote =
+        |http: &HttpClient| retry_server_errors(|| http.post("/v1/replications/dr/promote", ""));
+    add(new, "dr", &to_old, &["accounts", "notes"]).assert_status(201);
+    wait_caught_up(new, "dr");
+    assert_replicates(old, new, "from the old site");
+
+    // The old release does not record whether a promotion has made its table read-only.
+    let set_read_only = |value| {
+        east.nodes[0].cli(&["table", "set", "accounts", "--read-only", value]).assert_exit_code(0)
+    };
+    set_read_only("true");
+    promote(new).assert_error(409, "replication_conflict");
+    set_read_only("false");
+    assert_eq!(promote(new).assert_status(200).json_body()["lossless"], json!(false));
+
+    old.delete("/v1/tables/accounts?confirm=accounts").assert_status(204);
+    add(old, "dr", &to_new, &["accounts", "notes"]).assert_status(201);
+    wait_caught_up(old, "dr");
+    assert_replicates(new, old, "from the new site");
+
+    // The old release continues from the checkpoints of the new one, and the reverse.
+    for (release, key) in [(Release::under_test(), "upgraded"), (release, "downgraded")] {
+        east.nodes[0].stop();
+        release.install_on(&east.nodes[0]);
+        east.restart(0);
+        assert_replicates(new, old, key);
+    }
+    promote(old).assert_status(200);
+    new.put(&item_url("accounts", "a"), "").assert_error(409, "read_only");
+    let description = new.get("/v1/tables/accounts/replication?format=1").json_body();
+    assert_eq!(description["successor"], "unknown");
+}
