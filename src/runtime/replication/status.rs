@@ -48,7 +48,7 @@ pub struct Progress {
     pub is_blocked: bool,
     pub error: Option<String>,
     pub warning: Option<String>,
-    /// When `applied_until_us` last changed. It is sent as an age.
+    /// `applied_until_us` on the monotonic clock, or when this record was created. Sent as an age.
     #[serde(
         rename = "stalled_ms",
         serialize_with = "write_age",
@@ -90,7 +90,8 @@ impl Progress {
         let previous_us = if self.applied_until_us > limit_us { 0 } else { self.applied_until_us };
         if previous_us < applied_until_us && applied_until_us <= limit_us {
             (self.applied_until_us, self.error) = (applied_until_us, None);
-            self.advanced_at = Some(Instant::now());
+            let lag = Duration::from_micros(now_us.saturating_sub(applied_until_us));
+            self.advanced_at = Instant::now().checked_sub(lag);
         }
     }
 }
