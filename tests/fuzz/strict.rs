@@ -44,13 +44,17 @@ fn golden_encodings_as_bytes(name: &str) -> Vec<Vec<u8>> {
 }
 
 fn fuzz_type<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str) {
+    let encode =
+        |value: &T| format::encode(value, NEWEST).expect("the newest version expresses everything");
+    let upgrade =
+        |bytes: Vec<u8>| encode(&format::decode(&bytes, GOLDEN_VERSION).expect("a pinned sample"));
     fuzz(
         name,
-        golden_encodings_as_bytes(name),
+        golden_encodings_as_bytes(name).into_iter().map(upgrade).collect(),
         MEMORY_BOUND,
         <[u8]>::to_vec,
         |bytes| format::decode::<T>(bytes, NEWEST).ok(),
-        |value| format::encode(value, NEWEST).expect("the newest version expresses everything"),
+        encode,
     );
 }
 

@@ -6,6 +6,7 @@
 //! `changes?every=true`.
 
 use hyper::Response;
+use kinfold_causality::format;
 use kinfold_cluster::access::Action;
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::KeyPrefix;
@@ -22,6 +23,8 @@ use crate::{Api, ApiRequest, ApiResult, Body, items};
 /// Maximum request body size, enough for one history position per partition at the maximum
 /// partition count.
 const MAX_BODY_BYTES: u64 = 2 << 20;
+/// The format version of the records in a response, which `kinfold backup` 0.3 and later can read.
+pub const RECORDS_FORMAT_VERSION: u32 = 5;
 
 /// A position in a table's change history that includes every write that was visible before the
 /// watermark was requested.
@@ -68,13 +71,15 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
         .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, "the table keeps no history"))?;
     let (key_prefix, body) = (history.key_prefix, request.body.read(MAX_BODY_BYTES).await?);
     let bytes = match serde_json::from_slice::<Vec<Option<Version>>>(&body) {
-        Ok(positions) => postcard::to_stdvec(
+        Ok(positions) => format::encode(
             &node.strict().read_history_records(&table, key_prefix, &positions).await?,
+            RECORDS_FORMAT_VERSION,
         ),
         Err(_) if body.is_empty() => {
             let end_positions = node.strict().history_barrier(&table, key_prefix).await?;
             let complete_since_us = node.strict().history_complete_since_us(&table).await?;
-            postcard::to_stdvec(&HistoryWatermark { key_prefix, end_positions, complete_since_us })
+            let watermark = HistoryWatermark { key_prefix, end_positions, complete_since_us };
+            format::encode(&watermark, RECORDS_FORMAT_VERSION)
         }
         Err(error) => return Err(Problem::bad_request(error)),
     };

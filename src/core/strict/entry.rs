@@ -240,6 +240,17 @@ impl Write {
         (self.dedup_record.sent_us != 0).then_some(&self.dedup_record)
     }
 
+    /// Returns the version that a replicated deletion had at its source, or `None` for any other
+    /// write. `version` is the one that this group assigned.
+    ///
+    /// The source's version is in the outcome, which release 0.4 ignores for internal writes.
+    pub fn source_version(&self, version: Version) -> Option<Version> {
+        let WriteOutcome::Done { version: source } = self.dedup_record.outcome else { return None };
+        let is_internal_deletion = matches!(self.change, Change::Delete | Change::Expire)
+            && self.record_to_store().is_none();
+        (is_internal_deletion && Version(0) < source && source < version).then_some(source)
+    }
+
     /// Returns the item after this write, with item version `version`. Returns `Some(None)` if the
     /// write deletes the item, and `None` if the write leaves the item unchanged.
     pub fn resulting_item(&self, version: Version) -> Option<Option<Item>> {

@@ -145,6 +145,7 @@ impl ChangeRecords {
                 version: record.version,
                 changed_at_us: record.changed_at_us,
                 new_state,
+                source_version: record.source_version,
             };
             (cursor, batch_bytes) = (changed_item.version, batch_bytes + changed_item.size_bytes());
             changes.push(changed_item);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
@@ -306,6 +307,12 @@ pub struct ChangedItem {
     /// The time of the change, in microseconds since the Unix epoch.
     pub changed_at_us: u64,
     pub new_state: ItemAfterChange,
+    /// The version of a replicated deletion at its source. Release 0.4 reports `version` instead.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub source_version: Option<Version>,
 }
 
 /// The state of an item after a change.

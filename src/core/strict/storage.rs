@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use serde::{Deserialize, Serialize};
 
@@ -133,6 +134,12 @@ pub struct ChangeRecord {
     /// The time of the change, in microseconds since the Unix epoch.
     pub changed_at_us: u64,
     pub kind: ChangeKind,
+    /// The version of a replicated deletion at its source. Release 0.4 reports `version` instead.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub source_version: Option<Version>,
 }
 
 impl ChangeRecord {
@@ -148,6 +155,7 @@ impl ChangeRecord {
                 Change::Restore(item) => ChangeKind::Written(item.version),
                 Change::Put { .. } => ChangeKind::Written(version),
             },
+            source_version: write.source_version(version),
         }
     }
 }

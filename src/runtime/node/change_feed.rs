@@ -346,7 +346,8 @@ fn decode_feed_cursor(
 
 /// Converts a strict-table change to the item format returned to clients.
 pub(super) fn to_page_item(changed_item: ChangedItem) -> PageItem {
-    let ChangedItem { key, version, changed_at_us, new_state } = changed_item;
+    let ChangedItem { key, version, changed_at_us, new_state, source_version } = changed_item;
+    let version = source_version.unwrap_or(version);
     let is_expired = new_state == ItemAfterChange::Expired;
     match new_state {
         ItemAfterChange::Item(item) => PageItem {

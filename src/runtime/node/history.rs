@@ -59,6 +59,7 @@ fn decode_record(row: ChangedItem) -> Option<HistoryEvent> {
             version: record.version,
             changed_at_us: row.changed_at_us,
             new_state: item_state,
+            source_version: None,
         })
     };
     Some(HistoryEvent {

@@ -9,9 +9,10 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kinfold_api::history_records::HistoryWatermark;
+use kinfold_api::history_records::{HistoryWatermark, RECORDS_FORMAT_VERSION};
 use kinfold_base::clock::Stopwatch;
 use kinfold_base::logging;
+use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::StateHash;
 use kinfold_client::path::segment;
@@ -340,7 +341,7 @@ impl ClusterClient {
         cursors: &[Option<Version>],
     ) -> Result<Vec<(Partition, ChangeBatch)>, BackupError> {
         self.request_history(table, serde_json::json!(cursors).to_string(), |bytes| {
-            postcard::from_bytes(bytes).ok()
+            format::decode(bytes, RECORDS_FORMAT_VERSION).ok()
         })
     }
 

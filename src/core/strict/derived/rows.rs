@@ -118,7 +118,12 @@ impl DerivedRows {
 
     /// Appends a write of one derived row.
     pub fn add_row(&mut self, key: ItemKey, change: Change) {
-        self.writes.push(Arc::new(internal_write(key, change, self.now_us)));
+        self.add_write(Arc::new(internal_write(key, change, self.now_us)));
+    }
+
+    /// Appends a write, which takes the next version.
+    pub(crate) fn add_write(&mut self, write: Arc<Write>) {
+        self.writes.push(write);
         self.next_version.0 += 1;
     }
 

@@ -98,18 +98,19 @@ impl GroupBatch {
         WATERMARK_PREFIX.history_key(table, Version(self.standby_id))
     }
 
-    /// Returns the writes that apply the batch to `items`, each with the item that it replaces.
-    /// Returns `None` if the group has already applied this batch or a later one.
+    /// Returns the writes that apply the batch to `items`, each with its source change and the item
+    /// that it replaces. Returns `None` if the group has already applied this batch or a later one.
     pub(crate) fn evaluate(
         &self,
         watermark: u64,
         mut items: BTreeMap<ItemKey, Item>,
-    ) -> Option<Vec<(ItemKey, Change, Option<Item>)>> {
+    ) -> Option<Vec<(&ItemChange, Change, Option<Item>)>> {
         if self.sequence <= watermark {
             return None;
         }
         let mut writes = Vec::new();
-        for ItemChange { key, version, new } in &self.changes {
+        for source in &self.changes {
+            let ItemChange { key, version, new, .. } = source;
             // The initial copy may be ahead of the history.
             if items.get(key).is_some_and(|item| item.version >= *version) {
                 continue;
@@ -124,7 +125,7 @@ impl GroupBatch {
                 ItemAfterChange::Deleted => Change::Delete,
                 ItemAfterChange::Expired => Change::Expire,
             };
-            writes.push((key.clone(), change, previous));
+            writes.push((source, change, previous));
         }
         Some(writes)
     }

@@ -130,6 +130,7 @@ mod tests {
             version: Version(version),
             changed_at_us: version,
             new_state: ItemAfterChange::Deleted,
+            source_version: None,
         }
     }
 

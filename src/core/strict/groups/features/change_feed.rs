@@ -132,6 +132,7 @@ pub(crate) fn merge_overlay_changes(
                 (None, Change::Expire) => ItemAfterChange::Expired,
                 (None, _) => ItemAfterChange::Deleted,
             },
+            source_version: write.source_version(version),
         };
         batch_bytes += change.size_bytes();
         batch.cursor = change.version;

@@ -91,6 +91,7 @@ pub(crate) fn on_store_reply(
         changed_at_us: row.written_us,
         key,
         new_state: ItemAfterChange::Item(Box::new(row)),
+        source_version: None,
     };
     let batch = ChangeBatch {
         changes: items.into_iter().map(to_change).collect(),

@@ -2,6 +2,8 @@
 //!
 //! Guarantees: the items, their history and index rows, and the watermark share one log entry.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, TableId};
 
@@ -100,12 +102,21 @@ fn build_writes(
     let Some(changes) = batch.evaluate(watermark.0, latest_rows.flatten().collect()) else {
         return Ok(rows);
     };
-    for (key, change, previous) in changes {
-        let version = Version(core.next_version().0 + rows.writes.len() as u64);
-        rows.add_row(key.clone(), change.clone());
+    for (replicated, change, previous) in changes {
+        // A deletion keeps the source's version too. This group's version may be higher than the
+        // one with which the source creates the item again.
+        let version = replicated.version;
+        let mut write = internal_write(replicated.key.clone(), change, now_us);
+        write.dedup_record.outcome = WriteOutcome::Done { version };
+        let write = Arc::new(write);
+        rows.add_write(write.clone());
         if let Some(active) = proposer.derivations.derivation(core, table) {
-            let (write, previous_item) = (&internal_write(key, change, now_us), previous.as_ref());
-            let source = SourceWrite { write, version, previous_item, transaction: None };
+            let source = SourceWrite {
+                write: &write,
+                version,
+                previous_item: previous.as_ref(),
+                transaction: None,
+            };
             rows.add_rows_for_write(&active.derivation, source)?;
         }
     }

@@ -79,10 +79,10 @@ impl Model {
         }
         let Some(writes) = batch.evaluate(*watermark, self.items.clone()) else { return };
         *watermark = id.sequence;
-        for (key, change, _) in writes {
+        for (ItemChange { key, .. }, change, _) in writes {
             match change {
-                Change::Restore(item) => self.items.insert(key, *item),
-                _ => self.items.remove(&key),
+                Change::Restore(item) => self.items.insert(key.clone(), *item),
+                _ => self.items.remove(key),
             };
         }
         for ItemChange { key, version, .. } in batch.changes {

@@ -112,6 +112,7 @@ pub(crate) fn page() -> SnapshotPage {
         version: Version(301),
         changed_at_us: 1_000_000,
         kind: ChangeKind::Written(Version(300)),
+        source_version: None,
     };
     SnapshotPage {
         state: group_state(),

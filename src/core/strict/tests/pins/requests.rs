@@ -154,6 +154,7 @@ pub(crate) fn responses() -> Vec<Response> {
         version: Version(301),
         changed_at_us: 1_000_000,
         new_state: ItemAfterChange::Expired,
+        source_version: None,
     };
     vec![
         Response::Item(Some(item())),

@@ -168,6 +168,7 @@ impl PartitionScanner<'_> {
             version: record.version,
             changed_at_us: record.changed_at_us,
             new_state,
+            source_version: record.source_version,
         }))
     }
 }

@@ -53,10 +53,11 @@ pub fn write<'n>(
             "INSERT OR REPLACE INTO notes(table_id, partition, at, at_us, fate, version, key)
              VALUES(?1, ?2, ?3, ?4, ?5, ?6, ?7)",
         )?;
+        let deletion_version = record.source_version.unwrap_or(record.version);
         let (kind, version) = match record.kind {
             ChangeKind::Written(version) => (CHANGE_KIND_PUT, version),
-            ChangeKind::Deleted => (CHANGE_KIND_DELETED, record.version),
-            ChangeKind::Expired => (CHANGE_KIND_EXPIRED, record.version),
+            ChangeKind::Deleted => (CHANGE_KIND_DELETED, deletion_version),
+            ChangeKind::Expired => (CHANGE_KIND_EXPIRED, deletion_version),
         };
         insert.execute((
             record.key.table().0.cast_signed(),
@@ -75,14 +76,23 @@ pub fn write<'n>(
 /// that item.
 fn decode_record(row: &Row<'_>) -> rusqlite::Result<Option<ChangeRecord>> {
     let get_u64 = |column| Ok::<_, rusqlite::Error>(row.get::<_, i64>(column)?.cast_unsigned());
+    let item_version = Version(get_u64(3)?);
     let kind = match row.get(2)? {
         CHANGE_KIND_DELETED => ChangeKind::Deleted,
         CHANGE_KIND_EXPIRED => ChangeKind::Expired,
-        _ => ChangeKind::Written(Version(get_u64(3)?)),
+        _ => ChangeKind::Written(item_version),
     };
     let key = ItemKey::decode(row.get_ref(4)?.as_blob()?);
     let (change_version, changed_at_us) = (Version(get_u64(0)?), get_u64(1)?);
-    Ok(key.map(|key| ChangeRecord { key, version: change_version, changed_at_us, kind }))
+    let is_deletion = !matches!(kind, ChangeKind::Written(_));
+    let source_version = (is_deletion && item_version != change_version).then_some(item_version);
+    Ok(key.map(|key| ChangeRecord {
+        key,
+        version: change_version,
+        changed_at_us,
+        kind,
+        source_version,
+    }))
 }
 
 /// Returns up to `limit` of a table's change records with item versions above `after`, and whether
@@ -230,6 +240,7 @@ mod tests {
                 version: Version(version),
                 changed_at_us,
                 kind: ChangeKind::Deleted,
+                source_version: None,
             });
         write(&connection, Partition(0), &records).expect("a write");
         for (count, cutoff_us, expected) in [(4, 20, Some(3)), (1, 20, Some(1)), (1, 5, None)] {
