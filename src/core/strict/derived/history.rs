@@ -130,6 +130,17 @@ impl HistoryRecord {
         }
     }
 
+    /// Returns true if a history row holds a replicated change whose
+    /// [`Origin`](crate::standby::batch::Origin) is known, so that `transaction` is the source's.
+    pub fn has_known_origin(value: &[u8]) -> bool {
+        matches!(postcard::from_bytes::<(Self, RecordTrailer, bool)>(value), Ok((_, _, true)))
+    }
+
+    /// Encodes a record with the flag of [`Self::has_known_origin`], which release 0.4 ignores.
+    pub(crate) fn encode_with_known_origin(&self, trailer: &RecordTrailer) -> Bytes {
+        postcard::to_stdvec(&(self, trailer, true)).expect("a record encodes into memory").into()
+    }
+
     pub(crate) fn encode(&self, trailer: &RecordTrailer) -> Bytes {
         let bytes = if *trailer == RecordTrailer::default() {
             postcard::to_stdvec(self)

@@ -44,8 +44,10 @@ pub struct SourceWrite<'w> {
     /// The item's row before the write, which may be a write intent.
     pub previous_item: Option<&'w Item>,
     /// The id of the enclosing transaction, if it is a single-group transaction without write
-    /// intents.
+    /// intents, or a replicated one.
     pub transaction: Option<StrictRequestId>,
+    /// See [`HistoryRecord::has_known_origin`].
+    pub has_known_origin: bool,
 }
 
 /// Creates a write that has no client and therefore stores no deduplication record.
@@ -180,7 +182,11 @@ impl DerivedRows {
                 record_partition: intent.as_ref().map(|row| row.txn.record_partition),
             };
             let history_put = Change::Put {
-                value: record.encode(&trailer),
+                value: if source.has_known_origin {
+                    record.encode_with_known_origin(&trailer)
+                } else {
+                    record.encode(&trailer)
+                },
                 content_type: ROW_CONTENT_TYPE.into(),
                 expires_at_us: Some(self.now_us.saturating_add(history.retention_us)),
                 state: None,

@@ -4,13 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::range::KeyRange;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::derived::{KeyPrefix, hidden_table_id};
 use crate::entry::Change;
-use crate::request::{Item, ItemAfterChange, Version, size_bytes};
+use crate::request::{Item, ItemAfterChange, StrictRequestId, Version, size_bytes};
 
 /// The key prefix of the redo log's batches.
 pub(crate) const REDO_LOG_PREFIX: KeyPrefix = KeyPrefix(*b"redo log");
@@ -21,6 +23,28 @@ pub(crate) const WATERMARK_PREFIX: KeyPrefix = KeyPrefix(*b"redo pos");
 pub(crate) const MAX_BATCH_CHANGES: usize = 2_048;
 /// Versions stay below this, so that they are exact as JSON numbers. Leaves room for 2^50 writes.
 pub(crate) const MAX_REPLICATED_VERSION: Version = Version(7 << 50);
+/// The first format version in which the changes of a batch are followed by their origins.
+const ORIGIN_FORMAT_VERSION: u32 = 7;
+
+/// The request that made a change at the source. A standby records it in its own history, so that
+/// a point-in-time restore can keep transactions whole.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub enum Origin {
+    /// The change precedes the table's first cut, or has passed through a node of release 0.4.
+    #[default]
+    Unknown,
+    SingleWrite,
+    Transaction(StrictRequestId),
+}
+
+impl Origin {
+    pub(crate) fn transaction(self) -> Option<StrictRequestId> {
+        match self {
+            Origin::Transaction(id) => Some(id),
+            Origin::Unknown | Origin::SingleWrite => None,
+        }
+    }
+}
 
 /// An item's state after a change at the source.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -29,12 +53,20 @@ pub struct ItemChange {
     /// The version of the new item, or of the deletion.
     pub version: Version,
     pub new: ItemAfterChange,
+    /// Set by the follower, and encoded only as part of a batch.
+    #[serde(skip)]
+    pub origin: Origin,
 }
 
 impl ItemChange {
+    /// Creates a change of unknown origin.
+    pub fn new(key: ItemKey, version: Version, new: ItemAfterChange) -> Self {
+        ItemChange { key, version, new, origin: Origin::Unknown }
+    }
+
     /// Creates the change that copies an existing item.
     pub fn copy_of(key: ItemKey, item: Item) -> Self {
-        ItemChange { key, version: item.version, new: ItemAfterChange::Item(Box::new(item)) }
+        ItemChange::new(key, item.version, ItemAfterChange::Item(Box::new(item)))
     }
 
     /// Returns the approximate size in bytes.
@@ -44,6 +76,45 @@ impl ItemChange {
             ItemAfterChange::Deleted | ItemAfterChange::Expired => self.key.as_bytes().len(),
         }
     }
+}
+
+fn origins(changes: &[ItemChange]) -> Vec<Origin> {
+    changes.iter().map(|change| change.origin).collect()
+}
+
+fn with_origins(mut changes: Vec<ItemChange>, origins: Vec<Origin>) -> Vec<ItemChange> {
+    for (change, origin) in changes.iter_mut().zip(origins) {
+        change.origin = origin;
+    }
+    changes
+}
+
+/// Encodes a batch for the redo log. The origins come last, where release 0.4 ignores them.
+pub fn encode_changes(changes: &[ItemChange]) -> Bytes {
+    postcard::to_stdvec(&(changes, origins(changes))).expect("a batch encodes into memory").into()
+}
+
+/// Decodes a batch of the redo log. Returns `None` if it is malformed.
+pub fn decode_changes(bytes: &[u8]) -> Option<Vec<ItemChange>> {
+    match postcard::take_from_bytes(bytes).ok()? {
+        (changes, []) => Some(changes),
+        (changes, rest) => Some(with_origins(changes, postcard::from_bytes(rest).ok()?)),
+    }
+}
+
+fn serialize_changes<S: Serializer>(changes: &[ItemChange], out: S) -> Result<S::Ok, S::Error> {
+    if format::active_version() < ORIGIN_FORMAT_VERSION {
+        return changes.serialize(out);
+    }
+    (changes, origins(changes)).serialize(out)
+}
+
+fn deserialize_changes<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<ItemChange>, D::Error> {
+    if format::active_version() < ORIGIN_FORMAT_VERSION {
+        return Vec::deserialize(input);
+    }
+    let (changes, origins) = Deserialize::deserialize(input)?;
+    Ok(with_origins(changes, origins))
 }
 
 /// Identifies a batch in a table's redo log.
@@ -83,6 +154,7 @@ pub struct GroupBatch {
     /// The group raises its version counter above this, even if it ignores the changes.
     pub min_version: Version,
     /// The changes in order. An item may occur several times.
+    #[serde(serialize_with = "serialize_changes", deserialize_with = "deserialize_changes")]
     pub changes: Vec<ItemChange>,
 }
 

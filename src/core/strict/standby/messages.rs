@@ -133,7 +133,7 @@ impl SourceRecord {
             changed_at_us: row.changed_at_us,
             transaction: transaction.map(|id| TransactionRef { id, record_partition }),
             old_bytes: old.map_or(0, |old| size_bytes(&key, &old) as u32),
-            change: ItemChange { key, version, new },
+            change: ItemChange::new(key, version, new),
         })
     }
 

@@ -127,7 +127,13 @@ impl PendingDerivations {
                 }
             }
             (_, Some(active_derivation)) => {
-                let source = SourceWrite { write, version, previous_item, transaction: None };
+                let source = SourceWrite {
+                    write,
+                    version,
+                    previous_item,
+                    transaction: None,
+                    has_known_origin: false,
+                };
                 rows.add_rows_for_write(&active_derivation.derivation, source)?;
             }
             (_, None) => {}
@@ -160,6 +166,7 @@ impl PendingDerivations {
                 version: Version(version),
                 previous_item: previous_item.as_ref(),
                 transaction: Some(transaction_id),
+                has_known_origin: false,
             };
             rows.add_rows_for_write(&active_derivation.derivation, source).ok()?;
         }

@@ -15,7 +15,7 @@ use crate::groups::requests::proposer::Proposer;
 use crate::groups::requests::reject;
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{Item, Rejection, Response, StallCause, Version, WriteOutcome};
-use crate::standby::batch::{GroupBatch, MAX_REPLICATED_VERSION};
+use crate::standby::batch::{GroupBatch, MAX_REPLICATED_VERSION, Origin};
 
 /// How far a group raises its versions beyond what a batch needs, so that it rarely does so again.
 const VERSION_HEADROOM: u64 = 1 << 24;
@@ -115,7 +115,8 @@ fn build_writes(
                 write: &write,
                 version,
                 previous_item: previous.as_ref(),
-                transaction: None,
+                transaction: replicated.origin.transaction(),
+                has_known_origin: replicated.origin != Origin::Unknown,
             };
             rows.add_rows_for_write(&active.derivation, source)?;
         }

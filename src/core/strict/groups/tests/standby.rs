@@ -32,7 +32,7 @@ fn standby_expires_nothing_and_ignores_stale_batches() {
         |sequence, change| GroupBatch { sequence, changes: vec![change], ..GroupBatch::default() };
     let insert = |sequence| batch(sequence, ItemChange::copy_of(key(0), item.clone()));
     assert_eq!(send(&mut cluster, insert(1)), Response::Item(Some(item.clone())));
-    let expiry = ItemChange { key: key(0), version: Version(6), new: ItemAfterChange::Expired };
+    let expiry = ItemChange::new(key(0), Version(6), ItemAfterChange::Expired);
     for batch in [batch(2, expiry), insert(1), GroupBatch::seal(0, Version(7)), insert(3)] {
         assert_eq!(send(&mut cluster, batch), Response::Item(None));
     }

@@ -42,7 +42,7 @@ fn messages_keep_their_encoding() {
     let expected = [b"\x01prefix01\x01\x02", TRANSACTION_BYTES, &[1, 1, 1, 0, 0]];
     assert_eq!(encode(&request), expected.concat());
 
-    let change = ItemChange { key: key(), version: Version(8), new: ItemAfterChange::Expired };
+    let change = ItemChange::new(key(), Version(8), ItemAfterChange::Expired);
     let change_bytes = [encode(&key()), vec![8, 2]].concat();
     let response = PullResponse {
         history: HISTORY,

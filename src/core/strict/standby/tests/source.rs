@@ -74,7 +74,7 @@ impl Source {
         let mut changes = Vec::new();
         for key in keys {
             let change = if self.rng.below(5) == 0 && self.items.remove(&key).is_some() {
-                ItemChange { key, version, new: ItemAfterChange::Deleted }
+                ItemChange::new(key, version, ItemAfterChange::Deleted)
             } else {
                 let item = Item { version, ..crate::tests::pins::item() };
                 self.items.insert(key.clone(), item.clone());

@@ -12,6 +12,7 @@
 mod attributes;
 mod log;
 mod release_0_4;
+mod release_0_5;
 mod requests;
 mod rows;
 

@@ -1,0 +1,62 @@
+//! Pins the fields that release 0.5 added. Each one follows the bytes of release 0.4.
+
+use std::fmt::Debug;
+
+use kinfold_causality::format;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{encode, item, key, page};
+use crate::derived::history::{HistoryRecord, RecordTrailer};
+use crate::request::{ChangedItem, ItemAfterChange, StrictRequestId, Version};
+use crate::standby::batch::{GroupBatch, ItemChange, Origin, decode_changes, encode_changes};
+use crate::storage::ChangeRecord;
+
+fn assert_appends<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, suffix: &[u8]) {
+    let bytes = encode(value, 7);
+    assert_eq!(bytes, [&encode(value, 6), suffix].concat());
+    assert_eq!(format::decode(&bytes, 7).as_ref(), Ok(value));
+}
+
+#[test]
+fn source_version_follows_a_deletion() {
+    let source_version = Some(Version(3));
+    let change = ChangedItem {
+        key: key(),
+        version: Version(4),
+        changed_at_us: 5,
+        new_state: ItemAfterChange::Deleted,
+        source_version,
+    };
+    assert_appends(&change, &[1, 3]);
+    assert_appends(&ChangeRecord { source_version, ..page().change_records.remove(0) }, &[1, 3]);
+}
+
+#[test]
+fn origins_follow_the_changes_of_a_batch() {
+    let copy = ItemChange::copy_of(key(), item());
+    let origins =
+        [Origin::Unknown, Origin::SingleWrite, Origin::Transaction(StrictRequestId([9; 16]))];
+    let changes = origins.map(|origin| ItemChange { origin, ..copy.clone() }).to_vec();
+    let suffix = [&[3, 0, 1, 2][..], &[9; 16]].concat();
+    assert_appends(&GroupBatch { changes: changes.clone(), ..GroupBatch::default() }, &suffix);
+
+    let old_row = encode(&changes, 6);
+    assert_eq!(decode_changes(&old_row), Some(vec![copy; 3]));
+    let row = encode_changes(&changes);
+    assert_eq!(row, [old_row, suffix].concat());
+    assert_eq!(decode_changes(&row), Some(changes));
+}
+
+#[test]
+fn origin_flag_follows_the_trailer_of_a_history_record() {
+    let new = ItemAfterChange::Deleted;
+    let record =
+        HistoryRecord { key: key(), version: Version(1), old: None, new, transaction: None };
+    let trailer = RecordTrailer { new_state: Some("s".into()), record_partition: None };
+    let old_row = record.encode(&trailer);
+    let row = record.encode_with_known_origin(&trailer);
+    assert_eq!(row, [&old_row[..], &[1]].concat());
+    assert!(HistoryRecord::has_known_origin(&row) && !HistoryRecord::has_known_origin(&old_row));
+    assert_eq!(HistoryRecord::decode_with_trailer(&row), Some((record, trailer)));
+}
