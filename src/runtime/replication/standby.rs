@@ -3,8 +3,10 @@
 //! - `export` serves the source's side, where `anchors` checks the standby's timeline.
 //! - `session` performs the I/O of the follower state machine, and `redo_log` stores its batches.
 //! - `promotion` makes the tables writable.
+//! - `barrier` completes the last cut for a backup.
 
 mod anchors;
+mod barrier;
 mod export;
 pub(crate) mod promotion;
 mod redo_log;
@@ -12,7 +14,8 @@ mod session;
 
 use kinfold_cluster::catalog::{STREAM_RETENTION_MS, TableDefinition};
 
-pub use self::export::export;
+pub use self::barrier::apply_last_cut;
+pub use self::export::{export, group_versions};
 use self::promotion::MAX_TAKEOVER_ATTEMPTS;
 pub(crate) use self::promotion::recover_promotion;
 pub use self::promotion::{Promoted, promote};

@@ -14,7 +14,7 @@ use std::mem::take;
 
 use kinfold_causality::id::Partition;
 
-use super::batch::{BatchId, ItemChange, MAX_BATCH_CHANGES};
+use super::batch::{BatchId, ItemChange, MAX_BATCH_CHANGES, Origin};
 use super::checkpoint::{Checkpoint, Promotion, TableProgress};
 use super::cut::{BufferedRecord, CutBuffer, Round};
 use super::messages::{PullRequest, PullResponse, Scan, ScanTarget};
@@ -286,7 +286,13 @@ struct BatchWriter {
 
 impl BatchWriter {
     fn append_records(&mut self, state: &mut Checkpoint, records: Vec<BufferedRecord>) {
-        for BufferedRecord { standby_id, record } in records {
+        for BufferedRecord { standby_id, mut record } in records {
+            // Before the first cut, the initial copy may hold the rest of a transaction.
+            if state.is_copied(standby_id) {
+                record.change.origin = record
+                    .transaction
+                    .map_or(Origin::SingleWrite, |source| Origin::Transaction(source.id));
+            }
             self.append(state, standby_id, record.size_bytes(), record.change);
         }
     }

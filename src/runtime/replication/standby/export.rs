@@ -114,7 +114,7 @@ async fn history_pages(
 }
 
 /// Returns the version counter of each Raft group. Unlike a history read, this is linearizable.
-pub(super) async fn group_versions(
+pub async fn group_versions(
     node: &Node,
     table: TableId,
     groups: &[Partition],

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_causality::id::Partition;
-use kinfold_strict::standby::batch::BatchId;
+use kinfold_strict::standby::batch::{BatchId, decode_changes, encode_changes};
 use kinfold_strict::standby::checkpoint::Checkpoint;
 use kinfold_strict::standby::follower::{Batches, Follower};
 use kinfold_strict::standby::messages::{PullRequest, PullResponse};
@@ -43,7 +43,7 @@ const THROTTLE_PERIOD: Duration = Duration::from_millis(250);
 const PARTIAL_ROLLBACK: &str =
     "some partitions of this cluster were rolled back further than others";
 
-/// Encodes a batch or a checkpoint.
+/// Encodes a checkpoint.
 pub fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_stdvec(value).expect("the value encodes into memory").into()
 }
@@ -140,7 +140,7 @@ async fn apply_batch(
 ) -> Result<(BatchId, Option<Vec<Partition>>), WorkerError> {
     let (table, log) = (table(&worker, id.standby_id)?, RedoLog(&worker.node));
     let bytes = log.load(&table.local, id).await?;
-    let Some(changes) = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()) else {
+    let Some(changes) = bytes.and_then(|bytes| decode_changes(&bytes)) else {
         // Another worker may have applied and trimmed it.
         worker.check_not_fenced().await?;
         return Ok((id, None));
@@ -207,7 +207,7 @@ impl Session {
     pub async fn save(&mut self) -> Result<(), WorkerError> {
         let batches = take(&mut self.unsaved_batches).into_iter();
         let stores: Vec<_> = batches
-            .map(|(id, changes)| store_batch(self.worker.clone(), id, encode(&changes)))
+            .map(|(id, changes)| store_batch(self.worker.clone(), id, encode_changes(&changes)))
             .collect();
         run_all(stores).await?;
         let checkpoint = self.follower.checkpoint(self.worker.now_us());

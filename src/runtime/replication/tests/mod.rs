@@ -1,5 +1,6 @@
 //! Runs the real replication between two in-memory clusters, in virtual time.
 
+mod barrier;
 mod formats;
 mod link;
 mod promotion;
