@@ -130,6 +130,8 @@ impl Endpoint {
         Self::BACKUP_ITEMS,
         Self::HISTORY_RECORDS,
         Self::SETTINGS_LOG,
+        Self::STANDBY_BARRIER,
+        Self::VERSION_COUNTER,
         Self::HOT_KEYS,
         Self::TABLES,
         Self::TABLE,

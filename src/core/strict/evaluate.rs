@@ -254,9 +254,7 @@ fn evaluate_restore(
     context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
     let mut item = item.clone();
-    if !preserve_item_version {
-        item.version = context.next_version;
-    } else if item.version >= context.next_version
+    if item.version >= context.next_version
         && item.version.0 <= context.now_us + MAX_VERSION_LEAD_US
     {
         // Raise the group's item versions first: otherwise the item's next write would get a lower
@@ -270,6 +268,9 @@ fn evaluate_restore(
         );
         let rejection_response = Response::Rejected(Rejection::NotReady(reason));
         return Err(Box::new(Evaluation::Respond(rejection_response)));
+    }
+    if !preserve_item_version {
+        item.version = context.next_version;
     }
     let version = item.version;
     Ok((WriteOutcome::Done { version }, Change::Restore(Box::new(item))))

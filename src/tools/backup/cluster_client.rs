@@ -354,6 +354,42 @@ impl ClusterClient {
         }
     }
 
+    /// Sends a request to a route that older releases lack. Returns `null` from such a node.
+    fn send_if_supported(&self, operation: &str, request: Request) -> Result<Value, BackupError> {
+        match self.send_for_json(operation, request) {
+            Err(BackupError::Rejected { problem, .. })
+                if problem.status == 404 && problem.code != "no_such_table"
+                    || problem.code == "nodes_too_old" =>
+            {
+                Ok(Value::Null)
+            }
+            response => response,
+        }
+    }
+
+    /// Makes a standby apply the rest of its last cut. Returns false if it has no cut, or if the
+    /// node runs release 0.4.
+    pub fn apply_last_cut(&self, table: &str) -> Result<bool, BackupError> {
+        let request = Request::post(format!("{}/standby-barrier", table_path(table)), "");
+        Ok(self.send_if_supported(&format!("waiting for the standby {table}"), request)? == true)
+    }
+
+    /// Returns an upper bound of all versions that strict tables have issued, or `None` from a node
+    /// before release 0.5.
+    pub fn highest_version(&self, table: &str) -> Result<Option<u64>, BackupError> {
+        let request = Request::get(format!("{}/version-counter", table_path(table)));
+        Ok(self.send_if_supported(&format!("reading the versions of {table}"), request)?.as_u64())
+    }
+
+    /// Makes later writes to a strict table get versions above `version`. Has no effect on a node
+    /// before release 0.5.
+    pub fn raise_versions(&self, table: &str, version: u64) -> Result<(), BackupError> {
+        let path = format!("{}/version-counter", table_path(table));
+        let request =
+            Request::new(kinfold_client::http::Method::PUT, path).body(version.to_string());
+        self.send_if_supported(&format!("raising the versions of {table}"), request).map(drop)
+    }
+
     fn request_history<T>(
         &self,
         table: &str,

@@ -21,7 +21,6 @@ use kinfold_strict::derived::history::HistoryRecord;
 use kinfold_strict::request::{ChangeBatch, ChangedItem, ItemAfterChange, Version};
 use rusqlite::{Connection, params};
 
-use crate::BackupError;
 use crate::clocks::ClusterClock;
 use crate::cluster_client::{ClusterClient, TableInfo};
 use crate::commit::TableBackup;
@@ -29,6 +28,7 @@ use crate::file::BackupFile;
 use crate::restore_point::RestorePoint;
 use crate::verify::{self, for_each_row};
 use crate::windows::{self, RecoveryWindow};
+use crate::{BackupError, standby};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS history (
@@ -58,10 +58,12 @@ const MAX_FETCH_RESTARTS: u32 = 8;
 
 /// Sequence number and timestamps of a backup run.
 #[derive(Clone, Copy)]
-pub struct BackupRunInfo {
+pub struct BackupRunInfo<'a> {
     pub run_number: i64,
     pub started_us: u64,
     pub clock: ClusterClock,
+    /// The standby tables that had applied their last cut before the scan.
+    pub complete_standbys: &'a [&'a TableInfo],
 }
 
 /// Appends a table's new history records to the backup, after the run has scanned the table's
@@ -70,7 +72,7 @@ pub fn fetch_history(
     file: &BackupFile<'_>,
     cluster_client: &ClusterClient,
     table: &TableInfo,
-    run: BackupRunInfo,
+    run: BackupRunInfo<'_>,
 ) -> Result<(), BackupError> {
     let name = &table.name;
     let Some(retention_ms) = table.definition.history else { return Ok(()) };
@@ -84,6 +86,9 @@ pub fn fetch_history(
         || vec![Version(0); history_bounds.end_positions.len()],
         |window| window.cursors.clone(),
     );
+    let settings_log = cluster_client.settings_log(name)?;
+    let standby_log = settings_log.as_ref().filter(|log| log.mentions("standby"));
+    let mut consistent_since_us = initial_consistent_since_us(file, table, run, previous)?;
     let (mut first_record_us, mut restarts) = (run.started_us, 0);
     loop {
         let pending_cursors = cursors
@@ -110,11 +115,16 @@ pub fn fetch_history(
             batches => batches?,
         };
         let changes = batches.iter().flat_map(|(_, batch)| &batch.changes);
+        if let Some(log) = standby_log {
+            let unknown = changes.clone().filter(|row| standby::lacks_origin(row, log));
+            consistent_since_us =
+                unknown.map(|row| row.changed_at_us).fold(consistent_since_us, u64::max);
+        }
         first_record_us =
             changes.map(|change| change.changed_at_us).fold(first_record_us, u64::min);
         insert_records(file, name, batches, &mut cursors)?;
     }
-    let settings_log = cluster_client.settings_log(name)?;
+    standby::raise_consistent_since(file, name, key_prefix, consistent_since_us)?;
     // Check completeness last, because the cluster may have trimmed records during the fetch.
     let watermark = cluster_client.fetch_history_watermark(name)?;
     if watermark.key_prefix != key_prefix {
@@ -150,6 +160,23 @@ pub fn fetch_history(
     }
     window.save(file, name)?;
     file.with_path_context(transaction.commit())
+}
+
+/// Returns the time before which a standby may have partial transactions, whatever the run fetches.
+fn initial_consistent_since_us(
+    file: &BackupFile<'_>,
+    table: &TableInfo,
+    run: BackupRunInfo<'_>,
+    previous: Option<&RecoveryWindow>,
+) -> Result<u64, BackupError> {
+    let is_complete = run.complete_standbys.iter().any(|standby| standby.name == table.name);
+    if table.definition.standby.is_some() && !is_complete {
+        return Ok(run.clock.now_us());
+    }
+    let Some(previous) = previous else { return Ok(0) };
+    // Release 0.4 did not examine the records that it fetched.
+    Ok(standby::consistent_since_us(file, &table.name, previous.key_prefix)?
+        .unwrap_or(run.started_us))
 }
 
 /// Inserts the history records of one response and advances the cursor of each Raft group.

@@ -44,9 +44,11 @@ pub mod restore;
 mod restore_point;
 pub mod run;
 mod scanner;
+mod standby;
 mod table_setup;
 mod validation;
 pub mod verify;
+mod versions;
 mod windows;
 
 /// An error from a backup, restore or table copy.

@@ -24,7 +24,7 @@ use crate::operations::RestoreStrategy;
 use crate::resolver::{ModuleCache, ValueResolver};
 use crate::restore::{CLUSTER_CHECK_TIMEOUT, select_table};
 use crate::verify::{CheckedRow, load_module, read_partition_key};
-use crate::{BackupError, ProgressCallback, expiry, history};
+use crate::{BackupError, ProgressCallback, expiry, history, standby, versions};
 
 /// Options for restoring individual items into a live table.
 #[derive(Clone, Debug, Default)]
@@ -74,11 +74,8 @@ pub fn restore_items(
     on_progress: ProgressCallback<'_>,
 ) -> Result<Vec<ItemRestoreResult>, BackupError> {
     let cluster_client = &cluster_clients[0];
-    let clock = check_endpoints(
-        cluster_clients,
-        &cluster_client.fetch_cluster_info()?.id,
-        CLUSTER_CHECK_TIMEOUT,
-    )?;
+    let cluster = cluster_client.fetch_cluster_info()?;
+    let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
     let expiry_policy = ExpiryPolicy { clock, never_expires: plan.never_expires };
     let file = BackupFile::open(&plan.file, false)?;
@@ -87,6 +84,7 @@ pub fn restore_items(
     let target_table = tables.iter().find(|table| table.name == plan.target_table);
     let target_table = target_table
         .ok_or_else(|| BackupError::NoSuchTable(plan.target_table.clone(), "in the cluster"))?;
+    standby::reject_as_target(target_table)?;
     if items.iter().any(|item| item.sort_key.is_some() != target_table.definition.sort_keys) {
         return Err(BackupError::Unsupported(format!(
             "the items and the table {} do not match: only one of them has sort keys",
@@ -113,6 +111,19 @@ pub fn restore_items(
         && let Some(warning) = items.iter().find_map(index_warning)
     {
         logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
+    }
+    let is_original = plan.table == plan.target_table && versions::is_backup_of(&file, &cluster)?;
+    if target_table.definition.is_strict() && !is_original && !plan.dry_run {
+        let name = &plan.target_table;
+        match versions::raise_above_backup(&file, cluster_client, &cluster, clock, name) {
+            // The writes themselves do not need the `define` permission.
+            Err(BackupError::Rejected { problem, .. }) if problem.status == 403 => {
+                logging::print_to_stderr(&format!(
+                    "kinfold: warning: {name} may issue lower versions than the backup: {problem}"
+                ));
+            }
+            result => result?,
+        }
     }
     let mut results = corrupt_items;
     for item in &items {

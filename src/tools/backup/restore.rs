@@ -32,7 +32,10 @@ use crate::table_setup::{
 };
 use crate::validation::RestoreValidator;
 use crate::verify::{self, CheckedRow, for_each_row};
-use crate::{BackupError, Progress, ProgressCallback, access_keys, expiry, history, restore_point};
+use crate::{
+    BackupError, Progress, ProgressCallback, access_keys, expiry, history, restore_point, standby,
+    versions,
+};
 
 /// Number of items between progress reports while the backup file is verified.
 const PROGRESS_INTERVAL_ITEMS: u64 = 500;
@@ -270,6 +273,11 @@ fn restore_tables(
     }
     for target in &created_targets {
         let table_report = report.try_restore_step(loader, target, true, || {
+            if parse_definition(&target.table_backup.settings())?.is_strict() {
+                let TableLoader { file, cluster, clock, cluster_clients, .. } = *loader;
+                let name = &target.target_name;
+                versions::raise_above_backup(file, &cluster_clients[0], cluster, clock, name)?;
+            }
             let table_report = loader.load_table(target, on_progress)?;
             loader.cluster_clients[0]
                 .patch_table(&target.target_name, &json!({"restoring": null}))?;
@@ -588,6 +596,7 @@ impl RestorePlanner<'_> {
         target_name: String,
         table_backup: TableBackup,
     ) -> Result<Option<RestoreTarget>, BackupError> {
+        existing_table.map_or(Ok(()), standby::reject_as_target)?;
         let new_run_id = || format!("{}{}", self.run_id_prefix, SystemClock::new().now().wall_us);
         let restores_all_tables = self.plan.table.is_none();
         let (run_id, resumed) = match existing_table {

@@ -10,12 +10,12 @@ use kinfold_cluster::catalog::{Digest, TableDefinition, table_changes};
 use rusqlite::OptionalExtension;
 use serde_json::Value;
 
-use crate::BackupError;
 use crate::cluster_client::parse_definition;
 use crate::commit::{TableBackup, table_backup_as_of};
 use crate::file::BackupFile;
 use crate::item::parse_time_us;
 use crate::windows::{self, RecoveryWindow};
+use crate::{BackupError, standby};
 
 /// The target of a point-in-time restore.
 pub struct RestorePoint {
@@ -35,16 +35,27 @@ pub fn select(
 ) -> Result<Option<TableBackup>, BackupError> {
     let windows = windows::load(file, table)?;
     let previous = table_backup_as_of(file, table, finished_run.map_or(0, |run| run.0))?;
+    // The exact finish time of a run selects that run, if the run included the table.
+    let finished_us = finished_run
+        .filter(|run| previous.as_ref().is_some_and(|backup| run.0 == backup.recorded_in_run))
+        .and_then(|run| parse_time_us(&run.1));
     if let Some(at_us) = at_us
-        && let Some(backup) = rewind(file, table, &windows, at_us, previous.as_ref())?
+        && let Some(mut backup) = rewind(file, table, &windows, at_us, previous.as_ref())?
     {
+        match standby::inconsistency(file, table, &backup)? {
+            Some(reason) if Some(at_us) != finished_us => {
+                return Err(BackupError::NoRestorePoint {
+                    table: table.to_owned(),
+                    at: rfc3339(at_us),
+                    reason: format!("{reason}; without --at, the latest backup is restored"),
+                    is_dropped: false,
+                });
+            }
+            warning => backup.warnings.extend(warning),
+        }
         return Ok(Some(backup));
     }
     let Some(mut backup) = previous else { return Ok(None) };
-    // The exact finish time of a run selects that run, if the run included the table.
-    let finished_us = finished_run
-        .filter(|run| run.0 == backup.recorded_in_run)
-        .and_then(|run| parse_time_us(&run.1));
     if let Some(at_us) = at_us.filter(|at_us| Some(*at_us) != finished_us) {
         let next_window = windows.iter().find(|window| window.until_us >= at_us);
         let had_history = backup.settings().contains_key("history")
@@ -72,6 +83,7 @@ pub fn select(
         backup.finished_at = rfc3339(window.until_us);
         backup.restore_point = Some(RestorePoint { at_us: window.until_us, window });
     }
+    backup.warnings.extend(standby::inconsistency(file, table, &backup)?);
     Ok(Some(backup))
 }
 

@@ -31,7 +31,8 @@ use crate::resolver::{ModuleCache, ValueResolver};
 use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
 use crate::table_setup::majority_quorum;
 use crate::{
-    BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history, windows,
+    BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history, standby,
+    versions, windows,
 };
 
 /// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
@@ -57,6 +58,12 @@ pub struct BackupPlan {
     pub read_quorum: Option<u32>,
     /// Dropped tables to remove from the backup file.
     pub tables_to_remove: Vec<String>,
+}
+
+impl BackupPlan {
+    fn includes(&self, table: &TableInfo) -> bool {
+        self.tables.is_empty() || self.tables.contains(&table.name)
+    }
 }
 
 /// Result of a backup run.
@@ -151,13 +158,21 @@ fn run_once(
     let cluster = cluster_client.fetch_cluster_info()?;
     let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
-    let started_us = clock.now_us();
     if let Some(backup_file) = &backup_file {
         check_same_cluster(backup_file, &cluster)?;
     }
     let path = staging_path(&plan.file);
     let staging_file = BackupFile::open_staging(&path)?;
+    let mut started_us = clock.now_us();
     let cluster_tables = cluster_client.tables()?;
+    let selected_tables = cluster_tables.iter().filter(|table| plan.includes(table));
+    let mut complete_standbys = standby::apply_last_cuts(cluster_client, selected_tables);
+    if !complete_standbys.is_empty() {
+        // A restore must not undo the batches that were just applied. Move the start after them,
+        // and then finish the transactions that have begun in the meantime.
+        started_us = clock.now_us();
+        complete_standbys = standby::apply_last_cuts(cluster_client, complete_standbys);
+    }
     let tables =
         plan_table_scans(plan, cluster_client, &cluster, &cluster_tables, backup_file.as_ref())?;
     *resumed =
@@ -193,10 +208,18 @@ fn run_once(
     // follows it, because items read before the interruption may be older than the resumed run's
     // start time.
     if !*resumed {
-        let run = history::BackupRunInfo { run_number, started_us, clock };
+        let run = history::BackupRunInfo {
+            run_number,
+            started_us,
+            clock,
+            complete_standbys: &complete_standbys,
+        };
         for table in &tables {
             history::fetch_history(history_file, cluster_client, &table.info, run)?;
         }
+    }
+    if let Some(table) = tables.iter().find(|table| table.info.definition.is_strict()) {
+        versions::save_highest(history_file, cluster_client, &table.info.name)?;
     }
     drop(backup_file);
     let mut report = commit::commit_run(
@@ -246,8 +269,6 @@ fn plan_table_scans(
              select the tables to back up with --table"
         )));
     }
-    let is_selected_table =
-        |info: &&TableInfo| plan.tables.is_empty() || plan.tables.contains(&info.name);
     for name in &plan.tables {
         if !cluster_tables.iter().any(|info| info.name == *name) {
             return Err(BackupError::NoSuchTable(name.clone(), "in the cluster"));
@@ -260,8 +281,11 @@ fn plan_table_scans(
         None => BTreeMap::new(),
     };
     let mut module_cache = ModuleCache::default();
-    let tables =
-        cluster_tables.iter().filter(is_selected_table).filter(is_open_to_clients).cloned();
+    let tables = cluster_tables
+        .iter()
+        .filter(|info| plan.includes(info))
+        .filter(is_open_to_clients)
+        .cloned();
     let tables = tables.map(|info| {
         let module = cluster_client.download_table_module(&info)?;
         let resolver = ValueResolver::new(

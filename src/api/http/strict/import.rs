@@ -55,8 +55,7 @@ pub async fn restore(
     if let Some(min_version) = promoted_version
         && responses.iter().any(|response| matches!(response, Response::Rejected(_)))
     {
-        // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
-        broadcast_batch(node, table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
+        raise_versions(node, table, min_version).await?;
         responses = node.execute_strict_batch(requests).await;
     }
     for response in responses {
@@ -76,16 +75,35 @@ pub async fn restore(
     Ok(())
 }
 
+/// Makes later writes get versions above `min_version`. Does nothing while a node runs release 0.3.
+pub(super) async fn raise_versions(
+    node: &Node,
+    table: &Table,
+    min_version: Version,
+) -> Result<(), Problem> {
+    if min_version.0.saturating_sub(node.cluster_time_us()) >= MAX_PROMOTED_LEAD_US {
+        return Err(Problem::bad_request(format_args!(
+            "version {} is too far ahead of this cluster's time; check the nodes' clocks",
+            min_version.0
+        )));
+    }
+    if node.all_members_support(STANDBY_FORMAT_VERSION) {
+        // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
+        broadcast_batch(node, table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
+    }
+    Ok(())
+}
+
 /// Returns the highest version to restore if it is too far ahead of the clock for a group to accept
 /// it, as in the backup of a cluster that has promoted a standby.
 fn promoted_version(node: &Node, requests: &[StrictItemRequest]) -> Option<Version> {
     let versions = requests.iter().filter_map(|request| match &request.kind {
-        RequestKind::Restore { item, keeps_version: true } => Some(item.version),
+        RequestKind::Restore { item, .. } => Some(item.version),
         _ => None,
     });
     let lead_us = versions.clone().max()?.0.saturating_sub(node.cluster_time_us());
     let is_promoted = (MAX_VERSION_LEAD_US..MAX_PROMOTED_LEAD_US).contains(&lead_us);
-    versions.max().filter(|_| is_promoted && node.all_members_support(STANDBY_FORMAT_VERSION))
+    versions.max().filter(|_| is_promoted)
 }
 
 /// Builds the request that restores the sibling set `set` as an item of a strict table. The item

@@ -8,6 +8,7 @@
 //! read, or fails.
 
 pub mod attempt;
+mod backup;
 pub mod condition;
 mod explain;
 mod import;

@@ -11,9 +11,14 @@ use crate::openapi::document;
 const ITEM_PATH: &str = "/v1/tables/{table}/items/{partition_key}";
 
 /// Routes omitted from the OpenAPI document: `/` is the DynamoDB API, which AWS documents, and
-/// `/records` and `/settings-log` serve only backups.
-const UNDOCUMENTED_PATHS: [&str; 3] =
-    ["/", "/v1/tables/{table}/records", "/v1/tables/{table}/settings-log"];
+/// the others serve only backups.
+const UNDOCUMENTED_PATHS: [&str; 5] = [
+    "/",
+    "/v1/tables/{table}/records",
+    "/v1/tables/{table}/settings-log",
+    "/v1/tables/{table}/standby-barrier",
+    "/v1/tables/{table}/version-counter",
+];
 
 #[test]
 fn every_path_is_described_with_its_methods() {

@@ -45,6 +45,12 @@ impl SettingsLog {
         self.undo_log.complete_since_us <= at_us
     }
 
+    /// Returns whether the table has, or has had, a setting that definitions omit unless it is set.
+    pub fn mentions(&self, setting: &str) -> bool {
+        let times_us = self.undo_log.changes.iter().map(|change| change.at_us);
+        times_us.chain([0]).any(|at_us| self.settings_at(at_us).contains_key(setting))
+    }
+
     /// Returns the settings with all logged changes after `at_us` undone.
     pub fn settings_at(&self, at_us: u64) -> Map<String, Value> {
         let changes = &self.undo_log.changes;

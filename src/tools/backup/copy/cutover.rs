@@ -69,6 +69,7 @@ pub fn cut_over(
     let result = block_writes(&cluster_client, plan, &copier.cluster_clients)
         .and_then(|()| feed_reader.drain(&copier, on_progress))
         .and_then(|()| sync_until_equal(&copier, plan, on_progress))
+        .and_then(|()| raise_versions(&copier, plan))
         .and_then(|()| check_writes_blocked(&cluster_client, plan));
     if let Err(error) = result {
         return Err(BackupError::SwitchoverFailed {
@@ -137,6 +138,18 @@ fn check_writes_blocked(
     } else {
         fail_as_unsupported(format!("{} was made writable again during the cutover", plan.from))
     }
+}
+
+/// Makes the target table continue above a strict source's versions, including those of deleted
+/// items. An item's Raft group depends on the name of its table.
+fn raise_versions(copier: &ItemCopier<'_>, plan: &CopyPlan) -> Result<(), BackupError> {
+    let cluster_client = &copier.cluster_clients[0];
+    if copier.source_table.definition.is_strict()
+        && let Some(version) = cluster_client.highest_version(&plan.from)?
+    {
+        cluster_client.raise_versions(&plan.to, version)?;
+    }
+    Ok(())
 }
 
 /// Repeats the compare-and-copy pass until the two tables are equal.

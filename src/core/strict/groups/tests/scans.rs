@@ -308,6 +308,9 @@ fn restored_item_keeps_its_version_or_gets_a_newer_one() {
         let later_version = version(&call_node(&mut cluster, 1, &put("later"), 5_000));
         assert!(later_version > next_version, "{later_version:?} after {next_version:?}");
     }
+    // An item that gets a new version does not fall below the backup's either.
+    item.version = Version(next_version.0 + 600_000_000);
+    assert!(version(&call_node(&mut cluster, 0, &restore(&item, false), 5_000)) > item.version);
     item.version = Version(u64::MAX / 2);
     let rejection = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
     assert!(matches!(rejection, Response::Rejected(_)), "{rejection:?}");
