@@ -390,6 +390,16 @@ impl ClusterClient {
         self.send_if_supported(&format!("raising the versions of {table}"), request).map(drop)
     }
 
+    /// Returns whether this cluster replicates the table from another one. Unlike the list of
+    /// replications, this needs permissions on the table only.
+    pub fn is_replicated(&self, table: &str) -> Result<bool, BackupError> {
+        let request =
+            Request::get(format!("{}/replication", table_path(table))).query("format", "1");
+        let operation = format!("checking whether {table} is replicated");
+        let description = self.send_if_supported(&operation, request)?;
+        Ok(description["inbound"].as_array().is_some_and(|inbound| !inbound.is_empty()))
+    }
+
     fn request_history<T>(
         &self,
         table: &str,

@@ -87,6 +87,7 @@ pub fn copy_table(
         });
     }
     if plan.switch_over {
+        cutover::check_not_replicated(cluster_client, source_table)?;
         cutover::check_all_nodes_up(cluster_clients, &plan.from)?;
     }
     let run_id = format!("{COPY_SOURCE_PREFIX}{},{}", plan.from, SystemClock::new().now().wall_us);

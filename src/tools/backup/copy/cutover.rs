@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::copier::ItemCopier;
 use super::{ChangeFeedReader, CopyPlan, fail_as_unsupported};
-use crate::cluster_client::ClusterClient;
+use crate::cluster_client::{ClusterClient, TableInfo};
 use crate::{BackupError, ProgressCallback};
 
 /// Timeout for each of the two waits in a cutover: for all nodes to persist the source table's
@@ -22,6 +22,30 @@ const CUTOVER_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of comparison passes. Each pass copies the items that still differ.
 const MAX_COMPARE_PASSES: u32 = 5;
+
+/// Fails if the table receives writes from another cluster, which a cutover cannot block.
+pub fn check_not_replicated(
+    cluster_client: &ClusterClient,
+    table: &TableInfo,
+) -> Result<(), BackupError> {
+    let name = &table.name;
+    if let Some(replication) = &table.definition.standby {
+        return fail_as_unsupported(format!(
+            "cannot switch {name}, because it is a standby; switch it at the source, or run \
+             `kinfold replication promote {replication}` first"
+        ));
+    }
+    if cluster_client.is_replicated(name)? {
+        return fail_as_unsupported(format!(
+            "cannot switch {name}, because it is replicated from another cluster, whose writes \
+             would not reach the new table. Run `kinfold table set {name} --read-only true` at the \
+             other sites, and `kinfold replication verify NAME` here. Then unlink the table at \
+             every site with `kinfold replication remove NAME`, or by repeating `replication add` \
+             without it, and rerun this command. `kinfold replication list` shows the names"
+        ));
+    }
+    Ok(())
+}
 
 /// Checks that all nodes are up, then waits for hinted handoff to drain. A node that is down during
 /// the cutover could accept writes to the source table after it recovers.
@@ -63,7 +87,8 @@ pub fn cut_over(
     on_progress: ProgressCallback<'_>,
 ) -> Result<(), BackupError> {
     let cluster_client = feed_reader.cluster_client.clone();
-    // Check again that all nodes are up: a node may have gone down since the table copy started.
+    // Repeat the checks, because the cluster may have changed since the table copy started.
+    check_not_replicated(&cluster_client, copier.source_table)?;
     check_all_nodes_up(&copier.cluster_clients, &plan.from)?;
     let copier = copier.for_cutover(r);
     let result = block_writes(&cluster_client, plan, &copier.cluster_clients)
