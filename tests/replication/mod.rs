@@ -1,6 +1,7 @@
 //! Replication between clusters of real processes, over links that tests can cut.
 
 mod active;
+mod backups;
 mod link;
 mod remedies;
 mod resource;
