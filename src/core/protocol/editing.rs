@@ -59,9 +59,11 @@ impl DocumentEdit {
     /// remaining actor's, so the edit is rejected unless the client has seen those. It is also
     /// rejected if the item is missing a write that the client saw. That rejection is retryable,
     /// unless all missing writes predate `purge_horizon_us`: tombstone GC may have purged those.
+    /// The client need not have seen writes from before the item was re-created at `created_at_us`.
     pub(crate) fn resolve_base(
         &self,
         item_context: &Context,
+        created_at_us: u64,
         max_actors: usize,
         purge_horizon_us: u64,
     ) -> Result<EditBase, Rejection> {
@@ -70,7 +72,8 @@ impl DocumentEdit {
         let oldest_entry =
             oldest_entry.filter(|_| node_entries(item_context).count() >= max_actors);
         if oldest_entry.is_some_and(|(actor, counters)| {
-            self.client_context.max_counter(actor) < counters.max_counter()
+            counters.newest_us >= created_at_us
+                && self.client_context.max_counter(actor) < counters.max_counter()
         }) {
             return Err(Rejection::BadOperation(
                 "the Kinfold-Context is missing, or older than the item's retained causal \
@@ -202,7 +205,7 @@ mod tests {
         max_actors: usize,
     ) -> Vec<(u64, u64, u64)> {
         let ranges = edit
-            .resolve_base(item_context, max_actors, 0)
+            .resolve_base(item_context, 0, max_actors, 0)
             .expect("the edit is accepted")
             .unseen_writes;
         let to_tuple =
@@ -228,7 +231,7 @@ mod tests {
         let item_context = context(&[(1, &[1, 2])]);
         for client_edit in [edit(&[(1, &[1, 2, 3])]), edit(&[(2, &[1])])] {
             assert!(matches!(
-                client_edit.resolve_base(&item_context, 20, 0),
+                client_edit.resolve_base(&item_context, 0, 20, 0),
                 Err(Rejection::NotReady(_))
             ));
         }
@@ -239,7 +242,7 @@ mod tests {
         let client_edit = edit(&[(1, &[1]), (2, &[1])]);
         for absent_or_recreated in [Context::new(), context(&[(3, &[1])])] {
             let resolve =
-                |horizon_us| client_edit.resolve_base(&absent_or_recreated, 20, horizon_us);
+                |horizon_us| client_edit.resolve_base(&absent_or_recreated, 0, 20, horizon_us);
             assert!(matches!(resolve(201), Err(Rejection::NotReady(_))));
             assert!(matches!(resolve(202), Err(Rejection::BadOperation(_))));
         }
@@ -253,9 +256,16 @@ mod tests {
         let client_edit = edit(&[(1, &[1]), (2, &[1, 2]), (4, &[8])]);
         assert_eq!(unseen_writes(&client_edit, &item_context, 3), [(3, 1, 1), (4, 9, 9)]);
         for client_edit in [edit(&[(1, &[1]), (2, &[1])]), edit(&[])] {
-            let result = client_edit.resolve_base(&item_context, 3, 0);
+            let result = client_edit.resolve_base(&item_context, 0, 3, 0);
             assert!(matches!(result, Err(Rejection::BadOperation(_))));
         }
+    }
+
+    #[test]
+    fn actors_of_an_expired_item_do_not_block_edits() {
+        let item_context = context(&[(1, &[1]), (2, &[1])]);
+        assert!(edit(&[]).resolve_base(&item_context, 101, 2, 0).is_err());
+        assert!(edit(&[]).resolve_base(&item_context, 102, 2, 0).is_ok());
     }
 
     #[test]

@@ -20,7 +20,9 @@ use crate::editing::DocumentEdit;
 use crate::effect::{ModuleRequest, ModuleResponse, Operation, StoreError, StoreRequest};
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection, Response};
-use crate::replica::{Row, mint_operation_dot, plan_deduplicated_operation, plan_operation};
+use crate::replica::{
+    MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
+};
 use crate::write_validation::TableRules;
 
 impl ItemCoordinator {
@@ -109,19 +111,17 @@ impl ItemCoordinator {
         let max_actors = pending_request.table.definition.max_actors as usize;
         let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
         let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
-        let edit_base = pending_request
-            .document_edit()
-            .map(|edit| edit.resolve_base(joined_row.set.context(), max_actors, purge_horizon_us));
+        let expires = pending_request.operation_expiry(io, &joined_row.set);
+        let created_at_us = expires.map_or(0, |expiry| expiry.created_at_us);
+        let edit_base = pending_request.document_edit().map(|edit| {
+            edit.resolve_base(joined_row.set.context(), created_at_us, max_actors, purge_horizon_us)
+        });
         let edit_base = match edit_base.transpose() {
             Ok(edit_base) => edit_base,
             Err(rejection) => return self.reject(io, id, rejection),
         };
-        let expires = pending_request.operation_expiry(io, &joined_row.set);
-        if joined_row.set.is_expired(io.cluster_time_us()) {
-            // The item has expired, so apply the operation to an empty state.
-            joined_row.set = joined_row.set.without_versions();
-        }
-        let (planned_row, dot, written_at_us) = mint_operation_dot(joined_row, &mint_params);
+        let (planned_row, dot, written_at_us) =
+            prepare_operation(joined_row, expires, mint_params, io.cluster_time_us());
         let passes_operation_id =
             pending_request.module_deduplicates && !is_planted(PlantedBug::OperationIdsOmitted);
         let request = ModuleRequest {
@@ -278,12 +278,39 @@ impl PendingRequest {
         let creates_item = set.is_absent() || set.is_expired(now_us);
         let current_expiry = merged_expiry(&self.table, set).filter(|_| !creates_item);
         let at_us = self.expires_at_us(io).or(current_expiry.map(|expiry| expiry.at_us));
-        if at_us.is_none() && set.expires_at_us().is_none() && set.created_at_us() == 0 {
+        let had_ttl =
+            set.is_expired(now_us) || set.expires_at_us().is_some() || set.created_at_us() > 0;
+        if at_us.is_none() && !had_ttl {
             return None;
         }
         let created_at_us = if creates_item { now_us } else { set.created_at_us() };
         Some(Expiry::new(at_us, created_at_us))
     }
+}
+
+/// Returns the row to apply an operation to, with the operation's dot and timestamp. The row of an
+/// expired item has no versions.
+///
+/// Data types assume that an actor's state includes its earlier operations, unless a client removed
+/// them. An actor therefore ends when the item expires: a concurrent write may have extended the
+/// TTL, and a merge with it would drop those operations.
+fn prepare_operation(
+    mut row: Row,
+    expires: Option<Expiry>,
+    mut mint_params: MintParams,
+    now_us: u64,
+) -> (Row, Dot, u64) {
+    if row.set.is_expired(now_us) {
+        row = Row { last_minted: None, set: row.set.without_versions() };
+    }
+    // With a slow clock, every operation would otherwise seem to precede the item's creation.
+    mint_params.now_us = mint_params.now_us.max(expires.map_or(0, |expiry| expiry.created_at_us));
+    let (row, dot, written_at_us) = mint_operation_dot(row, &mint_params);
+    if row.set.context().last_write_us(dot.actor) < row.set.created_at_us() {
+        // Another node has re-created the item since this actor's last write.
+        return mint_operation_dot(Row { last_minted: None, ..row }, &mint_params);
+    }
+    (row, dot, written_at_us)
 }
 
 /// Converts an unsuccessful module response into the client's rejection.
@@ -305,5 +332,43 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
         ModuleResponse::Done { .. } => {
             reconcile_failure("the reconciler returned no state for the operation")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_causality::dot::{Actor, Epoch};
+    use kinfold_causality::id::NodeId;
+
+    use super::*;
+
+    /// Applies an operation with a TTL of 10 µs on a node whose clock is slow. Returns its actor.
+    fn apply(row: &mut Row, node: u64, created_at_us: u64, now_us: u64) -> Actor {
+        let expires = Some(Expiry::new(Some(now_us + 10), created_at_us));
+        let params = MintParams {
+            node: NodeId(node),
+            incarnation: 1,
+            now_us: 1,
+            fresh_epoch: Epoch(now_us),
+        };
+        let (planned, dot, written_at_us) = prepare_operation(row.clone(), expires, params, now_us);
+        *row = plan_operation(planned, (dot, written_at_us), Default::default(), expires, None, 20);
+        dot.actor
+    }
+
+    #[test]
+    fn actor_ends_when_the_item_expires_whichever_node_recreates_it() {
+        let mut row = Row::default();
+        let first = apply(&mut row, 1, 100, 100);
+        assert_eq!(apply(&mut row, 1, 100, 101), first);
+        let second = apply(&mut row, 1, 200, 200);
+        assert_ne!(second, first);
+
+        let mut peer = Row { last_minted: None, set: row.set.clone() };
+        apply(&mut peer, 2, 300, 300);
+        row.set.sync(&peer.set);
+        let third = apply(&mut row, 1, 300, 301);
+        assert_ne!(third, second);
+        assert_eq!(apply(&mut row, 1, 300, 302), third);
     }
 }
