@@ -38,6 +38,13 @@ pub const MAX_PAGE_ITEMS: u32 = 1_000;
 /// receive a tombstone late.
 pub const TOMBSTONE_EXTRA_RETENTION_MS: u64 = 10 * 60_000;
 
+/// How far sequence numbers can be ahead of a correct cluster clock, which gossip adjusts slightly.
+const MAX_SEQUENCE_LEAD: u64 = 1_000_000;
+
+/// Limit on the sequence numbers that a log skips while the clock is behind it. Far more than the
+/// changes that a consumer misses while it reconnects.
+const MAX_SEQUENCE_SKIP: u64 = 1 << 32;
+
 /// The change log entry for a row update.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChangeLogEntry {
@@ -262,6 +269,21 @@ pub struct ChangeRetention {
     /// new tables, so that a disk restored from backup never reuses sequence numbers that consumers
     /// have already read.
     pub advances_sequence: bool,
+}
+
+impl ChangeRetention {
+    /// Returns the sequence number to which a log that ends at `last_sequence` advances.
+    ///
+    /// If the clock is behind the log, it cannot tell which numbers a restored disk has lost. The log
+    /// then skips an arbitrary distance, so that a cursor from before the restore almost certainly
+    /// precedes the new changes or lies beyond the end of the log, which readers detect.
+    pub fn advance_sequence(&self, last_sequence: u64) -> u64 {
+        if last_sequence > self.now_us.saturating_add(MAX_SEQUENCE_LEAD) {
+            last_sequence + self.now_us % MAX_SEQUENCE_SKIP
+        } else {
+            last_sequence.max(self.now_us)
+        }
+    }
 }
 
 /// A change feed consumer's position: the source node and log position for each partition.

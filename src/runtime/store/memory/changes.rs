@@ -92,9 +92,9 @@ impl MemoryChangeLog {
                 .values()
                 .flatten()
                 .flat_map(|(_, last_sequences)| *last_sequences);
-            let min_sequence = periods.fold(retention.now_us, u64::max);
+            let min_sequence = periods.max().unwrap_or(0);
             self.last_sequences =
-                self.last_sequences.map(|last_sequence| last_sequence.max(min_sequence));
+                self.last_sequences.map(|last| retention.advance_sequence(last.max(min_sequence)));
         }
         for &(table, retention_us) in &retention.retention_us_by_table {
             if !self.retention_periods.contains_key(&table) {
@@ -185,7 +185,13 @@ impl MemoryChangeLog {
         for partition in request.partitions.iter() {
             let file = file_for_partition(partition) as usize;
             let sequence = if position.log_id == local_log_id {
-                position.sequence_for(partition)
+                let sequence = position.sequence_for(partition);
+                if sequence > self.last_sequences[file] {
+                    // The disk was rolled back, so any retained change may be unread.
+                    request.is_within_retention.then_some(pruned_through[file])?
+                } else {
+                    sequence
+                }
             } else {
                 let sync_point_key =
                     |peer_sequence| (partition, replication_factor, position.log_id, peer_sequence);

@@ -518,6 +518,7 @@ suite!(
     changes_expire_after_retention_period,
     caught_up_cursor_outlives_retention_period,
     restored_change_log_never_reuses_sequence_numbers,
+    rollback_with_a_clock_behind_the_log_skips_no_change,
     clock_that_was_ahead_does_not_suspend_trimming,
     peer_cursor_resumes_at_sync_point,
     new_replica_accepts_only_recent_peer_cursors,

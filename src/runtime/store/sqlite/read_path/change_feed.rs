@@ -16,7 +16,7 @@ use rusqlite::{Connection, OptionalExtension};
 
 use crate::row;
 use crate::sqlite::files::file::Database;
-use crate::sqlite::write_path::change_log::{hash_prefix, retention_start};
+use crate::sqlite::write_path::change_log::{hash_prefix, newest_sequence, retention_start};
 use crate::sqlite::{SharedStoreState, file_for_partition};
 
 /// Maximum number of change records scanned per response, including superseded ones. Takes a reader
@@ -121,7 +121,15 @@ impl<'r> ChangeFeedReader<'r> {
             let sequence = if cursor.log_id == log_id
                 && cursor.last_read_sequences.len() == self.connections.len()
             {
-                Some(sequence).filter(|sequence| *sequence >= truncated_through)
+                // A commit is readable shortly before `head_sequence` includes it.
+                let is_beyond_log = sequence > head_sequence.max(truncated_through)
+                    && sequence > newest_sequence(connection, self.request.table)?;
+                if is_beyond_log {
+                    // The disk was rolled back, so any retained change may be unread.
+                    self.request.is_within_retention.then_some(truncated_through)
+                } else {
+                    Some(sequence).filter(|sequence| *sequence >= truncated_through)
+                }
             } else {
                 let local_sequence =
                     self.translate_sequence(connection, partition, cursor.log_id, sequence)?;

@@ -83,12 +83,9 @@ pub fn open(connection: &Connection) -> rusqlite::Result<u64> {
     connection.execute_batch(SCHEMA)?;
     let mut last_sequence =
         file::get_property(connection, LAST_SEQUENCE_PROPERTY)?.unwrap_or_default();
-    let mut table_max_sequence =
-        connection.prepare("SELECT max(sequence) FROM changes WHERE table_id = ?1")?;
     for table in logged_tables(connection)? {
-        let table_max_sequence =
-            table_max_sequence.query_row([table], |row| row.get::<_, i64>(0))?;
-        last_sequence = last_sequence.max(table_max_sequence.cast_unsigned());
+        let table = TableId(table.cast_unsigned());
+        last_sequence = last_sequence.max(newest_sequence(connection, table)?);
     }
     Ok(last_sequence)
 }
@@ -117,8 +114,8 @@ pub fn apply_retention(
     let is_new_file = writer.last_change_sequence == 0
         && !connection.prepare("SELECT 1 FROM items")?.exists([])?;
     let start_us = if is_new_file { 0 } else { now_us };
-    if retention.advances_sequence && writer.last_change_sequence < retention.now_us {
-        writer.last_change_sequence = retention.now_us;
+    if retention.advances_sequence {
+        writer.last_change_sequence = retention.advance_sequence(writer.last_change_sequence);
         file::set_property(connection, LAST_SEQUENCE_PROPERTY, writer.last_change_sequence)?;
     }
     for (table, retention_us) in &retention.retention_us_by_table {
@@ -208,6 +205,14 @@ pub fn retention_start(
         )?
         .query_row([table], |row| Ok((row.get(0)?, row.get(1)?)))
         .optional()
+}
+
+/// Returns the sequence number of a table's newest change record, or 0 if it has none.
+pub fn newest_sequence(connection: &Connection, table: TableId) -> rusqlite::Result<u64> {
+    connection
+        .prepare_cached("SELECT max(sequence) FROM changes WHERE table_id = ?1")?
+        .query_row([table.0.cast_signed()], |row| row.get::<_, Option<i64>>(0))
+        .map(|sequence| sequence.unwrap_or(0).cast_unsigned())
 }
 
 /// Deletes one batch of a table's oldest change records, with sequence numbers of at most `up_to`.

@@ -270,6 +270,26 @@ pub fn restored_change_log_never_reuses_sequence_numbers(store: &impl TestStore)
     assert_eq!(page_items(&page), [item_with_value("a", "a")]);
 }
 
+pub fn rollback_with_a_clock_behind_the_log_skips_no_change(store: &impl TestStore) {
+    let restart = |now_us| {
+        let retention_us_by_table = vec![(TableId(1), DAY_US)];
+        let retention = ChangeRetention { now_us, retention_us_by_table, advances_sequence: true };
+        execute(store, StoreRequest::SetChangeRetention(retention)).expect("keeps");
+    };
+    restart(4 * DAY_US);
+    let at_snapshot = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
+    restart(3 * DAY_US);
+    put(store, 0, "a", "a");
+    // The rollback has undone one write, or a restart that advanced the sequence.
+    for lost_sequences in [1, DAY_US] {
+        let mut cursor = at_snapshot.clone();
+        cursor.last_read_sequences.iter_mut().for_each(|sequence| *sequence += lost_sequences);
+        let page = read_after(store, &cursor).expect("kept");
+        assert_eq!(page_items(&page), [item_with_value("a", "a")], "{lost_sequences}");
+        assert_eq!(page_items(&read_after(store, &page.position).expect("kept")), []);
+    }
+}
+
 pub fn clock_that_was_ahead_does_not_suspend_trimming(store: &impl TestStore) {
     set_retention(store, DAY_US, &[1]);
     set_retention(store, 400 * DAY_US, &[1]);
