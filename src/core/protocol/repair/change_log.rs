@@ -9,7 +9,9 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::expiry::wall_clock_offset_us;
 use kinfold_causality::id::{NodeId, Partition, TableId};
+use kinfold_causality::time::Now;
 
 use crate::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRequest, ChangeRetention, LogSyncPoint,
@@ -22,6 +24,11 @@ use crate::trees::ReplicationFactor;
 /// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
 /// long.
 const PRUNE_INTERVAL_MS: u64 = 1_000;
+/// Minimum forward step of the clock that delays pruning. Much shorter than any retention.
+const MIN_CLOCK_STEP_US: i64 = 10_000_000;
+/// Delay of pruning after such a step, which can make even the latest changes seem expired. Consumers
+/// that keep up read them within this time.
+const CLOCK_STEP_DELAY_MS: u64 = 15_000;
 /// Number of time buckets into which the change log's retention time is divided. The store records
 /// the peers' log positions per bucket.
 const PERIODS_PER_RETENTION: u64 = 16;
@@ -45,6 +52,8 @@ pub(crate) struct ChangeLog {
     applied_retention: Option<Vec<(TableId, u64)>>,
     request_in_flight: bool,
     next_prune_ms: u64,
+    /// The cluster clock's offset from the monotonic clock when pruning was last due.
+    clock_offset_us: i64,
     /// The last recorded (peer, local) log positions, by peer log id, partition and replication
     /// factor.
     recorded_sync_points: BTreeMap<(u64, Partition, ReplicationFactor), (u64, u64)>,
@@ -73,6 +82,12 @@ impl ChangeLog {
         let desired_retention: Vec<(TableId, u64)> = retentions.collect();
         let has_retention_changed = self.applied_retention.as_ref() != Some(&desired_retention);
         if !has_retention_changed && (desired_retention.is_empty() || self.request_in_flight) {
+            return;
+        }
+        let offset_us = wall_clock_offset_us(Now { wall_us: now_us(io), ..io.now });
+        let step_us = offset_us - std::mem::replace(&mut self.clock_offset_us, offset_us);
+        if !has_retention_changed && step_us >= MIN_CLOCK_STEP_US {
+            self.next_prune_ms = io.now.monotonic_ms + CLOCK_STEP_DELAY_MS;
             return;
         }
         self.request_in_flight = true;
@@ -154,5 +169,34 @@ impl ChangeLog {
             done: true,
         });
         io.send_response::<ChangeLogRequest>(sender, response);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_cluster::catalog::TableDefinition;
+
+    use super::*;
+    use crate::io::tests::test_node::TestNode;
+
+    #[test]
+    fn forward_clock_step_delays_pruning() {
+        let (mut node, mut log) = (TestNode::new(), ChangeLog::default());
+        let definition = TableDefinition { changes: Some(60_000), ..TableDefinition::default() };
+        let _ =
+            node.cluster.membership.change_catalog(|catalog| catalog.set_table("t", definition));
+        node.cluster.on_catalog_changed();
+        for (elapsed_ms, step_us, prunes) in [
+            (PRUNE_INTERVAL_MS, 0, true),
+            (PRUNE_INTERVAL_MS, 3_600_000_000, false),
+            (PRUNE_INTERVAL_MS, 0, false),
+            (CLOCK_STEP_DELAY_MS, 0, true),
+        ] {
+            node.advance_time(elapsed_ms);
+            node.node_state.now.wall_us += step_us;
+            log.tick(&mut node.io());
+            assert_eq!(node.take_store_requests().len(), usize::from(prunes));
+            log.on_retention_applied(Ok(ChangeLogPosition::default()));
+        }
     }
 }

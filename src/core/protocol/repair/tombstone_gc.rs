@@ -105,8 +105,11 @@ impl TombstoneGc {
                 && io.cluster.table(table).is_some_and(|table| table.definition.changes.is_some());
         };
         let vote_age_us = io.now.monotonic_ms.saturating_sub(history.last_vote_ms) * 1_000;
-        let voted_at_us = change_log::now_us(io).saturating_sub(vote_age_us);
-        holds.get(&table).is_some_and(|applied_until_us| *applied_until_us <= voted_at_us)
+        let now_us = change_log::now_us(io);
+        let voted_at_us = now_us.saturating_sub(vote_age_us);
+        // A time in the future is from a clock that was ahead. Once the clock reaches it, it allows
+        // one more vote, but a purge needs two.
+        holds.get(&table).is_some_and(|until_us| *until_us <= voted_at_us || *until_us > now_us)
             && !is_planted(PlantedBug::TombstoneHoldIgnored)
     }
 

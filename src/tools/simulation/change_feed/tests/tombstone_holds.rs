@@ -11,13 +11,19 @@ use crate::expiry::to_expiry_us;
 use crate::settings::{FAST_REPAIR, SimSettings};
 use crate::tables::RAW_TABLE;
 
-/// Reports to every node that linked clusters have applied all changes so far, and waits for ten
-/// grace periods. Returns whether the item was purged.
-fn is_purged_after_acknowledgement(sim: &mut Simulation) -> bool {
-    let hold = (sim.table_id(RAW_TABLE).expect("table exists"), to_expiry_us(Some(sim.now_ms)));
+/// Reports to every node that linked clusters have applied all changes so far, on a clock that is
+/// `ahead_ms` ahead.
+fn acknowledge(sim: &mut Simulation, ahead_ms: u64) {
+    let until_us = to_expiry_us(Some(sim.now_ms + ahead_ms));
+    let hold = (sim.table_id(RAW_TABLE).expect("table exists"), until_us);
     for machine in sim.nodes.iter_mut().filter_map(|node| node.machine.as_mut()) {
         machine.set_tombstone_holds([hold].into());
     }
+}
+
+/// Acknowledges all changes, and waits for ten grace periods. Returns whether the item was purged.
+fn is_purged_after_acknowledgement(sim: &mut Simulation) -> bool {
+    acknowledge(sim, 0);
     sim.run(10 * FAST_REPAIR.tombstone_grace_ms);
     !sim.has_row(0, RAW_TABLE, b"k")
 }
@@ -40,6 +46,20 @@ fn tombstone_is_purged_only_after_linked_clusters_have_applied_it() {
     };
     assert!(matches!(run(), [false, _, true]));
     assert_eq!(with_bug(PlantedBug::TombstoneHoldIgnored, run), [true; 3]);
+}
+
+#[test]
+fn acknowledgement_from_a_clock_that_was_ahead_releases_no_tombstone() {
+    let settings =
+        SimSettings { mixed_versions: false, repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
+    let mut sim = Simulation::new(7, settings);
+    assert!(sim.run_until(60_000, Simulation::is_stable));
+    let ahead_ms = 20 * FAST_REPAIR.tombstone_grace_ms;
+    acknowledge(&mut sim, ahead_ms);
+    put(&mut sim, 0, (RAW_TABLE, "k"), Some(1_000));
+    sim.run(2 * ahead_ms);
+    assert!(sim.has_row(0, RAW_TABLE, b"k"));
+    assert!(is_purged_after_acknowledgement(&mut sim));
 }
 
 #[test]
