@@ -1,6 +1,7 @@
 //! Replication between clusters of real processes, over links that tests can cut.
 
 mod active;
+mod active_recovery;
 mod backups;
 mod link;
 mod remedies;

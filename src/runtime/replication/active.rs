@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kinfold_causality::expiry::format_duration;
+use kinfold_causality::id::ItemKey;
 use kinfold_jobs::Throttle;
 use kinfold_node::Node;
+use kinfold_protocol::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use kinfold_protocol::message::Response;
 use kinfold_protocol::replication::{
     Checkpoint, PullAction, PullError, Puller, SourceRequest, SourceResponse, SourceStatus, wire,
@@ -13,7 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::WorkerError;
-use super::description::{module_digest, no_change_feed};
+use super::description::{is_gone, module_digest, no_change_feed};
+use super::source::SourceTable;
 use super::status::State;
 use super::worker::Worker;
 
@@ -27,7 +31,7 @@ const MAX_IDLE_CHECKPOINT_INTERVAL_US: u64 = 600_000_000;
 /// the last one.
 const CHECKPOINTS_PER_RETENTION: u64 = 4;
 
-/// Interval between requests for the source's status, which only GC and the lag limit need.
+/// Interval between requests for the source's status, which only GC and [`check_lag`] need.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval between the requests of one chunk while the table keeps up.
@@ -45,7 +49,28 @@ impl From<PullError> for WorkerError {
         match error {
             PullError::Retry(reason) => WorkerError::Retry(reason),
             PullError::Gap(reason) => WorkerError::Gap(reason),
+            PullError::ItemTooLarge { key, bytes, max_bytes } => WorkerError::Blocked(format!(
+                "the item {} cannot be replicated, because the siblings of both sites total {} MiB \
+                 and the limit is {} MiB; at each site, read the item and write one merged value \
+                 with its context, and replication resumes automatically",
+                item_name(&key),
+                bytes.div_ceil(1 << 20),
+                max_bytes >> 20
+            )),
         }
+    }
+}
+
+fn item_name(key: &ItemKey) -> String {
+    let quote = |part: &[u8]| match str::from_utf8(part) {
+        Ok(text) => format!("{text:?}"),
+        Err(_) => format!("\"{}\"", part.escape_ascii()),
+    };
+    match key.parts() {
+        (_, key, Some(sort_key)) => {
+            format!("{} with the sort key {}", quote(&key), quote(&sort_key))
+        }
+        (_, key, None) => quote(&key),
     }
 }
 
@@ -55,7 +80,7 @@ pub struct Session {
     puller: Puller,
     tasks: JoinSet<Result<Event, WorkerError>>,
     saved_us: u64,
-    /// At the last save: whether the copy had ended, the lag limit, and the applied items.
+    /// At the last save: whether the copy had ended, the source's retention, and the applied items.
     saved_summary: Option<((bool, Option<u64>), u64)>,
 }
 
@@ -72,10 +97,9 @@ impl Session {
     /// Runs until the checkpoint passes a page, and returns the number of items that it passed. The
     /// requests for later pages stay in flight.
     pub async fn apply_page(&mut self) -> Result<u64, WorkerError> {
-        let progress =
-            |puller: &Puller| (puller.applied_items(), puller.checkpoint().applied_until_us);
-        let before = progress(&self.puller);
-        while progress(&self.puller) == before {
+        let earlier_pages = self.puller.applied_pages();
+        let earlier_items = self.puller.applied_items();
+        while self.puller.applied_pages() == earlier_pages {
             if let Err(error) = self.handle_next_event().await {
                 self.tasks.abort_all();
                 // Keep the progress, in case errors are more frequent than checkpoints.
@@ -83,7 +107,12 @@ impl Session {
                 return Err(error);
             }
         }
-        Ok(self.puller.applied_items() - before.0)
+        // Only a new page is progress. A stored time may be from a clock that was ahead.
+        let (worker, checkpoint) = (&self.worker, self.puller.checkpoint());
+        if checkpoint.is_following() {
+            worker.report_following(&worker.tables[0].local.name, checkpoint.applied_until_us);
+        }
+        Ok(self.puller.applied_items() - earlier_items)
     }
 
     async fn handle_next_event(&mut self) -> Result<(), WorkerError> {
@@ -109,10 +138,10 @@ impl Session {
         }
         let checkpoint = puller.checkpoint();
         // The end of the copy is stored before it is reported, so that it is never undone.
-        let summary = (checkpoint.is_following(), checkpoint.max_lag_ms(table));
+        let summary = (checkpoint.is_following(), checkpoint.source_retention_ms);
         let interval_us = match *saved_summary {
             Some(saved) if saved == (summary, puller.applied_items()) => {
-                idle_interval_us(summary.1)
+                idle_interval_us(summary.1.into_iter().chain(table.definition.changes).min())
             }
             Some((saved, _)) if saved == summary => CHECKPOINT_INTERVAL_US,
             _ => 0,
@@ -121,9 +150,7 @@ impl Session {
             save_checkpoint(worker, checkpoint).await?;
             (*saved_us, *saved_summary) = (now_us, Some((summary, puller.applied_items())));
         }
-        if checkpoint.is_following() {
-            worker.report_following(&table.name, checkpoint.applied_until_us);
-        } else {
+        if !checkpoint.is_following() {
             worker.report_copying(&table.name);
         }
         Ok(())
@@ -158,10 +185,19 @@ async fn send(worker: &Worker, request: SourceRequest) -> Result<SourceResponse,
     // The source must merge siblings with the same module.
     let mut remote = table.remote.clone();
     remote.identity = remote.identity.map(|base| format!("{base} {}", module_digest(&table.local)));
-    match worker.source()?.items(&remote, request).await {
-        Err(error) if error.code() == "cursor_expired" => {
-            Err(WorkerError::gap("the source no longer retains the changes after the checkpoint"))
-        }
+    send_to(worker, &remote, request).await
+}
+
+async fn send_to(
+    worker: &Worker,
+    table: &SourceTable,
+    request: SourceRequest,
+) -> Result<SourceResponse, WorkerError> {
+    match worker.source()?.items(table, request).await {
+        Err(error) if error.code() == "cursor_expired" => Err(WorkerError::gap(
+            "the source no longer retains the changes after the checkpoint, which is outside its \
+                 `changes` retention",
+        )),
         result => Ok(result?),
     }
 }
@@ -202,9 +238,48 @@ async fn save_checkpoint(worker: &Worker, checkpoint: &Checkpoint) -> Result<(),
     if worker.has_checkpoint(&state).await { Ok(()) } else { worker.save_checkpoint(state).await }
 }
 
-/// Fails with a gap if the table lags by more than the shorter change retention. Needs no source.
+/// Asks the source for a gap if the table lags by more than the source's retention, so that even a
+/// paused table reports one. Without a response, a likely gap is reported but not stored.
 pub(super) async fn check_lag(worker: &Worker) -> Result<(), WorkerError> {
-    Ok(load_checkpoint(worker).await?.check_lag(&worker.tables[0].local, worker.now_us())?)
+    let table = &worker.tables[0];
+    let checkpoint = load_checkpoint(worker).await?;
+    let is_exceeded = |retention_ms: &u64| checkpoint.lag_exceeds(*retention_ms, worker.now_us());
+    let local_retention_ms = table.local.definition.changes;
+    let last_known_ms = checkpoint.source_retention_ms.or(local_retention_ms);
+    let Some(retention_ms) = last_known_ms.filter(is_exceeded) else {
+        return Ok(());
+    };
+
+    // Other errors are reported when the worker starts.
+    match worker.describe(table).await {
+        // Release 0.4 skips purged tombstones silently, and holds them only for a two-way link.
+        Ok(source)
+            if source.nodes.is_none()
+                && source.inbound.is_empty()
+                && is_exceeded(&retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS)) =>
+        {
+            Err(WorkerError::gap("the table lagged by more than the source's `changes` retention"))
+        }
+        Ok(source) if source.definition.changes.as_ref().is_some_and(is_exceeded) => {
+            match send_to(worker, &table.remote, checkpoint.probe()).await {
+                Err(gap @ WorkerError::Gap(_)) => Err(gap),
+                _ => Ok(()),
+            }
+        }
+        // If the retention was raised here, it was probably raised at the source too.
+        Err(WorkerError::Source(error))
+            if !is_gone(&error) && local_retention_ms.as_ref().is_none_or(is_exceeded) =>
+        {
+            Err(WorkerError::Blocked(format!(
+                "the table lags by more than the `changes` retention of {}, and {error}; raise \
+                 `changes` at both sites. Replication resumes if the source returns with all \
+                 changes; otherwise add the replication again. If the source is lost, remove the \
+                 replication, which keeps tombstones until then",
+                format_duration(retention_ms)
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Reports to this node's tombstone GC how far the sources of all `workers` have applied its deletes.

@@ -1,18 +1,16 @@
-//! The stored progress of one table's replication, and the limit on its lag.
+//! The stored progress of one table's replication.
 
-use kinfold_causality::expiry::format_duration;
-use kinfold_cluster::catalog::Table;
 use serde::{Deserialize, Serialize};
 
-use super::PullError;
-use super::wire::Position;
+use super::wire::{Position, SourceRequest};
+use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 
 /// What the destination has applied. Times are in microseconds on its cluster clock.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub(super) position: Option<Position>,
-    /// The source table's `changes` setting, once known.
-    pub(super) source_retention_ms: Option<u64>,
+    /// The source table's `changes` setting when it was last reported.
+    pub source_retention_ms: Option<u64>,
     /// The source's change feed is applied up to this time.
     pub applied_until_us: u64,
     /// The source can no longer send a value that was deleted here before this time.
@@ -35,21 +33,31 @@ impl Checkpoint {
         self.position.as_ref().is_some_and(|position| position.scan.is_none())
     }
 
-    /// Returns the shorter change retention of the two tables, or `None` if neither is known.
-    pub fn max_lag_ms(&self, table: &Table) -> Option<u64> {
-        self.source_retention_ms.into_iter().chain(table.definition.changes).min()
+    /// Returns whether the lag exceeds `retention_ms`. That does not prove a gap: the table may be
+    /// idle, its retention may have been raised, or the clock may be wrong.
+    pub fn lag_exceeds(&self, retention_ms: u64, now_us: u64) -> bool {
+        now_us.saturating_sub(self.applied_until_us) / 1_000 > retention_ms
     }
 
-    /// Fails with [`PullError::Gap`] if the lag exceeds [`Self::max_lag_ms`].
-    pub fn check_lag(&self, table: &Table, now_us: u64) -> Result<(), PullError> {
-        let lag_ms = now_us.saturating_sub(self.applied_until_us) / 1_000;
-        match self.max_lag_ms(table) {
-            Some(max_lag_ms) if lag_ms > max_lag_ms => Err(PullError::Gap(format!(
-                "{} lagged by more than the `changes` retention of {}",
-                table.name,
-                format_duration(max_lag_ms)
-            ))),
-            _ => Ok(()),
+    /// Returns a request that the source rejects if it has discarded a change after this checkpoint.
+    pub fn probe(&self) -> SourceRequest {
+        let position = self.position.clone();
+        SourceRequest::List(position.map(|position| Position {
+            scan: None,
+            rescan: None,
+            ..position
+        }))
+    }
+
+    /// Marks the cursor as old if the source may have purged tombstones under its last known
+    /// retention. If that was raised too late, the source would otherwise assume that the destination
+    /// has seen those deletes.
+    pub(super) fn age_cursor(&mut self, now_us: u64) {
+        let may_miss_deletes = self.source_retention_ms.is_some_and(|retention_ms| {
+            self.lag_exceeds(retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS / 2), now_us)
+        });
+        if may_miss_deletes && let Some(position) = &mut self.position {
+            position.cursor.sources.iter_mut().for_each(|source| source.caught_up.at_us = 0);
         }
     }
 }

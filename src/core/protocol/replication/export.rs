@@ -8,10 +8,10 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::wire::{ListedItem, Position, SourceRequest, SourceResponse};
-use super::{LOCAL_TIMEOUT_MS, Site};
+use super::{CLOCK_TOLERANCE_US, LOCAL_TIMEOUT_MS, Site};
 use crate::changes::{
-    ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart, MAX_PAGE_ITEMS,
-    TOMBSTONE_EXTRA_RETENTION_MS,
+    CatchUpPoint, ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
+    MAX_PAGE_ITEMS, TOMBSTONE_EXTRA_RETENTION_MS,
 };
 use crate::effect::{ScanPage, ScanPageRequest, ScanPosition};
 use crate::message::{ItemRequest, Rejection, Response};
@@ -99,6 +99,12 @@ impl Export {
             Ok(page) => page,
             Err(rejection) => return ExportStep::Respond(Err(rejection)),
         };
+        // The log is pruned in periods, so a change can outlive the tombstone that it refers to.
+        if self.may_miss_deletes()
+            && page.items.iter().any(|item| item.state_hash == StateHash::EMPTY)
+        {
+            return ExportStep::Respond(Err(Rejection::CursorExpired));
+        }
         let unpurged = page.items.into_iter().filter(|item| item.state_hash != StateHash::EMPTY);
         self.listed.extend(unpurged.map(|item| ListedItem {
             key: item.key,
@@ -109,11 +115,23 @@ impl Export {
         if page.has_more && self.feed_pages < MAX_FEED_PAGES {
             return self.read_changes(ChangeFeedStart::After(page.cursor));
         }
-        let caught_up_us = page.cursor.sources.iter().map(|source| source.caught_up.at_us).min();
+        // A time from before the clock was set back says nothing about the age of the backlog.
+        let latest_us = self.started_us + LOCAL_TIMEOUT_MS * 1_000 + CLOCK_TOLERANCE_US;
+        let times = page.cursor.sources.iter().map(|source| source.caught_up.at_us);
+        let caught_up_us = times.map(|at_us| if at_us > latest_us { 0 } else { at_us }).min();
         self.backlog_us =
             page.has_more.then(|| self.started_us.saturating_sub(caught_up_us.unwrap_or(0)));
         self.position.cursor = page.cursor;
         self.scan()
+    }
+
+    /// Returns whether the request's cursor is too old to have passed every purged tombstone.
+    fn may_miss_deletes(&self) -> bool {
+        let retention_ms = self.site.table.definition.changes.unwrap_or(0);
+        self.position.cursor.sources.iter().any(|source| {
+            let now = CatchUpPoint { at_us: self.started_us, ..source.caught_up };
+            source.caught_up.is_within_retention(now, retention_ms) != Some(true)
+        })
     }
 
     fn scans_all_replicas(&self) -> bool {

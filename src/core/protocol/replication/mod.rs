@@ -14,11 +14,13 @@
 //! name, because an actor also has a random epoch.
 //!
 //! Guarantees: a cluster purges a tombstone only after each linked cluster has applied it, and
-//! after everything that they sent earlier has been applied here. A link that lags by more than the
-//! change retention fails, and then no longer holds tombstones back.
+//! after everything that they sent earlier has been applied here. A link holds tombstones back
+//! however long it lags, so only the source's change feed decides whether there is a gap. After a
+//! gap, both directions fail and release their tombstones.
 
 mod checkpoint;
 mod export;
+mod join;
 mod puller;
 pub mod wire;
 
@@ -45,6 +47,10 @@ const MAX_CHUNK_ITEMS: u64 = 32;
 
 /// Limit on the size of a chunk if all of its values have the table's maximum size.
 const MAX_CHUNK_BYTES: u64 = 32 << 20;
+
+/// How far a time may be in the future before the clock counts as set back. The nodes' estimates of
+/// the cluster time differ by less.
+const CLOCK_TOLERANCE_US: u64 = 1_000_000;
 
 /// A replicated table and its cluster, as one node sees them.
 #[derive(Clone)]

@@ -7,13 +7,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
+use super::join::join;
 use super::wire::{ListedItem, MAX_FETCH_ITEMS, Position, SourceRequest, SourceResponse};
-use super::{Checkpoint, Site};
+use super::{CLOCK_TOLERANCE_US, Checkpoint, Site};
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use crate::format::frame::MAX_FRAME_BYTES;
 use crate::message::{ItemOperation, ItemRequest, Response};
+use crate::replica::MAX_SIBLING_SET_BYTES;
 
 /// Maximum number of pages in the pipeline: one for each stage.
 const MAX_PAGES: usize = 4;
@@ -30,6 +34,14 @@ const BACKLOG_PER_CHUNK: usize = 256;
 
 /// Size of the sibling sets in a stage at which the stage before it stops.
 const MAX_STAGE_BYTES: usize = 16 << 20;
+
+/// Maximum size of an item with the siblings of both clusters. Replicas must be able to exchange it
+/// in one frame, after the smaller items of a page.
+const MAX_JOINED_BYTES: usize = MAX_FRAME_BYTES - (6 << 20);
+
+/// Size up to which a fetched item fits beside all siblings that local clients can write. A larger
+/// one is measured first, because the comparison may have failed or read an outdated state.
+const MAX_UNMEASURED_BYTES: usize = MAX_JOINED_BYTES - MAX_SIBLING_SET_BYTES;
 
 /// Interval between listings while the source changes. Adds to the lag, but batches the changes.
 const MIN_POLL_INTERVAL_US: u64 = 50_000;
@@ -58,6 +70,9 @@ pub enum PullError {
     Retry(String),
     /// Changes may have been missed, so both directions must stop until an operator intervenes.
     Gap(String),
+    /// The siblings of both clusters are too large for one item, and were not stored. The checkpoint
+    /// cannot pass the item until a client resolves the siblings in either cluster.
+    ItemTooLarge { key: ItemKey, bytes: usize, max_bytes: usize },
 }
 
 /// What the source reports about its table.
@@ -110,6 +125,10 @@ impl Stage {
         self.bytes >= MAX_STAGE_BYTES
     }
 
+    fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.in_flight.is_empty()
+    }
+
     fn may_start_chunk(&self) -> bool {
         let limit = self.queue.len().div_ceil(BACKLOG_PER_CHUNK).min(MAX_CONCURRENT_CHUNKS);
         self.in_flight.len() < limit
@@ -149,7 +168,11 @@ pub struct Puller {
     applied_items: u64,
     comparing: Stage,
     fetching: Stage,
+    /// Large items, which are joined with a quorum's current state before they are stored.
+    measuring: Stage,
     storing: Stage,
+    /// The first [`PullError::ItemTooLarge`]. It is returned once all other items are stored.
+    deferred_error: Option<PullError>,
     last_id: u64,
 }
 
@@ -168,7 +191,9 @@ impl Puller {
             applied_items: 0,
             comparing: Stage::default(),
             fetching: Stage::default(),
+            measuring: Stage::default(),
             storing: Stage::default(),
+            deferred_error: None,
             last_id: 0,
         }
     }
@@ -181,6 +206,11 @@ impl Puller {
     /// Returns the number of listed items that the checkpoint has passed since [`Self::new`].
     pub fn applied_items(&self) -> u64 {
         self.applied_items
+    }
+
+    /// Returns the number of pages that the checkpoint has passed since [`Self::new`].
+    pub fn applied_pages(&self) -> usize {
+        self.applied_pages
     }
 
     /// Returns when to call [`Self::poll`] if no response arrives; `u64::MAX` to wait for one.
@@ -205,9 +235,9 @@ impl Puller {
 
     /// Returns the requests that can start now, with their ids. Call this after every response.
     pub fn poll(&mut self, now_us: u64) -> Result<Vec<(u64, PullAction)>, PullError> {
-        self.checkpoint.check_lag(&self.site.table, now_us)?;
-        if self.pages.values().any(|page| now_us > page.requested_us + MAX_PAGE_AGE_US) {
-            return Err(PullError::Retry("applying a page of changes timed out".to_owned()));
+        self.check_pipeline(now_us)?;
+        if self.last_id == 0 {
+            self.checkpoint.age_cursor(now_us);
         }
         let mut actions = Vec::new();
         // The absolute difference keeps the puller running if the clock is set back.
@@ -238,6 +268,12 @@ impl Puller {
                 .map(|item| (item.listed.clone(), item.set.without_values_in(item.set.context())));
             actions.push((id, PullAction::Send(SourceRequest::Fetch(wanted.collect()))));
         }
+        if self.measuring.may_start_chunk() && !self.storing.is_full() {
+            let id = self.next_id();
+            let items = self.measuring.start(id, 1).iter();
+            let reads = items.map(|item| self.site.read(&item.listed.key, self.site.quorum()));
+            actions.push((id, PullAction::Execute(reads.collect())));
+        }
         while self.storing.may_start_chunk() {
             let id = self.next_id();
             let writes = self.storing.start(id, self.site.chunk_items()).iter().map(|item| {
@@ -249,6 +285,21 @@ impl Puller {
         Ok(actions)
     }
 
+    /// Fails if the pipeline's times are no longer valid, or if it cannot make further progress.
+    fn check_pipeline(&self, now_us: u64) -> Result<(), PullError> {
+        if self.last_listing_us > now_us + CLOCK_TOLERANCE_US {
+            return Err(PullError::Retry("the clock was set back".to_owned()));
+        }
+        if self.pages.values().any(|page| now_us > page.requested_us + MAX_PAGE_AGE_US) {
+            return Err(PullError::Retry("applying a page of changes timed out".to_owned()));
+        }
+        let stages = [&self.comparing, &self.fetching, &self.measuring, &self.storing];
+        match &self.deferred_error {
+            Some(error) if stages.into_iter().all(Stage::is_empty) => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns whether there is capacity for a fetch, and no reason to wait for more items.
     fn may_fetch(&self) -> bool {
         let Some(first) = self.fetching.queue.front() else {
@@ -258,6 +309,7 @@ impl Puller {
         let is_growing = comparing.any(|item| item.page_id == first.page_id);
         (!is_growing || self.fetching.queue.len() >= MAX_FETCH_ITEMS)
             && self.fetching.in_flight.len() < MAX_FETCHES
+            && !self.measuring.is_full()
             && !self.storing.is_full()
     }
 
@@ -285,8 +337,12 @@ impl Puller {
                 for mut item in items {
                     match sets.next() {
                         Some(Some(set)) => {
-                            item.set.sync(&set);
-                            self.storing.push(item);
+                            join(&mut item.set, &set);
+                            if item.set.max_encoded_bytes() > MAX_UNMEASURED_BYTES {
+                                self.measuring.push(item);
+                            } else {
+                                self.storing.push(item);
+                            }
                         }
                         Some(None) => self.complete(&item),
                         None => self.fetching.push(item),
@@ -344,6 +400,10 @@ impl Puller {
                     _ => self.fetching.push(item),
                 }
             }
+        } else if let Some(items) = self.measuring.finish(id) {
+            for (item, response) in items.into_iter().zip(responses) {
+                self.store_if_within_limit(item, response)?;
+            }
         } else if let Some(items) = self.storing.finish(id) {
             for (item, response) in items.iter().zip(responses) {
                 if let Response::Rejected(rejection) = response {
@@ -355,6 +415,25 @@ impl Puller {
             }
         }
         self.advance_checkpoint();
+        Ok(())
+    }
+
+    /// Queues a large item for storing, unless its join with the `local` state is too large.
+    fn store_if_within_limit(&mut self, mut item: Item, local: Response) -> Result<(), PullError> {
+        if let Response::Rejected(rejection) = local {
+            return Err(PullError::Retry(format!("failed to read a large item: {rejection}")));
+        }
+        if let Response::Siblings { set, .. } = local {
+            item.set.sync(&set);
+        }
+        let bytes = item.set.max_encoded_bytes();
+        if bytes <= MAX_JOINED_BYTES {
+            self.storing.push(item);
+        } else {
+            let key = item.listed.key;
+            let error = PullError::ItemTooLarge { key, bytes, max_bytes: MAX_JOINED_BYTES };
+            self.deferred_error.get_or_insert(error);
+        }
         Ok(())
     }
 
@@ -371,7 +450,8 @@ impl Puller {
         {
             let (page, checkpoint) = (first.remove(), &mut self.checkpoint);
             checkpoint.position = Some(page.position);
-            checkpoint.applied_until_us = page.applied_until_us.max(checkpoint.applied_until_us);
+            // The previous time may be later, but from a clock that was ahead.
+            checkpoint.applied_until_us = page.applied_until_us;
             checkpoint.purge_before_us = page.purge_before_us.unwrap_or(checkpoint.purge_before_us);
             self.applied_pages += 1;
             self.applied_items += page.item_count as u64;

@@ -135,6 +135,9 @@ impl Link {
                 self.last_activity = (now_ms, reason);
             }
             Err(PullError::Gap(reason)) => return Err(self.describe(&reason)),
+            Err(PullError::ItemTooLarge { .. }) => {
+                return Err(self.describe("an item is too large"));
+            }
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Runs a puller and its exports against clusters that are plain maps.
 
 mod model;
+mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -131,12 +132,21 @@ impl Link {
 
     /// Advances the clock by a second, and executes actions until there are none.
     fn run(&mut self, from: &mut Cluster, to: &mut Cluster) {
+        assert_eq!(self.try_run(from, to), Ok(()));
+    }
+
+    /// Replaces the puller, as its caller does after an error.
+    fn restart(&mut self, to: &Cluster) {
+        self.puller = Puller::new(to.site.clone(), self.puller.checkpoint().clone());
+    }
+
+    fn try_run(&mut self, from: &mut Cluster, to: &mut Cluster) -> Result<(), PullError> {
         self.now_us += SECOND_US;
         let mut actions = VecDeque::new();
         loop {
-            actions.extend(self.puller.poll(self.now_us).expect("no error"));
+            actions.extend(self.puller.poll(self.now_us)?);
             let result = match actions.pop_front() {
-                None => return,
+                None => return Ok(()),
                 Some((id, PullAction::Send(request))) => {
                     self.traffic.extend(wire::encode(&request));
                     let response = from.serve(request);
@@ -233,19 +243,6 @@ fn stalled_writes_stop_the_listing_the_checkpoint_and_tombstone_gc() {
     link.run(a, b);
     assert!(a.items == b.items);
     assert_eq!(link.puller.checkpoint().purge_before_us, 7);
-}
-
-#[test]
-fn lag_beyond_the_shorter_retention_is_a_gap() {
-    for (local_ms, retention_ms) in [(Some(60_000), 90_000), (Some(90_000), 60_000), (None, 60_000)]
-    {
-        let mut site = Cluster::new().site;
-        Arc::get_mut(&mut site.table).expect("not shared").definition.changes = local_ms;
-        let mut puller = Puller::new(site, Checkpoint::new(0));
-        puller.on_source_status(SourceStatus { retention_ms, reverse_applied_until_us: None }, 0);
-        assert!(puller.poll(60 * SECOND_US).is_ok());
-        assert!(matches!(puller.poll(61 * SECOND_US), Err(PullError::Gap(_))));
-    }
 }
 
 fn assert_pinned<T>(message: T, expected: &str)

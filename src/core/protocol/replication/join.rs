@@ -1,0 +1,35 @@
+//! Joins the states that two clusters have of one item.
+//!
+//! Clusters purge a tombstone at different times. A client that re-creates the item after one purge
+//! cannot supersede the tombstone, which would return from the other cluster as a sibling.
+//!
+//! Guarantees: the result differs from [`SiblingSet::sync`] only by such tombstones. Its context
+//! still covers them and the deleted values, so every replica that receives it drops both.
+
+use kinfold_causality::context::Context;
+use kinfold_causality::siblings::SiblingSet;
+
+use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+
+/// Merges the source's state of an item into the `local` one.
+pub(super) fn join(local: &mut SiblingSet, source: &SiblingSet) {
+    let removals = [purged_tombstones(local, source), purged_tombstones(source, local)];
+    local.sync(source);
+    for removal in removals.iter().flatten() {
+        local.sync(removal);
+    }
+}
+
+/// Returns deltas that remove the tombstones of `old`, if `new` was created after their purge: it
+/// shares no history with them, and they were old enough to purge when it was written.
+fn purged_tombstones(old: &SiblingSet, new: &SiblingSet) -> Vec<SiblingSet> {
+    if old.context().iter().any(|(actor, _)| new.context().max_counter(actor) > 0) {
+        return Vec::new();
+    }
+    let purged_before_us = new.newest_us().saturating_sub(TOMBSTONE_EXTRA_RETENTION_MS * 1_000);
+    old.siblings()
+        .filter(|(_, version)| version.is_tombstone() && version.written_at_us < purged_before_us)
+        .map(|(dot, version)| SiblingSet::delta(&Context::new(), dot, version.clone()))
+        .map(|delta| delta.without_versions())
+        .collect()
+}
