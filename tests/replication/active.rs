@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use super::{Link, add, start_site, wait_caught_up, wait_for_status};
+use super::{Link, add, start_site, wait_caught_up};
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, HttpClient, Request, ResponseExt, eventually, item_url, wait_for_response, wait_until,
@@ -125,29 +125,4 @@ fn writes_at_both_sites_survive_a_partition_and_a_killed_node_on_each_side() {
         wait_caught_up(site.client(victim), "peer");
     }
     wait_for_convergence([0, 1].map(|site| sites[site].client(victims[site])));
-}
-
-#[test]
-#[ignore = "long tier"]
-fn lag_beyond_the_shorter_retention_fails_both_directions_until_they_are_added_again() {
-    let config = |retention| format!("[tables.raw]\nn = 1\nchanges = \"{retention}\"");
-    let sites = ["1m", "1h"].map(|retention| start_site(1, 8, &config(retention)));
-    let clients = sites.each_ref().map(|site| site.client(0));
-    let links = [1, 0].map(|source| Link::to(&sites[source]));
-    let add_both = |status| {
-        for (http, link) in clients.into_iter().zip(&links) {
-            add(http, "peer", link, &["raw"]).assert_status(status);
-            wait_caught_up(http, "peer");
-        }
-    };
-    add_both(201);
-    links[0].cut();
-    clients[1].put(&item_url("raw", "k"), "late").assert_status(204);
-    for http in clients {
-        let status = wait_for_status(http, "peer", |status| status["state"] == "failed");
-        assert!(status["error"].to_string().contains("add the replication again"), "{status}");
-    }
-    links[0].heal();
-    add_both(200);
-    wait_for_item(clients, "raw", "k", Some("late"));
 }

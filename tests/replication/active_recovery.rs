@@ -145,7 +145,7 @@ fn cart_that_expired_at_one_site_keeps_its_products_if_the_other_extended_it() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "long tier"]
 fn oversized_item_is_named_and_replicates_after_its_siblings_are_resolved() {
     let sites = Sites::start("changes = '1h'\nmax_value_bytes = 16000000");
     let item = format!("{}?timeout_ms=30000", item_url("t", "big"));

@@ -159,7 +159,8 @@ fn restored_table_replaces_the_other_site_and_keeps_its_replicas() {
     assert!(report["tables"][0]["problems"].to_string().contains("not compared"), "{report}");
     assert_eq!(report["tables"][1]["items"], 1);
 
-    run(&east, &format!("restore {} --table accounts", backup.display())).assert_exit_code(0);
+    run(&east, &format!("restore {} --table accounts --as accounts", backup.display()))
+        .assert_exit_code(0);
     let add = format!("replication add dr --from {} --table accounts", west.nodes[0].endpoint());
     run(&east, &add).assert_stderr_contains("would undo a restore");
     run(&west, &format!("{} --yes", advised_command(&wait_failed(&west)))).assert_exit_code(0);

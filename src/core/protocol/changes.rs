@@ -274,7 +274,7 @@ pub struct ChangeRetention {
 impl ChangeRetention {
     /// Returns the sequence number to which a log that ends at `last_sequence` advances.
     ///
-    /// If the clock is behind the log, it cannot tell which numbers a restored disk has lost. The log
+    /// If the clock is behind the log, it does not bound the numbers that a rollback has lost. The log
     /// then skips an arbitrary distance, so that a cursor from before the restore almost certainly
     /// precedes the new changes or lies beyond the end of the log, which readers detect.
     pub fn advance_sequence(&self, last_sequence: u64) -> u64 {

@@ -21,6 +21,8 @@ use super::{Error, Replicator, WorkerError, active, comparison, resync, standby}
 
 /// Interval between comparisons with the source.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between the attempts of a blocked table, each of which may download a large item.
+const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a batch continues in the next step. On a slow link, a batch can take longer
 /// than the runner allows for one step.
 const MAX_BATCH_WAIT: Duration = Duration::from_secs(120);
@@ -109,6 +111,7 @@ impl Job for Workers {
         }
         match error {
             WorkerError::Paused(_) => Ok(Step::Idle(CHECK_INTERVAL)),
+            WorkerError::Blocked(_) => Ok(Step::Idle(BLOCKED_RETRY_INTERVAL)),
             error => Err(error.into()),
         }
     }

@@ -39,6 +39,11 @@ struct SourceTable {
     successor_version: u64,
 }
 
+enum Rejection {
+    OtherSuccessor,
+    OtherVersion,
+}
+
 #[derive(Clone, PartialEq, Hash, Debug)]
 struct Process {
     promoter: Promoter,
@@ -125,17 +130,19 @@ impl PromotionModel {
         table: &mut SourceTable,
         site: usize,
         change: ReadOnly,
-    ) -> Result<(u64, u64), Event> {
+    ) -> Result<(u64, u64), Rejection> {
         if self.has(Bug::SuccessorIgnored)
             || self.has(Bug::AbortIgnoresSuccessor) && !change.is_successor
         {
             table.successor.cluster = None;
         }
-        let successor =
-            table.successor.acquire(&site.to_string(), table.version).or(Err(Event::Denied))?;
+        let successor = table
+            .successor
+            .acquire(&site.to_string(), table.version)
+            .or(Err(Rejection::OtherSuccessor))?;
         let version = combined_version(table.successor_version, table.version);
         if change.version != Some(version) && !self.has(Bug::SourceIgnoresVersion) {
-            return Err(Event::Conflict);
+            return Err(Rejection::OtherVersion);
         }
         table.successor = successor;
         table.successor_version += 1;
@@ -147,11 +154,11 @@ impl PromotionModel {
         table: &mut SourceTable,
         process: &Process,
         change: ReadOnly,
-    ) -> Result<(), Event> {
+    ) -> Result<(), Rejection> {
         let (successor_version, version) =
             process.stalled.map_or_else(|| self.acquire(table, process.site, change), Ok)?;
         if version != table.version {
-            return Err(Event::Conflict);
+            return Err(Rejection::OtherVersion);
         }
         table.version += u64::from(table.is_read_only != change.is_set);
         table.is_read_only = change.is_set;
@@ -194,8 +201,10 @@ impl PromotionModel {
             }
             Action::SetReadOnly(table, change @ ReadOnly { is_set, is_successor, .. }) => {
                 let table = &mut state.source[table as usize];
-                if let Err(rejection) = self.set_read_only(table, process, change) {
-                    return rejection;
+                match self.set_read_only(table, process, change) {
+                    Err(Rejection::OtherSuccessor) => return Event::Denied,
+                    Err(Rejection::OtherVersion) => return Event::Conflict,
+                    Ok(()) => {}
                 }
                 table.is_confirmed = is_set && (table.is_confirmed || reaches_all_nodes);
                 state.standbys.iter_mut().for_each(|standby| standby.is_drained &= is_set);
@@ -368,6 +377,7 @@ impl Model for PromotionModel {
 
 const SMALL: PromotionModel =
     PromotionModel { tables: 1, standbys: 1, max_starts: 2, max_faults: 2, bug: None };
+const TWO_STANDBYS: PromotionModel = PromotionModel { standbys: 2, max_faults: 1, ..SMALL };
 
 fn check(model: PromotionModel) {
     let checker = model.checker().spawn_bfs().join();
@@ -382,7 +392,7 @@ fn two_promoters_leave_one_writable_site() {
 
 #[test]
 fn two_standbys_leave_one_writable_site() {
-    check(PromotionModel { standbys: 2, max_faults: 1, ..SMALL });
+    check(TWO_STANDBYS);
 }
 
 #[test]
@@ -406,8 +416,9 @@ fn model_finds_planted_bugs() {
         (Bug::AbortIgnoresSuccessor, AT_MOST_ONE),
         (Bug::AbortKeepsSuccessor, EVENTUALLY_ONE),
     ] {
-        let checker =
-            PromotionModel { bug: Some(bug), standbys: 2, max_faults: 1, ..SMALL }.checker();
+        let needs_rival = matches!(bug, Bug::SuccessorIgnored | Bug::AbortIgnoresSuccessor);
+        let model = if needs_rival { TWO_STANDBYS } else { SMALL };
+        let checker = PromotionModel { bug: Some(bug), ..model }.checker();
         let checker = checker.finish_when(HasDiscoveries::AnyOf([property].into()));
         assert!(checker.spawn_bfs().join().discovery(property).is_some(), "{bug:?}: {property}");
     }
