@@ -98,6 +98,7 @@ async fn pull(
     worker: Worker,
     id: u64,
     request: PullRequest,
+    is_promoting: bool,
 ) -> Result<(u64, PullResponse), WorkerError> {
     let table = table(&worker, id)?;
     let response = match worker.source()?.history(&table.remote, request).await {
@@ -118,7 +119,10 @@ async fn pull(
     };
     // A forced promotion must know of every TTL change that precedes these items.
     let has_items = !response.records.is_empty() || !response.items.is_empty();
-    if has_items && Ttl::of(&table.local.definition).attribute.is_some() {
+    let has_ttl = Ttl::of(&table.local.definition).attribute.is_some();
+    // Catching up with a source that has a successor must not look healthy.
+    let may_be_superseded = response.is_read_only && !is_promoting;
+    if has_items && has_ttl || may_be_superseded {
         comparison::refresh(&worker, &table).await?;
     }
     Ok((id, response))
@@ -219,9 +223,10 @@ impl Session {
     /// Pulls the next changes of all tables, and meanwhile applies earlier ones.
     pub async fn run_round(&mut self) -> Result<(), WorkerError> {
         let (worker, start_at) = (self.worker.clone(), self.next_round_at.max(Instant::now()));
+        let is_promoting = self.follower.state().promotion.is_some();
         let requests = self.follower.requests().into_iter();
         let pulls: Vec<_> =
-            requests.map(|(id, request)| pull(worker.clone(), id, request)).collect();
+            requests.map(|(id, request)| pull(worker.clone(), id, request, is_promoting)).collect();
         let pulls = async {
             sleep_until(start_at).await;
             Ok((worker.now_us(), run_all(pulls).await))
