@@ -225,10 +225,12 @@ async function measureSteadyState(rate) {
     await setPaused(false);
     await catchUpAll();
     const bytesBefore = linkBytes;
-    const [linked, lags] = await Promise.all([runClients('linked', rate), measureLag(round)]);
+    const linked = await runClients('linked', rate);
+    // The probes poll on the destination's cores, which would count as latency due to replication.
+    const [probed, lags] = await Promise.all([runClients('linked', rate), measureLag(round)]);
     await catchUpAll();
     bytes += linkBytes - bytesBefore;
-    writes += linked.writes + lags.length;
+    writes += linked.writes + probed.writes + lags.length;
     lagsMs.push(...lags);
     rounds.push([unlinked.p99Ms, linked.p99Ms]);
   }
