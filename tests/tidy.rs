@@ -26,7 +26,9 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("runtime/transport", &["base", "net"]),
     ("tools/backup", &["api", "base", "client", "reconcile"]),
     ("tools/bench", &["base", "client", "net"]),
+    ("tools/memory_cluster", &["base", "node", "reconcile", "store", "transport"]),
     ("tools/simulation", &["base", "reconcile", "store"]),
+    ("tools/site_simulation", &["base", "jobs", "memory-cluster", "node", "replication"]),
 ];
 
 /// Parts of the standard library that do I/O or are nondeterministic.
@@ -266,7 +268,8 @@ fn public_item_name(line: &str) -> Option<&str> {
 }
 
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
-const FOR_TESTS_OF_OTHER_CRATES: &[&str] = &["is_module_loaded", "revoke_in_legacy_format"];
+const FOR_TESTS_OF_OTHER_CRATES: &[&str] =
+    &["is_module_loaded", "revoke_in_legacy_format", "set_partitioned", "wait_for_job"];
 
 /// An item that only tests use must be marked `#[cfg(test)]` or removed.
 #[test]

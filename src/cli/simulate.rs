@@ -1,9 +1,11 @@
 //! `kinfold simulate`: runs deterministic cluster simulations with injected faults, searching for a
 //! seed that violates an invariant.
 //!
-//! Guarantees: each failing seed is shrunk and printed with the command that reproduces it. The
+//! Guarantees: each failing seed is printed with the command that reproduces it. The
 //! exit code is 0 only if no seed failed and, in a large sample of unmodified plans, every check
 //! ran at least once.
+
+mod sites;
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -21,6 +23,7 @@ use kinfold_simulation::faults::{FaultSet, UnknownFault};
 use kinfold_simulation::plan::{SimulationPlan, Tempo};
 use serde_json::{Value, json};
 
+use self::sites::SiteTotals;
 use super::GlobalArgs;
 use super::error::CliError;
 use super::output::Output;
@@ -44,6 +47,9 @@ const EXAMPLES: &str = "\
 Runs the real node code on a simulated network, disks and clocks. A seed always reproduces the
 same run. Hectic runs inject many faults within seconds; calm runs simulate ten minutes with
 production timing. In one seed of three, an operator follows the manual's procedures instead.
+
+With --sites, each seed has a second run, in which an operator promotes, recovers, restores
+and clones sites with standby tables. Only the seed and --sites determine that run.
 
 The report lists in how many seeds each check ran. With 200 seeds or more, and without
 --faults, --nodes, --sites, --operator and --minutes, a check that never ran fails the command.
@@ -87,7 +93,7 @@ pub struct SimulateArgs {
     /// Include a strict table in every cluster, regardless of the seed
     #[arg(long)]
     strict: bool,
-    /// Run 2 or 3 clusters that replicate their eventual tables over a faulty link
+    /// Run 2 or 3 clusters that replicate over a faulty link, with standbys and promotions
     #[arg(long, conflicts_with = "strict", value_parser = clap::value_parser!(u64).range(2..=3))]
     sites: Option<u64>,
     /// Number of seeds to run in parallel [default: the number of cores]
@@ -190,6 +196,13 @@ struct SimulationTotals {
     seed_count: u64,
     stats: RunResult,
     failed_runs: Vec<(u64, RunResult)>,
+    sites: SiteTotals,
+}
+
+impl SimulationTotals {
+    fn failure_count(&self) -> usize {
+        self.failed_runs.len() + self.sites.failures.len()
+    }
 }
 
 /// Runs `kinfold simulate`.
@@ -205,6 +218,7 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
         kinfold_causality::planted_bugs::enable_for_process(name);
     }
     explore::capture_panics();
+    sites::print_panics();
     let clock = SystemClock::new();
     let range = args.seed_range();
     let is_open_ended = args.seed.is_none() && args.seeds.is_none();
@@ -221,7 +235,8 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
     let failures: Vec<FailedSeed> = totals
         .failed_runs
         .iter()
-        .map(|(seed, result)| FailedSeed::shrink(*seed, args.plan(*seed), result))
+        .map(|(seed, result)| FailedSeed::shrink(*seed, args.plan(*seed), result, args.trace))
+        .chain(totals.sites.failures.iter().cloned())
         .collect();
     print_report(&output, &totals, &failures, elapsed_real_ms)?;
     if args.trace {
@@ -271,24 +286,30 @@ fn run_seeds(
                 return;
             }
             let result = explore::run_seed(seed, args.plan(seed));
+            // A seed that has already failed is reported only once.
+            let site_count = args.sites.filter(|_| result.violation.is_none());
+            let site_run = site_count.map(|site_count| sites::run_seed(seed, site_count));
             let mut totals = totals.lock().expect("no thread panics while holding the lock");
             totals.seed_count += 1;
             totals.stats.merge(&result);
             if result.violation.is_some() {
                 // Record the failed run; it is minimized and reported after the search.
                 totals.failed_runs.push((seed, result));
-                if totals.failed_runs.len() >= explore::MAX_FAILURES {
-                    should_stop.store(true, Ordering::Relaxed);
-                }
+            }
+            if let Some(run) = site_run {
+                totals.sites.add(run);
+            }
+            if totals.failure_count() >= explore::MAX_FAILURES {
+                should_stop.store(true, Ordering::Relaxed);
             }
             print_progress(&totals, elapsed_ms, time_limit_ms);
         }
     };
+    // This thread is inside a Tokio runtime, so it cannot run the one of a site simulation.
     std::thread::scope(|scope| {
-        for _ in 1..threads {
+        for _ in 0..threads {
             scope.spawn(worker);
         }
-        worker();
     });
     totals.into_inner().expect("no thread panics while holding the lock")
 }
@@ -305,37 +326,37 @@ fn print_progress(totals: &SimulationTotals, elapsed_ms: u64, time_limit_ms: Opt
         "\r{} s{limit_suffix}: {} seeds, {hours:.1} simulated hours, {} failed\x1b[K\r",
         elapsed_ms / 1000,
         totals.seed_count,
-        totals.failed_runs.len()
+        totals.failure_count()
     );
     // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
 }
 
-/// A seed whose simulation failed, with the minimized simulation plan and the command that
-/// reproduces the failure.
+/// A seed whose simulation failed, with the command that reproduces the failure.
+#[derive(Clone)]
 struct FailedSeed {
     seed: u64,
-    plan: SimulationPlan,
     description: String,
     command: String,
+    trace: Vec<String>,
 }
 
 impl FailedSeed {
-    fn shrink(seed: u64, plan: SimulationPlan, result: &RunResult) -> Self {
+    fn shrink(seed: u64, plan: SimulationPlan, result: &RunResult, records_trace: bool) -> Self {
         let violation = result.violation.as_ref().expect("a failed run has a violation");
         let plan = explore::shrink_plan(seed, plan, violation);
-        let rerun = explore::run_seed(seed, plan);
+        let rerun = explore::run_seed(seed, SimulationPlan { records_trace, ..plan });
         let description = rerun.violation.as_ref().unwrap_or(violation).to_string();
-        FailedSeed { seed, plan, description, command: explore::replay_command(seed, &plan) }
+        let command = explore::replay_command(seed, &plan);
+        FailedSeed { seed, description, command, trace: rerun.trace }
     }
 
     fn print_trace(&self, output: &Output) -> Result<(), CliError> {
-        let plan = SimulationPlan { records_trace: true, ..self.plan };
         if output.json {
             return Ok(());
         }
         output.line(&format!("\nseed {}: {}", self.seed, self.description))?;
-        for line in explore::run_seed(self.seed, plan).trace {
+        for line in &self.trace {
             output.line(&format!("  {line}"))?;
         }
         Ok(())
@@ -393,6 +414,8 @@ fn print_report(
             "checks": coverage.checks().collect::<BTreeMap<_, _>>(),
             "limits": coverage.limits().collect::<BTreeMap<_, _>>(),
             "exemptions": coverage.exemptions().collect::<BTreeMap<_, _>>(),
+            "procedures": totals.sites.procedures,
+            "remedies": totals.sites.remedies,
             "detection": {
                 "killed": percentiles_json(&detection.kill_detection_ms),
                 "silent": percentiles_json(&detection.silent_detection_ms),
@@ -432,6 +455,7 @@ fn print_report(
         "{} nodes wrongly marked down, {} because of a fault; {} pauses of up to 2 s",
         detection.false_positives, detection.fault_induced_suspicions, detection.short_pauses
     ))?;
+    totals.sites.print(output)?;
     for failure in failures {
         output.line(&format!("seed {} failed: {}", failure.seed, failure.description))?;
         output.line(&format!("  {}", failure.command))?;

@@ -97,6 +97,16 @@ fn simulate_reports_how_often_each_check_ran() {
 }
 
 #[test]
+fn simulate_with_sites_counts_the_procedures() {
+    let command = "simulate --seed 18 --sites 2 --tempo hectic --faults none";
+    let arguments: Vec<&str> = command.split(' ').collect();
+    let text = run_offline(&arguments).assert_exit_code(0).text();
+    assert!(text.contains("staggered-rollback 1"), "{text}");
+    let json = run_offline(&[&arguments[..], &["--json"]].concat()).assert_exit_code(0).json();
+    assert_eq!(json["procedures"]["staggered-rollback"], 1);
+}
+
+#[test]
 fn only_the_simulator_enables_a_planted_bug_from_the_environment() {
     if !planted_bugs::ARE_COMPILED_IN {
         return report_skipped("planted bugs need debug assertions");

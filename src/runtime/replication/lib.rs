@@ -18,6 +18,7 @@ pub mod definition;
 pub mod description;
 mod destination;
 mod error;
+pub mod memory_source;
 mod recovery;
 mod registry;
 pub mod resync;

@@ -136,7 +136,7 @@ async fn index_is_repaired_daily_and_after_a_member_is_removed() {
             cluster.kill(3);
             wait_until("d is removed", async || node.remove_member("d").await.is_ok()).await;
         } else {
-            clock.wall_offset.advance_ms(DAY_MS);
+            clock.step_ms(DAY_MS as i64);
             finish_despite_crashes(&mut cluster, "index_verification", seed).await;
         }
         wait_until("the index is correct", async || index_is_correct(&cluster.nodes[0]).await)

@@ -40,6 +40,8 @@ fn description_is_pinned_and_tolerates_later_settings() {
     });
     assert_eq!(assert_pinned::<TableDescription>(&pinned).format, FORMAT_VERSION);
     pinned["read_only_version"] = json!(3);
+    pinned["successor"] = json!("00000000000000cd");
+    pinned["nodes"] = json!(5);
     assert_pinned::<TableDescription>(&pinned);
     pinned["definition"]["from_a_later_release"] = json!(1);
     serde_json::from_value::<TableDescription>(pinned).expect("unknown settings are ignored");
@@ -70,6 +72,26 @@ fn stored_and_broadcast_formats_are_pinned() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn fields_that_release_0_4_lacks_are_pinned() {
+    assert_pinned::<Replication>(&json!({
+        "from": [], "ca": null, "source_cluster": "ab", "source_partitions": 8, "key": null,
+        "paused": true, "cluster": "cd", "is_inherited": true,
+        "tables": [{
+            "name": "t", "id": 1, "worker_id": 2, "mode": "standby", "generation": 3,
+            "source_generation": 4, "added_us": 5, "source_added_us": 6, "is_copied": true,
+            "failure": null, "has_created_table": true, "timeline": 7,
+            "comparison": {
+                "settings": ["history"], "source_ttl": null, "superseded": "s", "warning": "w",
+            },
+        }],
+    }));
+    assert_pinned::<Progress>(&json!({
+        "updated_us": 3, "applied_until_us": 4, "is_copying": false, "is_paused": false,
+        "error": "e", "warning": null, "is_blocked": true, "stalled_ms": 5,
+    }));
+}
+
 #[test]
 fn source_key_needs_the_cluster_secret_and_never_reuses_a_pad() {
     let (token, secrets) =
@@ -98,10 +120,11 @@ fn workers_are_spread_and_only_those_of_a_lost_node_move() {
 
 #[test]
 fn report_of_a_restarted_worker_does_not_reset_the_lag() {
-    let old = Progress { updated_us: 5, applied_until_us: 4, ..Progress::default() };
+    let advanced_at = Some(tokio::time::Instant::now());
+    let old = Progress { updated_us: 5, applied_until_us: 4, advanced_at, ..Progress::default() };
     let new = Progress { updated_us: 6, error: Some("unreachable".into()), ..Progress::default() };
     for (mut merged, other) in [(old.clone(), new.clone()), (new.clone(), old)] {
-        merged.merge(other);
-        assert_eq!(merged, Progress { applied_until_us: 4, ..new.clone() });
+        merged.merge(other, 1_000);
+        assert_eq!(merged, Progress { applied_until_us: 4, advanced_at, ..new.clone() });
     }
 }

@@ -2,27 +2,26 @@
 
 mod barrier;
 mod formats;
-mod link;
 mod promotion;
 mod workers;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use kinfold_base::clock::SeededRng;
 use kinfold_causality::id::ItemKey;
-use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use kinfold_cluster::catalog::{ChangeOutcome, TableDefinition};
 use kinfold_jobs::Runner;
-use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
+use kinfold_memory_cluster::{MemoryCluster, OnStart, Setup, wait_until};
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response as StrictResponse};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use self::link::Link;
 use crate::Replicator;
 use crate::definition::Replication;
+use crate::memory_source::{Link, Servers};
 use crate::setup::{self, ReplicationRequest, Requester};
 use crate::source::SourceConfig;
 
@@ -41,13 +40,28 @@ impl Requester for Administrator {
     fn log_change(&self, _: &Node, _: &str, _: &Result<ChangeOutcome, AdminError>) {}
 }
 
+/// Runs a replicator on each node, which reaches its source through `link`.
+fn start_replicators(servers: Servers, link: Link, seed: u64) -> OnStart {
+    let seeds = Mutex::new(SeededRng::from_seed(seed));
+    Box::new(move |node| {
+        let seed = seeds.lock().unwrap().next_u64();
+        let (link, client) = (link.clone(), Arc::downgrade(node));
+        let connector = Box::new(move |config| Ok(link.connect(client.clone(), &config)));
+        let replicator = Replicator::with_seed(node, None, connector, seed);
+        let mut runner = Runner::new(node);
+        replicator.start(node, &mut runner);
+        servers.register(node, &replicator);
+        Box::new(runner)
+    })
+}
+
 /// A source of one node, and a destination of three.
 struct Sites {
     source: MemoryCluster,
     destination: MemoryCluster,
     link: Link,
-    /// The latest replicator of each destination node, by name.
-    replicators: Arc<Mutex<BTreeMap<String, Arc<Replicator>>>>,
+    /// The nodes of the destination.
+    servers: Servers,
     table: &'static str,
     /// The source has the items with the keys below this number.
     item_count: u32,
@@ -56,25 +70,23 @@ struct Sites {
 impl Sites {
     /// Creates `table` at the source with a few items, and starts to replicate it.
     async fn start(table: &'static str, seed: u64) -> Self {
-        let source =
-            Setup { names: vec!["source"], partitions: 2, seed: !seed, ..Setup::default() };
+        let source_servers = Servers::default();
+        let link = Link::new(source_servers.clone(), Duration::from_millis(10));
+        let on_start = start_replicators(source_servers, link.clone(), !seed);
+        let source = Setup {
+            names: vec!["source"],
+            partitions: 2,
+            seed: !seed,
+            on_start,
+            ..Setup::default()
+        };
         let clock = source.clock.clone();
         let source = MemoryCluster::start(source).await;
-        let link = Link::new(&source.nodes[0]);
-        let replicators = Arc::<Mutex<BTreeMap<_, _>>>::default();
-        let on_start = Box::new({
-            let (link, replicators) = (link.clone(), replicators.clone());
-            move |node: &Arc<Node>| {
-                let replicator = Replicator::new(node, None, link.connector());
-                let mut runner = Runner::new(node);
-                replicator.start(node, &mut runner);
-                replicators.lock().unwrap().insert(node.name().to_owned(), replicator);
-                Box::new(runner) as _
-            }
-        });
+        let servers = Servers::default();
+        let on_start = start_replicators(servers.clone(), link.clone(), seed);
         let destination =
             MemoryCluster::start(Setup { seed, clock, on_start, ..Setup::default() }).await;
-        let mut sites = Sites { source, destination, link, replicators, table, item_count: 0 };
+        let mut sites = Sites { source, destination, link, servers, table, item_count: 0 };
 
         let settings = match table {
             STRICT => json!({"consistency": "strict", "history": "1h"}),
@@ -96,7 +108,10 @@ impl Sites {
     /// Returns a destination node and its replicator.
     fn node(&self, index: usize) -> (Arc<Node>, Arc<Replicator>) {
         let node = &self.destination.nodes[index];
-        (node.clone(), self.replicators.lock().unwrap()[node.name()].clone())
+        let mut servers = self.servers.running().into_iter();
+        let server =
+            servers.find(|server| server.node.name() == node.name()).expect("it is running");
+        (server.node, server.replicator)
     }
 
     /// Returns the replication as a node has cached it, or `None` before its first read.

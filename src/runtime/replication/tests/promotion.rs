@@ -3,8 +3,8 @@
 use kinfold_strict::standby::checkpoint::Promotion;
 use kinfold_strict::standby::promotion::{Action, Goal, Outcome, ReadOnly};
 
-use super::link::Traffic;
 use super::*;
+use crate::memory_source::Traffic;
 use crate::standby::promote;
 use crate::standby::promotion::Driver;
 use crate::worker::{Worker, WorkerSpec};

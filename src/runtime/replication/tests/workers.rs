@@ -2,9 +2,9 @@
 
 use kinfold_protocol::jobs::{JobState, JobStatus};
 
-use super::link::Traffic;
 use super::*;
 use crate::Error;
+use crate::memory_source::Traffic;
 
 impl Sites {
     /// Waits until the worker's job satisfies `condition`. Returns its node and its status.

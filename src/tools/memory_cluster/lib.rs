@@ -7,21 +7,21 @@ pub mod modules;
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kinfold_base::clock::{Clock, ManualClock, Now, SeededRng};
+use kinfold_base::clock::{Clock, Now, SeededRng};
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
-use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+use kinfold_cluster::membership::{GossipTiming, MembershipRecord, NodeIdentity};
 use kinfold_node::{Node, NodeServices};
 use kinfold_protocol::effect::{Address, Input, StoreRequest};
 use kinfold_protocol::jobs::JobStatus;
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_protocol::message::Message;
 use kinfold_store::Store;
-use kinfold_store::memory::MemoryStore;
+use kinfold_store::memory::{MemoryStore, STRICT_FILE_INDEX, StoreSnapshot};
 use kinfold_transport::Transport;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -43,24 +43,32 @@ pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> b
     assert!(timeout(WAIT_TIMEOUT, wait).await.is_ok(), "timed out waiting until {description}");
 }
 
-/// Tokio's clock, with an offset of the wall-clock time that a test can advance.
+/// Tokio's clock, with a wall-clock time that can be stepped.
 #[derive(Clone)]
 pub struct VirtualClock {
     started_at: Instant,
-    pub wall_offset: ManualClock,
+    wall_offset_ms: Arc<AtomicI64>,
+}
+
+impl VirtualClock {
+    /// Moves the wall-clock time forward or back.
+    pub fn step_ms(&self, delta_ms: i64) {
+        self.wall_offset_ms.fetch_add(delta_ms, Ordering::Relaxed);
+    }
 }
 
 impl Default for VirtualClock {
     fn default() -> Self {
-        VirtualClock { started_at: Instant::now(), wall_offset: ManualClock::default() }
+        VirtualClock { started_at: Instant::now(), wall_offset_ms: Arc::default() }
     }
 }
 
 impl Clock for VirtualClock {
     fn now(&self) -> Now {
         let monotonic_ms = self.started_at.elapsed().as_millis() as u64 + 1;
+        let offset_ms = self.wall_offset_ms.load(Ordering::Relaxed);
         Now {
-            wall_us: (START_TIME_MS + monotonic_ms) * 1_000 + self.wall_offset.now().wall_us,
+            wall_us: (START_TIME_MS + monotonic_ms).saturating_add_signed(offset_ms) * 1_000,
             monotonic_ms,
         }
     }
@@ -129,6 +137,16 @@ struct Host {
     process: Option<(Arc<Endpoint>, Box<dyn Any + Send + Sync>)>,
 }
 
+impl Host {
+    fn membership(&self) -> Option<MembershipRecord> {
+        let bytes = self.store.read_metadata(MEMBERSHIP_RECORD).expect("a readable store")?;
+        Some(Machine::decode_membership_record(&bytes).expect("a valid record"))
+    }
+}
+
+/// A copy of a node's disk.
+pub struct DiskSnapshot(StoreSnapshot);
+
 /// A cluster whose nodes can be killed and restarted.
 pub struct MemoryCluster {
     /// The latest process of each node, in the order of [`Setup::names`].
@@ -144,13 +162,32 @@ fn address(name: &str) -> Address {
 }
 
 impl MemoryCluster {
+    fn without_nodes(setup: Setup) -> Self {
+        let (rng, network) = (SeededRng::from_seed(setup.seed), Arc::default());
+        MemoryCluster { nodes: Vec::new(), hosts: Vec::new(), network, rng, setup }
+    }
+
     /// Starts the nodes, which have not formed a cluster yet.
     pub fn new(setup: Setup) -> Self {
-        let (rng, network) = (SeededRng::from_seed(setup.seed), Arc::default());
-        let mut cluster =
-            MemoryCluster { nodes: Vec::new(), hosts: Vec::new(), network, rng, setup };
+        let mut cluster = MemoryCluster::without_nodes(setup);
         cluster.setup.names.clone().into_iter().for_each(|name| cluster.add_node(name));
         cluster
+    }
+
+    /// Starts copies of this cluster's disks as `--as-new-cluster NAME` does. `setup` must have the
+    /// same node names.
+    pub fn fork(&self, name: &str, setup: Setup) -> Self {
+        let mut clone = MemoryCluster::without_nodes(setup);
+        for (index, host) in self.hosts.iter().enumerate() {
+            let store = Arc::new(MemoryStore::new(0));
+            store.restore(host.store.snapshot());
+            clone.hosts.push(Host { store, modules: host.modules.clone(), process: None });
+            let mut membership = host.membership().expect("the node has started");
+            assert!(membership.fork_cluster(name), "the node belongs to no cluster");
+            let node = clone.start_process(index, Some(membership));
+            clone.nodes.push(node);
+        }
+        clone
     }
 
     /// Starts a node with an empty disk.
@@ -160,7 +197,7 @@ impl MemoryCluster {
         }
         let store = Arc::new(MemoryStore::new(self.rng.next_u64()));
         self.hosts.push(Host { store, modules: Arc::default(), process: None });
-        let node = self.start_process(self.nodes.len());
+        let node = self.start_process(self.nodes.len(), None);
         self.nodes.push(node);
     }
 
@@ -232,10 +269,38 @@ impl MemoryCluster {
     /// Starts a killed node from its disk.
     pub fn restart(&mut self, index: usize) {
         assert!(self.hosts[index].process.is_none(), "the node is running");
-        self.nodes[index] = self.start_process(index);
+        self.nodes[index] = self.start_process(index, self.hosts[index].membership());
     }
 
-    fn start_process(&mut self, index: usize) -> Arc<Node> {
+    /// Copies a node's disk.
+    pub fn snapshot(&self, index: usize) -> DiskSnapshot {
+        DiskSnapshot(self.hosts[index].store.snapshot())
+    }
+
+    /// Replaces a killed node's disk with an earlier copy.
+    pub fn roll_back(&mut self, index: usize, snapshot: DiskSnapshot) {
+        self.hosts[index].store.restore(snapshot.0);
+    }
+
+    /// Restarts each node that has detected a rollback of its Raft state, without that state. The
+    /// server does this every second.
+    pub fn restart_outdated_nodes(&mut self) {
+        for index in 0..self.nodes.len() {
+            if self.hosts[index].process.is_none() || !self.nodes[index].is_strict_outdated() {
+                continue;
+            }
+            self.kill(index);
+            let mut disk = self.snapshot(index);
+            let empty = MemoryStore::new(self.rng.next_u64()).snapshot();
+            disk.0.restore_file(STRICT_FILE_INDEX, &empty);
+            self.roll_back(index, disk);
+            let mut membership = self.hosts[index].membership();
+            membership.iter_mut().for_each(MembershipRecord::mark_data_lost);
+            self.nodes[index] = self.start_process(index, membership);
+        }
+    }
+
+    fn start_process(&mut self, index: usize, membership: Option<MembershipRecord>) -> Arc<Node> {
         let (Setup { names, clock, latency, .. }, host) = (&self.setup, &mut self.hosts[index]);
         let (name, store, latency) = (names[index], host.store.clone(), *latency);
         let identity = NodeIdentity {
@@ -254,12 +319,11 @@ impl MemoryCluster {
             node: identity.node,
             is_killed: false.into(),
         });
-        let record = store.read_metadata(MEMBERSHIP_RECORD).expect("a readable store");
         let mut rng = SeededRng::from_seed(self.rng.next_u64());
         let (mut machine, mut effects) = Machine::new(
             identity,
             GossipTiming::default(),
-            record.map(|bytes| Machine::decode_membership_record(&bytes).expect("a valid record")),
+            membership,
             store.incarnation(),
             clock.now(),
             Box::new(move || rng.next_u64()),
