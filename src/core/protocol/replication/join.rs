@@ -20,6 +20,21 @@ pub(super) fn join(local: &mut SiblingSet, source: &SiblingSet) {
     }
 }
 
+/// Returns whether storing `joined` truncates the record that one of the source's siblings was
+/// superseded. The source would then keep that sibling, and never learn why this cluster lacks it.
+pub(super) fn forgets_superseded_sibling(
+    joined: &SiblingSet,
+    source: &SiblingSet,
+    max_actors: usize,
+) -> bool {
+    if joined.context().iter().count() <= max_actors {
+        return false;
+    }
+    let mut stored = joined.clone();
+    stored.truncate(max_actors);
+    source.siblings().any(|(dot, _)| !stored.context().covers(dot))
+}
+
 /// Returns deltas that remove the tombstones of `old`, if `new` was created after their purge: it
 /// shares no history with them, and they were old enough to purge when it was written.
 fn purged_tombstones(old: &SiblingSet, new: &SiblingSet) -> Vec<SiblingSet> {

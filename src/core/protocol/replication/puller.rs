@@ -11,7 +11,7 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
-use super::join::join;
+use super::join::{forgets_superseded_sibling, join};
 use super::wire::{ListedItem, MAX_FETCH_ITEMS, Position, SourceRequest, SourceResponse};
 use super::{CLOCK_TOLERANCE_US, Checkpoint, Site};
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
@@ -101,6 +101,8 @@ struct Item {
     listed: ListedItem,
     /// Empty at first, then the local state, and finally its join with the source's.
     set: SiblingSet,
+    /// Whether to fetch the item again once it is stored; see [`forgets_superseded_sibling`].
+    needs_refetch: bool,
 }
 
 /// The items that wait for one kind of request, and those whose request is in flight.
@@ -338,6 +340,9 @@ impl Puller {
                     match sets.next() {
                         Some(Some(set)) => {
                             join(&mut item.set, &set);
+                            let max_actors = self.site.table.definition.max_actors as usize;
+                            item.needs_refetch =
+                                forgets_superseded_sibling(&item.set, &set, max_actors);
                             if item.set.max_encoded_bytes() > MAX_UNMEASURED_BYTES {
                                 self.measuring.push(item);
                             } else {
@@ -379,7 +384,12 @@ impl Puller {
         };
         self.pages.insert(listing.id, page);
         for listed in items {
-            self.comparing.push(Item { page_id: listing.id, listed, set: SiblingSet::new() });
+            self.comparing.push(Item {
+                page_id: listing.id,
+                listed,
+                set: SiblingSet::new(),
+                needs_refetch: false,
+            });
         }
     }
 
@@ -405,13 +415,17 @@ impl Puller {
                 self.store_if_within_limit(item, response)?;
             }
         } else if let Some(items) = self.storing.finish(id) {
-            for (item, response) in items.iter().zip(responses) {
+            for (item, response) in items.into_iter().zip(responses) {
                 if let Response::Rejected(rejection) = response {
                     return Err(PullError::Retry(format!(
                         "failed to store a replicated item: {rejection}"
                     )));
                 }
-                self.complete(item);
+                if item.needs_refetch {
+                    self.fetching.push(Item { set: SiblingSet::new(), ..item });
+                } else {
+                    self.complete(&item);
+                }
             }
         }
         self.advance_checkpoint();

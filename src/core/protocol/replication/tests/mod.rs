@@ -50,7 +50,9 @@ impl Cluster {
 
     fn write(&mut self, key: &[u8], set: &SiblingSet) {
         let key = ItemKey::new(self.site.table.id, key, None);
-        self.items.entry(key.clone()).or_default().sync(set);
+        let stored = self.items.entry(key.clone()).or_default();
+        stored.sync(set);
+        stored.truncate(self.site.table.definition.max_actors as usize);
         self.log.push(key);
     }
 

@@ -142,3 +142,23 @@ fn tombstone_becomes_a_sibling_only_of_concurrent_writes() {
         }
     }
 }
+
+#[test]
+fn clusters_agree_after_a_replicated_write_truncates_the_context() {
+    let (a, b) = (&mut Cluster::new(), &mut Cluster::new());
+    let (mut to_b, mut to_a) = (Link::new(a, b), Link::new(b, a));
+    let value = || Some(Bytes::from_static(b"v"));
+    let old = write(1, &SiblingSet::new(), value(), 1);
+    a.write(b"k", &old);
+    b.write(b"k", &write(2, &old, value(), 2));
+    to_b.run(a, b);
+    // These actors displace the old one from `b`'s context, before `a` learns that it is superseded.
+    for node in 3..3 + u64::from(a.site.table.definition.max_actors) {
+        a.write(b"k", &write(node, &SiblingSet::new(), value(), node));
+    }
+    to_b.run(a, b);
+    let stored = first_item(b);
+    assert!(first_item(a).siblings().all(|(dot, _)| stored.context().covers(dot)));
+    to_a.run(b, a);
+    assert_eq!(first_item(a), first_item(b));
+}
