@@ -95,7 +95,6 @@ fn discarded_changes_fail_both_directions_until_they_are_added_again() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn site_that_is_rolled_back_recovers_its_writes_from_the_other_site() {
     let sites = Sites::start("changes = '1h'\nreconciler = 'pn-counter'");
     let [east, west] = sites.clients();
@@ -125,7 +124,6 @@ fn site_that_is_rolled_back_recovers_its_writes_from_the_other_site() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn cart_that_expired_at_one_site_keeps_its_products_if_the_other_extended_it() {
     let sites = Sites::start("changes = '1h'\nreconciler = 'or-cart'");
     let ([east, west], cart) = (sites.clients(), item_url("t", "k"));
