@@ -72,7 +72,7 @@ pub struct Args {
     #[arg(long, default_value_t = 2)]
     rounds: usize,
     /// Kinds of background work to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_values = ["trees", "hints", "filling", "reaping", "expiring", "join"])]
+    #[arg(long, value_enum, value_delimiter = ',', default_values = ["hints", "filling", "reaping", "expiring", "join"])]
     work: Vec<BackgroundWork>,
 }
 
@@ -183,7 +183,7 @@ impl Bench<'_> {
     /// Loads the items, finds the peak throughput and runs all rounds.
     fn measure_rounds(&mut self) -> Vec<Round> {
         let Bench { args, work, .. } = *self;
-        eprintln!("{work:?}: loading {} items", work.key_count(args.keys));
+        eprintln!("{work:?}: loading {} items", args.keys);
         self.run_load("--load-only --connections 96");
         self.wait_until_idle();
         let [get_rate, put_rate] = ["get", "put"].map(|workload| {
@@ -214,7 +214,7 @@ impl Bench<'_> {
 
     /// Runs `kinfold bench` against the healthy nodes and returns its report.
     fn run_load(&self, flags: &str) -> Value {
-        let keys = self.work.key_count(self.args.keys);
+        let keys = self.args.keys;
         let flags = format!("--table raw --keys {keys} --warmup 1 --threads 1 {flags}");
         harness::run_load(&self.cluster.nodes[..FAULTY_NODE], &flags)
     }
@@ -257,14 +257,10 @@ impl Bench<'_> {
         });
     }
 
-    /// Waits until no background work metric changes. Tree building is ignored in the tombstone GC
-    /// and TTL scenarios, where row scans run continuously.
+    /// Waits until no background work metric changes.
     fn wait_until_idle(&self) {
         assert!(self.cluster.wait_healthy());
-        let mut kinds = BackgroundWork::value_variants().to_vec();
-        if matches!(self.work, BackgroundWork::Reaping | BackgroundWork::Expiring) {
-            kinds.retain(|kind| kind.metric() != BackgroundWork::Trees.metric());
-        }
+        let kinds = BackgroundWork::value_variants();
         let progress = || kinds.iter().map(|&kind| self.progress(kind)).collect::<Vec<_>>();
         wait_until("background work finishes", || {
             let before = progress();
@@ -277,7 +273,6 @@ impl Bench<'_> {
     fn start_work(&mut self, put_rate: f64) -> Option<BackgroundProcess> {
         let faulty_node = &self.cluster.nodes[FAULTY_NODE];
         match self.work {
-            BackgroundWork::Trees => {}
             BackgroundWork::Hints => {
                 faulty_node.kill9();
                 let timing = format!("--rate {} --seconds {}", 2.0 * put_rate, self.args.seconds);

@@ -48,8 +48,58 @@ pub fn number(report: &Value, pointer: &str) -> f64 {
 
 /// Returns the total CPU time of all nodes so far.
 pub fn cpu_seconds(cluster: &Cluster) -> f64 {
-    let of_node = |node: &Node| kinfold_bench::cpu_seconds(node.pid()).expect("read CPU time");
-    cluster.nodes.iter().map(of_node).sum()
+    Usage::of(&cluster.nodes).cpu_seconds
+}
+
+/// The resources that some nodes have used.
+#[derive(Clone, Copy, Default)]
+pub struct Usage {
+    pub cpu_seconds: f64,
+    /// The bytes of all read calls, whether the page cache, the disk or a socket served them.
+    pub read_bytes: f64,
+    pub disk_read_bytes: f64,
+    pub disk_written_bytes: f64,
+}
+
+impl Usage {
+    /// Returns the total of these nodes since their processes started.
+    pub fn of(nodes: &[Node]) -> Self {
+        let io_total = |field: &str| {
+            let of_node = |node: &Node| {
+                let text = std::fs::read_to_string(format!("/proc/{}/io", node.pid()))
+                    .expect("I/O accounting");
+                let value = text
+                    .lines()
+                    .find_map(|line| line.strip_prefix(field)?.trim().parse::<f64>().ok());
+                value.expect("a counter")
+            };
+            nodes.iter().map(of_node).sum()
+        };
+        let cpu_seconds =
+            |node: &Node| kinfold_bench::cpu_seconds(node.pid()).expect("read CPU time");
+        Usage {
+            cpu_seconds: nodes.iter().map(cpu_seconds).sum(),
+            read_bytes: io_total("rchar:"),
+            disk_read_bytes: io_total("read_bytes:"),
+            disk_written_bytes: io_total("write_bytes:"),
+        }
+    }
+
+    /// Returns what the nodes use while `run` is called, and its result.
+    pub fn during<T>(nodes: &[Node], run: impl FnOnce() -> T) -> (Self, T) {
+        let (before, result) = (Usage::of(nodes), run());
+        (Usage::of(nodes).minus(before), result)
+    }
+
+    /// Returns the difference between two totals.
+    pub fn minus(self, other: Usage) -> Self {
+        Usage {
+            cpu_seconds: self.cpu_seconds - other.cpu_seconds,
+            read_bytes: self.read_bytes - other.read_bytes,
+            disk_read_bytes: self.disk_read_bytes - other.disk_read_bytes,
+            disk_written_bytes: self.disk_written_bytes - other.disk_written_bytes,
+        }
+    }
 }
 
 /// Measures the CPU use of all nodes during the next `period`, in percent of one core.

@@ -8,8 +8,10 @@
 mod common;
 
 mod background;
+mod baseline;
 mod changes;
 mod harness;
+mod large_node;
 mod overload;
 mod strict;
 
@@ -34,8 +36,12 @@ struct Args {
 enum Benchmark {
     /// Measure the effect of background work on client latency
     Background(background::Args),
+    /// Compare the cost of a write with that of another binary
+    Baseline(baseline::Args),
     /// Measure the cost of the change feed
     Changes(changes::Args),
+    /// Measure how the cost of restarts, repair, expiry, backups and drops grows with the data
+    LargeNode(large_node::Args),
     /// Measure goodput under overload
     Overload(overload::Args),
     /// Measure the cost and the failover time of strict tables
@@ -46,7 +52,9 @@ fn main() {
     let Args { benchmark, server, .. } = Args::parse();
     match benchmark {
         Some(Benchmark::Background(args)) => background::run(&args, &server),
+        Some(Benchmark::Baseline(args)) => baseline::run(&args, &server),
         Some(Benchmark::Changes(args)) => changes::run(&args, &server),
+        Some(Benchmark::LargeNode(args)) => large_node::run(&args, &server),
         Some(Benchmark::Overload(args)) => overload::run(&args, &server),
         Some(Benchmark::Strict(args)) => strict::run(&args, &server),
         // A plain `cargo bench` runs every benchmark target, and must not fail here.

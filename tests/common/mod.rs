@@ -16,6 +16,7 @@ mod priority;
 mod reaper;
 mod shared;
 pub mod signals;
+pub mod trees;
 mod wait;
 
 use std::collections::BTreeMap;

@@ -99,7 +99,7 @@ fn fast_clock_does_not_expire_items_early() {
         let url = format!("{path}{node}?expires=1h&w=all");
         cluster.client(node).put(&url, "value").assert_status(204);
     }
-    // Wait for each node's background scan, which would remove any rows that it considers expired.
+    // Wait for each node to reload its trees, after which it looks for rows that it considers expired.
     let partitions_scanned =
         |node: usize| cluster.nodes[node].metric("kinfold_partitions_derived_total") as u64;
     let partitions =
@@ -107,7 +107,7 @@ fn fast_clock_does_not_expire_items_early() {
             .as_u64()
             .expect("a number");
     let before: Vec<u64> = (0..3).map(partitions_scanned).collect();
-    wait_until("every node has scanned all partitions", || {
+    wait_until("every node has reloaded all partitions", || {
         (0..3).all(|node| partitions_scanned(node) >= before[node] + partitions)
     });
     for (node, key) in (0..3).flat_map(|node| (0..3).map(move |key| (node, key))) {

@@ -34,6 +34,7 @@ mod runbooks;
 mod shim;
 mod startup;
 mod stored_keys;
+mod stored_trees;
 mod strict;
 mod strict_faults;
 mod table_creation;

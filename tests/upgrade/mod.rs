@@ -16,5 +16,6 @@ mod next_release;
 mod release;
 mod rolling;
 mod scans_and_batches;
+mod stored_trees;
 mod strict;
 mod strict_rolling;

@@ -5,11 +5,9 @@ use clap::ValueEnum;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum BackgroundWork {
-    /// Merkle tree rebuilding, which runs every ten anti-entropy intervals
-    Trees,
     /// Hinted handoff to a node that was down
     Hints,
-    /// Merkle tree building on a restarted node that missed no writes
+    /// Merkle tree recovery on a restarted node that missed no writes
     Return,
     /// Rebuilding a node that lost its disk
     Filling,
@@ -33,7 +31,7 @@ impl BackgroundWork {
     /// Returns the metric that counts this work's progress when summed over all nodes.
     pub fn metric(self) -> &'static str {
         match self {
-            BackgroundWork::Trees | BackgroundWork::Return => "kinfold_partitions_derived_total",
+            BackgroundWork::Return => "kinfold_partitions_derived_total",
             BackgroundWork::Hints => "kinfold_hints_delivered_total",
             BackgroundWork::Filling | BackgroundWork::Join => {
                 "kinfold_exchange_rows_total{direction=\"received\"}"
@@ -61,15 +59,6 @@ impl BackgroundWork {
         }
     }
 
-    /// Returns the number of items to load. The number is capped for tombstone GC, so that a full
-    /// row scan fits in the ten-second anti-entropy interval.
-    pub fn key_count(self, requested: u64) -> u64 {
-        match self {
-            BackgroundWork::Reaping => requested.min(50_000),
-            _ => requested,
-        }
-    }
-
     /// Returns true if the work is caused by a client exceeding its rate limit.
     pub fn exceeds_rate_limit(self) -> bool {
         matches!(self, BackgroundWork::Greedy | BackgroundWork::GreedyEverywhere)
@@ -77,7 +66,7 @@ impl BackgroundWork {
 
     pub fn unit(self) -> &'static str {
         match self {
-            BackgroundWork::Trees | BackgroundWork::Return => "partitions",
+            BackgroundWork::Return => "partitions",
             BackgroundWork::Hints => "hints",
             BackgroundWork::Filling | BackgroundWork::Join => "rows",
             BackgroundWork::Reaping => "deletions",
@@ -92,11 +81,10 @@ impl BackgroundWork {
     /// interfering.
     pub fn config(self) -> &'static str {
         match self {
-            BackgroundWork::Trees => "exchange_interval = \"6s\"\n",
-            BackgroundWork::Expiring => "exchange_interval = \"1s\"\n",
-            BackgroundWork::Reaping => "exchange_interval = \"10s\"\nreap_after = \"10s\"\n",
+            BackgroundWork::Reaping => "exchange_interval = \"10m\"\nreap_after = \"10s\"\n",
             BackgroundWork::Hints
             | BackgroundWork::Return
+            | BackgroundWork::Expiring
             | BackgroundWork::Filling
             | BackgroundWork::Join
             | BackgroundWork::Backup

@@ -21,8 +21,10 @@ pub enum Limit {
     TransferRows,
     /// Value bytes per repair message.
     TransferBytes,
-    /// Rows per page when a tree is built, or misplaced rows are listed.
+    /// Rows per step when a store's rows are indexed, scrubbed or listed for removal.
     LeafScanRows,
+    /// Entries that a store's leaf index buffers in memory.
+    BufferedLeaves,
     /// Rows that a replica visits per range scan request.
     RangeScanRows,
     /// Hints per delivery.

@@ -66,14 +66,19 @@ fn digest(parts: &[&[u8]]) -> u128 {
     u128::from_be_bytes(bytes)
 }
 
+/// Returns the hash of an item key, which determines its bucket at every width.
+pub fn key_hash(key: &ItemKey) -> u128 {
+    digest(&[key.as_bytes()])
+}
+
 /// Returns the index of the item key's leaf bucket in a Merkle tree with `width` buckets.
 pub fn bucket_of(key: &ItemKey, width: u32) -> u32 {
-    (digest(&[key.as_bytes()]) % u128::from(width)) as u32
+    (key_hash(key) % u128::from(width)) as u32
 }
 
 /// Computes an item's Merkle leaf hash from the hash of the item key and the hash of the item's
 /// state.
-fn leaf_hash(key_hash: u128, state_hash: StateHash) -> u128 {
+pub fn leaf_hash(key_hash: u128, state_hash: StateHash) -> u128 {
     digest(&[&key_hash.to_be_bytes(), &state_hash.0])
 }
 
@@ -146,23 +151,42 @@ impl MerkleTree {
         old_hash: Option<StateHash>,
         new_hash: Option<StateHash>,
     ) {
-        let key = digest(&[key.as_bytes()]);
+        let key = key_hash(key);
         let leaf_hash_or_zero =
             |state: Option<StateHash>| state.map_or(0, |state| leaf_hash(key, state));
         let hash_delta = leaf_hash_or_zero(new_hash).wrapping_sub(leaf_hash_or_zero(old_hash));
-        let mut index = (key % u128::from(self.width())) as usize;
-        for level in (0..=self.depth).rev() {
-            let node_hash = &mut self.hashes[level_offset(level) + index];
-            *node_hash = node_hash.wrapping_add(hash_delta);
-            index /= FANOUT as usize;
-        }
+        self.add_to_bucket(key as u32, hash_delta);
         // Decrement with saturation: a corrupt row may never have been counted, so the count can be
-        // wrong until the tree is rebuilt.
+        // wrong until the tree is loaded again.
         self.item_count = match (old_hash, new_hash) {
             (None, Some(_)) => self.item_count + 1,
             (Some(_), None) => self.item_count.saturating_sub(1),
             _ => self.item_count,
         };
+    }
+
+    /// Adds the items of a tree that is at least as wide, given its non-empty buckets.
+    pub fn add_items(&mut self, buckets: &[(u32, MerkleHash)], item_count: u64) {
+        buckets.iter().for_each(|(bucket, hash)| self.add_to_bucket(*bucket, hash.0));
+        self.item_count += item_count;
+    }
+
+    /// Reverses [`MerkleTree::add_items`].
+    pub fn remove_items(&mut self, buckets: &[(u32, MerkleHash)], item_count: u64) {
+        buckets
+            .iter()
+            .for_each(|(bucket, hash)| self.add_to_bucket(*bucket, hash.0.wrapping_neg()));
+        self.item_count = self.item_count.saturating_sub(item_count);
+    }
+
+    /// Adds to a bucket and its ancestors. `bucket` may be a key hash, or a bucket of a wider tree.
+    fn add_to_bucket(&mut self, bucket: u32, hash_delta: u128) {
+        let mut index = (bucket % self.width()) as usize;
+        for level in (0..=self.depth).rev() {
+            let node_hash = &mut self.hashes[level_offset(level) + index];
+            *node_hash = node_hash.wrapping_add(hash_delta);
+            index /= FANOUT as usize;
+        }
     }
 }
 

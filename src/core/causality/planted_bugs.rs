@@ -86,6 +86,8 @@ pub enum PlantedBug {
     AntiEntropyPullOnly,
     /// Planted bug: removed rows stay in the Merkle trees.
     TreesKeepRemovedRows,
+    /// Planted bug: a store does not journal row changes, so its Merkle trees are stale after a crash.
+    LeafJournalSkipped,
     /// Planted bug: a catalog change succeeds once a single node has stored it.
     PublishedWithoutQuorum,
     /// Planted bug: a node acknowledges WASM modules offered by a peer without having stored them.

@@ -11,6 +11,10 @@
 //! a ── PushRows: the rows that b needs ──────────────────▶ b
 //! ```
 //!
+//! Writes in flight make healthy replicas differ for a moment, so a bucket must differ twice, a
+//! second apart, before any row is read. Buckets with many items are then split further, from the
+//! stores' leaf indexes, until each has only a few.
+//!
 //! A replica with far fewer items than its peer first pulls all rows in key order (`PullRows`), and
 //! then descends the tree to find any remaining differences. The same sessions rebuild a new or
 //! wiped node.
@@ -24,7 +28,7 @@ mod leaf_pages;
 mod session;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
-use kinfold_causality::merkle::MerkleHash;
+use kinfold_causality::merkle::{FANOUT, MerkleHash};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +47,8 @@ pub use session::{AntiEntropySession, SessionAction};
 pub const MAX_BRANCHES_PER_MESSAGE: usize = 64;
 /// Maximum Merkle leaves per message: about 25 KB with typical keys, and 2.6 MB with the longest.
 pub const MAX_LEAVES_PER_MESSAGE: usize = 512;
+/// The deepest level to which buckets are split: 2^28 buckets, for two billion items per partition.
+pub const MAX_LEVEL: u32 = 7;
 /// Soft limit on value bytes per message. The last row may exceed it.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Maximum rows per message.
@@ -113,7 +119,8 @@ pub enum AntiEntropyRequest {
         log_positions: Option<PartitionLogPositions>,
     },
     /// Sent by an anti-entropy session for each Merkle tree level that the session descends.
-    /// `nodes` has the index and child hashes of each differing tree node.
+    /// `nodes` has the index and child hashes of each differing tree node. From format 7 on, the
+    /// levels continue below the tree: see [`differing_bucket_children`].
     CompareBranches {
         partition: Partition,
         class: ReplicationFactor,
@@ -306,7 +313,7 @@ impl PeerRpc for AntiEntropyRequest {
             };
             handoff.is_handing_off(partition) || cutoff_ms.is_some_and(has_older_work)
         };
-        let trees = machine.tree_builder.trees();
+        let trees = &machine.tree_loader.trees;
         machine.peer_requests.on_request(io!(machine), trees, sender, self, has_pending_work);
     }
 
@@ -316,7 +323,7 @@ impl PeerRpc for AntiEntropyRequest {
         (from, id): (NodeId, MessageId),
         response: AntiEntropyResult,
     ) {
-        let trees = machine.tree_builder.trees();
+        let trees = &machine.tree_loader.trees;
         let io = io!(machine);
         match caller {
             AntiEntropyCaller::Roots => {
@@ -389,7 +396,7 @@ pub fn differing_children(
     let mut differing_indexes = Vec::new();
     for (index, remote_hashes) in nodes.iter().take(MAX_BRANCHES_PER_MESSAGE) {
         let local_hashes = trees.children(partition, replication_factor, level, *index)?;
-        let first_child_index = index * kinfold_causality::merkle::FANOUT;
+        let first_child_index = index * FANOUT;
         let hash_pairs = local_hashes.iter().zip(remote_hashes).zip(first_child_index..);
         differing_indexes.extend(
             hash_pairs
@@ -398,6 +405,23 @@ pub fn differing_children(
         );
     }
     Some(differing_indexes)
+}
+
+/// Returns the children of these buckets whose hashes differ. Level `l` has `16^l` buckets, and child
+/// `k` of bucket `b` is bucket `b + k * 16^l` of the next level. `level` must be below [`MAX_LEVEL`].
+pub fn differing_bucket_children(
+    level: u32,
+    remote_nodes: &[(u32, Vec<MerkleHash>)],
+    local_hashes: &[Vec<MerkleHash>],
+) -> Vec<u32> {
+    let width = FANOUT.pow(level);
+    let mut differing_children = Vec::new();
+    for ((bucket, remote_hashes), local_hashes) in remote_nodes.iter().zip(local_hashes) {
+        let children = remote_hashes.iter().zip(local_hashes).zip(0..FANOUT);
+        let children = children.filter(|((remote, local), _)| *bucket < width && remote != local);
+        differing_children.extend(children.map(|(_, child)| bucket + child * width));
+    }
+    differing_children
 }
 
 /// Pairs the local and remote change log positions for each tree whose roots matched.

@@ -18,7 +18,6 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_causality::expiry::ItemExpiry;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::layout::MAX_PARTITIONS;
@@ -50,8 +49,6 @@ const MAX_SEQUENCE_SKIP: u64 = 1 << 32;
 pub struct ChangeLogEntry {
     /// Sequence number within the store file that holds the partition.
     pub sequence: u64,
-    /// The item's expiry times.
-    pub expiry: ItemExpiry,
 }
 
 /// A position in one node's change log.

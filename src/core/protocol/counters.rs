@@ -89,6 +89,8 @@ counters! {
             "Partitions compared by anti-entropy";
         Counter trees_differing, "kinfold_exchange_differing",
             "Partitions in which anti-entropy found differences";
+        Counter leaves_compared, "kinfold_exchange_compared_rows",
+            "Rows that anti-entropy read to find the differences within Merkle buckets";
         Counter rows_received, "kinfold_exchange_rows" { "direction": "received" },
             "Rows sent or received by anti-entropy, transfers and handoff of misplaced rows";
         Counter rows_sent, "kinfold_exchange_rows" { "direction": "given" },
@@ -98,9 +100,15 @@ counters! {
         Gauge failing_repairs, "kinfold_exchange_failing_partitions",
             "Partitions whose last three anti-entropy exchanges with a live peer failed";
         Counter partitions_scrubbed, "kinfold_partitions_derived",
-            "Partitions fully scanned to verify their rows";
+            "Partitions whose Merkle trees were loaded: at startup, and after each scrub";
         Counter trees_corrected, "kinfold_trees_corrected",
-            "Scanned partitions whose rows failed verification";
+            "Partitions whose rows failed verification";
+        Gauge partitions_without_trees, "kinfold_partitions_without_trees",
+            "Partitions that anti-entropy cannot compare until their Merkle trees are loaded";
+        Counter rows_scrubbed, "kinfold_scrubbed_rows",
+            "Rows of eventual tables that the scrub has verified";
+        Counter scrub_passes, "kinfold_scrub_passes",
+            "Completed scrubs of all rows of eventual tables";
         Counter rows_unrecoverable, "kinfold_rows_given_up",
             "Corrupt rows deleted because no other replica had them";
         Counter misplaced_rows_moved, "kinfold_strays_moved",

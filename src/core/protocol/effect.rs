@@ -8,6 +8,7 @@
 //! change. Other results arrive in any order. Network messages can be lost, delayed, duplicated or
 //! reordered.
 
+mod leaf_index;
 mod module_calls;
 mod reply_size;
 mod store_requests;
@@ -19,11 +20,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use self::leaf_index::{
+    BucketSet, DueKind, DuePage, DuePosition, DueQuery, DueTimes, ScrubProgress, ScrubReport,
+    TableTree, TreePage,
+};
 pub use self::module_calls::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
     ResourceLimit,
 };
-pub(crate) use self::typed_replies::{LeafBatch, LeavesOrRows, RowBatch, RowOrHash};
+pub(crate) use self::typed_replies::{LeafBatch, RowBatch, RowOrHash, SessionRead};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::merkle::MerkleHash;
@@ -295,18 +300,25 @@ pub enum StoreRequest {
     /// writes. Rows are read in full to detect corruption. Large rows reduce the batch, but it is
     /// empty only at the end.
     ScanLeaves { partition: Partition, after: Option<ItemKey>, limit: usize },
-    /// Returns up to `limit` Merkle leaves that follow the key `after` in these buckets of a tree
-    /// with `width` buckets, in key order, skipping corrupt rows.
+    /// Returns the Merkle tree of the partition's first table whose id is at least `from`.
     ///
-    /// The store also visits the keys of all other buckets in that range, which takes about 300 ms
-    /// of CPU time per 400,000 keys.
-    ReadBucketLeaves {
-        partition: Partition,
-        buckets: Vec<u32>,
-        width: u32,
-        after: Option<ItemKey>,
-        limit: usize,
-    },
+    /// Ordered with writes, like `ScanLeaves`. Until the store has recovered its leaf index, it
+    /// indexes up to `max_rows` more rows instead.
+    LoadTree { partition: Partition, from: TableId, max_rows: usize },
+    /// Verifies the next `max_rows` rows of a store file. The store keeps the position.
+    Scrub { file: u32, max_rows: usize },
+    /// Returns up to `limit` Merkle leaves that follow the key `after` in these buckets, in key
+    /// order, skipping corrupt rows. Reads only their rows, unless they are a large part of the
+    /// partition.
+    ReadBucketLeaves { buckets: BucketSet, after: Option<ItemKey>, limit: usize },
+    /// Splits each bucket into 16, and returns their hashes. Child `k` of bucket `b` is bucket
+    /// `b + k * width` at 16 times the width. Reads no rows, and fails as corrupt while the leaf
+    /// index is being rebuilt.
+    ReadChildHashes(BucketSet),
+    /// Returns the Merkle leaves of these rows in request order, skipping missing and corrupt ones.
+    ReadLeaves { partition: Partition, keys: Vec<ItemKey> },
+    /// Returns the rows that expire or became tombstones by some time. Fails like `ReadChildHashes`.
+    ReadDueRows(DueQuery),
     /// Reads these rows, skipping missing and corrupt ones, until their values exceed `max_bytes`.
     ReadMany { partition: Partition, keys: Vec<ItemKey>, max_bytes: usize },
     /// Scans the rows of a partition in key order.
@@ -378,6 +390,14 @@ pub enum StoreReply {
         leaves: Vec<MerkleLeaf>,
         done: bool,
     },
+    /// The reply to `LoadTree`.
+    Tree(TreePage),
+    /// The reply to `Scrub`.
+    Scrubbed(ScrubReport),
+    /// The hashes of each requested bucket's children.
+    ChildHashes(Vec<Vec<MerkleHash>>),
+    /// The reply to `ReadDueRows`.
+    DueRows(DuePage),
     /// Rows in key order or request order. `done` is true if there are no more.
     Rows {
         rows: Vec<(ItemKey, SiblingSet)>,
@@ -425,6 +445,8 @@ pub struct LeafChange {
     pub old_hash: Option<StateHash>,
     /// The new state hash; `None` if the row was deleted.
     pub new_hash: Option<StateHash>,
+    /// The due times of the new state.
+    pub due_times: DueTimes,
     /// Whether a corrupt row was replaced, which invalidates its previous Merkle leaf.
     pub replaced_corrupt_row: bool,
     /// The change log entry, if the table has a change feed.

@@ -22,7 +22,9 @@ use crate::anti_entropy::{RootComparison, SyncTarget};
 use crate::changes::LogSyncPoint;
 use crate::cluster::ClusterView;
 use crate::counters::Counters;
-use crate::effect::{Effect, JobId, ModuleRequest, RequestId, StoreRequest, StoreResult};
+use crate::effect::{
+    DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError, StoreRequest, StoreResult,
+};
 use crate::hint::DeliveredHint;
 use crate::item::PendingRequestId;
 use crate::message::{Message, MessageId, Rejection, Response};
@@ -82,11 +84,17 @@ pub(super) enum Job {
     },
     /// Read-repairs the local row.
     LocalReadRepair,
-    /// Scans a partition's rows to build its Merkle trees.
-    BuildMerkleTree(Partition),
-    DeleteCorruptRows,
+    /// Loads a Merkle tree from the store.
+    LoadTree,
+    /// Scrubs some rows of a store file.
+    Scrub,
+    DeleteCorruptRows(Partition),
+    /// Lists the rows of dropped tables.
+    FindDroppedRows,
     /// Deletes the rows of dropped tables.
-    PurgeDroppedTables,
+    DeleteDroppedRows,
+    /// Lists the rows that have expired, or the tombstones that are old enough for a vote.
+    ReadDueRows(DueKind),
     /// Reads leaves or rows for an anti-entropy session.
     Session(SessionId),
     /// Stores a row received from a peer.
@@ -134,9 +142,9 @@ pub(super) enum InternalEvent {
     /// The store has new hints for these nodes.
     HintsStored(Vec<NodeId>),
     /// A row in this partition was unreadable or may have been repaired, so its Merkle trees must
-    /// be rebuilt soon.
-    ScrubPartition(Partition),
-    /// A full scan of the partition found these corrupt rows.
+    /// be loaded again.
+    ReloadTrees(Partition),
+    /// These rows were corrupt when the partition's Merkle trees were loaded.
     CorruptRowsFound(Partition, Vec<ItemKey>),
     /// Rows received from a peer must be stored.
     IngestRows(RowSource, Partition, Vec<(ItemKey, SiblingSet)>),
@@ -351,6 +359,14 @@ impl<'a> Io<'a> {
 }
 
 impl Io<'_> {
+    /// Reloads the partition's Merkle trees if the store has reported corruption. That excludes
+    /// corrupt rows, so that anti-entropy replaces them, and rebuilds a corrupt leaf index.
+    pub fn reload_trees_if_corrupt(&mut self, partition: Partition, error: &StoreError) {
+        if matches!(error, StoreError::Corrupt(_)) {
+            self.queue_event(InternalEvent::ReloadTrees(partition));
+        }
+    }
+
     /// Sends a typed request to a peer or to this node, on behalf of `caller`.
     pub fn send_request<Q: RegisteredRpc>(
         &mut self,

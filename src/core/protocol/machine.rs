@@ -37,10 +37,10 @@ use kinfold_cluster::membership::{
     GossipTiming, MemberStatus, Membership, MembershipEffect, MembershipRecord, NodeIdentity,
 };
 
+use crate::cluster::ClusterView;
 use crate::cluster::lease::HeartbeatLeaseRenewer;
 use crate::cluster::modules::ModuleTracker;
 use crate::cluster::publisher::{CatalogPublisher, PublisherContext};
-use crate::cluster::{ClusterView, ReplicationChange};
 use crate::effect::{Effect, Input};
 use crate::io::{InternalEvent, NodeState};
 use crate::item::ItemCoordinator;
@@ -50,17 +50,18 @@ use crate::pages::change_feed::ChangeFeedCoordinator;
 use crate::pages::page::ScanCoordinator;
 use crate::repair::anti_entropy_rounds::AntiEntropy;
 use crate::repair::change_log::ChangeLog;
+use crate::repair::dropped_tables::DroppedTables;
 use crate::repair::expired_items::ExpiredItems;
 use crate::repair::hints::HintedHandoff;
 use crate::repair::idempotency_expiry::IdempotencyKeyExpiry;
 use crate::repair::ingest::{IngestQueue, RowSource};
 use crate::repair::misplaced::{self, MisplacedHandoff};
 use crate::repair::rebuild::{Rebuild, RebuildProgress, RebuildStage};
+use crate::repair::scrub::Scrubber;
 use crate::repair::tombstone_gc::TombstoneGc;
-use crate::repair::tree_builder::MerkleTreeBuilder;
+use crate::repair::tree_loader::TreeLoader;
 use crate::replica::peer_requests::PeerRequestHandler;
 use crate::strict_tables::StrictTables;
-use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 
 pub use crate::cluster::Tables;
 pub use crate::cluster::modules::MODULE_IDLE_TIMEOUT_MS;
@@ -91,7 +92,9 @@ pub struct Machine {
     pub(super) change_feed: ChangeFeedCoordinator,
     pub(super) peer_requests: PeerRequestHandler,
     hints: HintedHandoff,
-    pub(super) tree_builder: MerkleTreeBuilder,
+    pub(super) tree_loader: TreeLoader,
+    scrubber: Scrubber,
+    dropped_tables: DroppedTables,
     pub(super) anti_entropy: AntiEntropy,
     rebuild: Rebuild,
     pub(super) ingest: IngestQueue,
@@ -142,7 +145,9 @@ impl Machine {
             change_feed: ChangeFeedCoordinator::default(),
             peer_requests: PeerRequestHandler::new(now.monotonic_ms),
             hints: HintedHandoff::default(),
-            tree_builder: MerkleTreeBuilder::default(),
+            tree_loader: TreeLoader::default(),
+            scrubber: Scrubber::default(),
+            dropped_tables: DroppedTables::default(),
             anti_entropy: AntiEntropy::default(),
             rebuild: Rebuild::default(),
             ingest: IngestQueue::default(),
@@ -160,6 +165,7 @@ impl Machine {
         machine.node_state.effects.push(Effect::CatalogChanged);
         // Enable the change log before any row is written.
         machine.change_log.tick(io!(machine));
+        machine.dropped_tables.on_tables_changed(io!(machine));
         machine.hints.request_counts(io!(machine));
         let revision = machine.cluster.membership.revision();
         io!(machine).persist_membership(revision);
@@ -246,7 +252,7 @@ impl Machine {
                 self.scans.on_request(io!(self), request, params);
             }
             Input::BucketHashes { request, params } => {
-                let trees = self.tree_builder.trees();
+                let trees = &self.tree_loader.trees;
                 self.bucket_hashes.on_request(io!(self), trees, request, &params);
             }
             Input::Changes { request, params } => {
@@ -302,10 +308,12 @@ impl Machine {
             self.modules.evict_idle(io!(self), needed_modules);
         }
         self.node_state.budget.on_tick();
-        self.tree_builder.tick(io!(self));
+        self.tree_loader.tick(io!(self));
+        self.scrubber.tick(io!(self), &self.tree_loader.trees);
+        self.dropped_tables.tick(io!(self));
         self.ingest.tick(io!(self));
         self.peer_requests.tick(io!(self));
-        self.anti_entropy.tick(io!(self), self.tree_builder.trees());
+        self.anti_entropy.tick(io!(self), &self.tree_loader.trees);
         self.cluster.membership.set_failing_repairs(self.anti_entropy.failing_partition_count());
         self.advance_rebuild();
         let (hints, cluster) = (&self.hints, &self.cluster);
@@ -314,7 +322,7 @@ impl Machine {
             members
                 .any(|member| hints.hint_count_for(member.node) > 0 && cluster.is_up(member.node))
         };
-        self.misplaced_handoff.tick(io!(self), self.tree_builder.trees(), has_pending_hints);
+        self.misplaced_handoff.tick(io!(self), &self.tree_loader.trees, has_pending_hints);
         self.tombstone_gc.tick(io!(self));
         self.expired_items.tick(io!(self));
         self.scans.tick(io!(self));
@@ -336,7 +344,7 @@ impl Machine {
     }
 
     fn dispatch_internal_event(&mut self, event: InternalEvent) {
-        let trees = self.tree_builder.trees();
+        let trees = &self.tree_loader.trees;
         match event {
             InternalEvent::Unsendable(id) => self.on_request_lost(id, true),
             InternalEvent::Loopback(message) => self.on_rpc_message(self.node_state.me, message),
@@ -348,7 +356,7 @@ impl Machine {
                 self.cluster.membership.on_timeout(node, now_ms);
             }
             InternalEvent::HintsStored(targets) => self.hints.on_hints_stored(io!(self), &targets),
-            InternalEvent::ScrubPartition(partition) => self.tree_builder.schedule_scrub(partition),
+            InternalEvent::ReloadTrees(partition) => self.tree_loader.trees.reload(partition),
             InternalEvent::CorruptRowsFound(partition, rows) => {
                 self.rebuild.on_corrupt_rows(io!(self), partition, rows);
             }
@@ -410,16 +418,10 @@ impl Machine {
     }
 
     fn on_catalog_changed(&mut self) {
-        let change = self.cluster.on_catalog_changed();
-        // Also rebuild the Merkle trees if rows arrived before their table's definition: the trees
-        // hold such rows under `UNKNOWN_REPLICATION_FACTOR`.
-        let has_unknown_table_rows =
-            || self.tree_builder.trees().has_replication_factor(UNKNOWN_REPLICATION_FACTOR);
-        if change == ReplicationChange::TablesAltered
-            || change == ReplicationChange::TablesAdded && has_unknown_table_rows()
-        {
-            self.tree_builder.invalidate_all();
-        }
+        self.cluster.on_catalog_changed();
+        let cluster = &self.cluster;
+        self.tree_loader.trees.on_tables_changed(|table| cluster.replication_factor_of(table));
+        self.dropped_tables.on_tables_changed(io!(self));
         self.change_log.on_tables_changed(io!(self));
         self.strict.on_tables_changed(io!(self));
         self.node_state.effects.push(Effect::CatalogChanged);
@@ -462,12 +464,9 @@ impl Machine {
     fn advance_rebuild(&mut self) {
         let is_deleting_rows =
             self.misplaced_handoff.is_deleting_rows() || self.hints.is_deleting_rows();
-        let Some(RebuildProgress { goal, incomplete_partitions, stage }) = self.rebuild.tick(
-            io!(self),
-            self.tree_builder.trees(),
-            &self.modules,
-            is_deleting_rows,
-        ) else {
+        let Some(RebuildProgress { goal, incomplete_partitions, stage }) =
+            self.rebuild.tick(io!(self), &self.tree_loader.trees, &self.modules, is_deleting_rows)
+        else {
             return;
         };
         self.cluster.set_incomplete_partitions(goal, incomplete_partitions);
@@ -489,7 +488,7 @@ impl Machine {
         let all_hints_delivered = membership.members().all(|member| {
             member.status == MemberStatus::Removed || self.hints.hint_count_for(member.node) == 0
         });
-        let trees = self.tree_builder.trees();
+        let trees = &self.tree_loader.trees;
         let is_drained = all_hints_delivered
             && trees.all_built()
             && misplaced::count_misplaced_items(&self.cluster, trees) == 0

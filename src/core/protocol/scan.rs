@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::merkle;
 use serde::{Deserialize, Serialize};
 
+use crate::effect::BucketSet;
 use crate::machine::{Machine, io};
 use crate::message::{MessageId, Rejection};
 pub use kinfold_causality::range::{KeyRange, SortKeyBounds};
@@ -33,6 +34,16 @@ impl BucketFilter {
     pub fn contains(&self, key: &ItemKey) -> bool {
         let bucket = merkle::bucket_of(key, self.width);
         self.selected.binary_search(&bucket).is_ok()
+    }
+
+    /// Returns the selected buckets of one table in a partition.
+    pub fn to_bucket_set(&self, partition: Partition, table: TableId) -> BucketSet {
+        BucketSet {
+            partition,
+            tables: [table].into(),
+            width: self.width,
+            buckets: self.selected.clone(),
+        }
     }
 
     /// Returns whether the width and the number of selected buckets are valid for a Merkle tree.
@@ -120,7 +131,8 @@ impl PeerRpc for ScanRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreScan {
     pub range: KeyRange,
-    /// If set, the scan returns only items in these Merkle buckets.
+    /// If set, the scan returns only items in these Merkle buckets. The range must then lie within
+    /// one table.
     pub buckets: Option<BucketFilter>,
     /// Whether to scan in descending key order.
     pub reverse: bool,

@@ -13,13 +13,15 @@
 //!   read was submitted, and may or may not see unacknowledged ones.
 //! - A corrupt row is left unchanged by every mutation except a repair from a peer.
 //!
-//! The Merkle trees rely on two more guarantees:
+//! The Merkle trees rely on three more guarantees:
 //!
-//! - Replies to a partition's writes, and to the requests ordered with them (Merkle leaf scans and
-//!   per-partition hint counts), arrive in the order of execution. Replies to plain reads may
+//! - Replies to a partition's writes, and to the requests ordered with them (Merkle trees, leaf scans
+//!   and per-partition hint counts), arrive in the order of execution. Replies to plain reads may
 //!   overtake them.
 //! - Every row change is reported exactly once, with the state hashes before and after.
+//! - The stored trees match the rows after any crash; see `leaf_index`.
 
+mod leaf_index;
 pub mod memory;
 pub mod sqlite;
 mod strict;
@@ -40,6 +42,12 @@ const SYNC_POINTS_PER_PERIOD: usize = 8;
 /// Rows of at least this size count as large: a request must acquire a memory permit to hold one.
 /// Hundreds of smaller rows fit in memory at once.
 pub const LARGE_ROW_BYTES: usize = 1 << 20;
+
+/// Returns the error for a query that the leaf index cannot serve. It counts as corruption, so that
+/// the caller loads the trees again, which drives the rebuild.
+fn index_unavailable_error() -> StoreError {
+    StoreError::Corrupt("the leaf index is being rebuilt".into())
+}
 
 /// Callback that receives the reply to a store request. Runs on a store thread, or on the
 /// submitting thread if the reply is immediate. May submit more requests, but must not block or

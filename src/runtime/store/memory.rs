@@ -11,6 +11,7 @@ mod bulk_reads;
 mod changes;
 mod evicted_keys;
 mod hints;
+mod leaf_storage;
 mod strict;
 
 use std::collections::BTreeMap;
@@ -21,13 +22,15 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes::ChangeLogPosition;
-use kinfold_protocol::effect::{LeafChange, StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::effect::{DueTimes, LeafChange, StoreError, StoreReply, StoreRequest};
 use kinfold_protocol::replica::{Mutation, MutationOutcome, Row};
 use kinfold_strict::storage::StoredNode as StoredStrictState;
 
 use self::changes::MemoryChangeLog;
 use self::evicted_keys::EvictedIdempotencyKeys;
+use self::leaf_storage::IndexedFile;
 use self::strict::StrictMemoryStore;
+use crate::leaf_index::{LeafIndex, Task};
 use crate::{ReplyCallback, Store, StoreStats};
 
 /// Number of simulated database files, each of which can lose data independently. Partitions are
@@ -62,6 +65,7 @@ impl StoredRow {
 pub struct StoreSnapshot {
     incarnation: u64,
     rows: BTreeMap<(Partition, ItemKey), StoredRow>,
+    files: [IndexedFile; FILE_COUNT as usize],
     /// Hints by sequence number.
     hints: BTreeMap<i64, (NodeId, Partition, ItemKey)>,
     /// Reverse index of `hints`: maps (partition, item key, target node) to the hint's sequence
@@ -86,6 +90,7 @@ impl StoreSnapshot {
         let rows = other.rows.iter();
         let rows = rows.filter(|((partition, _), _)| is_in_file(*partition));
         self.rows.extend(rows.map(|(row_key, entry)| (row_key.clone(), entry.clone())));
+        self.files[file_index as usize].clone_from(&other.files[file_index as usize]);
         self.hints.retain(|_, (_, partition, _)| !is_in_file(*partition));
         self.hint_sequences.retain(|(partition, ..), _| !is_in_file(*partition));
         for (sequence, hint) in &other.hints {
@@ -113,6 +118,8 @@ pub struct MemoryStore {
 
 struct MemoryStoreState {
     contents: StoreSnapshot,
+    /// The part of each file's leaf index that a crash loses.
+    leaf_indexes: Vec<LeafIndex>,
     stats: StoreStats,
     is_closed: bool,
     disk_full: bool,
@@ -121,13 +128,12 @@ struct MemoryStoreState {
 impl MemoryStore {
     /// Creates an empty store.
     pub fn new(incarnation: u64) -> Self {
+        let strict_store = StrictMemoryStore::new(incarnation);
+        let mut contents = StoreSnapshot { incarnation, strict_store, ..StoreSnapshot::default() };
         MemoryStore {
             state: Mutex::new(MemoryStoreState {
-                contents: StoreSnapshot {
-                    incarnation,
-                    strict_store: StrictMemoryStore::new(incarnation),
-                    ..StoreSnapshot::default()
-                },
+                leaf_indexes: contents.open_leaf_indexes(),
+                contents,
                 stats: StoreStats::default(),
                 is_closed: false,
                 disk_full: false,
@@ -149,6 +155,7 @@ impl MemoryStore {
     pub fn restore(&self, snapshot: StoreSnapshot) {
         let mut state = self.lock_state();
         state.contents = snapshot;
+        state.leaf_indexes = state.contents.open_leaf_indexes();
         state.is_closed = false;
     }
 
@@ -250,16 +257,35 @@ impl MemoryStoreState {
             StoreRequest::ScanLeaves { partition, after, limit } => {
                 return Ok(contents.scan_leaves(partition, after, limit, corruption_count));
             }
-            StoreRequest::ReadBucketLeaves { partition, buckets, width, after, limit } => {
-                return Ok(contents.bucket_leaves(
-                    partition,
-                    &buckets,
-                    width,
-                    after,
+            StoreRequest::LoadTree { partition, from, max_rows } => {
+                let task = Task::LoadTree { partition, from, max_rows };
+                return self.run_index_task(file_for_partition(partition), task);
+            }
+            StoreRequest::Scrub { file, max_rows } => {
+                return self.run_index_task(file, Task::Scrub { max_rows, file_count: FILE_COUNT });
+            }
+            StoreRequest::ReadBucketLeaves { buckets, after, limit } => {
+                let keys = self.keys_in_buckets(&buckets, limit);
+                let keys = keys.unwrap_or_else(|| self.contents.walk_buckets(&buckets));
+                let keys = keys.into_iter().filter(|key| Some(key) > after.as_ref());
+                let corruption_count = &mut self.stats.corrupt_rows;
+                return Ok(self.contents.read_leaves(
+                    buckets.partition,
+                    keys,
                     limit,
                     corruption_count,
                 ));
             }
+            StoreRequest::ReadChildHashes(buckets) => return self.child_hashes(&buckets),
+            StoreRequest::ReadLeaves { partition, keys } => {
+                return Ok(contents.read_leaves(
+                    partition,
+                    keys.into_iter(),
+                    usize::MAX,
+                    corruption_count,
+                ));
+            }
+            StoreRequest::ReadDueRows(query) => return self.due_rows(&query),
             StoreRequest::ReadMany { partition, keys, max_bytes } => {
                 return Ok(contents.read_many(partition, keys, max_bytes, corruption_count));
             }
@@ -279,7 +305,9 @@ impl MemoryStoreState {
         if self.disk_full {
             return Err(StoreError::Full);
         }
+        let old_rows = contents.rows_before(&request);
         let reply = contents.apply_write(request, corruption_count)?;
+        self.index_changes(old_rows);
         self.stats.commits += 1;
         self.stats.committed_writes += 1;
         self.stats.batch_size_histogram[0] += 1;
@@ -412,7 +440,7 @@ impl StoreSnapshot {
             return Err(corruption_error(&row_key.1));
         }
         let mut hash_after = hash_before;
-        let mut log_entry = None;
+        let (mut log_entry, mut due_times) = (None, DueTimes::default());
         if let Some(row) = new_row {
             if !row.set.is_well_formed() {
                 let key = row_key.1;
@@ -421,11 +449,11 @@ impl StoreSnapshot {
                 )));
             }
             let state_hash = row.set.hash();
-            hash_after = Some(state_hash);
+            (hash_after, due_times) = (Some(state_hash), DueTimes::of(&row.set));
             if hash_before != hash_after
                 && !(is_replicated && is_planted(PlantedBug::TransferUnlogged))
             {
-                log_entry = self.change_log.append(partition, &row_key.1, state_hash, &row.set);
+                log_entry = self.change_log.append(partition, &row_key.1, state_hash);
             }
             let entry = StoredRow { row, state_hash, is_corrupt: false };
             self.rows.insert(row_key.clone(), entry);
@@ -442,6 +470,7 @@ impl StoreSnapshot {
             key: row_key.1,
             old_hash: hash_before,
             new_hash: hash_after,
+            due_times,
             replaced_corrupt_row: was_corrupt,
             log_entry,
         });
@@ -465,6 +494,7 @@ impl StoreSnapshot {
                     key: row_key.1.clone(),
                     old_hash: Some(expected_hash),
                     new_hash: None,
+                    due_times: DueTimes::default(),
                     replaced_corrupt_row: false,
                     log_entry: None,
                 };

@@ -20,6 +20,8 @@ pub enum Check {
     Durability,
     /// A wiped node has its rows back when it reports that it is synced.
     Rebuild,
+    /// After a crash, the Merkle trees that a store recovers equal a full scan of its rows.
+    RecoveredTrees,
     /// When the status is healthy, all tables accept writes and all items are fully replicated.
     HealthyStatus,
     /// A superseded write is not in the final state.
@@ -63,11 +65,12 @@ pub enum Check {
 
 impl Check {
     /// Every check, in the order of reports.
-    pub const ALL: [Check; 23] = [
+    pub const ALL: [Check; 24] = [
         Check::Convergence,
         Check::HintedHandoff,
         Check::Durability,
         Check::Rebuild,
+        Check::RecoveredTrees,
         Check::HealthyStatus,
         Check::Superseded,
         Check::Sets,
@@ -96,6 +99,7 @@ impl Check {
             Check::HintedHandoff => "hinted-handoff",
             Check::Durability => "durability",
             Check::Rebuild => "rebuild",
+            Check::RecoveredTrees => "recovered-trees",
             Check::HealthyStatus => "healthy-status",
             Check::Superseded => "superseded",
             Check::Sets => "sets",

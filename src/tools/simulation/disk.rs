@@ -20,7 +20,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Digest;
 use kinfold_cluster::membership::lease::LEASE_RECORD;
-use kinfold_protocol::effect::{Input, JobId, StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::effect::{Input, JobId, StoreError, StoreReply, StoreRequest, TreePage};
 use kinfold_protocol::replica::{Mutation, MutationOutcome};
 use kinfold_store::Store;
 use kinfold_store::memory::{
@@ -69,6 +69,8 @@ pub(super) struct SimDisk {
     pub read_error_percent: u64,
     /// Factor by which I/O latency is multiplied.
     pub slowdown_factor: u64,
+    /// Number of rows that multi-row reads have returned, apart from the scrub.
+    pub bulk_rows_read: usize,
     /// The state that would survive a power failure. Tracked under [`Durability::Os`] or while
     /// fsync is ignored.
     synced_state: Option<StoreSnapshot>,
@@ -92,6 +94,7 @@ impl SimDisk {
             is_stalled: false,
             read_error_percent: 0,
             slowdown_factor: 1,
+            bulk_rows_read: 0,
             synced_state: None,
             ignores_fsync: false,
             last_written_rows: BTreeMap::new(),
@@ -158,9 +161,16 @@ impl SimDisk {
         }
     }
 
-    /// Executes a request, and counts the limit that its reply has reached, if any.
-    fn execute(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
+    /// Executes a request, and counts its rows and the limit that its reply has reached, if any.
+    fn execute(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
         let reply = execute_sync(&*self.store, request.clone());
+        self.bulk_rows_read += match &reply {
+            Ok(StoreReply::MerkleLeaves { leaves, .. }) => leaves.len(),
+            Ok(StoreReply::Rows { rows, .. }) => rows.len(),
+            Ok(StoreReply::DueRows(page)) => page.rows.len(),
+            Ok(StoreReply::Tree(TreePage::Recovering { rows_read })) => *rows_read,
+            _ => 0,
+        };
         reply.inspect(|reply| crate::limits::count_full_page(&request, reply))
     }
 
@@ -172,7 +182,9 @@ impl SimDisk {
             | StoreRequest::DeleteRows { partition, .. }
             | StoreRequest::DeleteCorruptRows { partition, .. }
             | StoreRequest::CountPartitionHints { partition }
+            | StoreRequest::LoadTree { partition, .. }
             | StoreRequest::ScanLeaves { partition, .. } => file_for_partition(*partition),
+            StoreRequest::Scrub { file, .. } => *file,
             StoreRequest::DropHints { hints } => {
                 hints.first().map_or(0, |(_, partition, ..)| file_for_partition(*partition))
             }
@@ -215,6 +227,9 @@ impl Simulation {
             | StoreRequest::ReadHints { .. }
             | StoreRequest::CountHints
             | StoreRequest::ReadBucketLeaves { .. }
+            | StoreRequest::ReadChildHashes(_)
+            | StoreRequest::ReadLeaves { .. }
+            | StoreRequest::ReadDueRows(_)
             | StoreRequest::ReadMany { .. }
             | StoreRequest::Scan { .. }
             | StoreRequest::ReadChanges { .. }
@@ -242,11 +257,13 @@ impl Simulation {
         }
         let choice = self.rng.next_u64();
         if let Some((job, request)) = self.nodes[node].disk.pop_write(choice) {
-            // Let Merkle leaf scans and hint counts succeed on a full disk: these requests use the
-            // write queue but modify nothing.
+            // Let ordered reads succeed on a full disk: they use the write queue, but modify no row.
             let is_read_only = matches!(
                 request,
-                StoreRequest::ScanLeaves { .. } | StoreRequest::CountPartitionHints { .. }
+                StoreRequest::ScanLeaves { .. }
+                    | StoreRequest::LoadTree { .. }
+                    | StoreRequest::Scrub { .. }
+                    | StoreRequest::CountPartitionHints { .. }
             );
             let metadata_name = match &request {
                 StoreRequest::PutMeta { name, .. } => Some(*name),

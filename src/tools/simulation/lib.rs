@@ -56,6 +56,7 @@ pub mod setup;
 mod strict;
 pub mod tables;
 mod trace;
+mod tree_check;
 mod violation;
 pub mod workload;
 
@@ -368,6 +369,7 @@ impl Simulation {
         let Some(persisted_membership) = self.admit_starting_node(node) else {
             return;
         };
+        self.restart_store(node);
         let seed = self.rng.next_u64();
         let now = self.now(node);
         let gossip_timing = GossipTiming::new(self.settings.gossip_interval_ms);
@@ -547,6 +549,7 @@ impl Simulation {
 mod tests {
     mod change_of_n;
     mod incomplete_node;
+    mod maintenance_costs;
     pub(crate) mod model;
     mod planted_bugs;
     mod rebuild;

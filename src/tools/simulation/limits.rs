@@ -19,6 +19,7 @@ pub(crate) const LIMITS: [(Limit, &str, [usize; 2]); LIMIT_COUNT] = [
     (Limit::TransferRows, "transfer-rows", [2, 7]),
     (Limit::TransferBytes, "transfer-bytes", [1, 64]),
     (Limit::LeafScanRows, "leaf-scan-rows", [2, 7]),
+    (Limit::BufferedLeaves, "buffered-leaves", [3, 16]),
     (Limit::RangeScanRows, "range-scan-rows", [2, 5]),
     (Limit::HintBatch, "hint-batch", [2, 5]),
     (Limit::TombstoneBatch, "tombstone-batch", [1, 2]),
@@ -41,13 +42,16 @@ pub(crate) fn random_limits(rng: &mut SeededRng) -> Limits {
 pub(crate) fn count_full_page(request: &StoreRequest, reply: &StoreReply) {
     match (request, reply) {
         (
-            StoreRequest::ReadBucketLeaves { width, .. },
+            StoreRequest::ReadBucketLeaves { buckets, .. },
             StoreReply::MerkleLeaves { leaves, done },
         ) => {
             let buckets: BTreeSet<u32> =
-                leaves.iter().map(|leaf| bucket_of(&leaf.key, *width)).collect();
+                leaves.iter().map(|leaf| bucket_of(&leaf.key, buckets.width)).collect();
             Limit::TreeWidth.count_if(buckets.len() < leaves.len());
             Limit::LeavesPerMessage.count_if(!done)
+        }
+        (StoreRequest::Scrub { max_rows, .. }, StoreReply::Scrubbed(report)) => {
+            Limit::LeafScanRows.count_if(report.rows_read >= *max_rows)
         }
         (_, StoreReply::MerkleLeaves { done, .. }) => Limit::LeafScanRows.count_if(!done),
         (StoreRequest::Scan { scan, .. }, StoreReply::Rows { rows, .. }) => {

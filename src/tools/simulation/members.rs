@@ -11,6 +11,7 @@ use kinfold_protocol::machine::{Machine, RepairSettings};
 
 use crate::detection::CrashRecord;
 use crate::disk::count_hints;
+use crate::tree_check::find_stale_tree;
 use crate::{NO_REPAIR, Simulation};
 
 /// Time after which gossip would have spread a node's departure to all members.
@@ -270,7 +271,10 @@ impl Simulation {
                 }
             }
         }
-        None
+        machines.iter().find_map(|(node, machine)| {
+            let partition = find_stale_tree(machine, &self.nodes[*node].disk.store)?;
+            Some(format!("n{node}'s trees of {partition:?} differ from its rows"))
+        })
     }
 
     /// Corrupts an item's row on one node. Returns false if the row does not exist.

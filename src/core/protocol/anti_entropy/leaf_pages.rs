@@ -2,14 +2,14 @@
 //!
 //! Either side may cut a page short. The next page starts after the smaller of their last keys.
 
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::limits::Limit;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{AntiEntropyResponse, MAX_LEAVES_PER_MESSAGE};
-use crate::effect::{LeafBatch, StoreRequest};
+use crate::effect::{BucketSet, LeafBatch, StoreRequest};
 
-/// The first format version in which a comparison of leaves has a key range.
+/// The first format version in which a comparison of leaves has a key range, and buckets can be split.
 pub(crate) const LEAF_PAGES_MIN_VERSION: u32 = 7;
 
 /// One replica's leaves in a range of keys.
@@ -34,20 +34,15 @@ pub(crate) struct PageDiff {
 
 impl LeafPage {
     /// Builds the store request for the page that follows the key `after`.
-    pub(crate) fn request(
-        partition: Partition,
-        buckets: Vec<u32>,
-        width: u32,
-        after: Option<ItemKey>,
-    ) -> StoreRequest {
+    pub(crate) fn request(buckets: BucketSet, after: Option<ItemKey>) -> StoreRequest {
         let limit = Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE);
-        StoreRequest::ReadBucketLeaves { partition, buckets, width, after, limit }
+        StoreRequest::ReadBucketLeaves { buckets, after, limit }
     }
 
-    /// Builds a page from the store's reply, which also has the leaves of the partition's other trees.
-    pub(crate) fn new(batch: LeafBatch, is_in_tree: impl Fn(&ItemKey) -> bool) -> Self {
+    /// Builds a page from the store's reply.
+    pub(crate) fn new(batch: LeafBatch) -> Self {
         let last_key = batch.leaves.last().filter(|_| !batch.done).map(|leaf| leaf.key.clone());
-        let leaves = batch.leaves.into_iter().filter(|leaf| is_in_tree(&leaf.key));
+        let leaves = batch.leaves.into_iter();
         LeafPage {
             leaves: leaves.filter_map(|leaf| Some((leaf.key, leaf.hash?))).collect(),
             last_key,

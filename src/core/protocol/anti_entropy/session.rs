@@ -3,36 +3,42 @@
 //! A session has one action in flight at a time and ignores unexpected responses. When it
 //! completes, both replicas have the join of their initial states.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use kinfold_causality::id::ItemKey;
+use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::limits::Limit;
+use kinfold_causality::merkle::{FANOUT, MerkleHash};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{
     AntiEntropyRequest, AntiEntropyResponse, LeafPage, MAX_BATCH_BYTES, MAX_BRANCHES_PER_MESSAGE,
-    RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, SyncTarget, estimate_rows_bytes,
+    MAX_LEAVES_PER_MESSAGE, MAX_LEVEL, RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, SyncTarget,
+    estimate_rows_bytes,
 };
 use crate::effect::StoreRequest;
-use crate::trees::MerkleTrees;
+use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// A replica pulls the entire partition if the peer's item count exceeds the local count by more
 /// than this factor.
 const FULL_PULL_RATIO: u64 = 2;
 /// Below this many items, descending the Merkle tree costs no more than a full pull.
 const FULL_PULL_MIN_ITEMS: usize = 64;
+/// Buckets are split until a page of leaves holds this many on average: eight items per bucket.
+/// Reading that many rows costs about as much as another split.
+const MIN_BUCKETS_PER_PAGE: u64 = 64;
 
 /// The next action that an anti-entropy session needs its caller to perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SessionAction {
     /// Send this request to the peer.
     SendRequest(AntiEntropyRequest),
-    /// Submit this request to the local store, and pass the result to `on_leaves` or `on_rows`.
+    /// Submit this request to the local store, and pass the result to `on_child_hashes`, `on_leaves`
+    /// or `on_rows`.
     Store(StoreRequest),
     /// Merge these rows into the local store, then call `on_stored`.
     Apply(Vec<(ItemKey, SiblingSet)>),
-    /// Wait for the rate limit. A later tick resumes the session.
+    /// Wait for the rate limit, or for writes in flight. A later tick resumes the session.
     Throttle,
     /// The session has ended. `complete` is true if it synced all differences.
     End { complete: bool },
@@ -44,6 +50,13 @@ enum SessionStage {
     Ready(NextStep),
     ComparingBranches {
         level: u32,
+    },
+    /// Buckets differ, and the session waits to see whether writes in flight explain that.
+    Settling,
+    /// The store is splitting these buckets of `level`.
+    ReadingChildHashes {
+        level: u32,
+        buckets: Vec<u32>,
     },
     ReadingLeaves,
     ComparingLeaves {
@@ -91,12 +104,23 @@ struct UnpagedComparison {
 pub struct AntiEntropySession {
     /// The peer and the tree being synced.
     pub target: SyncTarget,
-    tree_width: u32,
+    /// The larger of the two trees' item counts.
+    item_count: u64,
     stage: SessionStage,
     /// The level and index of each differing tree node whose children have not been compared yet.
     branches: VecDeque<(u32, u32)>,
-    /// Buckets that differ and have not been fully compared yet.
+    /// The time for which differing buckets may settle before they are compared again, if they still
+    /// need a second comparison.
+    settle_ms: Option<u64>,
+    /// The buckets that differed in the first comparison, during the second.
+    suspect_buckets: Option<BTreeSet<u32>>,
+    /// The differing buckets that remain, by level. The deepest level goes first, which bounds the
+    /// memory regardless of the number of differences.
+    differing_buckets: [Vec<u32>; MAX_LEVEL as usize + 1],
+    /// The buckets whose leaves are being compared.
     buckets: Vec<u32>,
+    /// The number of buckets at the level of `buckets`.
+    width: u32,
     /// The key up to which the buckets have been compared.
     compared_through: Option<ItemKey>,
     /// Set if the peer runs a release that cannot continue after a key.
@@ -123,10 +147,14 @@ impl AntiEntropySession {
             if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Compare };
         AntiEntropySession {
             target,
-            tree_width: trees.width(),
+            item_count: local_item_count.max(peer_item_count).max(1),
             stage: SessionStage::Ready(first_step),
             branches: [(0, 0)].into(),
+            settle_ms: None,
+            suspect_buckets: None,
+            differing_buckets: Default::default(),
             buckets: Vec::new(),
+            width: trees.width(),
             compared_through: None,
             unpaged: None,
             started_ms: now_ms,
@@ -143,6 +171,16 @@ impl AntiEntropySession {
         self.unpaged = Some(UnpagedComparison { max_buckets: usize::MAX, has_skipped_keys: false });
     }
 
+    /// Makes a new session ignore the buckets that no longer differ after `settle_ms`.
+    pub fn confirm_differences_after(&mut self, settle_ms: u64) {
+        self.settle_ms = Some(settle_ms);
+    }
+
+    /// Returns whether the session is idle until it compares the differing buckets again.
+    pub fn is_settling(&self) -> bool {
+        self.stage == SessionStage::Settling
+    }
+
     /// Returns the session's start time on the monotonic clock.
     pub fn started_ms(&self) -> u64 {
         self.started_ms
@@ -156,6 +194,7 @@ impl AntiEntropySession {
         }
         match std::mem::replace(&mut self.stage, SessionStage::Finished) {
             SessionStage::Ready(next_step) => Some(self.run_step(next_step, trees, now_ms)),
+            SessionStage::Settling => Some(self.run_step(NextStep::Compare, trees, now_ms)),
             SessionStage::Finished => None,
             _ => Some(self.fail()),
         }
@@ -191,7 +230,7 @@ impl AntiEntropySession {
                     after,
                 })
             }
-            NextStep::Compare => self.compare_next(trees),
+            NextStep::Compare => self.compare_next(trees, now_ms),
             NextStep::Push { keys_to_push } => {
                 let request = StoreRequest::ReadMany {
                     partition: self.target.partition,
@@ -204,10 +243,10 @@ impl AntiEntropySession {
         }
     }
 
-    /// Compares the next queued tree nodes of one level, or else the next page of leaves.
-    fn compare_next(&mut self, trees: &MerkleTrees) -> SessionAction {
+    /// Compares the next queued tree nodes of one level, or else the differing buckets.
+    fn compare_next(&mut self, trees: &MerkleTrees, now_ms: u64) -> SessionAction {
         let Some(&(level, _)) = self.branches.front() else {
-            return self.read_next_page();
+            return self.settle(trees, now_ms).unwrap_or_else(|| self.compare_buckets(trees));
         };
         let SyncTarget { partition, replication_factor: class, .. } = self.target;
         let mut nodes = Vec::new();
@@ -215,7 +254,7 @@ impl AntiEntropySession {
             && let Some((_, index)) =
                 self.branches.pop_front_if(|(next_level, _)| *next_level == level)
         {
-            // The local Merkle trees may be being rebuilt. A later session will retry.
+            // The local Merkle trees may be being loaded. A later session will retry.
             let Some(children) = trees.children(partition, class, level, index) else {
                 return self.fail();
             };
@@ -230,26 +269,86 @@ impl AntiEntropySession {
         })
     }
 
+    /// Schedules the second comparison of the differing buckets. Returns `None` if none is needed.
+    fn settle(&mut self, trees: &MerkleTrees, now_ms: u64) -> Option<SessionAction> {
+        let buckets = &mut self.differing_buckets[trees.depth() as usize];
+        if let Some(suspect_buckets) = self.suspect_buckets.take() {
+            buckets.retain(|bucket| suspect_buckets.contains(bucket));
+        }
+        let settle_ms = self.settle_ms.take().filter(|_| !buckets.is_empty())?;
+        let parents: BTreeSet<u32> = buckets.iter().map(|bucket| bucket / FANOUT).collect();
+        self.branches.extend(parents.into_iter().map(|parent| (trees.depth() - 1, parent)));
+        self.suspect_buckets = Some(buckets.drain(..).collect());
+        (self.stage, self.deadline_ms) = (SessionStage::Settling, now_ms + settle_ms);
+        Some(SessionAction::Throttle)
+    }
+
+    /// Continues with the current buckets, or takes the next ones: splits them if they hold many
+    /// items, and otherwise compares their leaves.
+    fn compare_buckets(&mut self, trees: &MerkleTrees) -> SessionAction {
+        if !self.buckets.is_empty() {
+            return self.read_next_page(trees);
+        }
+        let Some(level) = self.differing_buckets.iter().rposition(|buckets| !buckets.is_empty())
+        else {
+            self.stage = SessionStage::Finished;
+            let complete = self.unpaged.as_ref().is_none_or(|unpaged| !unpaged.has_skipped_keys);
+            return SessionAction::End { complete };
+        };
+        let (remaining, level) = (&mut self.differing_buckets[level], level as u32);
+        let mut take = |count: usize| remaining.split_off(remaining.len().saturating_sub(count));
+        let width = FANOUT.pow(level);
+        let page_leaves = Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE) as u64;
+        let buckets_per_page = page_leaves * u64::from(width) / self.item_count;
+
+        if self.unpaged.is_none() && buckets_per_page < MIN_BUCKETS_PER_PAGE && level < MAX_LEVEL {
+            let buckets = take(Limit::BranchesPerMessage.or(MAX_BRANCHES_PER_MESSAGE));
+            let Some(bucket_set) = trees.bucket_set(self.tree_id(), width, buckets.clone()) else {
+                return self.fail();
+            };
+            self.stage = SessionStage::ReadingChildHashes { level, buckets };
+            return SessionAction::Store(StoreRequest::ReadChildHashes(bucket_set));
+        }
+        // Leave room in the page, because each further page reads the buckets' rows again.
+        let count = if self.unpaged.is_some() { usize::MAX } else { buckets_per_page as usize / 2 };
+        (self.buckets, self.width, self.compared_through) = (take(count.max(1)), width, None);
+        self.read_next_page(trees)
+    }
+
+    fn tree_id(&self) -> (Partition, ReplicationFactor) {
+        (self.target.partition, self.target.replication_factor)
+    }
+
+    /// Sends the hashes of the split buckets to the peer. Returns `None` if none were expected.
+    pub fn on_child_hashes(
+        &mut self,
+        hashes: Vec<Vec<MerkleHash>>,
+        now_ms: u64,
+    ) -> Option<SessionAction> {
+        let SessionStage::ReadingChildHashes { level, buckets } = &mut self.stage else {
+            return None;
+        };
+        let (level, nodes) = (*level, buckets.drain(..).zip(hashes).collect());
+        self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
+        self.stage = SessionStage::ComparingBranches { level };
+        let (partition, class) = self.tree_id();
+        let request = AntiEntropyRequest::CompareBranches { partition, class, level, nodes };
+        Some(SessionAction::SendRequest(request))
+    }
+
     /// Returns the buckets that the current page covers.
     fn current_buckets(&self) -> &[u32] {
         let max_count = self.unpaged.as_ref().map_or(usize::MAX, |unpaged| unpaged.max_buckets);
         &self.buckets[..max_count.min(self.buckets.len())]
     }
 
-    fn read_next_page(&mut self) -> SessionAction {
-        if self.buckets.is_empty() {
-            self.stage = SessionStage::Finished;
-            let complete = self.unpaged.as_ref().is_none_or(|unpaged| !unpaged.has_skipped_keys);
-            return SessionAction::End { complete };
-        }
+    fn read_next_page(&mut self, trees: &MerkleTrees) -> SessionAction {
+        let buckets = self.current_buckets().to_vec();
+        let Some(buckets) = trees.bucket_set(self.tree_id(), self.width, buckets) else {
+            return self.fail();
+        };
         self.stage = SessionStage::ReadingLeaves;
-        let (buckets, after) = (self.current_buckets().to_vec(), self.compared_through.clone());
-        SessionAction::Store(LeafPage::request(
-            self.target.partition,
-            buckets,
-            self.tree_width,
-            after,
-        ))
+        SessionAction::Store(LeafPage::request(buckets, self.compared_through.clone()))
     }
 
     /// Sends a page of local leaves to the peer. Returns `None` if no leaves were expected.
@@ -262,7 +361,7 @@ impl AntiEntropySession {
         Some(SessionAction::SendRequest(AntiEntropyRequest::CompareLeaves {
             partition: self.target.partition,
             class: self.target.replication_factor,
-            width: self.tree_width,
+            width: self.width,
             buckets: self.current_buckets().to_vec(),
             leaves: page.leaves,
             after: self.compared_through.clone(),
@@ -307,9 +406,9 @@ impl AntiEntropySession {
                     self.branches
                         .extend(differing_indexes.into_iter().map(|index| (level + 1, index)));
                 } else {
-                    self.buckets.extend(differing_indexes);
+                    self.differing_buckets[level as usize + 1].extend(differing_indexes);
                 }
-                self.compare_next(trees)
+                self.compare_next(trees, now_ms)
             }
             (
                 SessionStage::ComparingLeaves { page: LeafPage { leaves, last_key } },

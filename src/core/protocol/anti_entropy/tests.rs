@@ -34,11 +34,7 @@ struct TestReplica {
 
 impl TestReplica {
     fn new() -> Self {
-        let mut trees = MerkleTrees::default();
-        trees.set_partition_count(1);
-        trees.next_scan_request(0, 0).expect("the first partition");
-        trees.on_leaves(&[], true, |_| REPLICATION_FACTOR);
-        TestReplica { rows: BTreeMap::new(), trees }
+        TestReplica { rows: BTreeMap::new(), trees: MerkleTrees::with_one_partition() }
     }
 
     fn merge_row(&mut self, key: &ItemKey, set: &SiblingSet) {
@@ -50,20 +46,32 @@ impl TestReplica {
             key: key.clone(),
             old_hash,
             new_hash: Some(row.hash()),
+            due_times: Default::default(),
             replaced_corrupt_row: false,
             log_entry: None,
         };
         self.trees.on_change(&change, REPLICATION_FACTOR);
     }
 
-    fn leaves(&self, buckets: &[u32], after: Option<ItemKey>) -> LeafPage {
+    fn child_hashes(&self, width: u32, buckets: &[u32]) -> Vec<Vec<MerkleHash>> {
+        let mut hashes = vec![vec![MerkleHash::default(); FANOUT as usize]; buckets.len()];
+        for (key, set) in &self.rows {
+            let child = merkle::bucket_of(key, width * FANOUT);
+            if let Some(index) = buckets.iter().position(|bucket| *bucket == child % width) {
+                let hash = &mut hashes[index][(child / width) as usize];
+                hash.0 = hash.0.wrapping_add(merkle::leaf_hash(merkle::key_hash(key), set.hash()));
+            }
+        }
+        hashes
+    }
+
+    fn leaves(&self, width: u32, buckets: &[u32], after: Option<ItemKey>) -> LeafPage {
         let limit = Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE);
-        let tree_width = self.trees.width();
         let mut leaves: Vec<MerkleLeaf> = self
             .rows
             .iter()
             .filter(|(key, _)| Some(*key) > after.as_ref())
-            .filter(|(key, _)| buckets.contains(&merkle::bucket_of(key, tree_width)))
+            .filter(|(key, _)| buckets.contains(&merkle::bucket_of(key, width)))
             .map(|(key, set)| MerkleLeaf {
                 key: key.clone(),
                 hash: Some(set.hash()),
@@ -73,7 +81,7 @@ impl TestReplica {
             .collect();
         let is_complete = leaves.len() <= limit;
         leaves.truncate(limit);
-        LeafPage::new(LeafBatch { leaves, done: is_complete }, |_| true)
+        LeafPage::new(LeafBatch { leaves, done: is_complete })
     }
 
     /// Reads up to `max_rows` rows in the order of `keys`, like a store with a batch limit. Also
@@ -97,6 +105,15 @@ impl TestReplica {
         max_rows: usize,
     ) -> AntiEntropyResponse {
         match request {
+            AntiEntropyRequest::CompareBranches { level, nodes, .. }
+                if level >= self.trees.depth() =>
+            {
+                let buckets: Vec<u32> = nodes.iter().map(|(bucket, _)| *bucket).collect();
+                let hashes = self.child_hashes(FANOUT.pow(level), &buckets);
+                AntiEntropyResponse::DifferingBranches(differing_bucket_children(
+                    level, &nodes, &hashes,
+                ))
+            }
             AntiEntropyRequest::CompareBranches {
                 partition,
                 class: replication_factor,
@@ -109,8 +126,10 @@ impl TestReplica {
                     differing_branches.expect("the trees are built"),
                 )
             }
-            AntiEntropyRequest::CompareLeaves { buckets, leaves, after, last_key, .. } => {
-                let diff = self.leaves(&buckets, after).diff(&LeafPage { leaves, last_key });
+            AntiEntropyRequest::CompareLeaves {
+                width, buckets, leaves, after, last_key, ..
+            } => {
+                let diff = self.leaves(width, &buckets, after).diff(&LeafPage { leaves, last_key });
                 let (rows, has_all_rows) = self.read_rows(diff.keys_to_send.iter(), max_rows);
                 diff.into_response(rows, has_all_rows)
             }
@@ -139,6 +158,7 @@ struct SessionOutcome {
     bytes_sent: usize,
     round_trips: u32,
     throttled_ms: u64,
+    leaves_read: usize,
 }
 
 /// Runs one anti-entropy session to completion, with stores that return at most `max_rows` rows per
@@ -159,8 +179,13 @@ fn run_session(
         now_ms,
     );
     let mut action = session.on_tick(&initiator.trees, now_ms);
-    let mut outcome =
-        SessionOutcome { is_complete: false, bytes_sent: 0, round_trips: 0, throttled_ms: 0 };
+    let mut outcome = SessionOutcome {
+        is_complete: false,
+        bytes_sent: 0,
+        round_trips: 0,
+        throttled_ms: 0,
+        leaves_read: 0,
+    };
     loop {
         action = match action.expect("a session always has something to do") {
             SessionAction::SendRequest(request) => {
@@ -180,7 +205,12 @@ fn run_session(
                 session.on_response(response, &initiator.trees, now_ms)
             }
             SessionAction::Store(StoreRequest::ReadBucketLeaves { buckets, after, .. }) => {
-                session.on_leaves(initiator.leaves(&buckets, after), now_ms)
+                let page = initiator.leaves(buckets.width, &buckets.buckets, after);
+                outcome.leaves_read += page.leaves.len();
+                session.on_leaves(page, now_ms)
+            }
+            SessionAction::Store(StoreRequest::ReadChildHashes(set)) => {
+                session.on_child_hashes(initiator.child_hashes(set.width, &set.buckets), now_ms)
             }
             SessionAction::Store(StoreRequest::ReadMany { keys, .. }) => {
                 let (rows, done) = initiator.read_rows(keys.iter(), max_rows);
@@ -249,6 +279,55 @@ fn single_difference_costs_few_kilobytes_at_any_item_count() {
     // Allow up to 8 kB: traffic grows slightly with the item count, because the session lists all
     // item keys of one Merkle bucket.
     assert!(bytes_per_session.iter().all(|bytes| *bytes < 8_000), "{bytes_per_session:?}");
+}
+
+#[test]
+fn rows_read_per_difference_do_not_grow_with_the_partition() {
+    const DIFFERENCES: u32 = 20;
+    for item_count in [1_000, 10_000] {
+        let narrow_trees = Limits::PRODUCTION.with(Limit::TreeWidth, 16);
+        let (mut a, mut b) = with_limits(narrow_trees, || (TestReplica::new(), TestReplica::new()));
+        for number in 0..item_count {
+            a.merge_row(&key(number), &sibling_set(1, 1, 1));
+            b.merge_row(&key(number), &sibling_set(1, 1, 1));
+        }
+        (0..DIFFERENCES).for_each(|number| b.merge_row(&key(number), &sibling_set(2, 1, 1)));
+        let outcome = run_session(&mut a, &mut b, 512);
+        assert!(outcome.is_complete && a.rows == b.rows);
+        let rows_per_difference = outcome.leaves_read / DIFFERENCES as usize;
+        assert!(rows_per_difference <= 9, "{rows_per_difference} among {item_count} items");
+    }
+}
+
+#[test]
+fn only_buckets_that_differ_twice_are_read() {
+    let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
+    let bucket = |number| merkle::bucket_of(&key(number), merkle::MAX_WIDTH);
+    let (in_flight, lost) = (1, 2);
+    let later = (3..).find(|number| bucket(*number) ^ 1 == bucket(lost)).expect("a neighbour");
+    for number in [in_flight, lost] {
+        b.merge_row(&key(number), &sibling_set(1, 1, 1));
+    }
+    let target = SyncTarget::new(NodeId(2), PARTITION, REPLICATION_FACTOR);
+    let mut session = AntiEntropySession::new(target, &a.trees, 2, 0);
+    session.confirm_differences_after(1_000);
+    let mut compare_at = |now_ms, a: &TestReplica, b: &mut TestReplica| {
+        let mut action = session.on_tick(&a.trees, now_ms);
+        while let Some(SessionAction::SendRequest(request)) = action {
+            action = session.on_response(b.handle_request(request, 1), &a.trees, now_ms);
+        }
+        action
+    };
+
+    assert_eq!(compare_at(0, &a, &mut b), Some(SessionAction::Throttle));
+    a.merge_row(&key(in_flight), &sibling_set(1, 1, 1));
+    b.merge_row(&key(later), &sibling_set(1, 1, 1));
+    assert_eq!(compare_at(999, &a, &mut b), None);
+    let action = compare_at(1_000, &a, &mut b);
+    let Some(SessionAction::Store(StoreRequest::ReadBucketLeaves { buckets, .. })) = action else {
+        panic!("{action:?}");
+    };
+    assert_eq!(buckets.buckets, [bucket(lost)]);
 }
 
 #[test]

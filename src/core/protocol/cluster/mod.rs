@@ -49,18 +49,6 @@ pub(super) fn read_quorum(table: &Table, preference_list: &[NodeId], r: u32) -> 
 /// The first format version in which nodes pass operation ids to modules for deduplication.
 const OPERATION_IDS_MIN_VERSION: u32 = 5;
 
-/// The effect of a catalog change on the tables' replication factors.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ReplicationChange {
-    /// No table's replication factor changed.
-    Unchanged,
-    /// Tables were added. Any of their rows that arrived before the table definition were put in
-    /// placeholder Merkle trees (`UNKNOWN_REPLICATION_FACTOR`).
-    TablesAdded,
-    /// A table was dropped, or its replication factor changed.
-    TablesAltered,
-}
-
 /// The reason why the cluster state does not allow this node to serve clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadinessError {
@@ -149,6 +137,11 @@ impl ClusterView {
     /// Returns the table with this id, or `None` if it is unknown or dropped.
     pub fn table(&self, id: TableId) -> Option<&Arc<Table>> {
         self.tables_by_id.get(&id)
+    }
+
+    /// Returns the ids of all tables that were ever dropped.
+    pub fn dropped_tables(&self) -> &BTreeSet<TableId> {
+        &self.dropped_tables
     }
 
     /// Returns whether the table was dropped. False for a table that this node does not know yet.
@@ -343,21 +336,11 @@ impl ClusterView {
         self.read_ring = rings.find(|ring| Some(ring.layout().version()) == read_version).cloned();
     }
 
-    /// Reloads the tables from the catalog, and returns how their replication factors changed.
-    pub fn on_catalog_changed(&mut self) -> ReplicationChange {
+    /// Reloads the tables from the catalog.
+    pub fn on_catalog_changed(&mut self) {
         let tables = self.membership.catalog().resolve();
         let tables_by_id: BTreeMap<TableId, Arc<Table>> =
             tables.values().map(|table| (table.id, table.clone())).collect();
-        let keeps_replication_factor = |(id, old_table): (&TableId, &Arc<Table>)| {
-            tables_by_id.get(id).is_some_and(|new_table| {
-                table_replication_factor(new_table) == table_replication_factor(old_table)
-            })
-        };
-        let change = match self.tables_by_id.iter().all(keeps_replication_factor) {
-            false => ReplicationChange::TablesAltered,
-            true if tables_by_id.len() > self.tables_by_id.len() => ReplicationChange::TablesAdded,
-            true => ReplicationChange::Unchanged,
-        };
         // Skip strict tables: they are replicated by Raft and take no part in anti-entropy.
         let eventual_tables = tables_by_id.values().filter(|table| !table.definition.is_strict());
         self.replication_factors =
@@ -365,7 +348,6 @@ impl ClusterView {
         self.tables_by_id = tables_by_id;
         self.dropped_tables = self.membership.catalog().dropped_table_ids().collect();
         self.tables = Arc::new(tables);
-        change
     }
 }
 

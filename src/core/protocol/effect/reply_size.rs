@@ -8,6 +8,7 @@ impl StoreReply {
     pub(crate) fn rows_and_bytes(&self) -> (usize, u64) {
         match self {
             StoreReply::MerkleLeaves { leaves, .. } => (leaves.len(), 0),
+            StoreReply::ChildHashes(hashes) => (hashes.len(), 0),
             StoreReply::Rows { rows, .. } => (rows.len(), estimate_rows_bytes(rows)),
             StoreReply::ScanBatch(batch) => {
                 let sets = batch.rows.iter().filter_map(|row| row.set.as_ref());

@@ -4,10 +4,11 @@
 //! when they are routed, and each handler takes only the payload of its own request.
 
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_strict::storage::StrictStoreReply;
 
-use super::{Hint, LeafChange, MerkleLeaf, StoreReply};
+use super::{DuePage, Hint, LeafChange, MerkleLeaf, ScrubReport, StoreReply, TreePage};
 use crate::changes::{ChangeBatch, ChangeLogPosition};
 use crate::replica::{MutationOutcome, Row};
 use crate::scan::ScanResponse;
@@ -44,7 +45,8 @@ pub(crate) enum RowOrHash {
 }
 
 /// The reply to a read by an anti-entropy session.
-pub(crate) enum LeavesOrRows {
+pub(crate) enum SessionRead {
+    ChildHashes(Vec<Vec<MerkleHash>>),
     Leaves(LeafBatch),
     Rows(RowBatch),
 }
@@ -71,6 +73,10 @@ reply_payloads! {
     u64 { StoreReply::Count(count) => count }
     LeafBatch { StoreReply::MerkleLeaves { leaves, done } => Self { leaves, done } }
     RowBatch { StoreReply::Rows { rows, done } => Self { rows, done } }
+    TreePage { StoreReply::Tree(page) => page }
+    ScrubReport { StoreReply::Scrubbed(report) => report }
+    DuePage { StoreReply::DueRows(page) => page }
+    Vec<Vec<MerkleHash>> { StoreReply::ChildHashes(hashes) => hashes }
     ScanResponse { StoreReply::ScanBatch(batch) => batch }
     Vec<LeafChange> { StoreReply::RowsDeleted(changes) => changes }
     ChangeLogPosition { StoreReply::RetentionApplied(position) => position }
@@ -80,7 +86,8 @@ reply_payloads! {
         StoreReply::Row(row) => Self::Row(row),
         StoreReply::StateHash(hash) => Self::Hash(hash),
     }
-    LeavesOrRows {
+    SessionRead {
+        StoreReply::ChildHashes(hashes) => Self::ChildHashes(hashes),
         StoreReply::MerkleLeaves { leaves, done } => Self::Leaves(LeafBatch { leaves, done }),
         StoreReply::Rows { rows, done } => Self::Rows(RowBatch { rows, done }),
     }

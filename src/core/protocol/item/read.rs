@@ -10,9 +10,9 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
 use crate::cluster::read_quorum;
-use crate::effect::{StoreError, StoreRequest, StoreResult};
+use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
-use crate::io::{InternalEvent, Io, Job, PendingRpc};
+use crate::io::{Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, ReadResponse, Rejection, Response};
 use crate::replica::Row;
 
@@ -178,17 +178,15 @@ impl ItemCoordinator {
         }
     }
 
-    /// Schedules a scrub of the partition if the row is corrupt, so that anti-entropy repairs it.
+    /// Has anti-entropy repair the row if it is corrupt.
     pub(super) fn report_if_corrupt<T>(
         &self,
         io: &mut Io<'_>,
         id: PendingRequestId,
         reply: &StoreResult<T>,
     ) {
-        if let (Err(StoreError::Corrupt(_)), Some(pending_request)) =
-            (reply, self.requests.get(&id))
-        {
-            io.queue_event(InternalEvent::ScrubPartition(pending_request.item.partition));
+        if let (Err(error), Some(pending_request)) = (reply, self.requests.get(&id)) {
+            io.reload_trees_if_corrupt(pending_request.item.partition, error);
         }
     }
 

@@ -141,7 +141,7 @@ impl Machine {
 
     /// Returns the node's Merkle trees.
     pub fn trees(&self) -> &MerkleTrees {
-        self.tree_builder.trees()
+        &self.tree_loader.trees
     }
 
     /// Returns whether no background work that could modify rows is in progress.
@@ -163,6 +163,7 @@ impl Machine {
         Counters {
             expiry_backlog: expiry_backlog as u64,
             failing_repairs: self.anti_entropy.failing_partition_count().into(),
+            partitions_without_trees: self.trees().unbuilt_count() as u64,
             expiry_lag_s: lag_us / 1_000_000,
             hints_held: self.hints.total_hint_count(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,

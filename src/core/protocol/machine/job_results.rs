@@ -2,14 +2,15 @@
 //!
 //! Invariant: the Merkle trees are updated with each row change before any component sees it.
 
+use kinfold_causality::id::{Partition, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::{Machine, io};
 use crate::effect::{
-    JobId, LeafChange, ModuleCost, ModuleResponse, StoreError, StoreReply, StoreResult,
+    DueKind, DueTimes, JobId, LeafChange, ModuleCost, ModuleResponse, StoreError, StoreReply,
+    StoreResult,
 };
 use crate::io::Job;
-use crate::repair::dropped_tables;
 use crate::replica::peers;
 
 impl Machine {
@@ -66,19 +67,40 @@ impl Machine {
             Job::PeerWrite { from, id, partition, hint_for } => {
                 peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
             }
-            // Ignore the result, even a failure: the next scrub of the partition finds any rows
-            // that remain.
-            Job::LocalReadRepair | Job::DeleteCorruptRows | Job::PurgeDroppedTables => {}
-            Job::BuildMerkleTree(partition) => {
-                if let Ok(StoreReply::MerkleLeaves { leaves, .. }) = &reply {
-                    dropped_tables::delete_dropped_rows(io!(self), partition, leaves);
-                    self.tombstone_gc.queue_eligible_tombstones(io!(self), partition, leaves);
-                    self.expired_items.collect_expired(io!(self), partition, leaves);
+            // Ignore a failure: anti-entropy repairs the row later.
+            Job::LocalReadRepair => {}
+            // The deletion reports no leaf changes, but it changes the item counts.
+            Job::DeleteCorruptRows(partition) if reply.is_ok() => {
+                self.tree_loader.trees.reload(partition)
+            }
+            Job::DeleteDroppedRows if reply.is_err() => self.dropped_tables.on_failure(io!(self)),
+            Job::DeleteCorruptRows(_) | Job::DeleteDroppedRows => {}
+            Job::FindDroppedRows => {
+                self.dropped_tables.on_leaves(io!(self), reply.map(StoreReply::into_payload))
+            }
+            Job::LoadTree => {
+                let reply = reply.map(StoreReply::into_payload);
+                if let Some((partition, tree)) = self.tree_loader.on_reply(io!(self), reply) {
+                    // The first sweep finds the actual times.
+                    let due_times = DueTimes {
+                        expires_at_us: tree.has_expiring_rows.then_some(0),
+                        deleted_at_us: tree.has_tombstones.then_some(0),
+                    };
+                    self.note_due_times(partition, tree.table, due_times);
                 }
-                self.tree_builder.on_leaves(io!(self), reply.map(StoreReply::into_payload));
+            }
+            Job::Scrub => {
+                let reply = reply.map(StoreReply::into_payload);
+                self.scrubber.on_reply(io!(self), &mut self.tree_loader.trees, reply)
+            }
+            Job::ReadDueRows(DueKind::Expiry) => {
+                self.expired_items.on_due_rows(io!(self), reply.map(StoreReply::into_payload))
+            }
+            Job::ReadDueRows(DueKind::Tombstone) => {
+                self.tombstone_gc.on_due_rows(io!(self), reply.map(StoreReply::into_payload))
             }
             Job::Session(id) => {
-                let trees = self.tree_builder.trees();
+                let trees = &self.tree_loader.trees;
                 self.anti_entropy.on_store_reply(
                     io!(self),
                     trees,
@@ -108,7 +130,7 @@ impl Machine {
                 if let Some(position) =
                     self.change_log.on_retention_applied(reply.map(StoreReply::into_payload))
                 {
-                    self.tree_builder.set_log_position(position);
+                    self.tree_loader.trees.set_log_position(position);
                 }
             }
             Job::Strict(job) => self.strict.on_stored(io!(self), job, reply),
@@ -121,14 +143,27 @@ impl Machine {
     }
 
     fn on_leaf_change(&mut self, change: &LeafChange) {
-        self.tree_builder.on_change(io!(self), change);
+        let table = change.key.table();
+        self.tree_loader.trees.on_change(change, self.cluster.replication_factor_of(table));
+        self.note_due_times(change.partition, table, change.due_times);
+        if change.new_hash.is_some() {
+            self.dropped_tables.on_row_stored(table);
+        }
         if change.replaced_corrupt_row {
             self.node_state.counters.trees_corrected += 1;
             self.hints.on_row_repaired();
         }
-        if let Some(log_entry) = change.log_entry {
-            self.change_log.on_change(change.key.table());
-            self.expired_items.on_item_written(io!(self), change, log_entry);
+        if change.log_entry.is_some() {
+            self.change_log.on_change(table);
+        }
+    }
+
+    fn note_due_times(&mut self, partition: Partition, table: TableId, due_times: DueTimes) {
+        if let Some(at_us) = due_times.expires_at_us {
+            self.expired_items.note_expiry((partition, table), at_us);
+        }
+        if let Some(at_us) = due_times.deleted_at_us {
+            self.tombstone_gc.note_tombstone((partition, table), at_us);
         }
     }
 

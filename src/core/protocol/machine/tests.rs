@@ -101,7 +101,7 @@ impl TestNode {
         let reply = match request {
             StoreRequest::Update { .. } => return self.pending_writes.push_back((job, request)),
             // The mock store leaves scans pending.
-            StoreRequest::Scan { .. } => return,
+            StoreRequest::Scan { .. } | StoreRequest::Scrub { .. } => return,
             StoreRequest::Read { .. } | StoreRequest::ReadForDedup { .. } => {
                 StoreReply::Row(self.stored_row.clone().zip(hash))
             }
@@ -110,9 +110,10 @@ impl TestNode {
             }
             StoreRequest::ReadStateHash { .. } => StoreReply::StateHash(hash),
             StoreRequest::CountHints => StoreReply::HintCounts(Vec::new()),
-            StoreRequest::ScanLeaves { .. } => {
-                StoreReply::MerkleLeaves { leaves: Vec::new(), done: true }
-            }
+            StoreRequest::LoadTree { .. } => StoreReply::Tree(crate::effect::TreePage::Loaded {
+                tree: None,
+                corrupt_keys: Vec::new(),
+            }),
             StoreRequest::Strict(StrictStoreRequest::Read { .. }) => {
                 StoreReply::Strict(StrictStoreReply::Item { item: None, dedup_record: None })
             }

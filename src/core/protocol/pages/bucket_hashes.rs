@@ -216,9 +216,7 @@ mod tests {
 
     #[test]
     fn item_change_affects_exactly_one_bucket() {
-        let mut trees = MerkleTrees::default();
-        trees.set_partition_count(1);
-        trees.mark_built(Partition(0));
+        let mut trees = MerkleTrees::with_one_partition();
         let key = ItemKey::new(TableId(1), b"a", None);
         let old_hashes = trees.bucket_hashes(Partition(0), 3).expect("known");
         let change = LeafChange {
@@ -226,6 +224,7 @@ mod tests {
             key,
             old_hash: None,
             new_hash: Some(StateHash([1; 16])),
+            due_times: Default::default(),
             replaced_corrupt_row: false,
             log_entry: None,
         };

@@ -17,13 +17,19 @@ use crate::anti_entropy::{
     RootComparison, SessionAction, SyncTarget, sync_points,
 };
 use crate::cluster::primaries;
-use crate::effect::{LeavesOrRows, RowBatch, StoreRequest, StoreResult};
+use crate::effect::{RowBatch, SessionRead, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::MessageId;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
-/// Maximum number of concurrent anti-entropy sessions, including those for a rebuild.
+/// Maximum number of anti-entropy sessions that work at once, including those for a rebuild.
 pub const MAX_SESSIONS: usize = 4;
+/// Maximum number of sessions including those that wait for differences to settle, which only hold
+/// a list of buckets.
+const MAX_OPEN_SESSIONS: usize = 256;
+/// The time for which a bucket must differ before its rows are read. A write reaches all live
+/// replicas much sooner.
+const SETTLE_MS: u64 = 1_000;
 /// Maximum number of trees queued for a session. Trees that do not fit are found again in the next
 /// round.
 const MAX_QUEUED_SESSIONS: usize = 4096;
@@ -51,6 +57,13 @@ struct PendingRootComparison {
     for_rebuild: bool,
 }
 
+/// A differing tree that waits for a session.
+struct QueuedSession {
+    target: SyncTarget,
+    peer_item_count: u64,
+    for_rebuild: bool,
+}
+
 /// An anti-entropy session in progress, with the number of fetched rows that are not stored yet.
 struct ActiveSession {
     session: AntiEntropySession,
@@ -62,8 +75,7 @@ struct ActiveSession {
 #[derive(Default)]
 pub(crate) struct AntiEntropy {
     sessions: BTreeMap<SessionId, ActiveSession>,
-    /// Differing trees that wait for a session, each with the peer's item count.
-    session_queue: VecDeque<(SyncTarget, u64)>,
+    session_queue: VecDeque<QueuedSession>,
     /// When the next root comparison with each peer is due.
     next_round_ms: BTreeMap<NodeId, u64>,
     pending_comparisons: BTreeMap<MessageId, PendingRootComparison>,
@@ -273,7 +285,7 @@ impl AntiEntropy {
         if self.is_running(sync_target) {
             return false;
         }
-        let is_same_tree = |(other, _): &(SyncTarget, u64)| *other == sync_target;
+        let is_same_tree = |queued: &QueuedSession| queued.target == sync_target;
         match self.session_queue.iter().position(is_same_tree) {
             Some(index) if for_rebuild => {
                 self.session_queue.remove(index);
@@ -284,10 +296,11 @@ impl AntiEntropy {
         if Limit::QueuedSessions.is_reached(self.session_queue.len(), MAX_QUEUED_SESSIONS) {
             return true;
         }
+        let queued = QueuedSession { target: sync_target, peer_item_count, for_rebuild };
         if for_rebuild {
-            self.session_queue.push_front((sync_target, peer_item_count))
+            self.session_queue.push_front(queued)
         } else {
-            self.session_queue.push_back((sync_target, peer_item_count))
+            self.session_queue.push_back(queued)
         }
         false
     }
@@ -311,6 +324,10 @@ impl AntiEntropy {
 
     // Anti-entropy sessions.
 
+    fn working_session_count(&self) -> usize {
+        self.sessions.values().filter(|active| !active.session.is_settling()).count()
+    }
+
     fn run_sessions(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
         let now_ms = io.now.monotonic_ms;
         let session_ids: Vec<SessionId> = self.sessions.keys().copied().collect();
@@ -323,15 +340,22 @@ impl AntiEntropy {
             }
             return;
         }
+        let mut working_count = self.working_session_count();
         for session_id in session_ids {
-            self.with_session(io, session_id, |active_session| {
-                active_session.session.on_tick(trees, now_ms)
+            self.with_session(io, session_id, |ActiveSession { session, .. }| {
+                if !session.is_settling() {
+                    return session.on_tick(trees, now_ms);
+                }
+                let action =
+                    (working_count < MAX_SESSIONS).then(|| session.on_tick(trees, now_ms))?;
+                action.inspect(|_| working_count += 1)
             });
         }
-        while self.sessions.len() < MAX_SESSIONS {
-            let Some((sync_target, peer_item_count)) = self.session_queue.pop_front() else {
-                break;
-            };
+        while self.sessions.len() < MAX_OPEN_SESSIONS
+            && self.working_session_count() < MAX_SESSIONS
+            && let Some(queued) = self.session_queue.pop_front()
+        {
+            let QueuedSession { target: sync_target, peer_item_count, for_rebuild } = queued;
             if !io.cluster.is_up(sync_target.peer) {
                 io.queue_event(InternalEvent::TreeSyncFinished(sync_target, None));
                 continue;
@@ -341,6 +365,10 @@ impl AntiEntropy {
             let peer = io.cluster.membership.member(sync_target.peer);
             if peer.is_some_and(|peer| peer.wire_version < LEAF_PAGES_MIN_VERSION) {
                 session.disable_paging();
+            }
+            if !for_rebuild {
+                let interval_ms = io.repair_settings.anti_entropy_interval_ms;
+                session.confirm_differences_after(SETTLE_MS.min(interval_ms / 4));
             }
             let active_session =
                 ActiveSession { session, writes_in_flight: 0, has_failed_write: false };
@@ -435,18 +463,22 @@ impl AntiEntropy {
         io: &mut Io<'_>,
         trees: &MerkleTrees,
         id: SessionId,
-        reply: StoreResult<LeavesOrRows>,
+        reply: StoreResult<SessionRead>,
     ) {
         let now_ms = io.now.monotonic_ms;
-        let cluster = io.cluster;
-        self.with_session(io, id, |ActiveSession { session, .. }| match reply {
-            Ok(LeavesOrRows::Leaves(batch)) => {
-                let page = LeafPage::new(batch, |key| {
-                    cluster.replication_factor_of(key.table()) == session.target.replication_factor
-                });
-                session.on_leaves(page, now_ms)
+        match (&reply, self.sessions.get(&id)) {
+            (Ok(SessionRead::Leaves(batch)), _) => {
+                io.counters.leaves_compared += batch.leaves.len() as u64
             }
-            Ok(LeavesOrRows::Rows(RowBatch { rows, done })) => {
+            (Err(error), Some(ActiveSession { session, .. })) => {
+                io.reload_trees_if_corrupt(session.target.partition, error)
+            }
+            _ => {}
+        }
+        self.with_session(io, id, |ActiveSession { session, .. }| match reply {
+            Ok(SessionRead::ChildHashes(hashes)) => session.on_child_hashes(hashes, now_ms),
+            Ok(SessionRead::Leaves(batch)) => session.on_leaves(LeafPage::new(batch), now_ms),
+            Ok(SessionRead::Rows(RowBatch { rows, done })) => {
                 session.on_rows(rows, done, trees, now_ms)
             }
             Err(_) => Some(session.fail()),

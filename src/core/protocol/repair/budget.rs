@@ -1,6 +1,6 @@
 //! Throttles background work so that client requests take priority.
 //!
-//! Storing rows from peers, reading rows for peers, building Merkle trees, hinted handoff and
+//! Storing rows from peers, reading rows for peers, scrubbing, hinted handoff and
 //! handoff of misplaced rows all draw on one time budget.
 //!
 //! Guarantees:
@@ -63,8 +63,12 @@ pub(crate) enum BackgroundTask {
     PeerRead,
     /// Reading rows for a low-priority scan, such as a backup.
     BackgroundScan,
-    /// Computing Merkle leaves from rows.
-    MerkleBuild,
+    /// Loading Merkle trees, and indexing the rows that they lack.
+    TreeLoad,
+    /// Verifying rows.
+    Scrub,
+    /// Deleting the rows of dropped tables.
+    TableDrop,
     /// Delivering a batch of hints to its target node.
     HintedHandoff,
     /// Offering a batch of misplaced rows to their primaries.
@@ -87,7 +91,7 @@ const TASK_KIND_COUNT: usize = BackgroundTask::TombstoneGc as usize + 1;
 ///
 /// The values need not be exact: a batch is charged its measured time, clamped to between 1 and
 /// `MAX_COST_FACTOR` times the nominal cost.
-const ITEM_COST_US: [u64; TASK_KIND_COUNT] = [25, 10, 100, 25, 300, 10, 5];
+const ITEM_COST_US: [u64; TASK_KIND_COUNT] = [25, 10, 100, 25, 25, 25, 300, 10, 5];
 
 /// Returns the expected cost of a background step on an otherwise idle store.
 fn nominal_cost_us(task: BackgroundTask, item_count: usize, bytes: u64) -> u64 {
@@ -407,10 +411,10 @@ mod tests {
             budget.on_tick();
         }
         for _ in 0..8 {
-            budget.start_step(BackgroundTask::MerkleBuild, 10_000);
-            budget.finish_step(BackgroundTask::MerkleBuild, 256, 0, timing_ending_at(10_000, 1));
+            budget.start_step(BackgroundTask::TreeLoad, 10_000);
+            budget.finish_step(BackgroundTask::TreeLoad, 256, 0, timing_ending_at(10_000, 1));
         }
-        assert!(budget.may_start_step(BackgroundTask::MerkleBuild, 10_010), "{budget:?}");
+        assert!(budget.may_start_step(BackgroundTask::TreeLoad, 10_010), "{budget:?}");
     }
 
     #[test]
@@ -424,16 +428,16 @@ mod tests {
                 timing_ending_at(now_ms * 10_000, 1_000),
             );
             budget.finish_step(
-                BackgroundTask::MerkleBuild,
+                BackgroundTask::TreeLoad,
                 1,
                 0,
                 timing_ending_at(now_ms * 10_000, 1),
             );
         }
-        budget.start_step(BackgroundTask::MerkleBuild, 2_000_000);
+        budget.start_step(BackgroundTask::TreeLoad, 2_000_000);
         assert!(budget.may_start_step(BackgroundTask::MisplacedHandoff, 2_000_010), "{budget:?}");
         budget.start_step(BackgroundTask::MisplacedHandoff, 2_000_010);
-        assert!(!budget.may_start_step(BackgroundTask::MerkleBuild, 2_000_100), "{budget:?}");
+        assert!(!budget.may_start_step(BackgroundTask::TreeLoad, 2_000_100), "{budget:?}");
     }
 
     #[test]
@@ -445,11 +449,9 @@ mod tests {
             budget.on_request();
             budget.on_tick();
             // The first task always polls first; the last task stops polling after 100 ticks.
-            for task in [
-                BackgroundTask::MerkleBuild,
-                BackgroundTask::RowIngest,
-                BackgroundTask::TombstoneGc,
-            ] {
+            for task in
+                [BackgroundTask::TreeLoad, BackgroundTask::RowIngest, BackgroundTask::TombstoneGc]
+            {
                 let stopped_polling = task == BackgroundTask::TombstoneGc && tick > 100;
                 if !stopped_polling && budget.may_start_step(task, now_ms) {
                     budget.start_step(task, now_ms);
@@ -458,7 +460,7 @@ mod tests {
                 }
             }
         }
-        let [ingest_steps, merkle_steps] = [BackgroundTask::RowIngest, BackgroundTask::MerkleBuild]
+        let [ingest_steps, merkle_steps] = [BackgroundTask::RowIngest, BackgroundTask::TreeLoad]
             .map(|task| steps_per_task[task as usize]);
         assert!(ingest_steps >= 20 && merkle_steps >= 20, "{steps_per_task:?}");
         assert!(merkle_steps <= ingest_steps + 2, "{steps_per_task:?}");

@@ -7,8 +7,8 @@
 //! no new dot, so two nodes may create it concurrently. [Tombstone GC](super::tombstone_gc) purges
 //! it later.
 //!
-//! The first live primary of a partition finds expired rows while building its Merkle trees. If the
-//! removal queue overflows, the partition is rescanned soon.
+//! The first live primary of a partition finds expired rows with [sweeps](super::due_sweeps), which
+//! also retry the items whose removal failed.
 //!
 //! Guarantees: one wrong clock cannot remove an item, and concurrent writes survive.
 
@@ -20,48 +20,37 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::budget::{BackgroundTask, StepTiming};
+use super::due_sweeps::{DueSweeps, TablePartition};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
     RESPONSE_TIMEOUT_MS, estimate_rows_bytes,
 };
-use crate::changes::ChangeLogEntry;
 use crate::cluster::primaries;
-use crate::effect::{LeafChange, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
-use crate::io::{InternalEvent, Io, Job};
+use crate::effect::{DueKind, DuePage, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
+use crate::io::{Io, Job};
 use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
-/// Maximum number of expired items queued for removal, at about 100 bytes each. Partitions that
-/// overflow the queue are rescanned.
+/// Maximum number of expired items queued for removal, at about 100 bytes each. Sweeps wait
+/// while the queue is full.
 const MAX_QUEUED_ITEMS: usize = 65_536;
 /// Number of expired items removed per batch. A batch, including the items' causal contexts, fits
 /// in one small message.
 const EXPIRY_BATCH_SIZE: usize = 512;
-/// How long a partial batch waits for more expired items from the same partition. Waiting amortizes
-/// the fixed cost of a batch: a read, a vote among the replicas and a write.
-const BATCH_LINGER_MS: u64 = 1_000;
-/// Minimum delay between two expiry batches of one partition, unless a full batch is ready. With
-/// the default partition count, this limits a node that finds expired items one at a time to about
-/// ten batches per second.
-const PARTITION_COOLDOWN_MS: u64 = 10_000;
-
-/// Maximum number of upcoming expiries tracked for tables with a change feed, whose readers must
-/// see an expiry within a minute. Each takes about 100 bytes. On overflow, the partition is
-/// rescanned when its first untracked item expires.
-const MAX_SCHEDULED_EXPIRIES: usize = 262_144;
-/// Delay between a scheduled expiry and the removal, so that every replica's clock has passed the
-/// expiry time.
+/// Minimum delay between two sweeps of one table and partition. It amortizes the fixed cost of a
+/// batch: a read, a vote among the replicas and a write. It is also the delay before a failed vote
+/// is repeated, which happens if a write to the item is in flight or a replica's clock is slow.
+const SWEEP_PAUSE_MS: u64 = 10_000;
+/// Delay between an expiry and the removal, so that every replica's clock has passed the expiry
+/// time.
 const CLOCK_SKEW_GRACE_US: u64 = 2_000_000;
-/// Delay before retrying a failed expiry vote for a table with a change feed. A vote fails if a
-/// write to the item is still in flight or a replica's clock is slow.
-const RETRY_DELAY_US: u64 = 10_000_000;
 
 /// The expired items of one partition that await removal.
 #[derive(Default)]
 struct ExpiryQueue {
     /// Expiry time of each item, in microseconds since the Unix epoch.
     items: BTreeMap<ItemKey, u64>,
-    /// When the removal of the queued items starts. A full batch starts earlier.
-    due_ms: u64,
+    /// When the queue was created, or last had its turn.
+    waiting_since_ms: u64,
 }
 
 /// A batch of expired items that is being voted on or removed.
@@ -91,13 +80,7 @@ pub(crate) struct ExpiredItems {
     queues: BTreeMap<Partition, ExpiryQueue>,
     /// Total number of items in `queues`.
     queued_count: usize,
-    /// For each partition, when its queue of expired items was last drained into a batch.
-    last_batch_ms: BTreeMap<Partition, u64>,
-    /// Upcoming expiries in tables with a change feed, earliest first.
-    scheduled_expiries: BTreeSet<(u64, Partition, ItemKey)>,
-    /// Partitions with items that did not fit in the queues, and the earliest expiry time among
-    /// those items.
-    overflowed_partitions: BTreeMap<Partition, u64>,
+    sweeps: DueSweeps,
     batch: Option<ExpiryBatch>,
 }
 
@@ -108,119 +91,50 @@ impl ExpiredItems {
         (self.queued_count, expiry_times.min().copied())
     }
 
-    /// Queues the expired items among a partition's Merkle leaves, and schedules future expiries
-    /// for tables with a change feed.
-    pub fn collect_expired(
-        &mut self,
-        io: &mut Io<'_>,
-        partition: Partition,
-        leaves: &[MerkleLeaf],
-    ) {
-        let now_us = io.cluster_time_us();
-        for leaf in leaves {
-            let Some(expires_at_us) = expires_at_us(io, &leaf.key, leaf.expiry) else {
-                continue;
-            };
-            if expires_at_us <= now_us {
-                self.enqueue(io, partition, &leaf.key, expires_at_us);
-            } else if has_change_feed(io, &leaf.key) {
-                self.schedule_expiry(expires_at_us, partition, &leaf.key);
-            }
-        }
+    /// Records that one of these rows may expire at `at_us`.
+    pub fn note_expiry(&mut self, rows: TablePartition, at_us: u64) {
+        self.sweeps.note(rows, at_us);
     }
 
-    /// Schedules the expiry, if any, of an item just written to a table with a change feed.
-    pub fn on_item_written(
-        &mut self,
-        io: &mut Io<'_>,
-        change: &LeafChange,
-        log_entry: ChangeLogEntry,
-    ) {
-        if let Some(expires_at_us) = expires_at_us(io, &change.key, log_entry.expiry) {
-            self.schedule_expiry(expires_at_us, change.partition, &change.key);
-        }
-    }
-
-    fn schedule_expiry(&mut self, expires_at_us: u64, partition: Partition, key: &ItemKey) {
-        self.scheduled_expiries.insert((expires_at_us, partition, key.clone()));
-        if self.scheduled_expiries.len() > MAX_SCHEDULED_EXPIRIES
-            && let Some((expires_at_us, partition, _)) = self.scheduled_expiries.pop_last()
-        {
-            self.mark_overflowed(partition, expires_at_us);
-        }
-    }
-
-    fn mark_overflowed(&mut self, partition: Partition, expires_at_us: u64) {
-        let earliest_us = self.overflowed_partitions.entry(partition).or_insert(expires_at_us);
-        *earliest_us = expires_at_us.min(*earliest_us);
-    }
-
-    /// Queues an expired item for removal if this node is its first live primary.
-    fn enqueue(&mut self, io: &Io<'_>, partition: Partition, key: &ItemKey, expired_at_us: u64) {
-        let Some(ring) = io.cluster.stable_ring() else {
+    /// Queues the expired items among a page of due rows.
+    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult<DuePage>) {
+        // The store lists both of an item's expiry times, but only one applies to its table.
+        let is_due = |io: &Io<'_>, at_us, leaf: &MerkleLeaf| {
+            expires_at_us(io, &leaf.key, leaf.expiry) == Some(at_us)
+        };
+        let Some(((partition, _), rows)) = self.sweeps.on_page(io, reply, is_due) else {
             return;
         };
-        let replication_factor = io.cluster.replication_factor_of(key.table());
-        let mut primaries = primaries(ring, partition, replication_factor).iter();
-        let first_live_primary = primaries.find(|&&node| node == io.me || io.cluster.is_up(node));
-        if replication_factor == UNKNOWN_REPLICATION_FACTOR || first_live_primary != Some(&io.me) {
-            return;
+        for (expired_at_us, leaf) in rows {
+            let queue = self.queues.entry(partition).or_insert_with(|| ExpiryQueue {
+                items: BTreeMap::new(),
+                waiting_since_ms: io.now.monotonic_ms,
+            });
+            self.queued_count += usize::from(queue.items.insert(leaf.key, expired_at_us).is_none());
         }
-        if self.queued_count >= MAX_QUEUED_ITEMS {
-            return self.mark_overflowed(partition, expired_at_us);
-        }
-        let now_ms = io.now.monotonic_ms;
-        let cooldown_end_ms = self
-            .last_batch_ms
-            .get(&partition)
-            .map_or(0, |last_batch_ms| last_batch_ms + PARTITION_COOLDOWN_MS);
-        let queue = self.queues.entry(partition).or_insert_with(|| ExpiryQueue {
-            items: BTreeMap::new(),
-            due_ms: cooldown_end_ms.max(now_ms + BATCH_LINGER_MS),
-        });
-        self.queued_count += usize::from(queue.items.insert(key.clone(), expired_at_us).is_none());
-        if queue.items.len() >= EXPIRY_BATCH_SIZE {
-            queue.due_ms = queue.due_ms.min(now_ms);
-        }
+        self.tick(io);
     }
 
-    /// Queues due expiries, times out the current batch, starts the next one and requests rescans
-    /// of overflowed partitions.
+    /// Times out the current batch, starts the next one and looks for more expired items.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let now_us = io.cluster_time_us();
-        let cutoff_us = now_us.saturating_sub(CLOCK_SKEW_GRACE_US);
-        let is_expired =
-            |(expires_at_us, ..): &(u64, Partition, ItemKey)| *expires_at_us <= cutoff_us;
-        while io.cluster.stable_ring().is_some()
-            && self.scheduled_expiries.first().is_some_and(is_expired)
-            && let Some((expires_at_us, partition, key)) = self.scheduled_expiries.pop_first()
-        {
-            self.enqueue(io, partition, &key, expires_at_us);
-        }
         if self.batch.as_ref().is_some_and(|batch| now_ms >= batch.deadline_ms) {
             self.finish_phase(io);
         }
         self.start_batch(io);
-        let mut overflowed_partitions = self.overflowed_partitions.iter();
-        if self.queued_count < MAX_QUEUED_ITEMS / 2
-            && let Some((&partition, _)) =
-                overflowed_partitions.find(|(_, expires_at_us)| **expires_at_us <= now_us)
-        {
-            self.overflowed_partitions.remove(&partition);
-            io.queue_event(InternalEvent::ScrubPartition(partition));
+        if self.queued_count < MAX_QUEUED_ITEMS {
+            self.sweeps.request_page(io, (DueKind::Expiry, SWEEP_PAUSE_MS), removable_until_us);
         }
     }
 
-    /// Dequeues a batch from the partition that has been due longest. Returns `None` if no
-    /// partition is due.
+    /// Dequeues a batch from the partition that has waited longest. Returns `None` if no item is
+    /// queued.
     fn take_next_batch(
         &mut self,
         io: &Io<'_>,
     ) -> Option<(Partition, ReplicationFactor, BTreeMap<ItemKey, u64>)> {
-        let now_ms = io.now.monotonic_ms;
-        let due_queues = self.queues.iter_mut().filter(|(_, queue)| queue.due_ms <= now_ms);
-        let (&partition, queue) = due_queues.min_by_key(|(_, queue)| queue.due_ms)?;
+        let (&partition, queue) =
+            self.queues.iter_mut().min_by_key(|(_, queue)| queue.waiting_since_ms)?;
         let replication_factor =
             io.cluster.replication_factor_of(queue.items.first_key_value()?.0.table());
         let mut items = BTreeMap::new();
@@ -232,24 +146,20 @@ impl ExpiredItems {
             items.insert(key, expires_at_us);
         }
         self.queued_count -= items.len();
-        // Move this partition behind the other due partitions, so that its remaining items do not
+        // Move this partition behind the others, so that its remaining items do not
         // starve them.
-        queue.due_ms = now_ms;
+        queue.waiting_since_ms = io.now.monotonic_ms;
         if queue.items.is_empty() {
             self.queues.remove(&partition);
-            self.last_batch_ms
-                .retain(|_, last_batch_ms| *last_batch_ms + PARTITION_COOLDOWN_MS > now_ms);
-            self.last_batch_ms.insert(partition, now_ms);
         }
         Some((partition, replication_factor, items))
     }
 
-    /// Starts the next due batch by reading its rows, if no batch is in progress and the budget
+    /// Starts the next batch by reading its rows, if no batch is in progress and the budget
     /// allows it.
     fn start_batch(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let is_due = |queue: &ExpiryQueue| queue.due_ms <= now_ms;
-        if self.batch.is_some() || !self.queues.values().any(is_due) {
+        if self.batch.is_some() || self.queues.is_empty() {
             return;
         }
         if !io.budget.may_start_step(BackgroundTask::TombstoneGc, now_ms) {
@@ -280,20 +190,6 @@ impl ExpiredItems {
         io.store(Job::ExpiryBatch(batch_id), request);
     }
 
-    /// Schedules another removal attempt for items whose expiry the replicas did not confirm. Skips
-    /// tables without a change feed.
-    fn schedule_retry(
-        &mut self,
-        io: &Io<'_>,
-        partition: Partition,
-        keys: impl Iterator<Item = ItemKey>,
-    ) {
-        let retry_at_us = io.cluster_time_us().saturating_add(RETRY_DELAY_US);
-        for key in keys.filter(|key| has_change_feed(io, key)) {
-            self.schedule_expiry(retry_at_us, partition, &key);
-        }
-    }
-
     /// Handles the local rows of a batch of expiry candidates: checks which items have expired, and
     /// asks the other replicas to confirm.
     pub fn on_rows(&mut self, io: &mut Io<'_>, batch_id: u64, reply: StoreResult) {
@@ -302,9 +198,8 @@ impl ExpiredItems {
             return;
         };
         let Ok(StoreReply::Rows { rows, done }) = reply else {
-            let (partition, candidates) = (batch.partition, std::mem::take(&mut batch.candidates));
             self.batch = None;
-            return self.schedule_retry(io, partition, candidates.into_keys());
+            return;
         };
         if let Some((last_key, _)) = rows.last().filter(|_| !done) {
             // The read hit its byte limit, so requeue the unread items.
@@ -314,6 +209,9 @@ impl ExpiredItems {
             let previous_len = queue.items.len();
             queue.items.append(&mut unread_items);
             self.queued_count += queue.items.len() - previous_len;
+            if queue.items.is_empty() {
+                self.queues.remove(&batch.partition);
+            }
         }
         let timing = StepTiming { started_ms: batch.started_ms, now_ms: io.now.monotonic_ms };
         io.budget.finish_step(
@@ -404,11 +302,8 @@ impl ExpiredItems {
         if !batch.is_removing {
             let votes = std::mem::take(&mut batch.vote_counts).into_iter();
             let items = std::mem::take(&mut batch.items).into_iter();
-            let (votes, unconfirmed_items): (Vec<_>, Vec<_>) =
-                items.zip(votes).partition(|(_, votes)| *votes >= quorum);
-            let unconfirmed_items = unconfirmed_items.into_iter().map(|((key, ..), _)| key);
-            self.schedule_retry(io, batch.partition, unconfirmed_items);
-            let rows = votes.into_iter().map(|((key, _, tombstone), _)| (key, tombstone));
+            let confirmed_items = items.zip(votes).filter(|(_, votes)| *votes >= quorum);
+            let rows = confirmed_items.map(|((key, _, tombstone), _)| (key, tombstone));
             let rows: Vec<_> = rows.collect();
             if !rows.is_empty() {
                 io.counters.expired_removed += rows.len() as u64;
@@ -438,10 +333,17 @@ fn expires_at_us(io: &Io<'_>, key: &ItemKey, expiry: ItemExpiry) -> Option<u64> 
     expiry.expires_at_us(last_write_wins && !is_planted(PlantedBug::LwwLosersDelayExpiry))
 }
 
-/// Returns whether the item's table has a change feed, which must report expiries promptly.
-fn has_change_feed(io: &Io<'_>, key: &ItemKey) -> bool {
-    let table = io.cluster.table(key.table());
-    table.is_some_and(|table| table.definition.changes.is_some())
+/// Returns the latest expiry time at which these rows may be removed now. Returns `None` unless this
+/// node is their first live primary, and enough primaries are up for a vote.
+fn removable_until_us(io: &Io<'_>, (partition, table): TablePartition) -> Option<u64> {
+    let replication_factor = io.cluster.replication_factor_of(table);
+    let primaries = primaries(io.cluster.stable_ring()?, partition, replication_factor);
+    let live_primaries =
+        || primaries.iter().filter(|&&node| node == io.me || io.cluster.is_up(node));
+    let is_coordinator = replication_factor != UNKNOWN_REPLICATION_FACTOR
+        && live_primaries().next() == Some(&io.me)
+        && live_primaries().count() > primaries.len() / 2;
+    io.cluster_time_us().checked_sub(CLOCK_SKEW_GRACE_US).filter(|_| is_coordinator)
 }
 
 fn send_to_pending_nodes(io: &mut Io<'_>, batch: &ExpiryBatch, request: &AntiEntropyRequest) {

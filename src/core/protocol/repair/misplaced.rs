@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -45,12 +45,13 @@ enum HandoffStage {
 #[derive(Debug)]
 struct PartitionHandoff {
     partition: Partition,
+    table: TableId,
     replication_factor: ReplicationFactor,
     /// The primaries that have not yet confirmed that they store the current batch. The first in
     /// the queue is being contacted.
     pending_primaries: VecDeque<NodeId>,
     cursor: Option<ItemKey>,
-    /// Whether the current batch of misplaced items is the partition's last.
+    /// Whether the current batch of misplaced items is the table's last in the partition.
     is_last_batch: bool,
     items: Vec<(ItemKey, StateHash)>,
     /// Keys of the items that are missing or outdated on the primary being contacted.
@@ -66,23 +67,27 @@ struct PartitionHandoff {
 /// Counts the local items in partitions that this node does not own, including those held as a
 /// fallback for a primary that is down.
 pub(crate) fn count_misplaced_items(cluster: &ClusterView, trees: &MerkleTrees) -> u64 {
-    let non_empty_trees = trees.non_empty_trees();
-    non_empty_trees
-        .filter(|(partition, replication_factor, _)| {
-            cluster.is_misplaced(*partition, *replication_factor)
-        })
-        .map(|(_, _, item_count)| item_count)
-        .sum()
+    misplaced_tables(cluster, trees).map(|(.., item_count)| item_count).sum()
 }
 
-/// Hands off this node's misplaced rows, one partition at a time.
+/// Returns the entries of [`MerkleTrees::stored_tables`] whose rows belong on other nodes.
+fn misplaced_tables<'a>(
+    cluster: &'a ClusterView,
+    trees: &'a MerkleTrees,
+) -> impl Iterator<Item = (Partition, TableId, ReplicationFactor, u64)> + 'a {
+    trees
+        .stored_tables()
+        .filter(|(partition, _, factor, _)| cluster.is_misplaced(*partition, *factor))
+}
+
+/// Hands off this node's misplaced rows, one table and partition at a time.
 #[derive(Default)]
 pub(crate) struct MisplacedHandoff {
     handoff: Option<PartitionHandoff>,
     not_before_ms: u64,
-    /// The partition and replication factor of the latest handoff attempt. Partitions take turns,
+    /// The partition and table of the latest handoff attempt. They take turns,
     /// so that a failing handoff cannot starve the others.
-    last_attempted_tree: Option<(Partition, ReplicationFactor)>,
+    last_attempted: Option<(Partition, TableId)>,
     /// The ids of the deletions that the store has not finished. They can outlast their handoff.
     pending_deletions: BTreeSet<u64>,
 }
@@ -134,17 +139,16 @@ impl MisplacedHandoff {
         let Some(ring) = cluster.stable_ring().filter(|_| !has_pending_hints()) else {
             return;
         };
-        let candidates: Vec<(Partition, ReplicationFactor)> = trees
-            .non_empty_trees()
-            .map(|(partition, replication_factor, _)| (partition, replication_factor))
-            .filter(|&(partition, replication_factor)| {
-                cluster.is_misplaced(partition, replication_factor)
-            })
-            .filter(|&(partition, replication_factor)| {
-                let mut primaries = primaries(ring, partition, replication_factor).iter();
-                primaries.all(|&primary| cluster.is_up(primary))
-            })
-            .collect();
+        let candidates: Vec<(Partition, TableId, ReplicationFactor)> =
+            misplaced_tables(cluster, trees)
+                .map(|(partition, table, replication_factor, _)| {
+                    (partition, table, replication_factor)
+                })
+                .filter(|&(partition, _, replication_factor)| {
+                    let mut primaries = primaries(ring, partition, replication_factor).iter();
+                    primaries.all(|&primary| cluster.is_up(primary))
+                })
+                .collect();
         if candidates.is_empty() {
             return;
         }
@@ -154,17 +158,18 @@ impl MisplacedHandoff {
         }
         let next_candidate = candidates
             .iter()
-            .find(|candidate| Some(**candidate) > self.last_attempted_tree)
+            .find(|(partition, table, _)| Some((*partition, *table)) > self.last_attempted)
             .or_else(|| candidates.first());
-        let Some(&(partition, replication_factor)) = next_candidate else {
+        let Some(&(partition, table, replication_factor)) = next_candidate else {
             return;
         };
-        self.last_attempted_tree = Some((partition, replication_factor));
+        self.last_attempted = Some((partition, table));
         self.handoff = Some(PartitionHandoff {
             partition,
+            table,
             replication_factor,
             pending_primaries: VecDeque::new(),
-            cursor: None,
+            cursor: ItemKey::before_table(table),
             is_last_batch: false,
             items: Vec::new(),
             missing_keys: Vec::new(),
@@ -253,35 +258,34 @@ impl MisplacedHandoff {
     fn on_batch_listed(
         &mut self,
         io: &mut Io<'_>,
-        leaves: Vec<MerkleLeaf>,
+        mut leaves: Vec<MerkleLeaf>,
         is_scan_complete: bool,
     ) {
         let Some(mut handoff) = self.handoff.take() else {
             return;
         };
         let cluster = io.cluster;
-        handoff.cursor = leaves.last().map(|leaf| leaf.key.clone()).or(handoff.cursor);
-        handoff.is_last_batch = is_scan_complete;
+        let last_key = leaves.last().map(|leaf| leaf.key.clone());
+        handoff.is_last_batch =
+            is_scan_complete || last_key.as_ref().is_some_and(|key| key.table() != handoff.table);
+        handoff.cursor = last_key.or(handoff.cursor);
+        leaves.retain(|leaf| leaf.key.table() == handoff.table);
         if leaves.iter().any(|leaf| leaf.hash.is_none()) {
-            // Request a partition scrub to repair or delete the corrupt row, which cannot be handed
-            // off.
-            io.queue_event(InternalEvent::ScrubPartition(handoff.partition));
+            // Have the corrupt row repaired or deleted, because it cannot be handed off.
+            io.queue_event(InternalEvent::ReloadTrees(handoff.partition));
         }
-        handoff.items = leaves
-            .into_iter()
-            .filter(|leaf| {
-                cluster.replication_factor_of(leaf.key.table()) == handoff.replication_factor
-            })
-            .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
-            .collect();
+        handoff.items =
+            leaves.into_iter().filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash))).collect();
         let ring = cluster.stable_ring();
         let primaries =
             ring.map(|ring| primaries(ring, handoff.partition, handoff.replication_factor));
         handoff.pending_primaries = primaries.into_iter().flatten().copied().collect();
-        // Recheck that the rows are misplaced: a layout change may have made this node a primary of
-        // the partition.
-        let is_misplaced =
-            !handoff.pending_primaries.is_empty() && !handoff.pending_primaries.contains(&io.me);
+        // Recheck that the rows are misplaced: a change of the layout or of `n` may have made this
+        // node a primary of the partition.
+        let is_misplaced = cluster.replication_factor_of(handoff.table)
+            == handoff.replication_factor
+            && !handoff.pending_primaries.is_empty()
+            && !handoff.pending_primaries.contains(&io.me);
         let (is_batch_empty, is_last_batch) = (handoff.items.is_empty(), handoff.is_last_batch);
         self.handoff = is_misplaced.then_some(handoff);
         match (is_batch_empty, is_last_batch) {

@@ -1,9 +1,12 @@
 //! Background repair and cleanup of replicas.
 //!
 //! - [`hints`]: hinted handoff.
+//! - [`tree_loader`]: loads the Merkle trees from the store.
+//! - [`scrub`]: finds corrupt and lost rows.
 //! - [`anti_entropy_rounds`]: Merkle tree comparison with peers.
 //! - [`rebuild`]: fetches the data that this node should hold.
 //! - [`misplaced`]: hands off rows that this node should not hold.
+//! - [`due_sweeps`]: finds the rows for the next two tasks.
 //! - [`expired_items`]: removes items whose TTL has passed.
 //! - [`tombstone_gc`]: purges tombstones.
 //! - [`dropped_tables`]: deletes the rows of dropped tables.
@@ -16,15 +19,17 @@ pub(super) mod anti_entropy_rounds;
 pub(super) mod budget;
 pub(super) mod change_log;
 pub(super) mod dropped_tables;
+mod due_sweeps;
 pub(super) mod expired_items;
 pub(super) mod hints;
 pub(super) mod idempotency_expiry;
 pub(super) mod ingest;
 pub(super) mod misplaced;
 pub(super) mod rebuild;
+pub(super) mod scrub;
 pub(super) mod tombstone_gc;
 mod tombstone_votes;
-pub(super) mod tree_builder;
+pub(super) mod tree_loader;
 
 pub use self::budget::DEFAULT_BACKGROUND_PERCENT;
 

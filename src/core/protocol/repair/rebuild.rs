@@ -173,8 +173,8 @@ impl Rebuild {
             && !self.tasks.iter().any(is_pending_repair)
             && self.repair_attempted_partitions.insert(partition)
         {
-            // Rescan the partition to check whether the corrupt rows were replaced.
-            io.queue_event(InternalEvent::ScrubPartition(partition));
+            // Load the trees again to check whether the corrupt rows were replaced.
+            io.queue_event(InternalEvent::ReloadTrees(partition));
         }
     }
 
@@ -203,7 +203,7 @@ impl Rebuild {
         if !unrecoverable_keys.is_empty() && cluster.stable_ring().is_some() {
             io.counters.rows_unrecoverable += unrecoverable_keys.len() as u64;
             let request = StoreRequest::DeleteCorruptRows { partition, keys: unrecoverable_keys };
-            io.store(Job::DeleteCorruptRows, request);
+            io.store(Job::DeleteCorruptRows(partition), request);
         }
     }
 

@@ -12,7 +12,8 @@
 //!
 //! Age alone is never enough: nothing is purged while a member is down.
 //!
-//! The partition's first primary runs three votes, `reap_after` apart, and each must be unanimous.
+//! The partition's first primary finds old tombstones with [sweeps](super::due_sweeps). It runs
+//! three votes, `reap_after` apart, and each must be unanimous.
 //! A member whose process was paused in between votes no. Three votes are needed because a copy of
 //! the deleted value could be in flight to a fallback node during the first vote, be read there
 //! before the second, and then be in flight to a primary as a read repair. Anything in flight
@@ -25,7 +26,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
@@ -33,6 +34,7 @@ use kinfold_cluster::membership::MemberStatus;
 
 use super::budget::BackgroundTask;
 use super::change_log;
+use super::due_sweeps::{DueSweeps, TablePartition};
 use super::tombstone_votes::{TombstoneVotes, VoteHistory};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
@@ -40,25 +42,22 @@ use crate::anti_entropy::{
 };
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use crate::cluster::primaries;
-use crate::effect::MerkleLeaf;
-use crate::io::{InternalEvent, Io};
+use crate::effect::{DueKind, DuePage, MerkleLeaf, StoreResult};
+use crate::io::Io;
 use crate::replication_reports::REPLICATION_FORMAT_VERSION;
-use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
+use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 
 /// Number of unanimous votes that a tombstone must pass before it is purged.
 const REQUIRED_VOTES: u32 = 3;
 /// Maximum number of tombstones per GC vote request: about 25 KB with typical item keys.
 const GC_BATCH_SIZE: usize = 512;
-/// Maximum number of tombstone batches queued for a GC vote. Partitions whose tombstones do not fit
-/// are rescanned later.
-const MAX_QUEUED_BATCHES: usize = 256;
 
 /// A tombstone GC vote in progress, or the purge that follows the final vote.
 #[derive(Debug)]
 struct GcRound {
     /// Identifies the round, so that responses for earlier rounds are ignored.
     round_id: u64,
-    partition: Partition,
+    rows: TablePartition,
     tombstones: Vec<(ItemKey, StateHash)>,
     /// How many GC votes the tombstones in this round have already passed, and when.
     vote_history: VoteHistory,
@@ -74,15 +73,15 @@ struct GcRound {
 
 /// A batch of one partition's tombstones that have passed the same GC votes and are due for the
 /// next vote.
-type GcBatch = (Partition, ReplicationFactor, VoteHistory, Vec<(ItemKey, StateHash)>);
+type GcBatch = (TablePartition, VoteHistory, Vec<(ItemKey, StateHash)>);
 
 /// Coordinates tombstone GC for the partitions whose first primary is this node.
 #[derive(Default)]
 pub(crate) struct TombstoneGc {
     votes: TombstoneVotes,
+    sweeps: DueSweeps,
+    /// The batches from the latest page of a sweep.
     queue: VecDeque<GcBatch>,
-    /// Partitions whose tombstones did not all fit in the queue.
-    overflowed_partitions: BTreeSet<Partition>,
     round: Option<GcRound>,
     /// For each replicated table, the cluster time in microseconds before which all linked clusters
     /// have applied its changes. `None` until the runtime has read the replications.
@@ -113,73 +112,47 @@ impl TombstoneGc {
             && !is_planted(PlantedBug::TombstoneHoldIgnored)
     }
 
-    /// Queues the tombstones among a partition's Merkle leaves that are old enough for their next
-    /// GC vote.
-    pub fn queue_eligible_tombstones(
-        &mut self,
-        io: &mut Io<'_>,
-        partition: Partition,
-        leaves: &[MerkleLeaf],
-    ) {
-        let Some(ring) = io.cluster.stable_ring() else {
+    /// Records that one of these rows became a tombstone at `deleted_at_us`.
+    pub fn note_tombstone(&mut self, rows: TablePartition, deleted_at_us: u64) {
+        self.sweeps.note(rows, deleted_at_us);
+    }
+
+    /// Queues the tombstones among a page of due rows that are ready for their next vote.
+    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult<DuePage>) {
+        let is_due = |_: &Io<'_>, at_us, leaf: &MerkleLeaf| leaf.deleted_at_us == Some(at_us);
+        let Some((rows, tombstones)) = self.sweeps.on_page(io, reply, is_due) else {
             return;
         };
-        let (now_ms, now_us) = (io.now.monotonic_ms, io.now.wall_us);
-        let grace_ms = io.repair_settings.tombstone_grace_ms;
-        let mut eligible_tombstones: BTreeMap<
-            (ReplicationFactor, VoteHistory),
-            Vec<(ItemKey, StateHash)>,
-        > = BTreeMap::new();
-        for leaf in leaves {
-            let (Some(hash), Some(deleted_at_us)) = (leaf.hash, leaf.deleted_at_us) else {
-                continue;
-            };
-            let replication_factor = io.cluster.replication_factor_of(leaf.key.table());
-            let age_us = now_us.saturating_sub(deleted_at_us);
-            let is_first_primary =
-                primaries(ring, partition, replication_factor).first() == Some(&io.me);
-            if replication_factor == UNKNOWN_REPLICATION_FACTOR
-                || !is_first_primary
-                || age_us < grace_ms.saturating_mul(1000)
-            {
-                continue;
-            }
-            let table = io.cluster.table(leaf.key.table());
-            let retention_ms = table.and_then(|table| table.definition.changes);
-            let change_feed_delay_ms = retention_ms.map_or(0, |retention_ms| {
-                retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS)
-            });
-            if age_us < grace_ms.saturating_add(change_feed_delay_ms).saturating_mul(1000) {
-                continue;
-            }
-            let vote_history = self.votes.history_of(partition, hash);
+        let (now_ms, grace_ms) = (io.now.monotonic_ms, io.repair_settings.tombstone_grace_ms);
+        if self.votes.is_full() {
+            // Forget GC votes older than three grace periods: consecutive votes are at most two
+            // periods apart, and the third is a margin for slow nodes.
+            self.votes.remove_older_than(now_ms.saturating_sub(grace_ms.saturating_mul(3)));
+        }
+        let mut batches: BTreeMap<VoteHistory, Vec<(ItemKey, StateHash)>> = BTreeMap::new();
+        for (key, hash) in
+            tombstones.into_iter().filter_map(|(_, leaf)| Some((leaf.key, leaf.hash?)))
+        {
+            let vote_history = self.votes.history_of(rows, hash);
             let must_wait = if vote_history.votes_passed == 0 {
                 self.votes.is_full()
             } else {
                 now_ms < vote_history.last_vote_ms.saturating_add(grace_ms)
-                    || self.is_held(io, leaf.key.table(), vote_history)
+                    || self.is_held(io, key.table(), vote_history)
             };
-            if must_wait {
-                continue;
-            }
-            let batch = eligible_tombstones.entry((replication_factor, vote_history)).or_default();
-            batch.push((leaf.key.clone(), hash));
-        }
-        for ((replication_factor, vote_history), items) in eligible_tombstones {
-            for items in Limit::TombstoneBatch.chunks(&items, GC_BATCH_SIZE) {
-                if self.queue.len() < MAX_QUEUED_BATCHES {
-                    let eligible_tombstones =
-                        (partition, replication_factor, vote_history, items.to_vec());
-                    self.queue.push_back(eligible_tombstones);
-                } else {
-                    self.overflowed_partitions.insert(partition);
-                }
+            if !must_wait {
+                batches.entry(vote_history).or_default().push((key, hash));
             }
         }
+        for (vote_history, items) in batches {
+            let batches = Limit::TombstoneBatch.chunks(&items, GC_BATCH_SIZE);
+            self.queue.extend(batches.map(|items| (rows, vote_history, items.to_vec())));
+        }
+        self.tick(io);
     }
 
-    /// Times out the current tombstone GC round and starts the next vote. Also requests a rescan of
-    /// partitions whose tombstones did not fit in the queue.
+    /// Times out the current tombstone GC round, and starts the next vote or looks for more
+    /// tombstones.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let is_timed_out = |round: &GcRound| now_ms >= round.deadline_ms;
@@ -189,36 +162,24 @@ impl TombstoneGc {
         while self.round.is_none()
             && !self.queue.is_empty()
             && io.budget.may_start_step(BackgroundTask::TombstoneGc, now_ms)
+            && let Some(batch) = self.queue.pop_front()
         {
-            let Some(batch) = self.queue.pop_front() else {
-                return;
-            };
             self.start_vote(io, batch);
         }
-        if self.queue.len() < MAX_QUEUED_BATCHES / 2
-            && let Some(partition) = self.overflowed_partitions.pop_first()
-        {
-            // Forget GC votes older than three grace periods: consecutive votes are at most two
-            // periods apart, and the third is a margin for slow nodes.
-            let max_vote_age_ms = io.repair_settings.tombstone_grace_ms.saturating_mul(3);
-            self.votes.remove_older_than(now_ms.saturating_sub(max_vote_age_ms));
-            io.queue_event(InternalEvent::ScrubPartition(partition));
+        if self.round.is_none() && self.queue.is_empty() {
+            // A sweep ends after its last vote, so all its tombstones are ready for the next sweep.
+            let pause_ms = io.repair_settings.tombstone_grace_ms;
+            self.sweeps.request_page(io, (DueKind::Tombstone, pause_ms), purgeable_until_us);
         }
     }
 
-    fn start_vote(
-        &mut self,
-        io: &mut Io<'_>,
-        (partition, replication_factor, history, mut items): GcBatch,
-    ) {
+    fn start_vote(&mut self, io: &mut Io<'_>, (rows, history, items): GcBatch) {
         let cluster = io.cluster;
-        let Some(ring) = cluster.stable_ring() else {
+        let Some(ring) = cluster.stable_ring().filter(|_| purgeable_until_us(io, rows).is_some())
+        else {
             return;
         };
-        // Skip tombstones that went through another vote while this batch was queued.
-        items.retain(|(_, hash)| {
-            self.votes.history_of(partition, *hash).votes_passed == history.votes_passed
-        });
+        let (partition, replication_factor) = (rows.0, cluster.replication_factor_of(rows.1));
         let primaries = primaries(ring, partition, replication_factor).to_vec();
         let members: BTreeSet<NodeId> = cluster
             .membership
@@ -228,14 +189,10 @@ impl TombstoneGc {
             .collect();
         let now_ms = io.now.monotonic_ms;
         let skip_vote = is_planted(PlantedBug::TombstonesPurgedByAge);
-        let all_members_up = members.iter().all(|&node| cluster.is_up(node));
-        if items.is_empty() || primaries.first() != Some(&io.me) || !(all_members_up || skip_vote) {
-            return;
-        }
         let round_id = io.next_id();
         self.round = Some(GcRound {
             round_id,
-            partition,
+            rows,
             agreed_indexes: (0..items.len() as u32).collect(),
             tombstones: items.clone(),
             vote_history: VoteHistory {
@@ -314,7 +271,7 @@ impl TombstoneGc {
             return;
         };
         let state_hashes = round.tombstones.iter().map(|(_, hash)| *hash);
-        self.votes.remove(round.partition, state_hashes);
+        self.votes.remove(round.rows, state_hashes);
     }
 
     /// Records a unanimous GC vote, and sends the purge request once the tombstones have passed
@@ -324,9 +281,9 @@ impl TombstoneGc {
             return;
         };
         let now_ms = io.now.monotonic_ms;
-        let partition = round.partition;
+        let rows = round.rows;
         let state_hashes = round.tombstones.iter().map(|(_, hash)| *hash);
-        self.votes.remove(partition, state_hashes);
+        self.votes.remove(rows, state_hashes);
         let items = round.tombstones.into_iter().zip(0u32..);
         let agreed_items = items.filter(|(_, index)| round.agreed_indexes.contains(index));
         let confirmed_tombstones: Vec<_> = agreed_items.map(|(item, _)| item).collect();
@@ -343,7 +300,7 @@ impl TombstoneGc {
         }
         if history.votes_passed < REQUIRED_VOTES {
             let state_hashes = confirmed_tombstones.iter().map(|(_, hash)| *hash);
-            return self.votes.insert(partition, history, state_hashes);
+            return self.votes.insert(rows, history, state_hashes);
         }
         let round_id = io.next_id();
         let voters: BTreeSet<NodeId> = round.primaries.iter().copied().collect();
@@ -357,9 +314,28 @@ impl TombstoneGc {
             ..round
         });
         let purge_request =
-            AntiEntropyRequest::PurgeTombstones { partition, items: confirmed_tombstones };
+            AntiEntropyRequest::PurgeTombstones { partition: rows.0, items: confirmed_tombstones };
         send_to_voters(io, round_id, voters, &purge_request);
     }
+}
+
+/// Returns the latest deletion time at which these rows are old enough for a vote. Returns `None`
+/// unless this node is their first primary, and all members are up.
+fn purgeable_until_us(io: &Io<'_>, (partition, table): TablePartition) -> Option<u64> {
+    let cluster = io.cluster;
+    let replication_factor = cluster.replication_factor_of(table);
+    let primaries = primaries(cluster.stable_ring()?, partition, replication_factor);
+    let mut members = cluster.membership.members();
+    let may_vote = replication_factor != UNKNOWN_REPLICATION_FACTOR
+        && primaries.first() == Some(&io.me)
+        && (members
+            .all(|member| member.status == MemberStatus::Removed || cluster.is_up(member.node))
+            || is_planted(PlantedBug::TombstonesPurgedByAge));
+    let retention_ms = cluster.table(table)?.definition.changes;
+    let change_feed_delay_ms =
+        retention_ms.map_or(0, |ms| ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS));
+    let min_age_ms = io.repair_settings.tombstone_grace_ms.saturating_add(change_feed_delay_ms);
+    io.now.wall_us.checked_sub(min_age_ms.saturating_mul(1_000)).filter(|_| may_vote)
 }
 
 fn send_to_voters(

@@ -7,13 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_causality::id::Partition;
 use kinfold_causality::siblings::StateHash;
+
+use super::due_sweeps::TablePartition;
 
 /// Maximum number of tracked tombstones (64 MiB): a little more than 1,000 per second for two
 /// hours. Further tombstones wait until space is freed.
 const MAX_TRACKED_TOMBSTONES: usize = 8 << 20;
-/// Time window for grouping tombstones to save memory. Tombstones of one partition that pass a GC
+/// Time window for grouping tombstones to save memory. Tombstones of one table and partition that pass a GC
 /// vote within this window share one `VoteHistory`.
 const COHORT_WINDOW_MS: u64 = 60_000;
 
@@ -37,7 +38,7 @@ struct TombstoneCohort {
 /// Tombstones that have passed at least one GC vote, but not yet enough to be purged.
 #[derive(Default, Debug)]
 pub struct TombstoneVotes {
-    cohorts_by_partition: BTreeMap<Partition, Vec<TombstoneCohort>>,
+    cohorts_by_partition: BTreeMap<TablePartition, Vec<TombstoneCohort>>,
     tombstone_count: usize,
 }
 
@@ -54,7 +55,7 @@ impl TombstoneVotes {
     }
 
     /// Returns a tombstone's vote history, or an empty history if it is not tracked.
-    pub fn history_of(&self, partition: Partition, state_hash: StateHash) -> VoteHistory {
+    pub fn history_of(&self, partition: TablePartition, state_hash: StateHash) -> VoteHistory {
         let state_hash = hash_prefix(state_hash);
         let mut cohorts = self.cohorts_by_partition.get(&partition).into_iter().flatten();
         let matching_cohort =
@@ -63,7 +64,11 @@ impl TombstoneVotes {
     }
 
     /// Discards the recorded replica votes on whether these tombstones may be purged.
-    pub fn remove(&mut self, partition: Partition, state_hashes: impl Iterator<Item = StateHash>) {
+    pub fn remove(
+        &mut self,
+        partition: TablePartition,
+        state_hashes: impl Iterator<Item = StateHash>,
+    ) {
         let Some(cohorts) = self.cohorts_by_partition.get_mut(&partition) else {
             return;
         };
@@ -81,7 +86,7 @@ impl TombstoneVotes {
     /// tracked already.
     pub fn insert(
         &mut self,
-        partition: Partition,
+        partition: TablePartition,
         history: VoteHistory,
         state_hashes: impl Iterator<Item = StateHash>,
     ) {
@@ -124,6 +129,8 @@ impl TombstoneVotes {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::{Partition, TableId};
+
     use super::*;
 
     fn state_hash(fill_byte: u8) -> StateHash {
@@ -142,7 +149,7 @@ mod tests {
             last_vote_ms,
         };
         let mut votes = TombstoneVotes::default();
-        let (partition_a, partition_b) = (Partition(1), Partition(2));
+        let (partition_a, partition_b) = ((Partition(1), TableId(1)), (Partition(2), TableId(1)));
         votes.insert(partition_a, make_history(1, 100, 100), state_hashes(&[1, 2, 3]));
         votes.insert(partition_a, make_history(1, 900, 900), state_hashes(&[4]));
         votes.insert(partition_b, make_history(2, 0, 500_000), state_hashes(&[1]));

@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::merkle;
+use kinfold_causality::merkle::{FANOUT, MerkleHash};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::anti_entropy::{
     self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, LeafPage, MAX_BATCH_BYTES,
-    MAX_BATCH_ROWS, MAX_LEAVES_PER_MESSAGE, PageDiff,
+    MAX_BATCH_ROWS, MAX_BRANCHES_PER_MESSAGE, MAX_LEVEL, PageDiff,
 };
 use crate::cluster::primaries;
 use crate::effect::{
@@ -52,8 +52,13 @@ struct PendingRequest {
 
 #[derive(Debug)]
 enum PendingOperation {
+    /// A comparison of branches below the buckets of the tree.
+    CompareBucketChildren {
+        partition: Partition,
+        level: u32,
+        peer_nodes: Vec<(u32, Vec<MerkleHash>)>,
+    },
     CompareLeaves {
-        replication_factor: ReplicationFactor,
         partition: Partition,
         peer_page: LeafPage,
     },
@@ -103,7 +108,8 @@ impl PendingOperation {
     /// and scans that a client waits for.
     fn background_task(&self) -> Option<BackgroundTask> {
         match self {
-            PendingOperation::CompareLeaves { .. }
+            PendingOperation::CompareBucketChildren { .. }
+            | PendingOperation::CompareLeaves { .. }
             | PendingOperation::ReadDifferingRows { .. }
             | PendingOperation::PullRows { .. } => Some(BackgroundTask::PeerRead),
             PendingOperation::Scan { background_task, .. } => *background_task,
@@ -121,11 +127,8 @@ impl PendingOperation {
 
 /// Returns the indexes of the `items` whose state hash matches their entry in `leaves`.
 fn matching_leaf_indexes(items: &[(ItemKey, StateHash)], leaves: &[MerkleLeaf]) -> Vec<u32> {
-    let has_same_hash = |(key, hash): &(ItemKey, StateHash)| {
-        leaves
-            .binary_search_by(|leaf| leaf.key.cmp(key))
-            .is_ok_and(|index| leaves[index].hash == Some(*hash))
-    };
+    let hashes: BTreeMap<&ItemKey, _> = leaves.iter().map(|leaf| (&leaf.key, leaf.hash)).collect();
+    let has_same_hash = |(key, hash): &(ItemKey, StateHash)| hashes.get(key) == Some(&Some(*hash));
     items
         .iter()
         .zip(0u32..)
@@ -187,6 +190,7 @@ impl PeerRequestHandler {
         has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
     ) {
         let not_ready_error = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
+        let trees_missing_error = || not_ready_error("the replica is rebuilding its Merkle trees");
         let is_overloaded = sender.0 != io.me
             && Limit::PendingPeerRequests.is_reached(self.len(), MAX_PENDING_REQUESTS);
         match peer_request {
@@ -199,7 +203,7 @@ impl PeerRequestHandler {
                 class: replication_factor,
                 level,
                 nodes,
-            } => {
+            } if !(trees.depth()..MAX_LEVEL).contains(&level) => {
                 let differing_branches = anti_entropy::differing_children(
                     trees,
                     partition,
@@ -211,12 +215,12 @@ impl PeerRequestHandler {
                     Some(differing_branches) => {
                         Ok(AntiEntropyResponse::DifferingBranches(differing_branches))
                     }
-                    None => not_ready_error("the replica is rebuilding its Merkle trees"),
+                    None => trees_missing_error(),
                 };
                 send_response(io, sender, response);
             }
             AntiEntropyRequest::CompareLeaves { width, .. }
-                if width == 0 || width != trees.width() =>
+                if !width.is_power_of_two() || width < trees.width() =>
             {
                 send_response(
                     io,
@@ -225,6 +229,23 @@ impl PeerRequestHandler {
                 );
             }
             _ if is_overloaded => send_response(io, sender, Err(Rejection::Overloaded)),
+            AntiEntropyRequest::CompareBranches {
+                partition,
+                class,
+                level,
+                nodes: mut peer_nodes,
+            } => {
+                peer_nodes.truncate(MAX_BRANCHES_PER_MESSAGE);
+                let buckets = peer_nodes.iter().map(|(bucket, _)| *bucket).collect();
+                let Some(buckets) =
+                    trees.bucket_set((partition, class), FANOUT.pow(level), buckets)
+                else {
+                    return send_response(io, sender, trees_missing_error());
+                };
+                let operation =
+                    PendingOperation::CompareBucketChildren { partition, level, peer_nodes };
+                self.defer_request(io, sender, operation, StoreRequest::ReadChildHashes(buckets));
+            }
             AntiEntropyRequest::CompareLeaves {
                 partition,
                 class: replication_factor,
@@ -234,10 +255,14 @@ impl PeerRequestHandler {
                 after,
                 last_key,
             } => {
-                let request = LeafPage::request(partition, buckets, width, after);
+                let Some(buckets) =
+                    trees.bucket_set((partition, replication_factor), width, buckets)
+                else {
+                    return send_response(io, sender, trees_missing_error());
+                };
+                let request = LeafPage::request(buckets, after);
                 let peer_page = LeafPage { leaves, last_key };
-                let operation =
-                    PendingOperation::CompareLeaves { replication_factor, partition, peer_page };
+                let operation = PendingOperation::CompareLeaves { partition, peer_page };
                 self.defer_request(io, sender, operation, request);
             }
             AntiEntropyRequest::PullRows { partition, class: replication_factor, after } => {
@@ -256,7 +281,8 @@ impl PeerRequestHandler {
                 self.ingest_rows(io, sender, partition, rows)
             }
             AntiEntropyRequest::FindMissing { partition, items } => {
-                let request = read_leaves_request(trees, partition, &items);
+                let keys = items.iter().map(|(key, _)| key.clone()).collect();
+                let request = StoreRequest::ReadLeaves { partition, keys };
                 self.submit_to_store(
                     io,
                     sender,
@@ -489,14 +515,20 @@ impl PeerRequestHandler {
                 let reply = reply.map(StoreReply::into_payload);
                 return changes::respond_with_changes(io, sender, reply);
             }
-            (_, Err(error)) => return send_response(io, sender, Err(rejection_for(error))),
-            (
-                PendingOperation::CompareLeaves { replication_factor, partition, peer_page },
-                Ok(reply),
-            ) => {
-                let page = LeafPage::new(reply.into_payload(), |key| {
-                    cluster.replication_factor_of(key.table()) == replication_factor
-                });
+            (operation, Err(error)) => {
+                if let PendingOperation::CompareBucketChildren { partition, .. } = operation {
+                    io.reload_trees_if_corrupt(partition, &error);
+                }
+                return send_response(io, sender, Err(rejection_for(error)));
+            }
+            (PendingOperation::CompareBucketChildren { level, peer_nodes, .. }, Ok(reply)) => {
+                let hashes: Vec<Vec<MerkleHash>> = reply.into_payload();
+                let children = anti_entropy::differing_bucket_children(level, &peer_nodes, &hashes);
+                AntiEntropyResponse::DifferingBranches(children)
+            }
+            (PendingOperation::CompareLeaves { partition, peer_page }, Ok(reply)) => {
+                let page = LeafPage::new(reply.into_payload());
+                io.counters.leaves_compared += page.leaves.len() as u64;
                 let mut diff = page.diff(&peer_page);
                 let keys = std::mem::take(&mut diff.keys_to_send);
                 if !keys.is_empty() {
@@ -590,28 +622,6 @@ fn read_rows_request(partition: Partition, items: &[(ItemKey, StateHash)]) -> St
         partition,
         keys: items.iter().map(|(key, _)| key.clone()).collect(),
         max_bytes: MAX_BATCH_BYTES,
-    }
-}
-
-/// Builds the store request that reads the Merkle leaves of all buckets that contain `items`.
-fn read_leaves_request(
-    trees: &MerkleTrees,
-    partition: Partition,
-    items: &[(ItemKey, StateHash)],
-) -> StoreRequest {
-    let tree_width = trees.width().max(merkle::MIN_WIDTH);
-    let mut buckets: Vec<u32> =
-        items.iter().map(|(key, _)| merkle::bucket_of(key, tree_width)).collect();
-    buckets.sort_unstable();
-    buckets.dedup();
-    StoreRequest::ReadBucketLeaves {
-        partition,
-        buckets,
-        width: tree_width,
-        after: None,
-        // Use a generous limit, because the buckets also contain unrelated items. An item beyond
-        // the limit is reported as missing, which only costs a redundant transfer.
-        limit: 8 * Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE),
     }
 }
 

@@ -115,15 +115,13 @@ pub(crate) fn on_write_finished(
     io.send(from, Message::WriteResponse { id, response });
 }
 
-/// Converts a store error into a rejection for the coordinator. On corruption, schedules a
-/// partition scrub so that anti-entropy replaces the row.
+/// Converts a store error into a rejection for the coordinator. On corruption, has
+/// anti-entropy replace the row.
 fn rejection_for(io: &mut Io<'_>, partition: Partition, error: StoreError) -> Rejection {
     match error {
         StoreError::Overloaded => Rejection::Overloaded,
         error => {
-            if matches!(error, StoreError::Corrupt(_)) {
-                io.queue_event(InternalEvent::ScrubPartition(partition));
-            }
+            io.reload_trees_if_corrupt(partition, &error);
             Rejection::Storage(error)
         }
     }

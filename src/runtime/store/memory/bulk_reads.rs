@@ -1,24 +1,27 @@
 //! Multi-row reads of the in-memory store (Merkle leaves, scans, batch gets). Results match the
 //! SQLite store.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_protocol::effect::{MerkleLeaf, StoreReply, StoreResult};
+use kinfold_protocol::effect::{BucketSet, MerkleLeaf, StoreReply, StoreResult};
 use kinfold_protocol::scan::{self, StoreScan};
 
 use super::{StoreSnapshot, StoredRow, corruption_error};
 use crate::LARGE_ROW_BYTES;
 use crate::row::deleted_at_us;
 
-fn value_bytes(set: &SiblingSet) -> usize {
+pub(super) fn value_bytes(set: &SiblingSet) -> usize {
     set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, |value| value.len())).sum()
 }
 
-fn merkle_leaf(key: &ItemKey, stored_row: &StoredRow, corrupt_count: &mut u64) -> MerkleLeaf {
+pub(super) fn merkle_leaf(
+    key: &ItemKey,
+    stored_row: &StoredRow,
+    corrupt_count: &mut u64,
+) -> MerkleLeaf {
     let intact_row = stored_row.intact_row();
     *corrupt_count += u64::from(intact_row.is_none());
     MerkleLeaf {
@@ -69,28 +72,34 @@ impl StoreSnapshot {
         StoreReply::MerkleLeaves { leaves, done }
     }
 
-    pub(super) fn bucket_leaves(
+    /// Returns the keys in these buckets, in order, without using the leaf index.
+    pub(super) fn walk_buckets(&self, set: &BucketSet) -> Vec<ItemKey> {
+        let is_selected = |key: &&ItemKey| {
+            set.width > 0
+                && set.tables.contains(&key.table())
+                && set.buckets.contains(&merkle::bucket_of(key, set.width))
+        };
+        self.rows_after(set.partition, None)
+            .map(|(key, _)| key)
+            .filter(is_selected)
+            .cloned()
+            .collect()
+    }
+
+    /// Returns up to `limit` leaves of these rows, omitting missing and corrupt ones.
+    pub(super) fn read_leaves(
         &self,
         partition: Partition,
-        buckets: &[u32],
-        bucket_count: u32,
-        after: Option<ItemKey>,
+        keys: impl Iterator<Item = ItemKey>,
         limit: usize,
         corrupt_count: &mut u64,
     ) -> StoreReply {
         let mut leaves = Vec::new();
-        let requested_buckets: BTreeSet<u32> =
-            buckets.iter().copied().filter(|b| *b < bucket_count).collect();
-        if requested_buckets.is_empty() {
-            return StoreReply::MerkleLeaves { leaves, done: true };
-        }
-        for (key, stored_row) in self.rows_after(partition, after) {
-            if !requested_buckets.contains(&merkle::bucket_of(key, bucket_count)) {
-                continue;
-            }
+        for ((_, key), stored_row) in
+            keys.filter_map(|key| self.rows.get_key_value(&(partition, key)))
+        {
             if leaves.len() >= limit {
-                let done = false;
-                return StoreReply::MerkleLeaves { leaves, done };
+                return StoreReply::MerkleLeaves { leaves, done: false };
             }
             let leaf = merkle_leaf(key, stored_row, corrupt_count);
             leaves.extend(Some(leaf).filter(|leaf| leaf.hash.is_some()));
@@ -157,13 +166,13 @@ impl StoreSnapshot {
         let mut rows = Vec::new();
         let mut total_bytes = 0;
         for key in keys {
-            if total_bytes > max_bytes {
-                return StoreReply::Rows { rows, done: false };
-            }
             let row_key = (partition, key);
             let Some(stored_row) = self.rows.get(&row_key) else {
                 continue;
             };
+            if total_bytes > max_bytes {
+                return StoreReply::Rows { rows, done: false };
+            }
             match stored_row.intact_row() {
                 Some(stored_row) => {
                     total_bytes += value_bytes(&stored_row.row.set);

@@ -41,7 +41,6 @@ impl MemoryChangeLog {
         partition: Partition,
         key: &ItemKey,
         state_hash: StateHash,
-        sibling_set: &SiblingSet,
     ) -> Option<ChangeLogEntry> {
         if !self.retention_periods.contains_key(&key.table()) {
             return None;
@@ -52,8 +51,7 @@ impl MemoryChangeLog {
         let sequence = *last_sequence;
         let entry_key = (key.table(), file, sequence);
         self.entries.insert(entry_key, (partition, key.clone(), state_hash));
-        let expiry = sibling_set.expiry();
-        Some(ChangeLogEntry { sequence, expiry })
+        Some(ChangeLogEntry { sequence })
     }
 
     /// Replaces the change log of one simulated database file with that file's log in `other`.

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use kinfold_causality::id::Partition;
 use kinfold_protocol::changes::ChangeLogPosition;
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 
@@ -17,6 +18,7 @@ use super::write_path::write_op::WriteOp;
 use super::write_path::writer::OrderedRead;
 use super::{Responder, SharedStoreState, SqliteStore, file_for_partition};
 use crate::ReplyCallback;
+use crate::leaf_index::Task;
 
 /// Collects the per-file results of a write that was sent to every database file.
 struct FanOutState {
@@ -129,15 +131,31 @@ impl SqliteStore {
                     callback,
                 );
             }
-            StoreRequest::ReadBucketLeaves {
-                partition,
-                buckets,
-                width: bucket_count,
-                after,
-                limit,
-            } => {
-                let bulk_read = BulkRead::MerkleLeaves { buckets, bucket_count, after, limit };
-                self.enqueue_bulk_read(partition, bulk_read, callback);
+            StoreRequest::LoadTree { partition, from, max_rows } => {
+                let task = Task::LoadTree { partition, from, max_rows };
+                self.enqueue_ordered_read(partition, OrderedRead::LeafIndex(task), callback);
+            }
+            StoreRequest::Scrub { file, max_rows } => {
+                let task = Task::Scrub { max_rows, file_count: file_count as u32 };
+                // The partition with the file's number is in that file.
+                self.enqueue_ordered_read(Partition(file), OrderedRead::LeafIndex(task), callback);
+            }
+            StoreRequest::ReadBucketLeaves { buckets, after, limit } => {
+                let partition = buckets.partition;
+                self.enqueue_bulk_read(
+                    partition,
+                    BulkRead::BucketLeaves { buckets, after, limit },
+                    callback,
+                );
+            }
+            StoreRequest::ReadChildHashes(buckets) => {
+                self.enqueue_bulk_read(buckets.partition, BulkRead::ChildHashes(buckets), callback)
+            }
+            StoreRequest::ReadLeaves { partition, keys } => {
+                self.enqueue_bulk_read(partition, BulkRead::Leaves(keys), callback)
+            }
+            StoreRequest::ReadDueRows(query) => {
+                self.enqueue_bulk_read(query.partition, BulkRead::DueRows(query), callback)
             }
             StoreRequest::ReadMany { partition, keys, max_bytes } => {
                 self.enqueue_bulk_read(partition, BulkRead::ReadMany { keys, max_bytes }, callback)

@@ -3,17 +3,16 @@
 //! A node limits the memory used by large items in flight, so it needs their sizes before reading
 //! them.
 //!
-//! Guarantees: covers every row written or read since the store was opened, and the Merkle tree
-//! rebuild reads all rows at startup. There is no overhead without large rows. A size may be stale
+//! Guarantees: covers every row written or read since the store was opened, and the leaf
+//! index reports the others when the Merkle trees are loaded. There is no overhead without large rows. A size may be stale
 //! if the row changed after it was read.
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock};
 
-use foldhash::quality::RandomState;
 use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::merkle;
 
 use crate::LARGE_ROW_BYTES;
 
@@ -24,7 +23,7 @@ const MAX_TRACKED_ROWS: usize = 1 << 18;
 /// The sizes of one table's large rows.
 #[derive(Default)]
 struct TableLargeRows {
-    /// Row size in bytes, by hash of the item key.
+    /// Row size in bytes, by the low bits of the item key's Merkle hash.
     bytes_by_key: HashMap<u64, u64>,
     max_bytes: u64,
 }
@@ -32,7 +31,6 @@ struct TableLargeRows {
 /// The sizes of the store's large rows, by table.
 #[derive(Default)]
 pub struct LargeRowTracker {
-    hasher: RandomState,
     tracked_count: AtomicUsize,
     tables: RwLock<BTreeMap<TableId, TableLargeRows>>,
 }
@@ -47,15 +45,18 @@ impl LargeRowTracker {
 
     /// Records the size of a row that was written. Pass 0 for a deleted row.
     pub fn record_write(&self, key: &ItemKey, bytes: usize) {
-        let tracked_count = self.tracked_count.load(Ordering::Relaxed);
-        let is_large = bytes >= LARGE_ROW_BYTES;
-        if tracked_count == 0 && !is_large {
-            return;
+        if bytes >= LARGE_ROW_BYTES || self.max_large_row_bytes(key.table()) > 0 {
+            self.record_size(key.table(), merkle::key_hash(key) as u64, bytes as u64);
         }
-        let (key_hash, bytes) = (self.hasher.hash_one(key.as_bytes()), bytes as u64);
+    }
+
+    /// Records the size of the row whose key has this hash.
+    pub fn record_size(&self, table: TableId, key_hash: u64, bytes: u64) {
+        let tracked_count = self.tracked_count.load(Ordering::Relaxed);
+        let is_large = bytes >= LARGE_ROW_BYTES as u64;
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
         if !is_large {
-            let Some(rows) = tables.get_mut(&key.table()) else {
+            let Some(rows) = tables.get_mut(&table) else {
                 return;
             };
             if let Some(old_bytes) = rows.bytes_by_key.remove(&key_hash) {
@@ -64,7 +65,7 @@ impl LargeRowTracker {
             }
             return;
         }
-        let rows = tables.entry(key.table()).or_default();
+        let rows = tables.entry(table).or_default();
         if tracked_count >= MAX_TRACKED_ROWS && !rows.bytes_by_key.contains_key(&key_hash) {
             return;
         }
@@ -89,7 +90,7 @@ impl LargeRowTracker {
     /// Returns the size of an item's row, or 0 if the row is small or not tracked.
     pub fn large_row_bytes(&self, key: &ItemKey) -> u64 {
         self.with_table(key.table(), |rows| {
-            let key_hash = self.hasher.hash_one(key.as_bytes());
+            let key_hash = merkle::key_hash(key) as u64;
             rows.bytes_by_key.get(&key_hash).copied().unwrap_or_default()
         })
     }

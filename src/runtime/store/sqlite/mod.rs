@@ -12,24 +12,25 @@
 //! Ordering: writes to one item are applied in submission order. A read sees every write
 //! acknowledged before the read was submitted. It may also see an unacknowledged write, but never
 //! partially and never without the preceding writes. Writes to one partition are acknowledged in
-//! the order applied. The reads that must be ordered with them (Merkle tree rebuilds, per-partition
+//! the order applied. The reads that must be ordered with them (Merkle trees, the scrub, per-partition
 //! hint counts) also run on the writer thread. Other bulk reads (Merkle leaves, batch gets, scans)
 //! have a dedicated thread, so that they do not delay client reads.
 //!
 //! Not guaranteed: transactions across files, or detection of every corrupt SQLite page on read.
 //! Rows have a checksum but index pages do not, so a key on a corrupt index page may appear absent
-//! until the next Merkle tree rebuild.
+//! until the scrub reaches it.
 
 mod dispatch;
 mod evicted_keys;
 mod files;
 mod large_rows;
+mod leaf_storage;
 mod queue;
 mod read_path;
 mod stats;
 mod strict;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod unindexed;
 mod write_path;
 
@@ -72,6 +73,7 @@ use self::write_path::commit_latency::CommitLatencyHistogram;
 use self::write_path::disk_reserve::DiskSpaceMonitor;
 use self::write_path::write_op::{DeliveredHint, WriteOp};
 use self::write_path::writer::{OrderedRead, Writer, WriterContext, WriterJob, WriterRequest};
+use crate::leaf_index::LeafIndex;
 use crate::{ReplyCallback, Store, StoreStats};
 
 /// Number of reader threads. With more than one, a read that blocks on disk I/O does not delay
@@ -122,6 +124,8 @@ pub(crate) struct SharedStoreState {
     disk_space: DiskSpaceMonitor,
     /// Per database file: the recently inserted rows that are not in the on-disk key index yet.
     unindexed_rows: Vec<UnindexedRows>,
+    /// Per database file: the in-memory part of its leaf index.
+    leaf_indexes: Vec<Mutex<LeafIndex>>,
     /// Per database file: the change log sequence number of the last committed write.
     last_change_sequences: Vec<AtomicU64>,
     /// Per database file: the generation (time bucket) to which evicted idempotency keys are
@@ -139,6 +143,13 @@ pub(crate) struct SharedStoreState {
 impl SharedStoreState {
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::SeqCst)
+    }
+
+    /// Locks a file's leaf index. Only its writer changes the index's contents.
+    pub(crate) fn lock_leaf_index(&self, file: u32) -> MutexGuard<'_, LeafIndex> {
+        self.leaf_indexes[file as usize]
+            .lock()
+            .expect("a panic on a store thread stops the process")
     }
 
     pub(crate) fn record_commit(&self, write_count: usize) {
@@ -212,15 +223,17 @@ impl SqliteStore {
             strict::init_strict_storage(&databases[0].0, &dedup_table, &options, kind)?;
         let mut connections = Vec::new();
         let mut unindexed_rows = Vec::new();
+        let mut leaf_indexes = Vec::new();
         let mut last_change_sequences = Vec::new();
         let mut evicted_key_generations = Vec::new();
-        for ((connection, index_state), file) in databases.into_iter().zip(0..) {
+        for ((connection, index_state, leaf_index), file) in databases.into_iter().zip(0..) {
             let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
             let last_change_sequence = change_log::open(&connection).map_err(sqlite_error)?;
             evicted_key_generations
                 .push(evicted_keys::current_generation(&connection).map_err(sqlite_error)?.into());
             connections.push((connection, index_state.next_row_id, last_change_sequence));
             unindexed_rows.push(index_state.unindexed_rows);
+            leaf_indexes.push(Mutex::new(leaf_index));
             last_change_sequences.push(AtomicU64::new(last_change_sequence));
         }
         let shared = Arc::new(SharedStoreState {
@@ -237,6 +250,7 @@ impl SqliteStore {
             large_rows: LargeRowTracker::default(),
             disk_space: DiskSpaceMonitor::new(dir),
             unindexed_rows,
+            leaf_indexes,
             last_change_sequences,
             evicted_key_generations,
             free_bytes: (0..file_count).map(|_| AtomicU64::new(0)).collect(),

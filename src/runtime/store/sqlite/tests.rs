@@ -21,6 +21,9 @@ mod deferred_indexing;
 mod disk_space;
 mod forward_compatibility;
 mod key_index;
+mod leaf_index;
+#[cfg(target_os = "linux")]
+mod read_costs;
 mod strict;
 mod wal_writes;
 
@@ -329,7 +332,7 @@ fn unclean_shutdown_without_fsync_renews_incarnation() {
 }
 
 /// Copies the store's files, including the WALs, as a crash would leave them.
-fn crash_image(source_dir: &TempDir) -> TempDir {
+pub fn crash_image(source_dir: &TempDir) -> TempDir {
     let image_dir = new_temp_dir();
     copy_files(source_dir.path(), image_dir.path());
     image_dir

@@ -7,9 +7,8 @@
 //! This is a log-structured merge tree (O'Neil et al., 1996) for keys only, with one memtable above
 //! a B-tree.
 //!
-//! Invariants: every row is in the on-disk index or in memory, and in both only while a commit is
-//! being published. After a crash, [`load`] recovers the unindexed rows from the table. It starts
-//! at the watermark [`INDEXED_BELOW_PROPERTY`], so it reads at most a few times the limits.
+//! Invariants: every row is in the on-disk index or in memory, or in both. After a crash, [`load`] recovers the unindexed rows from the table, along
+//! with those that were indexed since [`save_progress`] last ran. Indexing them again does no harm.
 //!
 //! Reader protocol: look the key up in memory first, then open or validate the snapshot. The writer
 //! adds new rows before acknowledging them, and evicts indexed rows only after invalidating older
@@ -27,19 +26,25 @@ use kinfold_protocol::scan::KeyRange;
 use rusqlite::Connection;
 
 use super::files::file;
+use super::leaf_storage::FileStorage;
 use super::write_path::bloom_filter::BloomFilter;
+use crate::leaf_index::storage::{self, Storage, StorageMut};
 
 /// Name of the store property that holds the indexing watermark: every row with a lower id is in
 /// the key index.
 pub const INDEXED_BELOW_PROPERTY: &str = "filed_below";
+
+/// Key of the derived record that lists the rows that may be unindexed: the gaps between their ids,
+/// and last the gap to the id from which all rows may be. Earlier releases use only the watermark.
+const PROGRESS_KEY: &[u8] = b"unindexed";
 
 /// Maximum number of rows per file that may wait to be added to the on-disk key index. A higher
 /// limit batches more entries into each index page write. Each waiting row takes about 150 bytes of
 /// memory, 5 MB in total.
 pub const MAX_UNINDEXED_ROWS: usize = 32 * 1024;
 
-/// Maximum total size of a file's unindexed rows. Crash recovery reads a few times this amount,
-/// which should take under a second.
+/// Maximum total size of a file's unindexed rows. Crash recovery reads about this amount, which
+/// should take under a second.
 const MAX_UNINDEXED_BYTES: usize = 32 * 1024 * 1024;
 
 /// Deferred indexing starts only once the unindexed rows exceed their limit by `limit /
@@ -292,13 +297,15 @@ impl UnindexedRows {
         Some((entries, next_cursor))
     }
 
-    /// Returns the lowest id among the unindexed rows not in `excluded`, or `None` if there are
-    /// none.
-    pub fn min_row_id(&self, excluded: &[UnindexedRow]) -> Option<i64> {
+    /// Returns the ids of the unindexed rows that are not in `excluded`, in ascending order.
+    pub fn row_ids(&self, excluded: &[UnindexedRow]) -> Vec<i64> {
         let excluded: BTreeSet<i64> = excluded.iter().map(|entry| entry.row_id).collect();
         let rows = self.read();
-        let ids = rows.by_partition.values().flat_map(BTreeMap::values);
-        ids.map(|pointer| pointer.row_id).filter(|id| !excluded.contains(id)).min()
+        let pointers = rows.by_partition.values().flat_map(BTreeMap::values);
+        let mut ids: Vec<i64> = pointers.map(|pointer| pointer.row_id).collect();
+        ids.sort_unstable();
+        ids.retain(|id| !excluded.contains(id));
+        ids
     }
 
     /// Adds newly inserted rows to the in-memory index.
@@ -347,48 +354,76 @@ pub enum FileCorruption {
     IntegrityCheck(String),
 }
 
-/// Rebuilds the in-memory index of rows missing from the on-disk key index, by scanning the rows
-/// added since indexing progress was last persisted. The inner error describes corruption that
-/// makes the file unusable.
+/// Records that all rows below `next_row_id` are indexed, except for `row_ids`, which must ascend.
+pub fn save_progress(
+    connection: &Connection,
+    row_ids: &[i64],
+    next_row_id: i64,
+) -> rusqlite::Result<()> {
+    let watermark = row_ids.first().unwrap_or(&next_row_id);
+    file::set_property(connection, INDEXED_BELOW_PROPERTY, watermark.cast_unsigned())?;
+    let mut previous_id = 0;
+    let ids = row_ids.iter().chain([&next_row_id]);
+    let gaps: Vec<i64> = ids.map(|id| id - std::mem::replace(&mut previous_id, *id)).collect();
+    FileStorage::new(connection).put(PROGRESS_KEY, &storage::encode(PROGRESS_KEY, &gaps))
+}
+
+/// Returns the arguments of the last [`save_progress`], or `None` if its record is missing or corrupt.
+fn load_progress(connection: &Connection) -> rusqlite::Result<Option<(Vec<i64>, i64)>> {
+    let end_key = storage::successor(PROGRESS_KEY);
+    let record = FileStorage::new(connection).first_in(PROGRESS_KEY..&end_key)?;
+    let gaps = record.and_then(|(key, value)| storage::decode::<Vec<i64>, ()>(&key, &value).ok());
+    let mut ids = gaps.unwrap_or_default();
+    (1..ids.len()).for_each(|index| ids[index] += ids[index - 1]);
+    Ok(ids.pop().map(|next_row_id| (ids, next_row_id)))
+}
+
+/// Rebuilds the in-memory index from the rows that may be missing from the on-disk key index. The
+/// inner error describes corruption that makes the file unusable.
 pub fn load(
     connection: &Connection,
     limits: UnindexedLimits,
 ) -> rusqlite::Result<Result<RecoveredIndexState, FileCorruption>> {
-    let indexing_watermark = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
+    const SELECT_SQL: &str =
+        "SELECT id, partition, key, length(row) FROM items i WHERE id BETWEEN ?1 AND ?2";
+    let (sql, listed_ids, first_later_id) = match load_progress(connection)? {
+        Some((listed_ids, next_row_id)) => (SELECT_SQL.to_owned(), listed_ids, next_row_id),
+        // Look up each row above the watermark, which costs a random read. A row does not count as
+        // indexed if a corrupt index points to an older row of the same item, so reads keep
+        // returning the newest row.
+        None => {
+            let watermark = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
+            let sql = format!(
+                "{SELECT_SQL} AND NOT EXISTS (SELECT 1 FROM places p
+                     WHERE p.partition = i.partition AND p.key = i.key AND p.id >= i.id)"
+            );
+            (sql, Vec::new(), watermark.cast_signed())
+        }
+    };
     let max_id: Option<i64> =
         connection.query_row("SELECT max(id) FROM items", [], |row| row.get(0))?;
-    let indexing_watermark = indexing_watermark.cast_signed();
-    let next_row_id =
-        max_id.map_or(indexing_watermark, |max_id| indexing_watermark.max(max_id + 1));
+    let next_row_id = max_id.map_or(first_later_id, |max_id| first_later_id.max(max_id + 1));
+
     let unindexed_rows = UnindexedRows::new(limits);
-    let mut select = connection.prepare(
-        "SELECT i.id, i.partition, i.key, length(i.row), p.id
-         FROM items i LEFT JOIN places p ON p.partition = i.partition AND p.key = i.key
-         WHERE i.id >= ?1 ORDER BY i.id",
-    )?;
-    let mut sql_rows = select.query([indexing_watermark])?;
     let mut rows = unindexed_rows.write();
-    while let Some(columns) = sql_rows.next()? {
-        let row_id = columns.get(0)?;
-        let indexed_id: Option<i64> = columns.get(4)?;
-        // Skip rows that are already indexed. A row does not count as indexed if a corrupt index
-        // points to an older row of the same item, so reads keep returning the newest row.
-        if indexed_id.is_some_and(|indexed_id| indexed_id >= row_id) {
-            continue;
+    let snapshot = connection.unchecked_transaction()?;
+    let mut select = connection.prepare(&format!("{sql} ORDER BY id"))?;
+    let id_ranges = listed_ids.chunk_by(|id, next_id| id + 1 == *next_id);
+    let id_ranges = id_ranges.map(|ids| (ids[0], ids[ids.len() - 1]));
+    for id_range in id_ranges.chain([(first_later_id, i64::MAX)]) {
+        let mut sql_rows = select.query(id_range)?;
+        while let Some(columns) = sql_rows.next()? {
+            let row_id = columns.get(0)?;
+            let partition = u32::try_from(columns.get::<_, i64>(1)?).ok().map(Partition);
+            let key = ItemKey::decode(columns.get_ref(2)?.as_blob()?);
+            let (Some(partition), Some(key)) = (partition, key) else {
+                return Ok(Err(FileCorruption::InvalidKey { id: row_id }));
+            };
+            let size_bytes = u32::try_from(columns.get::<_, i64>(3)?).unwrap_or(u32::MAX);
+            rows.add(UnindexedRow { partition, key, row_id, size_bytes });
         }
-        let partition = u32::try_from(columns.get::<_, i64>(1)?).ok().map(Partition);
-        let key = ItemKey::decode(columns.get_ref(2)?.as_blob()?);
-        let (Some(partition), Some(key)) = (partition, key) else {
-            return Ok(Err(FileCorruption::InvalidKey { id: row_id }));
-        };
-        rows.add(UnindexedRow {
-            partition,
-            key,
-            row_id,
-            size_bytes: u32::try_from(columns.get::<_, i64>(3)?).unwrap_or(u32::MAX),
-        });
     }
-    drop(rows);
+    drop((rows, snapshot));
     Ok(Ok(RecoveredIndexState { unindexed_rows, next_row_id }))
 }
 
@@ -435,8 +470,8 @@ mod tests {
         unindexed_rows.add(vec![unindexed_row(2, 4, 9)]);
         let (wrapped_batch, _) = unindexed_rows.next_batch(&cursor).expect("too many");
         assert_eq!(row_ids(&wrapped_batch), [3, 4, 5, 10_007]);
-        assert_eq!(unindexed_rows.min_row_id(&[]), Some(3));
-        assert_eq!(unindexed_rows.min_row_id(&wrapped_batch), Some(20_000));
+        assert_eq!(unindexed_rows.row_ids(&[])[0], 3);
+        assert_eq!(unindexed_rows.row_ids(&wrapped_batch), [20_000, 20_001, 20_004]);
         unindexed_rows.evict(row_keys(&wrapped_batch));
         assert_eq!(unindexed_rows.next_batch(&cursor), None);
         assert_eq!(unindexed_rows.row_id(Partition(0), &unindexed_row(0, 3, 0).key), None);

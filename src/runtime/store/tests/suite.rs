@@ -18,6 +18,7 @@ mod change_feed;
 mod differential;
 mod evicted_keys;
 mod hints;
+pub mod leaf_index;
 mod merkle_leaves;
 mod merkle_trees;
 pub mod strict;
@@ -30,7 +31,7 @@ use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::samples::mint_params;
 use kinfold_protocol::effect::{
-    Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest,
+    BucketSet, Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest,
 };
 use kinfold_protocol::replica::{ClientWrite, Mutation, MutationOutcome, Row, SiblingLimits};
 
@@ -129,6 +130,12 @@ impl TestStore for SqliteStore {
 
 pub fn key(name: &str) -> ItemKey {
     ItemKey::new(TableId(1), name.as_bytes(), None)
+}
+
+/// Returns these buckets of the test table.
+pub fn bucket_set(partition: u32, width: u32, buckets: &[u32]) -> BucketSet {
+    let (partition, tables) = (Partition(partition), [TableId(1)].into());
+    BucketSet { partition, tables, width, buckets: buckets.to_vec() }
 }
 
 /// Submits a request and blocks until its reply arrives.
@@ -246,6 +253,7 @@ fn leaf_change(name: &str, old_hash: Option<StateHash>, new_hash: Option<StateHa
         key: key(name),
         old_hash,
         new_hash,
+        due_times: Default::default(),
         replaced_corrupt_row: false,
         log_entry: None,
     }
@@ -462,6 +470,8 @@ pub fn store_options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> Sto
         // Allow only three unindexed rows, so that nearly every write makes the store add rows to
         // its on-disk key index.
         max_unindexed_rows: 3,
+        // Likewise, flush and merge the leaf index every few writes.
+        max_buffered_leaves: 8,
         ..StoreOptions::new(dir, fresh_incarnation)
     }
 }

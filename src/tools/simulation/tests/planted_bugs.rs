@@ -5,6 +5,7 @@
 //! where it takes effect, and add an entry here. An entry gives the faults, the node count, the run
 //! duration in milliseconds and the maximum number of seeds.
 
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{self, PlantedBug};
 use kinfold_protocol::machine::RepairSettings;
 
@@ -93,6 +94,14 @@ fn detects_rebuild_planned_before_the_catalog_arrives() {
     let mut plan = fault_plan("wipe,delay", 3, 3_000, FAST_REPAIR);
     plan.settings.setup.table_source = crate::setup::TableSource::Api;
     assert_detected(PlantedBug::RebuildIgnoresLateTables, plan, 12);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn detects_stale_trees_after_a_crash() {
+    let mut plan = fault_plan("kill", 3, 3_000, NO_REPAIR);
+    plan.limits = plan.limits.with(Limit::BufferedLeaves, 8);
+    assert_detected(PlantedBug::LeafJournalSkipped, plan, 8);
 }
 
 /// Without idempotency keys, a retried write would be applied twice.

@@ -149,7 +149,7 @@ fn anti_entropy_alone_converges_replicas() {
     for index in 100..106 {
         tamper_with_row(&mut sim, index % 3, RAW_TABLE, &key(index), true);
     }
-    // Wait for every node to rescan its rows, which happens within ten anti-entropy intervals.
+    // Wait for every node to scrub its rows and reload its trees, which happens within ten anti-entropy intervals.
     sim.run(15_000);
     wait_for_convergence(&mut sim);
     assert_placement(&sim, &expected);
@@ -157,7 +157,7 @@ fn anti_entropy_alone_converges_replicas() {
     assert_placement(&sim, &injected_values.collect());
     let corrected_tree_count: u64 =
         (0..3).map(|node| sim.machine(node).expect("up").counters().trees_corrected).sum();
-    assert!(corrected_tree_count > 0, "the rescan should have corrected a Merkle tree");
+    assert!(corrected_tree_count > 0, "the reload should have corrected a Merkle tree");
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn misplaced_rows_scenario() {
         tamper_with_row(&mut sim, non_primary_node, RAW_TABLE, &key(index), true);
         expected.insert(index, "strange".to_owned());
     }
-    // Restart the nodes, because the startup scan finds misplaced rows.
+    // Restart the nodes, so that their Merkle trees include the misplaced rows.
     for node in 0..5 {
         sim.crash(node);
         sim.start(node);

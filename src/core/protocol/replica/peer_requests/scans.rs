@@ -7,8 +7,8 @@ use kinfold_causality::id::Partition;
 use kinfold_causality::limits::Limit;
 
 use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
-use crate::effect::{StoreError, StoreRequest, StoreResult};
-use crate::io::{InternalEvent, Io};
+use crate::effect::{StoreRequest, StoreResult};
+use crate::io::Io;
 use crate::message::Rejection;
 use crate::repair::budget::BackgroundTask;
 use crate::scan::{self, StoreScan};
@@ -76,17 +76,15 @@ impl PeerRequestHandler {
     }
 }
 
-/// Converts the store's reply into a scan response. On corruption, schedules a partition scrub so
-/// that anti-entropy replaces the row.
+/// Converts the store's reply into a scan response. On corruption, has anti-entropy replace the
+/// row.
 pub(super) fn scan_response(
     io: &mut Io<'_>,
     partition: Partition,
     store_reply: StoreResult<scan::ScanResponse>,
 ) -> Result<scan::ScanResponse, Rejection> {
     store_reply.map_err(|error| {
-        if matches!(error, StoreError::Corrupt(_)) {
-            io.queue_event(InternalEvent::ScrubPartition(partition));
-        }
+        io.reload_trees_if_corrupt(partition, &error);
         rejection_for(error)
     })
 }

@@ -20,8 +20,8 @@ use super::{file, repair};
 use crate::row::RowDecodeError;
 use crate::sqlite::SharedStoreState;
 
-/// Maximum number of corrupt rows tracked to suppress duplicate log lines. Further rows are logged
-/// on every access.
+/// Maximum number of corrupt rows tracked for repair, and to suppress duplicate log lines. Further
+/// rows are logged on every access, and wait for the scrub.
 const MAX_TRACKED_ROWS: usize = 1024;
 
 /// The database files and rows found corrupt since the store was opened.
@@ -105,6 +105,17 @@ impl SharedStoreState {
         if self.corruption_tracker.reported_rows().remove(&(partition, key.clone())) {
             tracing::info!(partition = partition.0, ?key, "repaired a corrupt row");
         }
+    }
+
+    /// Returns the keys of the partition's rows that were unreadable when they were last read.
+    pub fn unreadable_keys(&self, partition: Partition) -> Vec<ItemKey> {
+        let rows = self.corruption_tracker.reported_rows();
+        rows.iter().filter(|row| row.0 == partition).map(|(_, key)| key.clone()).collect()
+    }
+
+    /// Stops tracking a row that no longer exists or needs no repair.
+    pub fn forget_unreadable_row(&self, partition: Partition, key: ItemKey) {
+        self.corruption_tracker.reported_rows().remove(&(partition, key));
     }
 
     /// Converts a SQLite error to a [`StoreError`]. If the error indicates corruption, also

@@ -14,6 +14,8 @@
 //! cheaper than `WITHOUT ROWID`, whose interior pages hold entire rows. The key index is a separate
 //! table, because SQLite would update a native index on every insert.
 //!
+//! The change log and the [leaf index](crate::sqlite::leaf_storage) add tables of their own.
+//!
 //! Schema 1 used the native index `items_by_key` on (partition, key) instead.
 //!
 //! A `u64` is stored as the `i64` with the same bits.
@@ -64,6 +66,9 @@ const MAX_WAL_BYTES: u64 = 64 * 1024 * 1024;
 /// Timeout for acquiring a database file lock. Only an external tool such as `sqlite3` can hold a
 /// conflicting lock.
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Number of prepared statements that a connection caches: more than the store has in regular use.
+const CACHED_STATEMENTS: usize = 48;
 
 const SCHEMA: &str = "
     CREATE TABLE items(
@@ -262,6 +267,7 @@ pub fn open_checkpointer(path: &Path) -> Result<Database, OpenError> {
 /// Applies the settings common to reader and writer connections, which reuse prepared statements.
 fn configure_connection(connection: &Connection) -> rusqlite::Result<()> {
     connection.busy_timeout(BUSY_TIMEOUT)?;
+    connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
     // Enable the query planner stability guarantee. Otherwise SQLite recompiles a join whenever its
     // parameters change, which costs more than running it.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)

@@ -20,6 +20,8 @@ use rusqlite::{Connection, ErrorCode};
 
 use super::file::{self, Database, SchemaStatus};
 use super::repair::{self, FileStatus};
+use crate::leaf_index::{self, LeafIndex};
+use crate::sqlite::leaf_storage;
 use crate::sqlite::unindexed::{self, RecoveredIndexState, UnindexedLimits};
 
 /// Maximum number of database files. Each costs a writer thread and one page cache per reader.
@@ -72,6 +74,8 @@ pub struct StoreOptions {
     pub max_queued_reads: usize,
     /// Maximum number of rows per database file that are not yet in the on-disk key index.
     pub max_unindexed_rows: usize,
+    /// Maximum number of entries per database file that the leaf index buffers in memory.
+    pub max_buffered_leaves: usize,
     /// Size limit of each database file. Writes that would exceed it fail with
     /// [`StoreError::Full`].
     pub max_file_bytes: Option<u64>,
@@ -92,6 +96,7 @@ impl StoreOptions {
             max_queued_write_bytes: MAX_QUEUED_WRITE_BYTES,
             max_queued_reads: MAX_QUEUED_READS,
             max_unindexed_rows: unindexed::MAX_UNINDEXED_ROWS,
+            max_buffered_leaves: leaf_index::MAX_BUFFERED_ENTRIES,
             max_file_bytes: None,
             on_failed_commit: None,
         }
@@ -185,7 +190,7 @@ pub fn lock_data_dir(dir: &Path) -> Result<File, OpenError> {
 
 /// The store's database files, opened and validated.
 pub struct OpenedFiles {
-    pub files: Vec<(Database, RecoveredIndexState)>,
+    pub files: Vec<(Database, RecoveredIndexState, LeafIndex)>,
     /// Whether the store has lost items and must be rebuilt from peers.
     pub needs_rebuild: bool,
 }
@@ -226,22 +231,25 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
         ];
         // Store-wide properties are stored only in file 0.
         let properties = if file == 0 { &properties } else { &properties[..3] };
-        let (connection, index_state) = match file_status {
-            FileStatus::Intact { connection, unindexed_rows, .. } => (connection, *unindexed_rows),
+        let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
+        let (connection, index_state, leaf_index) = match file_status {
+            FileStatus::Intact { connection, unindexed_rows, leaf_index, .. } => {
+                (connection, *unindexed_rows, *leaf_index)
+            }
             _ => {
                 let connection = create_file(dir, file, options.max_file_bytes, properties)?;
                 let limits = UnindexedLimits { max_rows: options.max_unindexed_rows };
-                (connection, RecoveredIndexState::empty(limits))
+                let leaf_index = leaf_storage::open(&connection, options.max_buffered_leaves);
+                (connection, RecoveredIndexState::empty(limits), leaf_index.map_err(sqlite_error)?)
             }
         };
         // Record the file count in every database file that lacks it. Earlier releases stored the
         // count only in the first file, which could be lost.
-        let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
         if file::get_property(&connection, "files").map_err(sqlite_error)?.is_none() {
             file::set_property(&connection, "files", u64::from(manifest.file_count))
                 .map_err(sqlite_error)?;
         }
-        files.push((connection, index_state));
+        files.push((connection, index_state, leaf_index));
     }
     let first_file_path = file::path(dir, 0);
     let sqlite_error = |source| OpenError::sqlite_error(&first_file_path, source);

@@ -4,9 +4,9 @@
 //! block on the disk and delay client requests, whereas large sequential reads load the same data
 //! in a second or two.
 //!
-//! Guarantees: requests at most [`MAX_PREFETCH_BYTES`], backwards from the end of each file, at one
-//! chunk per [`PREFETCH_INTERVAL`]. Stops when the store is dropped. The OS may ignore the requests or
-//! evict the pages again.
+//! Guarantees: requests the files backwards from their ends, at one chunk per [`PREFETCH_INTERVAL`].
+//! Skips a store above [`MAX_PREFETCH_BYTES`], because a fraction of it would serve few reads. Stops
+//! when the store is dropped. The OS may ignore the requests or evict the pages again.
 
 use std::path::Path;
 use std::sync::Weak;
@@ -18,7 +18,7 @@ use kinfold_base::shared_file::SharedFile;
 use super::file;
 use crate::sqlite::SharedStoreState;
 
-/// Maximum total bytes prefetched at startup. This is about half a million 900-byte rows, and a
+/// Maximum size of a store that is prefetched. This is about half a million 900-byte rows, and a
 /// host that serves that many rows has the memory to cache them.
 const MAX_PREFETCH_BYTES: u64 = 512 << 20;
 /// Size of one prefetch request.
@@ -57,8 +57,11 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedStoreState>) {
 }
 
 /// Returns the (file, offset) of each chunk in prefetch order: round-robin over the files, last
-/// chunk first.
+/// chunk first. Returns none if the files are too large.
 fn plan_prefetch_chunks(file_sizes: Vec<u64>) -> Vec<(usize, u64)> {
+    if file_sizes.iter().sum::<u64>() > MAX_PREFETCH_BYTES {
+        return Vec::new();
+    }
     let mut remaining_chunks: Vec<u64> =
         file_sizes.iter().map(|bytes| bytes.div_ceil(CHUNK_BYTES)).collect();
     let mut chunks = Vec::new();
@@ -68,9 +71,6 @@ fn plan_prefetch_chunks(file_sizes: Vec<u64>) -> Vec<(usize, u64)> {
             .enumerate()
             .filter(|(_, remaining_chunks)| **remaining_chunks > 0)
         {
-            if chunks.len() as u64 == MAX_PREFETCH_BYTES / CHUNK_BYTES {
-                return chunks;
-            }
             *remaining_chunks -= 1;
             chunks.push((file, *remaining_chunks * CHUNK_BYTES));
         }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefetch_starts_at_file_tails_and_is_bounded() {
+    fn prefetch_starts_at_file_tails_and_skips_large_stores() {
         let chunk_bytes = CHUNK_BYTES;
         assert_eq!(
             plan_prefetch_chunks(vec![2 * chunk_bytes, 0, 3 * chunk_bytes + 5]),
@@ -110,8 +110,6 @@ mod tests {
                 (2, 0)
             ]
         );
-        let large_file_chunks = plan_prefetch_chunks(vec![1 << 40, 1 << 40]);
-        assert_eq!(large_file_chunks.len() as u64 * chunk_bytes, MAX_PREFETCH_BYTES);
-        assert!(large_file_chunks.contains(&(1, (1 << 40) - chunk_bytes)));
+        assert_eq!(plan_prefetch_chunks(vec![MAX_PREFETCH_BYTES, 1]), []);
     }
 }

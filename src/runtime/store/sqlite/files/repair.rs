@@ -26,10 +26,11 @@ use rusqlite::Connection;
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::{page_cache, vacuum, wal};
+use crate::leaf_index::LeafIndex;
 use crate::sqlite::unindexed::{
     self, FileCorruption, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };
-use crate::sqlite::{MAX_FILES, OpenError, StoreOptions};
+use crate::sqlite::{MAX_FILES, OpenError, StoreOptions, leaf_storage};
 
 /// The condition of a database file at startup.
 pub enum FileStatus {
@@ -43,6 +44,7 @@ pub enum FileStatus {
         lost_commits: bool,
         /// The rows that are not in the on-disk key index yet.
         unindexed_rows: Box<RecoveredIndexState>,
+        leaf_index: Box<LeafIndex>,
     },
     /// The database file is unrecoverably corrupt, for the given reason.
     Corrupt(String),
@@ -121,7 +123,7 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         return Ok(FileStatus::Empty);
     }
     let needs_integrity_check = lost_commits || file::suspect_marker_path(dir, file).exists();
-    let check_and_load = || -> rusqlite::Result<Result<RecoveredIndexState, FileCorruption>> {
+    let check_and_load = || -> rusqlite::Result<Result<_, FileCorruption>> {
         if needs_integrity_check {
             tracing::warn!(path = %path.display(), "running a full integrity check");
             if let Some(corruption) = check_integrity(&connection)? {
@@ -129,13 +131,16 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
             }
         }
         let limits = UnindexedLimits { max_rows: options.max_unindexed_rows };
-        unindexed::load(&connection, limits)
+        // This comes first, because it discards stale records of the indexing progress too.
+        let leaf_index = leaf_storage::open(&connection, options.max_buffered_leaves)?;
+        Ok(unindexed::load(&connection, limits)?.map(|rows| (rows, leaf_index)))
     };
     match check_and_load() {
-        Ok(Ok(unindexed_rows)) => Ok(FileStatus::Intact {
+        Ok(Ok((unindexed_rows, leaf_index))) => Ok(FileStatus::Intact {
             connection,
             lost_commits,
             unindexed_rows: Box::new(unindexed_rows),
+            leaf_index: Box::new(leaf_index),
         }),
         Ok(Err(corruption)) => Ok(FileStatus::Corrupt(corruption.to_string())),
         Err(error) if is_corruption(&error) => Ok(FileStatus::Corrupt(error.to_string())),

@@ -4,6 +4,7 @@
 
 pub mod change_feed;
 pub mod inline;
+mod leaf_queries;
 pub mod reader;
 pub mod scanner;
 mod snapshot;

@@ -14,7 +14,9 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes;
-use kinfold_protocol::effect::{Hint, HintId, StoreError, StoreReply, StoreResult};
+use kinfold_protocol::effect::{
+    BucketSet, DueQuery, Hint, HintId, StoreError, StoreReply, StoreResult,
+};
 use kinfold_protocol::replica::Row;
 use kinfold_protocol::scan::StoreScan;
 use kinfold_protocol::trees::ReplicationFactor;
@@ -92,12 +94,14 @@ pub enum RowProjection {
 
 /// A multi-row read of one partition.
 pub enum BulkRead {
-    MerkleLeaves {
-        buckets: Vec<u32>,
-        bucket_count: u32,
+    BucketLeaves {
+        buckets: BucketSet,
         after: Option<ItemKey>,
         limit: usize,
     },
+    ChildHashes(BucketSet),
+    Leaves(Vec<ItemKey>),
+    DueRows(DueQuery),
     ReadMany {
         keys: Vec<ItemKey>,
         max_bytes: usize,
@@ -261,9 +265,12 @@ impl ReaderThread {
         let scanner = || -> rusqlite::Result<StoreResult> {
             let mut scanner = PartitionScanner::new(connection, &self.shared, partition)?;
             let reply = match bulk_read {
-                BulkRead::MerkleLeaves { buckets, bucket_count, after, limit } => {
-                    scanner.bucket_leaves(buckets, *bucket_count, after.as_ref(), *limit)
+                BulkRead::BucketLeaves { buckets, after, limit } => {
+                    scanner.bucket_leaves(buckets, after.as_ref(), *limit)
                 }
+                BulkRead::ChildHashes(buckets) => return scanner.child_hashes(buckets),
+                BulkRead::Leaves(keys) => scanner.read_leaves(keys),
+                BulkRead::DueRows(query) => return scanner.due_rows(query),
                 BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
                 BulkRead::Scan(scan) => return scanner.scan(scan),
                 BulkRead::SnapshotPage { from, max_bytes } => {

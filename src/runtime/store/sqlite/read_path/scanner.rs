@@ -4,9 +4,7 @@
 //! that point reads find. A corrupt row or table page does not abort the iteration. Index
 //! corruption is detected when keys are out of order, are malformed or point to another item's row.
 //!
-//! Not guaranteed: detection of lost index entries. Such an item is missing from the Merkle leaves,
-//! so anti-entropy restores it and the old row is orphaned. Finding orphans would need a full table
-//! scan with an index lookup per row, twice the cost of this scan.
+//! Not guaranteed: detection of lost index entries, which is left to the scrub.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,7 +12,7 @@ use std::ops::ControlFlow;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_protocol::effect::{MerkleLeaf, StoreError, StoreReply, StoreResult};
+use kinfold_protocol::effect::{BucketSet, MerkleLeaf, StoreError, StoreReply, StoreResult};
 use kinfold_protocol::replica::Row;
 use kinfold_protocol::scan::{self, KeyRange, StoreScan};
 use rusqlite::{CachedStatement, Connection, ErrorCode, OptionalExtension};
@@ -24,7 +22,7 @@ use crate::sqlite::unindexed::UnindexedRows;
 use crate::sqlite::write_path::write_op::sibling_value_bytes;
 use crate::sqlite::{SharedStoreState, file_for_partition};
 
-/// Approximate limit on the row bytes read per request while rebuilding a Merkle tree. The request
+/// Approximate limit on the row bytes read per scan of Merkle leaves. The request
 /// blocks the writer thread, for tens of milliseconds at this size with a cold cache.
 const MAX_LEAF_SCAN_BYTES: usize = 4 * 1024 * 1024;
 
@@ -43,6 +41,13 @@ pub(super) struct RowLocation {
     /// Whether the row id came from the on-disk key index. If false, the id came from memory before
     /// the snapshot was opened, and the row may have been deleted since.
     is_indexed: bool,
+}
+
+impl RowLocation {
+    /// Returns the location of a row that may have been deleted since its id was found.
+    pub(super) fn unverified(row_id: i64) -> Self {
+        RowLocation { row_id, is_indexed: false }
+    }
 }
 
 /// The result of reading a row by id during a scan.
@@ -155,7 +160,7 @@ impl<'c> PartitionScanner<'c> {
             while let Some((key, row_id)) =
                 unindexed_rows.next_if(|unindexed_rows| comes_before(&unindexed_rows.0, &key))
             {
-                if visit(self, RowLocation { row_id, is_indexed: false }, key)?.is_break() {
+                if visit(self, RowLocation::unverified(row_id), key)?.is_break() {
                     return Ok(false);
                 }
             }
@@ -167,11 +172,73 @@ impl<'c> PartitionScanner<'c> {
             last_key = Some(key);
         }
         for (key, row_id) in unindexed_rows {
-            if visit(self, RowLocation { row_id, is_indexed: false }, key)?.is_break() {
+            if visit(self, RowLocation::unverified(row_id), key)?.is_break() {
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Calls `visit` for each of these keys that has a row, in one snapshot. Returns false if `visit`
+    /// stops early by returning `Break`.
+    fn for_each_of(
+        &mut self,
+        keys: &[ItemKey],
+        mut visit: impl FnMut(&mut Self, RowLocation, ItemKey) -> rusqlite::Result<ControlFlow<()>>,
+    ) -> rusqlite::Result<bool> {
+        let unindexed_row_ids: Vec<Option<i64>> =
+            keys.iter().map(|key| self.unindexed_rows().row_id(self.partition, key)).collect();
+        let _snapshot = self.connection.unchecked_transaction()?;
+        let mut index_lookup = self
+            .connection
+            .prepare_cached("SELECT id FROM places WHERE partition = ?1 AND key = ?2")?;
+        for (key, unindexed_row_id) in keys.iter().zip(unindexed_row_ids) {
+            let location = match unindexed_row_id {
+                Some(row_id) => Some(RowLocation::unverified(row_id)),
+                None => index_lookup
+                    .query_row((self.partition.0, key.as_bytes()), |row| row.get(0))
+                    .optional()?
+                    .map(|row_id| RowLocation { row_id, is_indexed: true }),
+            };
+            if let Some(location) = location
+                && visit(self, location, key.clone())?.is_break()
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Like [`PartitionScanner::for_each_key`], for a page of about `page_rows` keys in these buckets.
+    fn for_each_in_buckets(
+        &mut self,
+        set: &BucketSet,
+        (range, reverse): (&KeyRange, bool),
+        page_rows: usize,
+        mut visit: impl FnMut(&mut Self, RowLocation, ItemKey) -> rusqlite::Result<ControlFlow<()>>,
+    ) -> rusqlite::Result<bool> {
+        // The bucket numbers come from a peer, so ignore any that are out of range.
+        let buckets: BTreeSet<u32> =
+            set.buckets.iter().copied().filter(|b| *b < set.width).collect();
+        if buckets.is_empty() || set.tables.is_empty() {
+            return Ok(true);
+        }
+        if let Some(mut keys) = self.keys_in_buckets(set, page_rows)? {
+            keys.retain(|key| range.contains(key));
+            if reverse {
+                keys.reverse();
+            }
+            return self.for_each_of(&keys, visit);
+        }
+        self.for_each_key(range, reverse, usize::MAX, |scanner, location, key| {
+            if set.tables.contains(&key.table())
+                && buckets.contains(&merkle::bucket_of(&key, set.width))
+            {
+                visit(scanner, location, key)
+            } else {
+                Ok(ControlFlow::Continue(()))
+            }
+        })
     }
 
     /// Reads and parses the row at `location`, recording any corruption.
@@ -228,7 +295,7 @@ impl<'c> PartitionScanner<'c> {
     }
 
     /// Returns a row's Merkle leaf and size in bytes, or `None` if the row was deleted.
-    fn read_leaf(
+    pub(super) fn read_leaf(
         &mut self,
         location: RowLocation,
         key: ItemKey,
@@ -249,8 +316,7 @@ impl<'c> PartitionScanner<'c> {
         Ok(Some((leaf, summary.map_or(0, |(_, bytes)| bytes))))
     }
 
-    /// Returns the Merkle leaves of up to `limit` rows following `after`, for rebuilding the
-    /// partition's tree.
+    /// Returns the Merkle leaves of up to `limit` rows following `after`.
     pub fn scan_leaves(
         &mut self,
         after: Option<&ItemKey>,
@@ -276,35 +342,39 @@ impl<'c> PartitionScanner<'c> {
     /// Returns up to `limit` Merkle leaves following `after` in these buckets, omitting corrupt rows.
     pub fn bucket_leaves(
         &mut self,
-        buckets: &[u32],
-        bucket_count: u32,
+        buckets: &BucketSet,
         after: Option<&ItemKey>,
         limit: usize,
     ) -> rusqlite::Result<StoreReply> {
-        let mut leaves = Vec::new();
-        // The bucket numbers come from a peer, so ignore any that are out of range.
-        let requested_buckets: BTreeSet<u32> =
-            buckets.iter().copied().filter(|b| *b < bucket_count).collect();
-        if requested_buckets.is_empty() {
-            return Ok(StoreReply::MerkleLeaves { leaves, done: true });
-        }
-        let done = self.for_each_key(
-            &KeyRange::after(after),
-            false,
-            usize::MAX,
-            |scanner, location, key| {
-                if !requested_buckets.contains(&merkle::bucket_of(&key, bucket_count)) {
-                    return Ok(ControlFlow::Continue(()));
-                }
+        let (mut leaves, range) = (Vec::new(), KeyRange::after(after));
+        let done =
+            self.for_each_in_buckets(buckets, (&range, false), limit, |scanner, location, key| {
                 if leaves.len() >= limit {
                     return Ok(ControlFlow::Break(()));
                 }
-                let leaf = scanner.read_leaf(location, key)?;
-                leaves.extend(leaf.map(|(leaf, _)| leaf).filter(|leaf| leaf.hash.is_some()));
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+                scanner.push_intact_leaf(location, key, &mut leaves)
+            })?;
         Ok(StoreReply::MerkleLeaves { leaves, done })
+    }
+
+    /// Returns the Merkle leaves of these rows, omitting missing and corrupt ones.
+    pub fn read_leaves(&mut self, keys: &[ItemKey]) -> rusqlite::Result<StoreReply> {
+        let mut leaves = Vec::new();
+        let done = self.for_each_of(keys, |scanner, location, key| {
+            scanner.push_intact_leaf(location, key, &mut leaves)
+        })?;
+        Ok(StoreReply::MerkleLeaves { leaves, done })
+    }
+
+    fn push_intact_leaf(
+        &mut self,
+        location: RowLocation,
+        key: ItemKey,
+        leaves: &mut Vec<MerkleLeaf>,
+    ) -> rusqlite::Result<ControlFlow<()>> {
+        let leaf = self.read_leaf(location, key)?;
+        leaves.extend(leaf.map(|(leaf, _)| leaf).filter(|leaf| leaf.hash.is_some()));
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Executes a range scan. Corrupt rows are skipped unless `stop_at_corruption` is set.
@@ -337,56 +407,46 @@ impl<'c> PartitionScanner<'c> {
         let (mut rows, mut live_row_count, mut bytes, mut visited_count) = (Vec::new(), 0, 0, 0);
         let mut corrupt_key = None;
         let limit = scan.max_rows.max(1);
-        // Items outside the requested Merkle buckets do not count toward the limit.
-        let visit_limit = if scan.buckets.is_some() { usize::MAX } else { limit };
-        let is_in_buckets = |key: &ItemKey| {
-            let buckets = scan.buckets.as_ref();
-            buckets.is_none_or(|buckets| buckets.contains(key))
-        };
-        let done =
-            self.for_each_key(&scan.range, scan.reverse, visit_limit, |scanner, location, key| {
-                if !is_in_buckets(&key) {
-                    return Ok(ControlFlow::Continue(()));
+        let visit = |scanner: &mut Self, location: RowLocation, key: ItemKey| {
+            if visited_count >= limit || scan.is_limit_reached(rows.len(), live_row_count, bytes) {
+                return Ok(ControlFlow::Break(()));
+            }
+            visited_count += 1;
+            let lookup = scanner.read_row(location, &key, |row| {
+                if scan.hashes_only {
+                    let summary = row::decode_summary(&key, row)?;
+                    let visible_until_us = match summary.deleted_at_us {
+                        Some(_) => Some(0),
+                        None => summary.expiry.latest_expiry_us,
+                    };
+                    return Ok((summary.state_hash, None, visible_until_us, summary.value_bytes));
                 }
-                if visited_count >= limit
-                    || scan.is_limit_reached(rows.len(), live_row_count, bytes)
-                {
+                let (Row { set, .. }, state_hash) = row::decode_with_hash(&key, row)?;
+                let (visible_until_us, bytes) = (set.visible_until_us(), sibling_value_bytes(&set));
+                Ok((state_hash, Some(set), visible_until_us, bytes))
+            })?;
+            match lookup {
+                RowLookup::Row((state_hash, set, visible_until_us, value_bytes)) => {
+                    bytes += value_bytes;
+                    live_row_count += usize::from(visible_until_us != Some(0));
+                    rows.push(scan::ScanRow { key, state_hash, set, visible_until_us });
+                }
+                RowLookup::Corrupt => {
+                    corrupt_key = Some(key);
                     return Ok(ControlFlow::Break(()));
                 }
-                visited_count += 1;
-                let lookup = scanner.read_row(location, &key, |row| {
-                    if scan.hashes_only {
-                        let summary = row::decode_summary(&key, row)?;
-                        let visible_until_us = match summary.deleted_at_us {
-                            Some(_) => Some(0),
-                            None => summary.expiry.latest_expiry_us,
-                        };
-                        return Ok((
-                            summary.state_hash,
-                            None,
-                            visible_until_us,
-                            summary.value_bytes,
-                        ));
-                    }
-                    let (Row { set, .. }, state_hash) = row::decode_with_hash(&key, row)?;
-                    let (visible_until_us, bytes) =
-                        (set.visible_until_us(), sibling_value_bytes(&set));
-                    Ok((state_hash, Some(set), visible_until_us, bytes))
-                })?;
-                match lookup {
-                    RowLookup::Row((state_hash, set, visible_until_us, value_bytes)) => {
-                        bytes += value_bytes;
-                        live_row_count += usize::from(visible_until_us != Some(0));
-                        rows.push(scan::ScanRow { key, state_hash, set, visible_until_us });
-                    }
-                    RowLookup::Corrupt => {
-                        corrupt_key = Some(key);
-                        return Ok(ControlFlow::Break(()));
-                    }
-                    RowLookup::Deleted => {}
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
+                RowLookup::Deleted => {}
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        let done = match scan.buckets.as_ref().zip(scan.range.first_table()) {
+            Some((filter, table)) => {
+                let buckets = filter.to_bucket_set(self.partition, table);
+                let page_rows = limit.min(scan.max_live_rows);
+                self.for_each_in_buckets(&buckets, (&scan.range, scan.reverse), page_rows, visit)?
+            }
+            None => self.for_each_key(&scan.range, scan.reverse, limit, visit)?,
+        };
         Ok(match corrupt_key {
             Some(key) if rows.is_empty() => Err(StoreError::Corrupt(format!("{key:?}"))),
             // Every visited row was deleted concurrently, so the scan made no progress and must be
@@ -403,37 +463,19 @@ impl<'c> PartitionScanner<'c> {
         keys: &[ItemKey],
         max_bytes: usize,
     ) -> rusqlite::Result<StoreReply> {
-        let unindexed_row_id: Vec<Option<i64>> =
-            keys.iter().map(|key| self.unindexed_rows().row_id(self.partition, key)).collect();
-        let _snapshot = self.connection.unchecked_transaction()?;
-        let mut index_lookup = self
-            .connection
-            .prepare_cached("SELECT id FROM places WHERE partition = ?1 AND key = ?2")?;
         let mut rows: Vec<(ItemKey, SiblingSet)> = Vec::new();
         let mut bytes = 0;
-        for (key, unindexed_row_id) in keys.iter().zip(unindexed_row_id) {
+        let done = self.for_each_of(keys, |scanner, location, key| {
             if bytes > max_bytes {
-                return Ok(StoreReply::Rows { rows, done: false });
+                return Ok(ControlFlow::Break(()));
             }
-            let mut row = None;
-            if let Some(row_id) = unindexed_row_id {
-                let location = RowLocation { row_id, is_indexed: false };
-                row = self.read_row(location, key, |bytes| row::decode(key, bytes))?.into_row();
-            }
-            if row.is_none() {
-                let id = index_lookup
-                    .query_row((self.partition.0, key.as_bytes()), |row| row.get(0))
-                    .optional()?;
-                if let Some(row_id) = id {
-                    let location = RowLocation { row_id, is_indexed: true };
-                    row = self.read_row(location, key, |bytes| row::decode(key, bytes))?.into_row();
-                }
-            }
-            if let Some(row) = row {
+            let lookup = scanner.read_row(location, &key, |bytes| row::decode(&key, bytes))?;
+            if let Some(row) = lookup.into_row() {
                 bytes += sibling_value_bytes(&row.set);
-                rows.push((key.clone(), row.set));
+                rows.push((key, row.set));
             }
-        }
-        Ok(StoreReply::Rows { rows, done: true })
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(StoreReply::Rows { rows, done })
     }
 }

@@ -95,6 +95,7 @@ impl TestDatabase {
     fn new(max_rows: usize) -> TestDatabase {
         let dir = new_temp_dir();
         let connection = create_database(&dir);
+        let leaf_index = leaf_storage::open(&connection, 8).expect("opens");
         TestDatabase {
             connection,
             shared: SharedStoreState {
@@ -111,6 +112,7 @@ impl TestDatabase {
                 corruption_tracker: CorruptionTracker::new(dir.path(), 1),
                 state_hash_cache: StateHashCache::default(),
                 unindexed_rows: vec![UnindexedRows::new(UnindexedLimits { max_rows })],
+                leaf_indexes: vec![Mutex::new(leaf_index)],
                 last_change_sequences: vec![AtomicU64::new(0)],
                 evicted_key_generations: vec![AtomicU64::new(0)],
                 free_bytes: vec![AtomicU64::new(0)],
@@ -213,7 +215,7 @@ impl TestDatabase {
     fn transact(&mut self, write_ops: &[WriteOp]) -> Vec<Result<StoreReply, StoreError>> {
         let mut writer = WriterState::new(&self.connection, self.next_row_id, 0);
         self.connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
-        let mut batch = WriteBatch::new(&mut writer, &self.shared.unindexed_rows[0]);
+        let mut batch = WriteBatch::new(&mut writer, &self.shared.unindexed_rows[0], 0);
         let replies = write_ops
             .iter()
             .map(|write_op| batch.execute(write_op, &self.shared).expect("SQLite works"))

@@ -14,15 +14,17 @@ use kinfold_causality::evicted_keys;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes::ChangeLogEntry;
-use kinfold_protocol::effect::{LeafChange, StoreError, StoreReply};
+use kinfold_protocol::effect::{DueTimes, LeafChange, StoreError, StoreReply};
 use kinfold_protocol::replica::{Mutation, MutationOutcome, Row, apply};
 use rusqlite::Connection;
 
 use super::statements::{PreparedStatements, WriterState};
 use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
 use super::{change_log, indexing};
+use crate::leaf_index::{OldRow, RowChanges, RowFacts};
 use crate::row::{self, RowDecodeError};
 use crate::sqlite::files::file;
+use crate::sqlite::leaf_storage::FileStorage;
 use crate::sqlite::strict::writes::StrictBatch;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 use crate::sqlite::{SharedStoreState, evicted_keys as evicted_key_table};
@@ -35,6 +37,8 @@ pub const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 pub struct WriteBatch<'t, 'c> {
     pub(super) writer: &'t mut WriterState<'c>,
     unindexed_rows: &'t UnindexedRows,
+    pub(super) file_index: u32,
+    pub(super) row_changes: RowChanges,
     row_cache: BTreeMap<(Partition, ItemKey), CachedRow>,
     /// Approximate total size of the rows that the transaction has read or written.
     size_bytes: usize,
@@ -53,6 +57,8 @@ pub(super) struct CachedRow {
     /// The row and its state hash, or `None` if the item is absent or was removed.
     pub(super) row: Option<(Row, StateHash)>,
     pub(super) is_dirty: bool,
+    /// The row as it was before the transaction.
+    old_row: OldRow,
     /// Change log sequence number of the row's latest update, if its table has a change feed.
     change_sequence: Option<u64>,
 }
@@ -82,10 +88,16 @@ fn upsert_row(
 
 impl<'t, 'c> WriteBatch<'t, 'c> {
     /// Creates an empty batch for a new transaction.
-    pub fn new(writer: &'t mut WriterState<'c>, unindexed_rows: &'t UnindexedRows) -> Self {
+    pub fn new(
+        writer: &'t mut WriterState<'c>,
+        unindexed_rows: &'t UnindexedRows,
+        file_index: u32,
+    ) -> Self {
         WriteBatch {
             writer,
             unindexed_rows,
+            file_index,
+            row_changes: RowChanges::default(),
             row_cache: BTreeMap::new(),
             size_bytes: 0,
             deleted_keys: Vec::new(),
@@ -145,7 +157,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             }
             WriteOp::PurgeCorruptRows { partition, keys } => {
                 for key in keys {
-                    self.purge_corrupt_row(*partition, key)?;
+                    self.purge_corrupt_row(*partition, key, shared)?;
                     self.evict_if_clean(*partition, key);
                 }
                 Ok(Ok(StoreReply::RowsDeleted(Vec::new())))
@@ -211,6 +223,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 id: None,
                 row: None,
                 is_dirty: false,
+                old_row: OldRow::Absent,
                 change_sequence: None,
             })));
         }
@@ -231,18 +244,27 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                     None => Err(RowDecodeError::MissingRow),
                     Some(bytes) => {
                         self.size_bytes += bytes.len();
-                        row::decode_with_hash(key, bytes)
+                        row::decode_with_hash(key, bytes).map(|row| (row, bytes.len()))
                     }
                 };
                 Some((columns.get(id)?, row))
             }
         };
-        let (id, row) = match lookup {
-            None => (None, None),
-            Some((id, Ok(row))) => (Some(id), Some(row)),
+        let (id, row, old_row) = match lookup {
+            None => (None, None, OldRow::Absent),
+            Some((id, Ok(((row, state_hash), size_bytes)))) => {
+                let facts = RowFacts::new(&row.set, state_hash, size_bytes);
+                (Some(id), Some((row, state_hash)), OldRow::Intact(facts))
+            }
             Some((id, Err(corruption))) => return Ok(Err(UnreadableRow { id, corruption })),
         };
-        Ok(Ok(vacant_entry.insert(CachedRow { id, row, is_dirty: false, change_sequence: None })))
+        Ok(Ok(vacant_entry.insert(CachedRow {
+            id,
+            row,
+            is_dirty: false,
+            old_row,
+            change_sequence: None,
+        })))
     }
 
     /// Evicts an unmodified row from the transaction's cache.
@@ -297,11 +319,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let (new_row, outcome, newly_evicted_keys) =
             evicted_keys::apply_with_evicted_keys(row, &evicted_records, mutation.clone());
         let is_malformed = new_row.as_ref().is_some_and(|row| !row.set.is_well_formed());
-        let mut new_hash = old_hash;
+        let (mut new_hash, mut due_times) = (old_hash, DueTimes::default());
         match new_row {
             Some(row) if !is_malformed => {
                 let state_hash = row.set.hash();
-                new_hash = Some(state_hash);
+                (new_hash, due_times) = (Some(state_hash), DueTimes::of(&row.set));
                 cached_row.row = Some((row, state_hash));
                 cached_row.is_dirty = true;
             }
@@ -322,6 +344,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             key: key.clone(),
             old_hash,
             new_hash,
+            due_times,
             replaced_corrupt_row: false,
             log_entry: self.assign_change_sequence(partition, key),
         });
@@ -355,13 +378,14 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         if !row.set.is_well_formed() {
             return Ok(Err(malformed_set_error(key)));
         }
-        let state_hash = row.set.hash();
+        let (state_hash, due_times) = (row.set.hash(), DueTimes::of(&row.set));
         self.row_cache.insert(
             (partition, key.clone()),
             CachedRow {
                 id: Some(id),
                 row: Some((row, state_hash)),
                 is_dirty: true,
+                old_row: OldRow::Corrupt,
                 change_sequence: None,
             },
         );
@@ -372,6 +396,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             key: key.clone(),
             old_hash: None,
             new_hash: Some(state_hash),
+            due_times,
             replaced_corrupt_row: true,
             log_entry: self.assign_change_sequence(partition, key),
         };
@@ -392,8 +417,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         self.writer.last_change_sequence += 1;
         let sequence = self.writer.last_change_sequence;
         cached_row.change_sequence = Some(sequence);
-        let expiry = cached_row.row.as_ref().map(|(row, _)| row.set.expiry());
-        Some(ChangeLogEntry { sequence, expiry: expiry.unwrap_or_default() })
+        Some(ChangeLogEntry { sequence })
     }
 
     fn add_hints(
@@ -424,14 +448,22 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         )?;
         let mut inserted_rows = Vec::with_capacity(self.row_cache.len());
         let mut has_new_format_rows = false;
+        let mut leaf_index = shared.lock_leaf_index(self.file_index);
+        let (mut storage, mut row_changes) =
+            (FileStorage::new(self.connection()), std::mem::take(&mut self.row_changes));
         for ((partition, key), cached_row) in std::mem::take(&mut self.row_cache) {
             if !cached_row.is_dirty {
                 continue;
             }
+            let mut record_change = |row_id: i64, new_row| {
+                let item = (partition, &key, row_id.cast_unsigned());
+                leaf_index.record(&storage, &mut row_changes, item, cached_row.old_row, new_row)
+            };
             let Some((row, state_hash)) = &cached_row.row else {
                 shared.large_rows.record_write(&key, 0);
                 if let Some(id) = cached_row.id {
                     self.delete_row(id, partition, &key)?;
+                    record_change(id, None)?;
                 }
                 continue;
             };
@@ -442,6 +474,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             let row_id = cached_row.id.unwrap_or(*next_row_id);
             let is_update = cached_row.id.is_some();
             upsert_row(statements, (row_id, is_update), (partition, &key), encode_buffer)?;
+            record_change(row_id, Some(RowFacts::new(&row.set, *state_hash, encode_buffer.len())))?;
             if let Some(sequence) = cached_row.change_sequence {
                 change_log::append(statements, sequence, row_id, (partition, &key, *state_hash))?;
             }
@@ -455,6 +488,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 inserted_rows.push(UnindexedEntry { partition, key, row_id, size_bytes });
             }
         }
+        leaf_index.write_journal(&mut storage, &row_changes)?;
+        drop(leaf_index);
+
         let strict_changes = self.strict_batch.flush(self.writer, self.unindexed_rows, shared)?;
         inserted_rows.extend(strict_changes.inserted_rows);
         for (id, partition, key) in strict_changes.deleted_rows {
@@ -468,6 +504,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             inserted_rows,
             indexed_rows,
             deleted_keys: self.deleted_keys,
+            row_changes,
             had_index_miss: self.had_index_miss | strict_changes.had_index_miss,
             dedup_cutoffs: self.strict_batch.dedup_cutoffs,
             last_change_sequence: self.writer.last_change_sequence,

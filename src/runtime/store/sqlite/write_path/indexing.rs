@@ -1,14 +1,12 @@
 //! Deferred indexing: adds rows inserted by earlier transactions to the on-disk key index.
 //!
 //! Guarantees: rows are indexed in batches with multi-row statements, and deleted rows are skipped.
-//! The watermark below which all rows are indexed is persisted periodically, which keeps startup
-//! recovery short.
+//! The progress is persisted periodically, which keeps startup recovery short.
 
 use kinfold_causality::id::{ItemKey, Partition};
 
 use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
-use crate::sqlite::files::file;
-use crate::sqlite::unindexed::{INDEXED_BELOW_PROPERTY, UnindexedRow, UnindexedRows};
+use crate::sqlite::unindexed::{self, UnindexedRow, UnindexedRows};
 use crate::sqlite::{SharedStoreState, file_for_partition};
 
 /// Adds a batch of rows to the on-disk key index if too many are waiting, and returns the rows
@@ -54,15 +52,9 @@ pub fn index_pending_rows(
     writer.indexing_cursor = cursor;
     writer.indexed_since_watermark += batch.len();
     if writer.indexed_since_watermark >= unindexed_rows.limits().rows_per_watermark_update() {
-        // Advance the watermark (the row id below which all rows are indexed) to the lowest
-        // unindexed row id. Rows inserted by this transaction get ids of at least `next_row_id`, so
-        // none falls below the watermark.
-        let watermark = unindexed_rows.min_row_id(&batch).unwrap_or(writer.next_row_id);
-        file::set_property(
-            writer.statements.connection,
-            INDEXED_BELOW_PROPERTY,
-            watermark.cast_unsigned(),
-        )?;
+        // Rows inserted by this transaction get ids of at least `next_row_id`.
+        let row_ids = unindexed_rows.row_ids(&batch);
+        unindexed::save_progress(writer.statements.connection, &row_ids, writer.next_row_id)?;
         writer.indexed_since_watermark = 0;
     }
     Ok(batch)

@@ -5,7 +5,9 @@ use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::effect::{HintId, LeafChange};
 
 use super::batch::{UnreadableRow, WriteBatch};
+use crate::leaf_index::OldRow;
 use crate::sqlite::SharedStoreState;
+use crate::sqlite::leaf_storage::FileStorage;
 
 impl WriteBatch<'_, '_> {
     /// Deletes a row if its hash equals `state_hash`. Returns the Merkle leaf change, if any, and
@@ -37,6 +39,7 @@ impl WriteBatch<'_, '_> {
             key: key.clone(),
             old_hash,
             new_hash: None,
+            due_times: Default::default(),
             replaced_corrupt_row: false,
             log_entry: None,
         });
@@ -109,12 +112,17 @@ impl WriteBatch<'_, '_> {
         &mut self,
         partition: Partition,
         key: &ItemKey,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<()> {
         if let Err(UnreadableRow { id, corruption }) = self.load_row(partition, key)?
             && !corruption.is_newer_format()
         {
             tracing::error!(partition = partition.0, ?key, damage = %corruption, "data loss: deleted a corrupt row that has no other replica");
             self.delete_row(id, partition, key)?;
+            let (storage, item) =
+                (FileStorage::new(self.connection()), (partition, key, id.cast_unsigned()));
+            let mut leaf_index = shared.lock_leaf_index(self.file_index);
+            leaf_index.record(&storage, &mut self.row_changes, item, OldRow::Corrupt, None)?;
             self.connection()
                 .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
                 .execute((partition.0, key.as_bytes()))?;

@@ -8,6 +8,7 @@ use kinfold_protocol::changes::{ChangeRetention, LogSyncPoint};
 use kinfold_protocol::effect::{HintId, StoreError};
 use kinfold_protocol::replica::{Mutation, MutationOutcome};
 
+use crate::leaf_index::RowChanges;
 use crate::sqlite::strict::writes::StrictWrite;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 
@@ -122,6 +123,8 @@ pub struct CommitEffects {
     pub indexed_rows: Vec<UnindexedEntry>,
     /// Keys of the rows that the transaction deleted.
     pub deleted_keys: Vec<(Partition, ItemKey)>,
+    /// The transaction's entries for the leaf index.
+    pub row_changes: RowChanges,
     /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
     pub had_index_miss: bool,
     /// The latest change log sequence number after the transaction.

@@ -13,6 +13,7 @@
 //! dirty pages and would report the next fsync as successful. The `on_failed_commit` callback is
 //! invoked and may exit the process. Acknowledged writes are preserved, and reads continue.
 
+mod index_tasks;
 mod reclaim;
 
 use std::collections::VecDeque;
@@ -31,6 +32,7 @@ use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
 use super::disk_reserve::{WriteBudget, adds_values};
 use super::statements::WriterState;
 use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
+use crate::leaf_index::Task;
 use crate::sqlite::files::{file, vfs};
 use crate::sqlite::queue::Queue;
 use crate::sqlite::read_path::inline::InlineReaders;
@@ -72,9 +74,15 @@ pub enum WriterRequest {
 
 /// A read that runs on the writer thread, so that it is ordered with the writes.
 pub enum OrderedRead {
-    ScanLeaves { partition: Partition, after: Option<ItemKey>, limit: usize },
+    ScanLeaves {
+        partition: Partition,
+        after: Option<ItemKey>,
+        limit: usize,
+    },
     CountPartitionHints(Partition),
     Strict(StrictOrderedRead),
+    /// A read of the leaf index, which may also update the index itself.
+    LeafIndex(Task),
 }
 
 impl WriterRequest {
@@ -143,6 +151,8 @@ pub struct Writer<'c> {
     had_index_miss: bool,
     /// Time of the last disk-full error, or `None` once the disk has recovered.
     since_last_disk_full: Option<Stopwatch>,
+    /// Time of the last failure to maintain the leaf index, until it may be retried.
+    since_index_failure: Option<Stopwatch>,
     reclaimer: Reclaimer,
 }
 
@@ -181,6 +191,7 @@ impl<'c> Writer<'c> {
             had_index_miss: false,
             reclaimer: Reclaimer::new(),
             since_last_disk_full: None,
+            since_index_failure: None,
         }
     }
 
@@ -192,6 +203,7 @@ impl<'c> Writer<'c> {
         while !jobs.is_empty() || self.reclaim_until_next_batch(&mut jobs) {
             wait_for_batch(&self.ctx.queue, &mut jobs);
             self.commit_batch(&mut jobs);
+            self.maintain_leaf_index();
             self.load_bloom_filter_if_needed();
             self.checkpoint_if_due();
         }
@@ -237,6 +249,8 @@ impl<'c> Writer<'c> {
         last_change_sequence.fetch_max(effects.last_change_sequence, Ordering::SeqCst);
         let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file_index as usize];
         let evicted_key_generation = effects.evicted_key_generation;
+        let row_changes = std::mem::take(&mut effects.row_changes);
+        self.ctx.shared.lock_leaf_index(self.ctx.file_index).apply_row_changes(row_changes);
         let dedup_table = &self.ctx.shared.dedup_table;
         dedup_table.update_cutoffs(std::mem::take(&mut effects.dedup_cutoffs));
         effects
@@ -395,7 +409,7 @@ impl<'c> Writer<'c> {
         self.begin().map_err(TransactionError::BeforeCommit)?;
         let shared = &self.ctx.shared;
         let unindexed_rows = &shared.unindexed_rows[self.ctx.file_index as usize];
-        let mut batch = WriteBatch::new(&mut self.state, unindexed_rows);
+        let mut batch = WriteBatch::new(&mut self.state, unindexed_rows, self.ctx.file_index);
         let mut replies = Vec::with_capacity(jobs.len());
         for WriterJob { request, .. } in jobs {
             let is_batch_full = batch.size_bytes() > MAX_BATCH_BYTES;
@@ -449,6 +463,7 @@ impl<'c> Writer<'c> {
 
     fn execute_read(&mut self, read: &OrderedRead) -> Result<StoreReply, StoreError> {
         let result = match read {
+            OrderedRead::LeafIndex(task) => return self.run_index_task(*task),
             OrderedRead::Strict(read) => match read.execute(&mut self.state, &self.ctx.shared) {
                 Ok(reply) => return reply,
                 Err(error) => Err(error),

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kinfold_causality::context::Context;
-use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::changes::{ChangeBatch, ChangeLogStart};
@@ -14,8 +14,8 @@ use proptest::prelude::*;
 
 use super::change_feed::{read_feed, set_retention};
 use super::{
-    TestStore, execute, key, memory_store, peer_delta, read_request, sqlite_store, update,
-    write_with_context,
+    TestStore, bucket_set, execute, key, memory_store, peer_delta, read_request, sqlite_store,
+    update, write_with_context,
 };
 use crate::Store;
 use crate::memory::{MemoryStore, file_for_partition};
@@ -117,7 +117,11 @@ fn scan_strategy() -> impl Strategy<Value = StoreScan> {
             (reverse, stop_at_corruption, high_priority),
             buckets,
         )| {
-            let mut range = KeyRange::default();
+            let mut range = if buckets.is_some() {
+                KeyRange::for_table(TableId(1))
+            } else {
+                KeyRange::default()
+            };
             for (bound, is_reverse) in [(from, false), (until, true)] {
                 if let Some(number) = bound {
                     range = range.advance_past(&key(&item_name(number)), is_reverse);
@@ -172,9 +176,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             StoreRequest::ScanLeaves { partition: Partition(*p), after: after(k), limit: *limit }
         }
         TestOperation::BucketLeaves(p, buckets, limit) => StoreRequest::ReadBucketLeaves {
-            partition: Partition(*p),
-            buckets: buckets.clone(),
-            width: 16,
+            buckets: bucket_set(*p, 16, buckets),
             after: None,
             limit: *limit,
         },

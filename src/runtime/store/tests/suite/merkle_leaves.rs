@@ -221,9 +221,7 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
     assert!(expected.len() > 3, "keys are spread");
     let read_page = |buckets: &[u32], after, limit| {
         let request = StoreRequest::ReadBucketLeaves {
-            partition: Partition(0),
-            buckets: buckets.to_vec(),
-            width: bucket_count,
+            buckets: bucket_set(0, bucket_count, buckets),
             after,
             limit,
         };
@@ -242,13 +240,8 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
     assert_eq!(read_bucket_leaves(&[2, 11], 2), (expected[..2].to_vec(), false));
     assert_eq!(read_bucket_leaves(&[], 60), (vec![], true));
     assert_eq!(read_bucket_leaves(&[16, u32::MAX], 60), (vec![], true), "buckets out of range");
-    let zero_width_request = StoreRequest::ReadBucketLeaves {
-        partition: Partition(0),
-        buckets: vec![0],
-        width: 0,
-        after: None,
-        limit: 60,
-    };
+    let zero_width_request =
+        StoreRequest::ReadBucketLeaves { buckets: bucket_set(0, 0, &[0]), after: None, limit: 60 };
     let (leaves, done) = (vec![], true);
     let empty_reply = Ok(StoreReply::MerkleLeaves { leaves, done });
     assert_eq!(execute(store, zero_width_request), empty_reply);

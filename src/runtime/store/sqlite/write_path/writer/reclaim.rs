@@ -294,11 +294,11 @@ impl Writer<'_> {
         Ok(if pages < excess_pages { Phase::Vacuum } else { Phase::Finish })
     }
 
-    fn commit_step(&mut self) -> Result<(), TransactionError> {
+    /// Commits a transaction that changes no item. Returns the number of pages written.
+    pub(super) fn commit_step(&mut self) -> Result<u64, TransactionError> {
         self.connection.execute_batch("COMMIT").map_err(TransactionError::DuringCommit)?;
         self.ctx.inline_readers.advance_epoch(self.ctx.file_index);
-        self.count_written_pages();
-        Ok(())
+        Ok(self.count_written_pages())
     }
 
     /// Advances a checkpoint, which truncates the database file. Returns the pause before the next
