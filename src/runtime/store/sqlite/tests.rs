@@ -146,16 +146,15 @@ fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
 #[test]
 fn sqlite_error_fails_only_the_affected_write() {
     let (dir, store) = new_store(1);
-    // Simulate a corrupt page with a trigger that fails the insert and leaves the transaction
-    // partly applied.
+    // Simulate a corrupt page with an index whose expression overflows for one key. That fails the
+    // insert and leaves the transaction partly applied.
     let failing_key = key("bad");
     let failing_key = failing_key.as_bytes().iter().map(|byte| format!("{byte:02x}"));
-    let trigger_sql = format!(
-        "CREATE TRIGGER spoil AFTER INSERT ON items WHEN NEW.key = x'{}'
-         BEGIN SELECT RAISE(FAIL, 'spoiled'); END",
+    let index_sql = format!(
+        "CREATE INDEX spoil ON items(abs(-9223372036854775807 - (key = x'{}')))",
         failing_key.collect::<String>()
     );
-    external_connection(&dir, 0).execute_batch(&trigger_sql).expect("create trigger");
+    external_connection(&dir, 0).execute_batch(&index_sql).expect("create index");
     let write_lock = acquire_write_lock(&dir);
     let first_write = submit_async(&store, update(0, "a", blind_write("1", 1), vec![]));
     wait_until_dequeued(&store);

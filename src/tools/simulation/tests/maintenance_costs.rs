@@ -31,7 +31,12 @@ fn with_cluster(test: impl FnOnce(&mut Simulation)) {
     let limits = Limits::PRODUCTION.with(Limit::TreeWidth, 16).with(Limit::BufferedLeaves, 32);
     with_limits(limits, || {
         let repair = RepairSettings { tombstone_grace_ms: MINUTE_MS, ..RepairSettings::default() };
-        let settings = SimSettings { partitions: PARTITIONS, repair, ..SimSettings::fault_free(3) };
+        let settings = SimSettings {
+            partitions: PARTITIONS,
+            repair,
+            mixed_versions: false,
+            ..SimSettings::fault_free(3)
+        };
         let mut sim = Simulation::new(1, settings);
         assert!(sim.run_until(MINUTE_MS, Simulation::is_stable));
         test(&mut sim);
@@ -137,7 +142,13 @@ fn healthy_replicas_under_writes_compare_almost_no_rows() {
     let repair = RepairSettings { anti_entropy_interval_ms: 2_000, ..RepairSettings::default() };
     let sim = &mut Simulation::new(
         1,
-        SimSettings { partitions: 1, repair, ..SimSettings::fault_free(3) },
+        SimSettings {
+            partitions: 1,
+            repair,
+            delay_max_ms: 8,
+            max_commit_latency_ms: 20,
+            ..SimSettings::fault_free(3)
+        },
     );
     assert!(sim.run_until(MINUTE_MS, Simulation::is_stable));
     for index in 0..2_000 {
@@ -161,6 +172,9 @@ fn dropping_a_table_reads_only_its_rows_and_keeps_those_of_unknown_tables() {
         store_items(sim, &[0, 1, 2], (UNION_TABLE, 0..AFFECTED_ITEMS), None);
         let dropped_item = sim.locate_item(UNION_TABLE, &key(0)).expect("a table and a ring");
         fill_and_restart(sim);
+        // The end of a scrub loads all trees again.
+        assert!(sim.run_until(MINUTE_MS, |sim| total(sim, |counters| counters.scrub_passes) == 3));
+        sim.run(1_000);
         let loaded_partitions = total(sim, |counters| counters.partitions_scrubbed);
 
         sim.publish(0, CatalogChange::DeleteTable { name: UNION_TABLE.into() }, MINUTE_MS);

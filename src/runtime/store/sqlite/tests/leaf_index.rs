@@ -18,8 +18,8 @@ const ITEM_COUNT: u64 = 200;
 /// Writes the items `0..count` in the given version.
 fn write_items(store: &SqliteStore, count: u64, version: u64) {
     let set = item_state(version, Some(Bytes::from_static(b"value")), None);
-    for first in (0..count).step_by(50) {
-        let numbers = first..count.min(first + 50);
+    for first in (0..count).step_by(10) {
+        let numbers = first..count.min(first + 10);
         let requests =
             numbers.map(|number| repair_request(PARTITION, key(&number.to_string()), set.clone()));
         assert!(execute_pipelined(store, requests).iter().all(Result::is_ok));

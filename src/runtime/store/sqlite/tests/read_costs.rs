@@ -12,7 +12,10 @@ use crate::tests::suite::leaf_index::{item_state, load_trees, repair_request};
 
 const PARTITION: Partition = Partition(0);
 /// The number of items that each operation concerns, regardless of the store's size.
-const AFFECTED_ITEMS: u64 = 10;
+const AFFECTED_ITEMS: u64 = 8;
+/// Items per flush of the leaf index. Each has two entries. They are written in groups of this size,
+/// so that the runs do not depend on how the writer batches them.
+const FLUSH_ITEMS: u64 = 256;
 
 /// Returns the number of read calls of this thread so far. SQLite makes one per page.
 fn reads_of_this_thread() -> u64 {
@@ -38,7 +41,7 @@ fn open(dir: &TempDir) -> Arc<SqliteStore> {
     let options = store_options(dir.path(), 1, 7);
     let options = StoreOptions {
         max_unindexed_rows: 128,
-        max_buffered_leaves: 128,
+        max_buffered_leaves: 2 * FLUSH_ITEMS as usize,
         durability: Durability::Os,
         ..options
     };
@@ -68,8 +71,8 @@ fn page_reads(item_count: u64) -> Vec<(&'static str, u64)> {
     load_trees(&*store, PARTITION);
     let item_key = |number: u64| key(&format!("{:x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
     let is_affected = |number: &u64| number.is_multiple_of(item_count / AFFECTED_ITEMS);
-    for first in (0..item_count).step_by(100) {
-        let requests = (first..first + 100).map(|number| {
+    for first in (0..item_count).step_by(FLUSH_ITEMS as usize) {
+        let requests = (first..first + FLUSH_ITEMS).map(|number| {
             let expires_at_us = if is_affected(&number) { 1 } else { 2 + number };
             let set = item_state(1, Some(Bytes::from_static(&[7; 900])), Some(expires_at_us));
             repair_request(PARTITION, item_key(number), set)
@@ -130,10 +133,12 @@ fn page_reads(item_count: u64) -> Vec<(&'static str, u64)> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn pages_read_do_not_grow_with_the_store() {
-    // Both sizes end ten flushes after a merge.
-    let (small, large) = (page_reads(5_200), page_reads(52_000));
+    // Both sizes end eight flushes after a merge of recent runs.
+    let [small, large] = [16 + 8, 14 * 16 + 8].map(|flushes| page_reads(flushes * FLUSH_ITEMS));
     println!("{small:?}\n{large:?}");
+    // The number of runs and the depth of B-trees grow logarithmically. A scan would grow tenfold.
     for ((name, small), (_, large)) in small.into_iter().zip(large) {
         assert!(
             large <= 2 * small,
