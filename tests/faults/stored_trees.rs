@@ -76,7 +76,7 @@ fn recovered_trees_equal_a_full_scan_after_kill_9() {
 }
 
 #[test]
-fn scrub_repairs_bit_rot_in_a_row_that_nobody_reads() {
+fn scrub_repairs_bit_rot_in_a_row_that_is_never_read() {
     const VALUE: &[u8] = b"a value that occurs only once in the file";
     let config = ClusterConfig::from_toml("exchange_interval = \"500ms\"\n[tables.raw]\n");
     let cluster = Cluster::start(3, config);

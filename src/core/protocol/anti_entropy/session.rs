@@ -309,7 +309,7 @@ impl AntiEntropySession {
             self.stage = SessionStage::ReadingChildHashes { level, buckets };
             return SessionAction::Store(StoreRequest::ReadChildHashes(bucket_set));
         }
-        // Leave room in the page, because each further page reads the buckets' rows again.
+        // Fill only half of the page, because each further page reads the buckets' rows again.
         let count = if self.unpaged.is_some() { usize::MAX } else { buckets_per_page as usize / 2 };
         (self.buckets, self.width, self.compared_through) = (take(count.max(1)), width, None);
         self.read_next_page(trees)

@@ -1,7 +1,7 @@
 //! Paces the scrub, in which the store reads its files sequentially to find corrupt and lost rows.
 //!
 //! The store keeps each file's position, so a restart does not start the scrub over. The files take
-//! turns. A *round* ends when each has reached its end, and all Merkle trees are then loaded again.
+//! turns. A *round* ends when each has completed a pass, and all Merkle trees are then loaded again.
 //!
 //! Guarantees: a small store is scrubbed every [`INTERVALS_PER_ROUND`] anti-entropy intervals. A
 //! larger one takes longer at the same rate, but at most [`MAX_ROUND_MS`] unless the background
