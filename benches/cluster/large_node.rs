@@ -6,10 +6,11 @@
 use std::path::Path;
 use std::process::Command;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::common::http::with_header;
 use crate::common::{

@@ -60,7 +60,7 @@ pub(crate) struct DroppedTables {
 
 impl DroppedTables {
     /// Queues the tables that were dropped since the last call.
-    pub fn on_tables_changed(&mut self, io: &Io<'_>) {
+    pub fn on_tables_changed(&mut self, io: &mut Io<'_>) {
         let dropped_tables = io.cluster.dropped_tables().iter().copied();
         self.queued_tables.extend(dropped_tables.filter(|table| self.known_tables.insert(*table)));
     }
@@ -137,7 +137,7 @@ impl DroppedTables {
     }
 
     /// Schedules another sweep, because the store failed to list or delete some rows.
-    pub fn on_failure(&mut self, io: &Io<'_>) {
+    pub fn on_failure(&mut self, io: &mut Io<'_>) {
         self.queued_tables.clone_from(&self.known_tables);
         self.not_before_ms = io.now.monotonic_ms + RETRY_DELAY_MS;
     }
