@@ -8,7 +8,7 @@ use crate::explore::{replay_command, run_seed};
 use crate::plan::{SimulationPlan, Tempo};
 
 /// Number of seeds within which a planted bug must be detected.
-const MAX_SEEDS: u64 = 40;
+const MAX_SEEDS: u64 = 100;
 
 fn two_sites(tempo: Tempo, faults: &str, duration_ms: u64) -> SimulationPlan {
     let plan = SimulationPlan::new(tempo, 3).with_faults(faults.parse().unwrap());

@@ -149,7 +149,8 @@ fn anti_entropy_alone_converges_replicas() {
     for index in 100..106 {
         tamper_with_row(&mut sim, index % 3, RAW_TABLE, &key(index), true);
     }
-    // Wait for every node to scrub its rows and reload its trees, which happens within ten anti-entropy intervals.
+    // Wait for every node to scrub its rows and reload its trees, which happens within ten
+    // anti-entropy intervals.
     sim.run(15_000);
     wait_for_convergence(&mut sim);
     assert_placement(&sim, &expected);
@@ -338,6 +339,10 @@ fn misplaced_rows_scenario() {
     }
     wait_for_convergence(&mut sim);
     assert_placement(&sim, &expected);
+    // A reload would hide that the handoff has left its rows in the trees.
+    for node in 0..5 {
+        assert_eq!(sim.machine(node).expect("up").counters().trees_corrected, 0, "n{node}");
+    }
 }
 
 #[test]

@@ -138,10 +138,11 @@ fn pages_read_do_not_grow_with_the_store() {
     // Both sizes end eight flushes after a merge of recent runs.
     let [small, large] = [16 + 8, 14 * 16 + 8].map(|flushes| page_reads(flushes * FLUSH_ITEMS));
     println!("{small:?}\n{large:?}");
-    // The number of runs and the depth of B-trees grow logarithmically. A scan would grow tenfold.
+    // A lookup reads one page per run. The number of runs grows logarithmically, here from one merged
+    // run to three. A scan would grow tenfold.
     for ((name, small), (_, large)) in small.into_iter().zip(large) {
         assert!(
-            large <= 2 * small,
+            large <= 3 * small,
             "{name} reads {small} pages, and {large} with ten times the items"
         );
     }
