@@ -182,7 +182,7 @@ impl<S: RowStorage> Transaction<'_, S> {
         Ok(rows.into_iter().map(|(key, _)| key).collect())
     }
 
-    /// Scrubs up to `max_rows` rows of the current block, and verifies the block at its end.
+    /// Scrubs up to `max_rows` rows of the current block, and verifies a completed block.
     pub(super) fn scrub(
         &mut self,
         max_rows: usize,

@@ -4,7 +4,7 @@
 //! block on the disk and delay client requests, whereas large sequential reads load the same data
 //! in a second or two.
 //!
-//! Guarantees: requests the files backwards from their ends, at one chunk per [`PREFETCH_INTERVAL`].
+//! Guarantees: requests each file from back to front, at one chunk per [`PREFETCH_INTERVAL`].
 //! Skips a store above [`MAX_PREFETCH_BYTES`], because a fraction of it would serve few reads. Stops
 //! when the store is dropped. The OS may ignore the requests or evict the pages again.
 
