@@ -156,6 +156,23 @@ fn corrupt_index_records_are_rebuilt() {
 }
 
 #[test]
+fn recovery_flushes_a_buffer_that_the_journal_has_filled() {
+    let dir = new_temp_dir();
+    let open = |max_buffered_leaves| {
+        let options = StoreOptions { max_buffered_leaves, ..store_options(dir.path(), 1, 7) };
+        SqliteStore::open(options).expect("opens")
+    };
+    let store = open(100);
+    load_trees(&*store, PARTITION);
+    write_items(&store, 100, 1);
+    write_items(&store, 50, 2);
+    store.close();
+    drop(store);
+    // With a lower limit, the journal is as full as after a crash that precedes a flush.
+    assert_trees_match_rows(&open(8));
+}
+
+#[test]
 fn scrub_resumes_after_a_crash() {
     let dir = new_temp_dir();
     let open = |dir: &TempDir| {

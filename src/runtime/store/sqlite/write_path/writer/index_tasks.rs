@@ -19,12 +19,18 @@ impl Writer<'_> {
     /// Runs a task and commits it.
     pub(super) fn run_index_task(&mut self, task: Task) -> StoreResult {
         let (shared, file) = (self.ctx.shared.clone(), self.ctx.file_index);
+        // Recovery adds to the buffer, which the replayed journal may have filled already.
+        if matches!(task, Task::LoadTree { .. })
+            && shared.lock_leaf_index(file).is_recovery_blocked()
+        {
+            if !self.has_disk_space() {
+                return Err(StoreError::Full);
+            }
+            self.run_index_task(Task::Maintain)?;
+        }
         // Hold the lock through the commit, so that no query combines the runs from after the task
         // with the buffer from before it.
         let mut index = shared.lock_leaf_index(file);
-        if matches!(task, Task::LoadTree { .. }) && index.is_recovery_blocked() {
-            return Err(StoreError::Full);
-        }
         let mut storage = FileStorage::with_rows(self.connection, &shared, file);
         let result = self.begin().map_err(IndexError::Storage);
         let (reply, effects) = match result.and_then(|()| index.run_task(&mut storage, task)) {
