@@ -51,6 +51,12 @@ pub fn cpu_seconds(cluster: &Cluster) -> f64 {
     Usage::of(&cluster.nodes).cpu_seconds
 }
 
+/// Returns a counter from a process's I/O accounting, which includes its finished children.
+pub fn io_counter(pid: u32, field: &str) -> f64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("I/O accounting");
+    text.lines().find_map(|line| line.strip_prefix(field)?.trim().parse().ok()).expect("a counter")
+}
+
 /// The resources that some nodes have used.
 #[derive(Clone, Copy, Default)]
 pub struct Usage {
@@ -64,17 +70,7 @@ pub struct Usage {
 impl Usage {
     /// Returns the total of these nodes since their processes started.
     pub fn of(nodes: &[Node]) -> Self {
-        let io_total = |field: &str| {
-            let of_node = |node: &Node| {
-                let text = std::fs::read_to_string(format!("/proc/{}/io", node.pid()))
-                    .expect("I/O accounting");
-                let value = text
-                    .lines()
-                    .find_map(|line| line.strip_prefix(field)?.trim().parse::<f64>().ok());
-                value.expect("a counter")
-            };
-            nodes.iter().map(of_node).sum()
-        };
+        let io_total = |field| nodes.iter().map(|node| io_counter(node.pid(), field)).sum();
         let cpu_seconds =
             |node: &Node| kinfold_bench::cpu_seconds(node.pid()).expect("read CPU time");
         Usage {

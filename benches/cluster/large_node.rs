@@ -268,7 +268,10 @@ impl Benchmark<'_> {
         let path = self.cluster.dir().join("all.backup");
         let back_up = |name| {
             let arguments = ["backup", path.to_str().expect("a UTF-8 path")];
+            let read_mb = || harness::io_counter(std::process::id(), "rchar:") / 1e6;
+            let before_mb = read_mb();
             self.measure(name, || drop(self.nodes()[0].cli(&arguments).assert_code_only(0)));
+            println!("the backup command read {:.1} MB", read_mb() - before_mb);
         };
         back_up("first backup");
         self.restart_all(|| ());

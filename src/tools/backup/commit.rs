@@ -310,7 +310,11 @@ fn commit_transaction(
     if !backup_exists {
         finalize_staging_file(connection)?;
     }
-    let items = count_items(connection, schema, run_number)?;
+    let items = if backup_exists && !plan.is_full_backup && plan.tables_to_remove.is_empty() {
+        update_item_counts(connection, run_number)?
+    } else {
+        count_items(connection, schema, run_number)?
+    };
     connection.execute(
         &format!(
             "INSERT INTO {schema}.backups
@@ -457,6 +461,30 @@ fn count_items(connection: &Connection, schema: &str, run_number: i64) -> rusqli
     )?;
     let sql = format!("SELECT count(*) FROM {schema}.items");
     connection.query_row(&sql, [], |row| row.get(0))
+}
+
+/// Like [`count_items`], but adds the staged changes to the previous counts instead of reading the
+/// whole file.
+fn update_item_counts(connection: &Connection, run_number: i64) -> rusqlite::Result<i64> {
+    connection.execute(
+        "WITH changes AS MATERIALIZED (
+             SELECT table_name, sum(change) AS change FROM (
+                 SELECT table_name, 1 AS change FROM main.places
+                 UNION ALL SELECT table_name, -1 FROM main.gone)
+             GROUP BY table_name)
+         UPDATE old.tables AS one SET items =
+             ifnull((SELECT items FROM old.tables WHERE table_name = one.table_name AND backup < ?1
+                     ORDER BY backup DESC LIMIT 1), 0)
+             + ifnull((SELECT change FROM changes WHERE table_name = one.table_name), 0)
+         WHERE backup = ?1",
+        [run_number],
+    )?;
+    connection.query_row(
+        "SELECT items + (SELECT count(*) FROM main.places) - (SELECT count(*) FROM main.gone)
+         FROM old.backups ORDER BY backup DESC LIMIT 1",
+        [],
+        |row| row.get(0),
+    )
 }
 
 /// Copies replaced and deleted items to `earlier_items`, under new ids.
