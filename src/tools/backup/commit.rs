@@ -421,7 +421,9 @@ fn apply_staged_changes(connection: &Connection) -> rusqlite::Result<()> {
          UPDATE old.items SET value = new.value, content_type = new.content_type,
              written_at = new.written_at, expires = new.expires, siblings = new.siblings,
              conflict = new.conflict, value_bytes = new.value_bytes, backup = new.backup
-             FROM main.items AS new WHERE new.id = items.id;
+             FROM main.items AS new
+             -- Without the second condition, SQLite scans the whole backup.
+             WHERE new.id = items.id AND items.id IN (SELECT id FROM main.replaced);
          INSERT INTO old.items ({ITEM_COLUMNS}) SELECT {ITEM_COLUMNS} FROM main.items
              WHERE id NOT IN (SELECT id FROM old.items);
          INSERT OR REPLACE INTO old.stored SELECT * FROM main.stored;
@@ -633,3 +635,6 @@ fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite
          DELETE FROM {schema}.earlier_items WHERE id IN ({unreferenced_ids_sql});"
     ))
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests;
