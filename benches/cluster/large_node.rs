@@ -199,15 +199,26 @@ impl Benchmark<'_> {
                 }
             }
         });
-        // Every pair of nodes compares its trees once per period, first with the differences.
-        let run_period = || Usage::during(self.nodes(), || sleep(Duration::from_secs(12))).0;
         self.reload("exchange_interval = \"10s\"");
-        let (with_repair, without_repair) = (run_period(), run_period());
-        let received = self.total("kinfold_exchange_rows_total{direction=\"received\"}");
-        assert!(received >= CHANGED_ITEMS as f64, "only {received} rows were repaired");
+        let poll_repaired_rows = || {
+            sleep(Duration::from_secs(1));
+            self.total("kinfold_exchange_rows_total{direction=\"received\"}")
+        };
+        let mut seconds = 0;
+        let (with_repair, ()) = Usage::during(self.nodes(), || {
+            wait_until("the items are repaired", || {
+                seconds += 1;
+                poll_repaired_rows() >= CHANGED_ITEMS as f64
+            })
+        });
+        let (without_repair, ()) = Usage::during(self.nodes(), || {
+            for _ in 0..seconds {
+                poll_repaired_rows();
+            }
+        });
         report(
             "repair of 500 items, beyond an idle period",
-            Duration::from_secs(12),
+            Duration::from_secs(seconds),
             with_repair.minus(without_repair),
         );
         println!("rows compared: {}", self.total("kinfold_exchange_compared_rows_total"));
