@@ -61,7 +61,7 @@ pub trait Store: Send + Sync + 'static {
     fn submit(&self, request: StoreRequest, callback: ReplyCallback);
 
     /// Executes a single-row read ([`StoreRequest::Read`], [`StoreRequest::ReadStateHash`]) on the
-    /// calling thread if that is likely faster than a thread handoff. Returns `None` if the caller
+    /// calling thread if that needs no disk access. Returns `None` if the caller
     /// must submit the request instead.
     fn try_read_inline(&self, _request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
         None

@@ -1,8 +1,8 @@
 //! Routes each store request to the queue of the thread that executes it.
 //!
 //! Writes, and reads that must be ordered with them, go to the file's writer. Point reads, hint
-//! reads and client scans go to the reader threads. Other multi-row reads go to the bulk read
-//! thread.
+//! reads and client scans go to the reader threads for clients. Other multi-row reads go to those
+//! for background work.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,7 +1,7 @@
 //! SQLite-backed implementation of [`Store`].
 //!
 //! Partitions are spread over several database files. Each file has one writer thread, which
-//! batches queued writes into one transaction (group commit). A few reader threads run concurrently
+//! batches queued writes into one transaction (group commit). Reader threads run concurrently
 //! with the writers.
 //!
 //! Guarantees, in addition to those of [`Store`]: with [`Durability::Commit`], an acknowledged
@@ -14,7 +14,7 @@
 //! partially and never without the preceding writes. Writes to one partition are acknowledged in
 //! the order applied. The reads that must be ordered with them (Merkle trees, the scrub, per-partition
 //! hint counts) also run on the writer thread. Other bulk reads (Merkle leaves, batch gets, scans)
-//! have a dedicated thread, so that they do not delay client reads.
+//! have their own threads, so that they do not delay client reads.
 //!
 //! Not guaranteed: transactions across files, or detection of every corrupt SQLite page on read.
 //! Rows have a checksum but index pages do not, so a key on a corrupt index page may appear absent
@@ -62,8 +62,9 @@ use self::files::prefetch;
 use self::large_rows::LargeRowTracker;
 use self::queue::{PushError, Queue};
 use self::read_path::inline::InlineReaders;
-use self::read_path::reader::{self, BulkRead, ReadQuery, ReaderThread, RowProjection};
+use self::read_path::reader::{self, BulkRead, QueryExecutor, ReadQuery, RowProjection};
 use self::read_path::state_cache::StateHashCache;
+use self::read_path::threads::{MAX_BACKGROUND_THREADS, MAX_CLIENT_THREADS, ReaderPool};
 use self::strict::dedup::DedupTable;
 use self::strict::{LazyStrictStore, StoreKind};
 use self::unindexed::UnindexedRows;
@@ -76,11 +77,7 @@ use self::write_path::writer::{OrderedRead, Writer, WriterContext, WriterJob, Wr
 use crate::leaf_index::LeafIndex;
 use crate::{ReplyCallback, Store, StoreStats};
 
-/// Number of reader threads. With more than one, a read that blocks on disk I/O does not delay
-/// cached reads.
-const READER_THREADS: usize = 2;
-
-/// Capacity of the queue that feeds the bulk read thread.
+/// Capacity of the queue of background reads.
 const MAX_QUEUED_BULK_READS: usize = 256;
 
 /// Wraps a request's completion callback. If dropped unused, it calls the callback with an error,
@@ -177,7 +174,6 @@ pub(crate) fn file_for_partition(partition: Partition, file_count: usize) -> u32
 }
 
 struct StoreThreads {
-    readers: Vec<JoinHandle<()>>,
     writers: Vec<JoinHandle<Option<Database>>>,
     /// The WAL checkpoint thread, which exits after the writer threads.
     checkpointer: Option<JoinHandle<()>>,
@@ -189,9 +185,8 @@ pub struct SqliteStore {
     shared: Arc<SharedStoreState>,
     /// One write queue per database file.
     write_queues: Vec<Arc<Queue<WriterJob>>>,
-    read_queue: Arc<Queue<ReadQuery>>,
-    /// Queue of background multi-row reads, served by a dedicated thread.
-    bulk_read_queue: Arc<Queue<ReadQuery>>,
+    client_readers: ReaderPool,
+    background_readers: ReaderPool,
     inline_readers: Arc<InlineReaders>,
     /// The separate `SqliteStore` that holds strict tables, created on first use. Only the main
     /// store uses this field.
@@ -258,23 +253,7 @@ impl SqliteStore {
             dedup_table,
             dir_lock: Mutex::new(Some(dir_lock)),
         });
-        let read_queue = Arc::new(Queue::new(options.max_queued_reads, usize::MAX));
-        let bulk_read_queue = Arc::new(Queue::new(MAX_QUEUED_BULK_READS, usize::MAX));
-        let mut readers = Vec::new();
-        for reader_index in 0..=READER_THREADS {
-            let (queue, max_batch_size) = match reader_index {
-                READER_THREADS => (&bulk_read_queue, 1),
-                _ => (&read_queue, reader::MAX_READ_BATCH_SIZE),
-            };
-            readers.push(ReaderThread {
-                connections: (0..file_count)
-                    .map(|file| file::open_reader(&file::path(dir, file), file::READER_CACHE_KIB))
-                    .collect::<Result<_, _>>()?,
-                queue: queue.clone(),
-                shared: shared.clone(),
-                max_batch_size,
-            });
-        }
+        let executor = Arc::new(QueryExecutor::open(dir, shared.clone())?);
         let inline_readers = Arc::new(InlineReaders::open(dir, file_count, shared.clone())?);
         let checkpoint_readers = inline_readers.clone();
         let release_snapshots =
@@ -308,16 +287,22 @@ impl SqliteStore {
             strict_store: LazyStrictStore::new(&options, write_queues[0].clone(), strict_store),
             shared,
             write_queues,
-            read_queue,
-            bulk_read_queue,
+            client_readers: ReaderPool::new(
+                "store-read",
+                MAX_CLIENT_THREADS,
+                options.max_queued_reads,
+                executor.clone(),
+            ),
+            background_readers: ReaderPool::new(
+                "store-bulk",
+                MAX_BACKGROUND_THREADS,
+                MAX_QUEUED_BULK_READS,
+                executor,
+            ),
             inline_readers,
-            threads: Mutex::new(Some(StoreThreads {
-                readers: Vec::new(),
-                writers: Vec::new(),
-                checkpointer: None,
-            })),
+            threads: Mutex::new(Some(StoreThreads { writers: Vec::new(), checkpointer: None })),
         });
-        store.spawn_threads(readers, writers, checkpointer)?;
+        store.spawn_threads(writers, checkpointer)?;
         prefetch::read_ahead(dir, file_count, Arc::downgrade(&store.shared));
         Ok(store)
     }
@@ -326,21 +311,14 @@ impl SqliteStore {
     /// the threads already started.
     fn spawn_threads(
         &self,
-        readers: Vec<ReaderThread>,
         writers: Vec<(WriterContext, Database)>,
         checkpointer: Checkpointer,
     ) -> Result<(), OpenError> {
         let io_error = |source| OpenError::io(&self.data_dir, source);
         let mut threads = self.threads();
         let threads = threads.as_mut().expect("a new store is not closed");
-        for (reader, reader_index) in readers.into_iter().zip(0..) {
-            let thread = thread::Builder::new().name(format!("store-read-{reader_index}"));
-            let thread = thread.spawn(|| {
-                let _panic_guard = ExitOnPanic;
-                reader.run();
-            });
-            threads.readers.push(thread.map_err(io_error)?);
-        }
+        self.client_readers.add_thread().map_err(io_error)?;
+        self.background_readers.add_thread().map_err(io_error)?;
         for (writer_context, connection) in writers {
             let thread =
                 thread::Builder::new().name(format!("store-write-{}", writer_context.file_index));
@@ -450,36 +428,10 @@ impl SqliteStore {
     }
 
     fn enqueue_read(&self, query: ReadQuery) {
-        let queue = match &query {
-            ReadQuery::BulkRead { bulk_read: BulkRead::Scan(scan), .. } if scan.high_priority => {
-                &self.read_queue
-            }
-            ReadQuery::BulkRead { bulk_read: BulkRead::StrictScan(scan), .. }
-                if !scan.background =>
-            {
-                &self.read_queue
-            }
-            ReadQuery::BulkRead { bulk_read: BulkRead::Changes { .. }, .. } => &self.read_queue,
-            ReadQuery::BulkRead { .. } => &self.bulk_read_queue,
-            _ => &self.read_queue,
-        };
-        let (query, error) = match queue.push(query, 0) {
-            Ok(()) => return,
-            Err(PushError::Full(query)) => (query, StoreError::Overloaded),
-            Err(PushError::Closed(query)) => (query, closed_error()),
-        };
-        match query {
-            ReadQuery::Read { responder, .. }
-            | ReadQuery::BulkRead { responder, .. }
-            | ReadQuery::Hints { responder, .. }
-            | ReadQuery::Changes { responder, .. }
-            | ReadQuery::StrictRead { responder, .. }
-            | ReadQuery::CountHints { responder } => responder.send(Err(error)),
-            ReadQuery::Meta { responder, .. } => {
-                if responder.send(Err(error)).is_err() {
-                    tracing::debug!("caller stopped waiting for a metadata record");
-                }
-            }
+        if query.is_background_work() {
+            self.background_readers.submit(query);
+        } else {
+            self.client_readers.submit(query);
         }
     }
 
@@ -508,18 +460,18 @@ impl SqliteStore {
         let Some(threads) = self.threads().take() else {
             return;
         };
-        self.read_queue.close();
-        self.bulk_read_queue.close();
+        let mut readers = self.client_readers.close();
+        readers.extend(self.background_readers.close());
         self.inline_readers.close();
         self.write_queues.iter().for_each(|queue| queue.close());
         let current_thread = thread::current().id();
-        let mut reader_ids = threads.readers.iter().map(|thread| thread.thread().id());
+        let mut reader_ids = readers.iter().map(|thread| thread.thread().id());
         let mut writer_ids = threads.writers.iter().map(|thread| thread.thread().id());
         if reader_ids.any(|id| id == current_thread) || writer_ids.any(|id| id == current_thread) {
             tracing::error!("the store was dropped on its own thread; shutdown is unclean");
             return;
         }
-        for thread in threads.readers {
+        for thread in readers {
             if thread.join().is_err() {
                 tracing::error!("a reader thread panicked");
             }

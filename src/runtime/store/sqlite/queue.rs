@@ -118,6 +118,12 @@ impl<T> Queue<T> {
         self.lock_state().items.len()
     }
 
+    /// Returns whether more items are queued than consumers are waiting.
+    pub fn lacks_consumers(&self) -> bool {
+        let inner = self.lock_state();
+        inner.items.len() > inner.waiting_consumers
+    }
+
     /// Returns whether the queue rejects pushes.
     pub fn is_closed(&self) -> bool {
         self.lock_state().is_closed

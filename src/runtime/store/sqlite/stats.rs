@@ -12,7 +12,8 @@ impl SqliteStore {
         let shared = &self.shared;
         let mut stats = StoreStats {
             write_queue_depth: self.write_queues.iter().map(|queue| queue.len() as u64).sum(),
-            read_queue_depth: (self.read_queue.len() + self.bulk_read_queue.len()) as u64,
+            read_queue_depth: (self.client_readers.queued_count()
+                + self.background_readers.queued_count()) as u64,
             commits: shared.commit_count.load(Ordering::Relaxed),
             committed_writes: shared.committed_changes.load(Ordering::Relaxed),
             corrupt_rows: shared.corrupt_row_count.load(Ordering::Relaxed),

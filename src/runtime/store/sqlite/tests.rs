@@ -16,6 +16,7 @@ use crate::tests::suite::{
     store_options, update, values,
 };
 
+mod cold_reads;
 mod corruption;
 mod deferred_indexing;
 mod disk_space;

@@ -18,7 +18,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use kinfold_causality::id::{ItemKey, Partition};
@@ -160,9 +159,6 @@ impl UnindexedMap {
 pub struct UnindexedRows {
     limits: UnindexedLimits,
     rows: RwLock<UnindexedMap>,
-    /// Number of times that rows were evicted from the in-memory index. Readers use it to detect
-    /// stale snapshots.
-    eviction_count: AtomicU64,
     /// Bloom filter of the on-disk key index. An item key is added to the filter before the key is
     /// evicted from `rows`.
     bloom_filter: RwLock<BloomFilter>,
@@ -171,12 +167,7 @@ pub struct UnindexedRows {
 impl UnindexedRows {
     /// Creates an empty in-memory index.
     pub fn new(limits: UnindexedLimits) -> Self {
-        UnindexedRows {
-            limits,
-            rows: RwLock::default(),
-            eviction_count: AtomicU64::new(0),
-            bloom_filter: RwLock::default(),
-        }
+        UnindexedRows { limits, rows: RwLock::default(), bloom_filter: RwLock::default() }
     }
 
     /// Locks the key index's Bloom filter for modification by the writer thread.
@@ -232,12 +223,6 @@ impl UnindexedRows {
         };
         let rows = rows_in_range(rows, range).map(|(key, pointer)| (key.clone(), pointer.row_id));
         if reverse { rows.rev().take(limit).collect() } else { rows.take(limit).collect() }
-    }
-
-    /// Returns how many times rows have been evicted from this in-memory index. A snapshot opened
-    /// after this call contains the on-disk index entries of all rows evicted so far.
-    pub fn eviction_count(&self) -> u64 {
-        self.eviction_count.load(Ordering::SeqCst)
     }
 
     /// Selects the next rows to index, in key order from `cursor` with wraparound, and returns them
@@ -324,7 +309,6 @@ impl UnindexedRows {
         if items.peek().is_none() {
             return;
         }
-        self.eviction_count.fetch_add(1, Ordering::SeqCst);
         let mut rows = self.write();
         items.for_each(|(partition, key)| rows.evict(partition, key));
     }

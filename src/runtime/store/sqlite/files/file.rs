@@ -58,7 +58,7 @@ const WRITER_CACHE_KIB: i64 = 4 * 1024;
 
 /// Page cache size of a reader connection. It is small because every commit invalidates it; the OS
 /// page cache serves the misses.
-pub const READER_CACHE_KIB: i64 = 2 * 1024;
+pub const READER_CACHE_KIB: i64 = 512;
 
 /// Size to which the WAL file is truncated after a checkpoint.
 const MAX_WAL_BYTES: u64 = 64 * 1024 * 1024;

@@ -6,6 +6,7 @@
 #![allow(unsafe_code)]
 
 pub mod checkpoint_pacing;
+pub mod nonblocking_reads;
 pub mod wal_buffer;
 
 use std::ffi::{CStr, c_int};

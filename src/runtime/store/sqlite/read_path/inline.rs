@@ -4,14 +4,14 @@
 //! times as much.
 //!
 //! Guarantees: an inline read sees every write acknowledged before it was submitted, and never
-//! waits for another thread. While reads block on the disk, [`SlowReadBreaker`] diverts them to the
-//! reader threads.
+//! waits for another thread or the disk. A row that is not in the OS page cache is left to the reader
+//! threads, and so are all rows if the file system cannot tell which pages are cached.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 
-use kinfold_base::clock::Stopwatch;
+use kinfold_base::shared_file::SharedFile;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
 use kinfold_strict::request::StrictRequestId;
@@ -19,6 +19,7 @@ use kinfold_strict::storage::StrictStoreReply;
 
 use super::reader::RowProjection;
 use crate::sqlite::files::file::{self, Database};
+use crate::sqlite::files::vfs::nonblocking_reads;
 use crate::sqlite::{OpenError, SharedStoreState, file_for_partition};
 
 /// Maximum number of concurrent reads on callers' threads. Each needs its own connection and page
@@ -28,56 +29,6 @@ const READER_SLOTS: usize = 4;
 /// Page cache size of each connection used for reads on the caller's thread. Enough for the
 /// interior B-tree pages of a few million rows.
 const CACHE_KIB: i64 = 8 * 1024;
-
-/// A read slower than this is assumed to have blocked on the disk. Even a large cached row takes a
-/// tenth of this time.
-const SLOW_READ_THRESHOLD_US: u64 = 250;
-/// Points that a slow read adds to the circuit breaker's penalty score; a fast read subtracts 1.
-/// The score therefore grows when more than about 1 in 16 reads is slow.
-const SLOW_READ_PENALTY: u32 = 16;
-/// The slow-read penalty score at which the circuit breaker diverts reads from the calling thread
-/// to the reader threads.
-const PENALTY_THRESHOLD: u32 = 64;
-/// Number of reads diverted to the reader threads before inline reads are tried again.
-const COOLDOWN_READS: u32 = 2_000;
-
-/// Circuit breaker that suspends inline reads when too many of them are slow.
-#[derive(Default)]
-struct SlowReadBreaker {
-    slow_read_score: AtomicU32,
-    cooldown_reads_left: AtomicU32,
-}
-
-impl SlowReadBreaker {
-    /// Returns whether the next read may run on the calling thread. While the circuit breaker is
-    /// open, counts the read toward the cooldown and returns false.
-    fn allows_inline_read(&self) -> bool {
-        let remaining_reads = self.cooldown_reads_left.load(Ordering::Relaxed);
-        if remaining_reads == 0 {
-            return true;
-        }
-        // This decrement is racy, but a lost update only changes the cooldown by one read.
-        self.cooldown_reads_left.store(remaining_reads - 1, Ordering::Relaxed);
-        false
-    }
-
-    /// Records the latency of a read on the calling thread, and trips the circuit breaker if too
-    /// many recent reads were slow.
-    fn record_latency(&self, latency_us: u64) {
-        let penalty = self.slow_read_score.load(Ordering::Relaxed);
-        let penalty = if latency_us > SLOW_READ_THRESHOLD_US {
-            penalty + SLOW_READ_PENALTY
-        } else {
-            penalty.saturating_sub(1)
-        };
-        if penalty < PENALTY_THRESHOLD {
-            self.slow_read_score.store(penalty, Ordering::Relaxed);
-        } else {
-            self.slow_read_score.store(0, Ordering::Relaxed);
-            self.cooldown_reads_left.store(COOLDOWN_READS, Ordering::Relaxed);
-        }
-    }
-}
 
 /// A read connection to one database file, which may keep its snapshot open between reads.
 struct Reader {
@@ -106,7 +57,9 @@ impl Reader {
         // recent as the count.
         let commit_count = epoch.commit_count.load(Ordering::SeqCst);
         let may_reuse_snapshot = !epoch.reuse_disabled.load(Ordering::SeqCst);
-        if may_reuse_snapshot && self.snapshot_epoch == Some(commit_count) {
+        // A read of an uncached page rolls back the transaction.
+        let is_open = !self.connection.is_autocommit();
+        if may_reuse_snapshot && is_open && self.snapshot_epoch == Some(commit_count) {
             return Ok(());
         }
         self.release_snapshot()?;
@@ -139,7 +92,6 @@ pub struct InlineReaders {
     /// The connection pool. Each slot holds one read connection per database file, or `None` once
     /// the store is closed.
     reader_slots: Vec<Mutex<Option<Vec<Reader>>>>,
-    breaker: SlowReadBreaker,
 }
 
 impl InlineReaders {
@@ -159,12 +111,21 @@ impl InlineReaders {
             let readers = (0..file_count).map(open_reader).collect::<Result<_, _>>()?;
             Ok(Mutex::new(Some(readers)))
         };
+        let path = file::path(dir, 0);
+        let first_file =
+            SharedFile::descriptors(&path).map_err(|source| OpenError::io(&path, source))?;
+        let slot_count = if nonblocking_reads::enable(&first_file) { READER_SLOTS } else { 0 };
         Ok(InlineReaders {
             shared,
             snapshot_epochs: (0..file_count).map(|_| SnapshotEpoch::default()).collect(),
-            reader_slots: (0..READER_SLOTS).map(open_slot).collect::<Result<_, _>>()?,
-            breaker: SlowReadBreaker::default(),
+            reader_slots: (0..slot_count).map(open_slot).collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Returns whether the file system allows inline reads.
+    #[cfg(test)]
+    pub fn is_enabled(&self) -> bool {
+        !self.reader_slots.is_empty()
     }
 
     /// Reads a row inline. Returns `None` if the read must go to a reader thread instead.
@@ -219,7 +180,7 @@ impl InlineReaders {
         })
     }
 
-    /// Runs `read` on a free connection. Returns `None` if all are busy, the breaker has tripped or
+    /// Runs `read` on a free connection. Returns `None` if all are busy, a page is not cached or
     /// the store is closed.
     fn with_reader(
         &self,
@@ -227,9 +188,6 @@ impl InlineReaders {
         key: &ItemKey,
         read: impl FnOnce(&Database, (Partition, &ItemKey, Option<i64>)) -> StoreResult,
     ) -> Option<StoreResult> {
-        if !self.breaker.allows_inline_read() {
-            return None;
-        }
         for slot in &self.reader_slots {
             let mut readers = match slot.try_lock() {
                 Ok(readers) => readers,
@@ -240,16 +198,15 @@ impl InlineReaders {
             let readers = readers.as_mut()?;
             let file = file_for_partition(partition, readers.len());
             let reader = &mut readers[file as usize];
-            let stopwatch = Stopwatch::start();
             // Look up the item among the rows not yet in the key index before opening the snapshot.
             // In the reverse order, a row that is being indexed concurrently could be missed.
             let unindexed_row_id = self.shared.unindexed_rows[file as usize].row_id(partition, key);
-            let reply = match reader.refresh_snapshot(&self.snapshot_epochs[file as usize]) {
-                Ok(()) => read(&reader.connection, (partition, key, unindexed_row_id)),
-                Err(error) => Err(self.shared.handle_sqlite_error(file, &error)),
-            };
-            self.breaker.record_latency(stopwatch.elapsed_ns() / 1_000);
-            return Some(reply);
+            return nonblocking_reads::if_cached(|| {
+                match reader.refresh_snapshot(&self.snapshot_epochs[file as usize]) {
+                    Ok(()) => read(&reader.connection, (partition, key, unindexed_row_id)),
+                    Err(error) => Err(self.shared.handle_sqlite_error(file, &error)),
+                }
+            });
         }
         None
     }
@@ -299,31 +256,5 @@ impl InlineReaders {
         for slot in &self.reader_slots {
             *slot.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn breaker_tolerates_rare_slow_reads_and_trips_on_frequent_ones() {
-        let breaker = SlowReadBreaker::default();
-        for _ in 0..1_000 {
-            assert!(breaker.allows_inline_read());
-            breaker.record_latency(SLOW_READ_THRESHOLD_US + 1);
-            for _ in 0..SLOW_READ_PENALTY {
-                assert!(breaker.allows_inline_read());
-                breaker.record_latency(SLOW_READ_THRESHOLD_US);
-            }
-        }
-        for _ in 0..PENALTY_THRESHOLD / SLOW_READ_PENALTY {
-            assert!(breaker.allows_inline_read());
-            breaker.record_latency(SLOW_READ_THRESHOLD_US + 1);
-        }
-        for _ in 0..COOLDOWN_READS {
-            assert!(!breaker.allows_inline_read());
-        }
-        assert!(breaker.allows_inline_read(), "inline reads resume after the cooldown");
     }
 }

@@ -1,8 +1,9 @@
-//! The store's read path: point reads on the calling thread ([`inline`]) or on reader threads
+//! The store's read path: point reads on the calling thread ([`inline`]) or on reader [`threads`]
 //! ([`reader`]), multi-row reads ([`scanner`]), strict-table scans ([`strict_scans`]) and the
 //! change feed ([`change_feed`]). [`state_cache`] serves digest reads from memory.
 
 pub mod change_feed;
+mod connections;
 pub mod inline;
 mod leaf_queries;
 pub mod reader;
@@ -10,3 +11,4 @@ pub mod scanner;
 mod snapshot;
 pub mod state_cache;
 mod strict_scans;
+pub mod threads;

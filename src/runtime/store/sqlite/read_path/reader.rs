@@ -1,10 +1,10 @@
-//! The store's reader threads.
+//! Executes the queries of the reader threads.
 //!
 //! Guarantees: a query sees every write acknowledged before it was submitted, and a consistent
-//! snapshot of each file. A thread dequeues queries in batches and runs each batch with one
-//! snapshot per file.
+//! snapshot of each file.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
@@ -25,19 +25,22 @@ use kinfold_strict::storage::SnapshotCursor;
 use rusqlite::{CachedStatement, Connection, OptionalExtension};
 
 use super::change_feed::ChangeFeedReader;
+use super::connections::ConnectionPool;
 use super::scanner::PartitionScanner;
+use super::threads::MAX_CLIENT_THREADS;
 use crate::row;
-use crate::sqlite::files::file::{Database, to_store_error};
-use crate::sqlite::queue::Queue;
-use crate::sqlite::{Responder, SharedStoreState, evicted_keys as keys, file_for_partition};
+use crate::sqlite::files::file::{self, Database, to_store_error};
+use crate::sqlite::{
+    OpenError, Responder, SharedStoreState, evicted_keys as keys, file_for_partition,
+};
 
-/// Maximum number of point reads that share a SQLite snapshot. Bounded because an open snapshot
-/// delays WAL checkpoints.
-pub const MAX_READ_BATCH_SIZE: usize = 64;
+/// The lowest limit on the connections to one file. The files share [`MAX_CLIENT_THREADS`]
+/// connections, but each must have more than background work can occupy.
+const MIN_CONNECTION_LIMIT: usize = 16;
 
 /// A request queued for the reader threads.
 pub enum ReadQuery {
-    /// A multi-row read. Runs on the bulk read thread unless a client is waiting for it.
+    /// A multi-row read. Runs on a background thread unless a client is waiting for it.
     BulkRead {
         partition: Partition,
         bulk_read: BulkRead,
@@ -75,6 +78,35 @@ pub enum ReadQuery {
         request_id: String,
         responder: SyncSender<Result<Option<Vec<u8>>, StoreError>>,
     },
+}
+
+impl ReadQuery {
+    /// Returns whether this is a multi-row read for which no client waits.
+    pub fn is_background_work(&self) -> bool {
+        match self {
+            ReadQuery::BulkRead { bulk_read: BulkRead::Scan(scan), .. } => !scan.high_priority,
+            ReadQuery::BulkRead { bulk_read: BulkRead::StrictScan(scan), .. } => scan.background,
+            ReadQuery::BulkRead { bulk_read: BulkRead::Changes { .. }, .. } => false,
+            query => matches!(query, ReadQuery::BulkRead { .. }),
+        }
+    }
+
+    /// Responds with an error instead of executing the query.
+    pub fn fail(self, error: StoreError) {
+        match self {
+            ReadQuery::Read { responder, .. }
+            | ReadQuery::BulkRead { responder, .. }
+            | ReadQuery::Hints { responder, .. }
+            | ReadQuery::Changes { responder, .. }
+            | ReadQuery::StrictRead { responder, .. }
+            | ReadQuery::CountHints { responder } => responder.send(Err(error)),
+            ReadQuery::Meta { responder, .. } => {
+                if responder.send(Err(error)).is_err() {
+                    tracing::debug!("caller stopped waiting for a metadata record");
+                }
+            }
+        }
+    }
 }
 
 /// The part of a row that a read returns.
@@ -135,105 +167,82 @@ struct HintRef {
     key: ItemKey,
 }
 
-/// The state of one reader thread.
-pub struct ReaderThread {
-    /// One read-only connection per database file.
-    pub connections: Vec<Database>,
-    pub queue: Arc<Queue<ReadQuery>>,
-    pub shared: Arc<SharedStoreState>,
-    /// Maximum number of queries that share a snapshot.
-    pub max_batch_size: usize,
+/// Executes queries on pooled connections. All reader threads of a store share one.
+pub struct QueryExecutor {
+    /// The connections to each database file.
+    pools: Vec<ConnectionPool>,
+    shared: Arc<SharedStoreState>,
 }
 
-impl ReaderThread {
-    /// Executes queries until the queue is closed and empty.
-    pub fn run(self) {
-        let mut queries = VecDeque::with_capacity(self.max_batch_size);
-        // Track the open read snapshot of each database file (`None` if there is none). Each entry
-        // holds the in-memory key index's eviction count when the snapshot was opened; the snapshot
-        // is stale once that count changes.
-        let mut snapshots = vec![None; self.connections.len()];
-        while self.queue.pop_batch(self.max_batch_size, &mut queries) {
-            let share_snapshot = queries.len() > 1;
-            for query in queries.drain(..) {
-                self.execute(query, share_snapshot, &mut snapshots);
-            }
-            for (connection, snapshots) in self.connections.iter().zip(&mut snapshots) {
-                release_snapshot(connection, snapshots);
-            }
-        }
+impl QueryExecutor {
+    /// Opens the first connection to each of the store's files.
+    pub fn open(dir: &Path, shared: Arc<SharedStoreState>) -> Result<Self, OpenError> {
+        let max_connections = (MAX_CLIENT_THREADS / shared.file_count()).max(MIN_CONNECTION_LIMIT);
+        let open_pool = |file| ConnectionPool::open(file::path(dir, file), max_connections);
+        let pools = (0..shared.file_count).map(open_pool).collect::<Result<_, _>>()?;
+        Ok(QueryExecutor { pools, shared })
     }
 
-    /// Ensures that the next read of the file sees all writes acknowledged before its query was
-    /// submitted. With `share_snapshot`, keeps the snapshot open for the rest of the batch.
-    fn prepare_snapshot(
+    fn with_file<T>(&self, file: usize, read: impl FnOnce(&Database) -> T) -> T {
+        let connection = self.pools[file].take();
+        let result = read(&connection);
+        self.pools[file].put_back(connection);
+        result
+    }
+
+    fn with_all_files<T>(&self, read: impl FnOnce(&[Database]) -> T) -> T {
+        let connections: Vec<Database> = self.pools.iter().map(ConnectionPool::take).collect();
+        let result = read(&connections);
+        self.pools.iter().zip(connections).for_each(|(pool, connection)| pool.put_back(connection));
+        result
+    }
+
+    /// Runs a point read, with the row's id if it is not in the key index yet.
+    fn with_item(
         &self,
-        file: usize,
-        share_snapshot: bool,
-        snapshots: &mut [Option<u64>],
-    ) -> Result<(), StoreError> {
-        // SQLite takes the snapshot at the first read after BEGIN. The snapshot is therefore more
-        // recent than both the query's submission and the in-memory lookup of its row id, as
-        // correctness requires.
-        let (connection, snapshots) = (&self.connections[file], &mut snapshots[file]);
-        let eviction_count = self.shared.unindexed_rows[file].eviction_count();
-        if snapshots.is_some_and(|count_at_open| count_at_open != eviction_count) {
-            release_snapshot(connection, snapshots);
-        }
-        if share_snapshot && snapshots.is_none() {
-            connection
-                .prepare_cached("BEGIN")
-                .and_then(|mut begin| begin.execute([]))
-                .map_err(|error| self.shared.handle_sqlite_error(file as u32, &error))?;
-            *snapshots = Some(eviction_count);
-        }
-        Ok(())
+        partition: Partition,
+        key: &ItemKey,
+        read: impl FnOnce(&Database, (Partition, &ItemKey, Option<i64>)) -> StoreResult,
+    ) -> StoreResult {
+        let file = file_for_partition(partition, self.pools.len()) as usize;
+        let unindexed_row_id = self.shared.unindexed_rows[file].row_id(partition, key);
+        self.with_file(file, |connection| read(connection, (partition, key, unindexed_row_id)))
     }
 
-    fn execute(&self, query: ReadQuery, share_snapshot: bool, snapshots: &mut [Option<u64>]) {
-        let mut prepare_snapshot =
-            |file: usize| self.prepare_snapshot(file, share_snapshot, snapshots);
+    /// Executes a query and sends its reply.
+    pub fn execute(&self, query: ReadQuery) {
+        let shared = &*self.shared;
         match query {
             ReadQuery::Read { partition, key, projection, responder } => {
-                let file = file_for_partition(partition, self.connections.len()) as usize;
-                let connection = &self.connections[file];
-                let unindexed_row_id = self.shared.unindexed_rows[file].row_id(partition, &key);
-                let item = (partition, &key, unindexed_row_id);
-                let reply = prepare_snapshot(file)
-                    .and_then(|()| self.shared.read(connection, item, projection));
-                responder.send(reply);
+                responder.send(self.with_item(partition, &key, |connection, item| {
+                    shared.read(connection, item, projection)
+                }));
             }
             ReadQuery::StrictRead { group, key, request_id, responder } => {
-                let unindexed_row_id = self.shared.unindexed_rows[0].row_id(group, &key);
-                let item = (group, &key, unindexed_row_id);
-                let connection = &self.connections[0];
-                responder.send(
-                    prepare_snapshot(0)
-                        .and_then(|()| self.shared.read_strict(connection, item, request_id)),
-                );
+                responder.send(self.with_item(group, &key, |connection, item| {
+                    shared.read_strict(connection, item, request_id)
+                }));
             }
             ReadQuery::BulkRead { partition, bulk_read, responder } => {
-                let file = file_for_partition(partition, self.connections.len()) as usize;
-                // Release the batch's shared snapshot, because a bulk read opens its own.
-                release_snapshot(&self.connections[file], &mut snapshots[file]);
-                responder.send(self.execute_bulk_read(file, partition, &bulk_read));
+                let file = file_for_partition(partition, self.pools.len());
+                let result = self.with_file(file as usize, |connection| {
+                    self.execute_bulk_read(connection, partition, &bulk_read)
+                });
+                responder.send(
+                    result.unwrap_or_else(|error| Err(shared.handle_sqlite_error(file, &error))),
+                );
             }
             ReadQuery::Changes { request, replication_factor, max_bytes, responder } => {
-                // Release the batch's shared snapshots, because the change feed reader opens its
-                // own.
-                for (connection, snapshots) in self.connections.iter().zip(snapshots) {
-                    release_snapshot(connection, snapshots);
-                }
-                let feed_reader = ChangeFeedReader::new(
-                    &self.connections,
-                    &self.shared,
-                    &request,
-                    replication_factor,
-                );
-                responder.send(feed_reader.read(max_bytes).map(StoreReply::Changes));
+                let result = self.with_all_files(|connections| {
+                    ChangeFeedReader::new(connections, shared, &request, replication_factor)
+                        .read(max_bytes)
+                });
+                responder.send(result.map(StoreReply::Changes));
             }
             ReadQuery::Hints { target, limit, responder } => {
-                responder.send(self.read_hints(target, limit).map(StoreReply::Hints))
+                let result =
+                    self.with_all_files(|connections| self.read_hints(connections, target, limit));
+                responder.send(result.map(StoreReply::Hints))
             }
             ReadQuery::CountHints { responder } => {
                 responder.send(self.count_hints().map(StoreReply::HintCounts));
@@ -249,55 +258,58 @@ impl ReaderThread {
     /// Reads a metadata record from file 0. Returns `None` if it does not exist.
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let select_sql = "SELECT bytes FROM meta WHERE name = ?1";
-        self.connections[0]
-            .query_row(select_sql, [name], |row| row.get(0))
+        self.with_file(0, |connection| connection.query_row(select_sql, [name], |row| row.get(0)))
             .optional()
             .map_err(|error| self.shared.handle_sqlite_error(0, &error))
     }
 
     fn execute_bulk_read(
         &self,
-        file: usize,
+        connection: &Database,
         partition: Partition,
         bulk_read: &BulkRead,
-    ) -> Result<StoreReply, StoreError> {
-        let connection = &self.connections[file];
-        let scanner = || -> rusqlite::Result<StoreResult> {
-            let mut scanner = PartitionScanner::new(connection, &self.shared, partition)?;
-            let reply = match bulk_read {
-                BulkRead::BucketLeaves { buckets, after, limit } => {
-                    scanner.bucket_leaves(buckets, after.as_ref(), *limit)
-                }
-                BulkRead::ChildHashes(buckets) => return scanner.child_hashes(buckets),
-                BulkRead::Leaves(keys) => scanner.read_leaves(keys),
-                BulkRead::DueRows(query) => return scanner.due_rows(query),
-                BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
-                BulkRead::Scan(scan) => return scanner.scan(scan),
-                BulkRead::SnapshotPage { from, max_bytes } => {
-                    return scanner.read_snapshot_page(from, *max_bytes);
-                }
-                BulkRead::Keys { limit } => scanner.first_keys(*limit),
-                BulkRead::CorruptKeys { after } => scanner.find_corrupt_keys(after.as_ref()),
-                BulkRead::StrictScan(request) => return scanner.scan_strict(request),
-                BulkRead::Changes { table, after, limit, max_bytes } => {
-                    return scanner.read_strict_changes((*table, *after), (*limit, *max_bytes));
-                }
-            };
-            reply.map(Ok)
+    ) -> rusqlite::Result<StoreResult> {
+        let mut scanner = PartitionScanner::new(connection, &self.shared, partition)?;
+        let reply = match bulk_read {
+            BulkRead::BucketLeaves { buckets, after, limit } => {
+                scanner.bucket_leaves(buckets, after.as_ref(), *limit)
+            }
+            BulkRead::ChildHashes(buckets) => return scanner.child_hashes(buckets),
+            BulkRead::Leaves(keys) => scanner.read_leaves(keys),
+            BulkRead::DueRows(query) => return scanner.due_rows(query),
+            BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
+            BulkRead::Scan(scan) => return scanner.scan(scan),
+            BulkRead::SnapshotPage { from, max_bytes } => {
+                return scanner.read_snapshot_page(from, *max_bytes);
+            }
+            BulkRead::Keys { limit } => scanner.first_keys(*limit),
+            BulkRead::CorruptKeys { after } => scanner.find_corrupt_keys(after.as_ref()),
+            BulkRead::StrictScan(request) => return scanner.scan_strict(request),
+            BulkRead::Changes { table, after, limit, max_bytes } => {
+                return scanner.read_strict_changes((*table, *after), (*limit, *max_bytes));
+            }
         };
-        scanner().unwrap_or_else(|error| Err(self.shared.handle_sqlite_error(file as u32, &error)))
+        reply.map(Ok)
     }
 
     /// Reads up to `limit` hints for `target`, round-robin over the files so that none starves. A
     /// hint whose row is corrupt is skipped but not deleted.
-    fn read_hints(&self, target: NodeId, limit: usize) -> Result<Vec<Hint>, StoreError> {
+    fn read_hints(
+        &self,
+        connections: &[Database],
+        target: NodeId,
+        limit: usize,
+    ) -> Result<Vec<Hint>, StoreError> {
         let mut hints = Vec::new();
-        let mut sequence_cursors = vec![0; self.connections.len()];
+        let mut sequence_cursors = vec![0; connections.len()];
         loop {
             let remaining_count = limit - hints.len();
-            let hint_refs = self.read_hint_refs(target, &mut sequence_cursors, remaining_count)?;
+            let hint_refs =
+                self.read_hint_refs(connections, target, &mut sequence_cursors, remaining_count)?;
             let is_last_batch = hint_refs.len() < remaining_count;
-            hints.extend(hint_refs.into_iter().filter_map(|hint_refs| self.load_hint(hint_refs)));
+            hints.extend(
+                hint_refs.into_iter().filter_map(|hint_ref| self.load_hint(connections, hint_ref)),
+            );
             if is_last_batch || hints.len() >= limit {
                 return Ok(hints);
             }
@@ -305,14 +317,14 @@ impl ReaderThread {
     }
 
     /// Loads the row that a hint refers to. Returns `None` if the row is unreadable.
-    fn load_hint(&self, hint_ref: HintRef) -> Option<Hint> {
+    fn load_hint(&self, connections: &[Database], hint_ref: HintRef) -> Option<Hint> {
         let HintRef { id, partition, key } = hint_ref;
         let file = id.file as usize;
         // Look up the row id in memory before `read_row` opens its snapshot, so that a row being
         // indexed concurrently is not missed.
         let unindexed_row_id = self.shared.unindexed_rows[file].row_id(partition, &key);
         let item = (partition, &key, unindexed_row_id);
-        let result = self.shared.read_row(&self.connections[file], item, row::decode);
+        let result = self.shared.read_row(&connections[file], item, row::decode);
         match result {
             Ok(row) => Some(Hint { id, partition, key, row }),
             Err(error) => {
@@ -326,13 +338,13 @@ impl ReaderThread {
     /// `sequence_cursors`.
     fn read_hint_refs(
         &self,
+        connections: &[Database],
         target: NodeId,
         sequence_cursors: &mut [i64],
         limit: usize,
     ) -> Result<Vec<HintRef>, StoreError> {
         let file_error = |file| move |error| self.shared.handle_sqlite_error(file, &error);
-        let mut statements = self
-            .connections
+        let mut statements = connections
             .iter()
             .zip(0..)
             .map(|(connection, file)| {
@@ -374,8 +386,8 @@ impl ReaderThread {
 
     fn count_hints(&self) -> Result<Vec<(NodeId, u64)>, StoreError> {
         let mut counts = BTreeMap::<NodeId, u64>::new();
-        for (connection, file) in self.connections.iter().zip(0..) {
-            count_hints(connection, &mut counts)
+        for file in 0..self.shared.file_count {
+            self.with_file(file as usize, |connection| count_hints(connection, &mut counts))
                 .map_err(|error| self.shared.handle_sqlite_error(file, &error))?;
         }
         Ok(counts.into_iter().collect())
@@ -523,16 +535,6 @@ impl SharedStoreState {
             self.record_unreadable_row(partition, key, &corruption);
             StoreError::unreadable(key, &corruption)
         })
-    }
-}
-
-/// Ends the connection's read transaction, if one is open.
-fn release_snapshot(connection: &Connection, snapshot: &mut Option<u64>) {
-    if snapshot.take().is_some() {
-        let result = connection.prepare_cached("COMMIT").and_then(|mut commit| commit.execute([]));
-        if let Err(error) = result {
-            tracing::error!(%error, "failed to release a read snapshot");
-        }
     }
 }
 

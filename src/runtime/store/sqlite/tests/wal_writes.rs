@@ -142,6 +142,9 @@ fn writer_counts_every_wal_page() {
 #[test]
 fn idle_reader_does_not_block_checkpoints() {
     let (dir, store) = new_store(1);
+    if !store.inline_readers.is_enabled() {
+        return;
+    }
     put(&*store, 0, "a", "one");
     let external_conn = external_connection(&dir, 0);
     let remaining_pages =

@@ -1,0 +1,111 @@
+//! Makes SQLite's reads on one thread fail instead of waiting for the disk.
+//!
+//! This replaces the `pread` system call of the default VFS rather than a file method, because it
+//! needs the descriptors of both the database and its WAL.
+//!
+//! Guarantees: reads outside [`if_cached`] are unchanged. A failed read is an I/O error to SQLite,
+//! never a short read, which it would fill with zeros and report as corruption.
+
+use std::cell::Cell;
+use std::ffi::{c_int, c_void};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::OnceLock;
+
+use rusqlite::ffi;
+
+type PreadFn = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
+type SystemCallFn = unsafe extern "C" fn();
+
+/// The system call that [`pread`] has replaced.
+static BLOCKING_PREAD: OnceLock<PreadFn> = OnceLock::new();
+
+#[derive(Clone, Copy, PartialEq)]
+enum Mode {
+    Blocking,
+    CachedOnly,
+    /// Like `CachedOnly`, after a read has failed.
+    Missed,
+}
+
+thread_local! {
+    static MODE: Cell<Mode> = const { Cell::new(Mode::Blocking) };
+}
+
+/// Prepares [`if_cached`], and returns whether it works on the file system of `file`.
+pub fn enable(file: &File) -> bool {
+    static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
+    let mut byte = 0_u8;
+    // SAFETY: the buffer has the given length.
+    let result = unsafe { read_cached(file.as_raw_fd(), (&raw mut byte).cast(), 1, 0) };
+    let is_supported = result.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock);
+    is_supported && *IS_INSTALLED.get_or_init(|| install().is_some())
+}
+
+/// Runs `read`, and discards its result if it needed a page that is not in the OS page cache.
+/// [`enable`] must have returned true.
+pub fn if_cached<T>(read: impl FnOnce() -> T) -> Option<T> {
+    MODE.set(Mode::CachedOnly);
+    let _restore_mode = RestoreMode;
+    Some(read()).filter(|_| MODE.get() == Mode::CachedOnly)
+}
+
+/// Lets the thread's reads block again, also after a panic.
+struct RestoreMode;
+
+impl Drop for RestoreMode {
+    fn drop(&mut self) {
+        MODE.set(Mode::Blocking);
+    }
+}
+
+fn install() -> Option<()> {
+    // SAFETY: SQLite never unregisters its default VFS. It casts the pointers of these system calls to
+    // `PreadFn`. A concurrent read calls either function, and both work.
+    unsafe {
+        let vfs = ffi::sqlite3_vfs_find(std::ptr::null());
+        let (get, set) = (vfs.as_ref()?.xGetSystemCall?, vfs.as_ref()?.xSetSystemCall?);
+        let mut names = [c"pread", c"pread64"].into_iter();
+        let (name, original) = names.find_map(|name| Some((name, get(vfs, name.as_ptr())?)))?;
+        BLOCKING_PREAD.get_or_init(|| std::mem::transmute::<SystemCallFn, PreadFn>(original));
+        let replacement = std::mem::transmute::<PreadFn, SystemCallFn>(pread);
+        (set(vfs, name.as_ptr(), Some(replacement)) == ffi::SQLITE_OK).then_some(())
+    }
+}
+
+// SAFETY (both functions below): `buffer` must have room for `length` bytes.
+
+unsafe extern "C" fn pread(file: c_int, buffer: *mut c_void, length: usize, offset: i64) -> isize {
+    if MODE.get() == Mode::Blocking {
+        let blocking_pread = BLOCKING_PREAD.get().expect("it is set before this function is used");
+        return unsafe { blocking_pread(file, buffer, length, offset) };
+    }
+    if unsafe { read_cached(file, buffer, length, offset) }.is_ok_and(|count| count == length) {
+        return length.cast_signed();
+    }
+    MODE.set(Mode::Missed);
+    // SQLite inspects `errno`, which a partial read does not set.
+    #[cfg(target_os = "linux")]
+    unsafe {
+        *libc::__errno_location() = libc::EAGAIN;
+    }
+    -1
+}
+
+#[cfg(target_os = "linux")]
+unsafe fn read_cached(
+    file: c_int,
+    buffer: *mut c_void,
+    length: usize,
+    offset: i64,
+) -> io::Result<usize> {
+    let slice = libc::iovec { iov_base: buffer, iov_len: length };
+    let count = unsafe { libc::preadv2(file, &raw const slice, 1, offset, libc::RWF_NOWAIT) };
+    usize::try_from(count).map_err(|_| io::Error::last_os_error())
+}
+
+#[cfg(not(target_os = "linux"))]
+unsafe fn read_cached(_: c_int, _: *mut c_void, _: usize, _: i64) -> io::Result<usize> {
+    Err(io::ErrorKind::Unsupported.into())
+}
