@@ -153,3 +153,9 @@ impl ChangeRecords {
         Some(ChangeBatch { changes, cursor: cursor.max(applied_version), is_caught_up: true })
     }
 }
+
+/// Returns the size of the keys and values of `items`, or `max_bytes` if that is less.
+pub fn items_size_bytes(items: &BTreeMap<ItemKey, Item>, max_bytes: u64) -> u64 {
+    let sizes = items.iter().map(|(key, item)| (key.as_bytes().len() + item.value.len()) as u64);
+    sizes.sum::<u64>().min(max_bytes)
+}

@@ -325,6 +325,11 @@ pub enum StrictStoreRequest {
         group: Partition,
         limit: usize,
     },
+    /// Estimates the size of the group's rows. The estimate stops at `max_bytes`, which bounds its cost.
+    EstimateSize {
+        group: Partition,
+        max_bytes: u64,
+    },
     /// Checks a batch of the group's rows after this key, and returns the keys of the corrupt ones.
     FindCorruptRows {
         group: Partition,
@@ -421,6 +426,11 @@ pub enum StrictStoreReply {
     Expiries(Vec<(u64, Partition, ItemKey)>),
     SnapshotPage(Box<SnapshotPage>),
     Keys(Vec<ItemKey>),
+    /// The reply to `EstimateSize`.
+    SizeEstimate {
+        group_bytes: u64,
+        free_disk_bytes: u64,
+    },
     /// The reply to `FindCorruptRows`: the corrupt keys, and the key after which to continue
     /// checking.
     CorruptRows {

@@ -238,6 +238,7 @@ impl Simulation {
                 | StrictStoreRequest::ReadEntries { .. }
                 | StrictStoreRequest::ReadSnapshotPage { .. }
                 | StrictStoreRequest::ListKeys { .. }
+                | StrictStoreRequest::EstimateSize { .. }
                 | StrictStoreRequest::FindCorruptRows { .. }
                 | StrictStoreRequest::Scan { .. }
                 | StrictStoreRequest::ReadChanges { .. },

@@ -143,6 +143,8 @@ pub(crate) enum Job {
     },
     /// Deletes expired deduplication records, and change records of dropped tables.
     CollectGarbage,
+    /// Estimates a group's size, which determines how much of its log is retained.
+    EstimateSize(Partition),
     /// Queries the store for expired items.
     FindExpired,
     /// Checks a batch of rows for corruption in the background.

@@ -23,6 +23,7 @@ use super::features::intents::IntentTracker;
 use super::features::outbox::OutboxDelivery;
 use super::features::single_group::SingleGroupTransactions;
 use super::group_core::GroupCore;
+use super::log_retention::LogRetention;
 use super::membership::row_repair::RowRepairer;
 use super::membership::snapshot::SnapshotReceiver;
 use super::messages::{MemberReply, SnapshotMessage};
@@ -58,6 +59,7 @@ pub(crate) struct RaftGroup {
     /// The deadline that is registered for this group in the shared timer set.
     deadline_ms: Option<u64>,
     commits: CommitPipeline,
+    log_retention: LogRetention,
     /// The page comparison in progress, if the replica audit is checking this group.
     pub audit_comparison: Option<Box<PageComparison>>,
     read_index: GroupReadIndex,
@@ -106,6 +108,7 @@ impl RaftGroup {
             leases: LeaseTracker::default(),
             deadline_ms: None,
             commits: CommitPipeline::starting_after(ctx.last_job_id(), stored_group.first_index),
+            log_retention: LogRetention::default(),
             audit_comparison: None,
             read_index: GroupReadIndex::default(),
             operations: OperationQueues::default(),
@@ -308,6 +311,7 @@ impl RaftGroup {
             }
         }
         self.core.overlay.commit(&entries);
+        self.log_retention.on_committed(&mut self.core, ctx);
         let group = self.core.id;
         if self.snapshot.is_active() {
             let entries_to_apply = self.snapshot.on_committed(&self.core, entries.clone());

@@ -20,6 +20,7 @@
 //! | `group` | one group member, which executes Raft's actions and dispatches events to features |
 //! | `local_groups` | the running and dormant members of a node |
 //! | `commits` | pipelining and retry of store commits |
+//! | `log_retention` | how much log is kept for a member that lags |
 //! | `apply_batch` | batching of committed writes across groups |
 //! | `full_disks` | which nodes are out of disk space |
 //! | `topology` | zones and network latencies of peers |
@@ -54,6 +55,7 @@ mod full_disks;
 mod group;
 mod group_core;
 mod local_groups;
+mod log_retention;
 mod membership;
 mod messages;
 mod metrics;

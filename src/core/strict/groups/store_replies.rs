@@ -6,6 +6,7 @@ use super::RaftGroups;
 use super::context::{GroupContext, Job, PendingRequest};
 use super::features::{audit, expiry};
 use super::group::leader_reads::LeaderRead;
+use super::log_retention;
 use super::membership::row_repair;
 use super::messages::{MemberReply, SnapshotMessage};
 use crate::entry::Index;
@@ -116,6 +117,7 @@ impl RaftGroups {
             }
             Job::Join(partition) => self.layout.on_joined(partition, reply.is_ok()),
             Job::CollectGarbage => self.ctx.purge_scheduler.on_garbage_collected(reply),
+            Job::EstimateSize(group) => log_retention::on_estimate(&mut self.groups, group, reply),
             Job::FindExpired => {
                 expiry::on_expiries_read(&mut self.ctx, &mut self.groups, reply);
             }

@@ -18,10 +18,11 @@ const MAX_CACHED_BYTES: usize = 256 * 1024;
 /// The capacity, in entries, that an empty log keeps allocated.
 const IDLE_CAPACITY: usize = 8;
 
-/// The number of log segments of [`SEGMENT_BYTES`] that are retained for lagging followers. A
-/// follower that lags further gets a snapshot. With hundreds of groups, a long outage of one node
-/// costs the others a few gigabytes of disk at most.
-const MAX_RETAINED_SEGMENTS: usize = if cfg!(test) { 4 } else { 16 };
+/// The number of log segments that are always retained for lagging followers. A follower that lags
+/// further than the log is retained gets a snapshot. With hundreds of groups, a long outage of one
+/// node costs the others a few gigabytes of disk.
+pub const MIN_RETAINED_SEGMENTS: usize = if cfg!(test) { 4 } else { 16 };
+/// The unit in which the log's size is measured.
 pub const SEGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
 /// The estimated memory of an entry excluding its values: roughly a key and a deduplication record.
@@ -46,8 +47,10 @@ pub struct RaftLog {
     pending_writes: VecDeque<(u64, Index)>,
     /// Entries before this index are no longer needed and may be deleted from disk.
     compaction_index: Index,
-    /// The indexes at which the most recent segments of [`SEGMENT_BYTES`] end.
+    /// The indexes at which the uncompacted segments of [`SEGMENT_BYTES`] end.
     segment_end_indexes: VecDeque<Index>,
+    /// The number of segments beyond which the log is compacted even if followers still need it.
+    pub max_segments: usize,
     open_segment_bytes: usize,
     /// The last committed membership, followed by any uncommitted ones, each with its log index.
     memberships: Vec<(Index, Membership)>,
@@ -72,6 +75,7 @@ impl RaftLog {
                 stored_group.first_index.min(applied_index)
             },
             segment_end_indexes: VecDeque::new(),
+            max_segments: MIN_RETAINED_SEGMENTS,
             open_segment_bytes: 0,
             memberships: vec![(applied_index, stored_group.members.clone())],
         };
@@ -118,13 +122,16 @@ impl RaftLog {
         if self.open_segment_bytes >= Limit::RaftSegmentBytes.or(SEGMENT_BYTES) {
             self.open_segment_bytes = 0;
             self.segment_end_indexes.push_back(entry.index);
-            if Limit::RaftSegmentBytes
-                .count_if(self.segment_end_indexes.len() > MAX_RETAINED_SEGMENTS)
-            {
-                self.segment_end_indexes.pop_front();
-            }
+            Limit::RaftSegmentBytes.count_if(self.segment_end_indexes.len() > self.max_segments);
         }
         self.entries.push_back(entry);
+    }
+
+    /// Returns the number of complete segments that were appended since startup and not compacted.
+    pub fn segment_count(&self) -> usize {
+        // The oldest end may be the compaction index itself, which `forced_compaction_index` needs.
+        let is_compacted = self.segment_end_indexes.front() == Some(&self.compaction_index);
+        self.segment_end_indexes.len() - usize::from(is_compacted)
     }
 
     /// Returns the index up to which the log is compacted even if followers still need it, or 0
@@ -132,13 +139,12 @@ impl RaftLog {
     pub fn forced_compaction_index(&self) -> Index {
         // Force compaction only if the newest segment is committed: a long uncommitted tail does
         // not mean that a follower is lagging.
-        let exceeds_retention = self.segment_end_indexes.len() >= MAX_RETAINED_SEGMENTS
-            && self
-                .segment_end_indexes
-                .back()
-                .is_some_and(|newest_segment_end| *newest_segment_end <= self.commit_index);
-        let oldest_segment_end = self.segment_end_indexes.front().copied();
-        oldest_segment_end.filter(|_| exceeds_retention).unwrap_or_default()
+        let is_committed =
+            self.segment_end_indexes.back().is_some_and(|end| *end <= self.commit_index);
+        match self.segment_end_indexes.len().checked_sub(self.max_segments) {
+            Some(oldest) if is_committed => self.segment_end_indexes[oldest],
+            _ => 0,
+        }
     }
 
     /// Resets the start of the log to the snapshot's last included index and term. The snapshot is
@@ -315,6 +321,7 @@ impl RaftLog {
     /// Advances the compaction index, and evicts entries from memory that are no longer needed.
     pub fn compact_to(&mut self, index: Index) {
         self.compaction_index = self.compaction_index.max(index.min(self.commit_index));
+        while self.segment_end_indexes.pop_front_if(|end| *end < self.compaction_index).is_some() {}
         let evictable_index = self.applied_index.min(self.persisted_index);
         while let Some(oldest_entry) = self.entries.front() {
             let must_stay_cached = oldest_entry.index > self.compaction_index

@@ -46,7 +46,7 @@ use serde::{Deserialize, Serialize};
 use self::follower::FollowerState;
 use self::leader::LeaderState;
 use self::log::RaftLog;
-pub use self::log::entry_size_bytes as size_bytes;
+pub use self::log::{MIN_RETAINED_SEGMENTS, SEGMENT_BYTES, entry_size_bytes as size_bytes};
 pub use self::violation::ProtocolViolation;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
@@ -502,6 +502,21 @@ impl Raft {
     /// all entries from [`Action::Apply`]. A follower that needs earlier entries gets a snapshot.
     pub fn compaction_index(&self) -> Index {
         self.log.compaction_index()
+    }
+
+    /// Returns the size of the log that is retained for lagging followers, in [`SEGMENT_BYTES`].
+    pub fn retained_segments(&self) -> usize {
+        self.log.segment_count()
+    }
+
+    /// Returns how many segments this member retains at most while it leads.
+    pub fn max_retained_segments(&self) -> usize {
+        self.log.max_segments
+    }
+
+    /// Changes [`Raft::max_retained_segments`], but not below [`MIN_RETAINED_SEGMENTS`].
+    pub fn set_max_retained_segments(&mut self, count: usize) {
+        self.log.max_segments = count.max(MIN_RETAINED_SEGMENTS);
     }
 
     /// Returns the current term and vote, which may not be durable yet.

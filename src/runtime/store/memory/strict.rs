@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_protocol::effect::StoreError;
 use kinfold_strict::entry::{DedupRecord, Entry, Index};
-use kinfold_strict::in_memory::{ChangeRecords, GroupRows, scan_items};
+use kinfold_strict::in_memory::{ChangeRecords, GroupRows, items_size_bytes, scan_items};
 use kinfold_strict::request::{Item, RangeScan, StrictRequestId, Version};
 use kinfold_strict::storage::{
     Commit, SnapshotCursor, SnapshotPage, SnapshotUpdate, StoredNode, StrictStoreReply,
@@ -294,6 +294,10 @@ impl StrictMemoryStore {
             StrictStoreRequest::ListKeys { group, limit } => {
                 let keys = self.group_storage(group)?.items.keys().take(limit);
                 Ok(StrictStoreReply::Keys(keys.cloned().collect()))
+            }
+            StrictStoreRequest::EstimateSize { group, max_bytes } => {
+                let group_bytes = items_size_bytes(&self.group_storage(group)?.items, max_bytes);
+                Ok(StrictStoreReply::SizeEstimate { group_bytes, free_disk_bytes: u64::MAX })
             }
             StrictStoreRequest::FindCorruptRows { group, after } => {
                 Ok(self.group_storage(group)?.find_corrupt_keys(after.as_ref()))

@@ -11,7 +11,7 @@ use kinfold_causality::random::Rng;
 
 use crate::entry::{DedupRecord, Entry, Index, Term};
 use crate::groups::requests::proposer::adds_value;
-use crate::in_memory::{ChangeRecords, GroupRows, scan_items};
+use crate::in_memory::{ChangeRecords, GroupRows, items_size_bytes, scan_items};
 use crate::request::{Item, StrictRequestId, Version};
 use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate,
@@ -45,6 +45,8 @@ pub struct SimulatedStore {
     pub is_full: bool,
     /// True if commits that append values fail, as when only the reserve for deletions is left.
     pub is_nearly_full: bool,
+    /// The free disk space that the store reports, or `None` if it is unlimited.
+    pub free_disk_bytes: Option<u64>,
     /// True if every range scan fails.
     pub fails_scans: bool,
     /// The number of further writes that complete before the store stalls, or `None` if it never
@@ -196,6 +198,13 @@ impl SimulatedStore {
                 let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let keys = replica.items.keys().take((*limit).min(2));
                 Ok(StrictStoreReply::Keys(keys.cloned().collect()))
+            }
+            StrictStoreRequest::EstimateSize { group, max_bytes } => {
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
+                Ok(StrictStoreReply::SizeEstimate {
+                    group_bytes: items_size_bytes(&replica.items, *max_bytes),
+                    free_disk_bytes: self.free_disk_bytes.unwrap_or(u64::MAX),
+                })
             }
             StrictStoreRequest::FindCorruptRows { group, after } => {
                 let replica = self.groups.get(group).ok_or_else(unknown_group)?;

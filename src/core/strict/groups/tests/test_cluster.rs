@@ -448,7 +448,9 @@ impl TestCluster {
                 | StrictStoreRequest::Scan { .. }
                 | StrictStoreRequest::ReadChanges { .. }
         );
-        if matches!(request, StrictStoreRequest::NextExpiries { .. }) {
+        if let StrictStoreRequest::NextExpiries { .. } | StrictStoreRequest::EstimateSize { .. } =
+            request
+        {
             let result = Some(self.nodes[node].store.read(&request));
             let read_done_event =
                 NodeEvent::StoreReadDone { job, request: Box::new(request), result };

@@ -8,6 +8,7 @@ pub mod inline;
 mod leaf_queries;
 pub mod reader;
 pub mod scanner;
+mod size_estimate;
 mod snapshot;
 pub mod state_cache;
 mod strict_scans;

@@ -147,6 +147,10 @@ pub enum BulkRead {
     Keys {
         limit: usize,
     },
+    /// Estimates the size of a Raft group's rows.
+    Size {
+        max_bytes: u64,
+    },
     CorruptKeys {
         after: Option<ItemKey>,
     },
@@ -283,6 +287,7 @@ impl QueryExecutor {
                 return scanner.read_snapshot_page(from, *max_bytes);
             }
             BulkRead::Keys { limit } => scanner.first_keys(*limit),
+            BulkRead::Size { max_bytes } => scanner.estimate_size(*max_bytes),
             BulkRead::CorruptKeys { after } => scanner.find_corrupt_keys(after.as_ref()),
             BulkRead::StrictScan(request) => return scanner.scan_strict(request),
             BulkRead::Changes { table, after, limit, max_bytes } => {

@@ -259,6 +259,7 @@ impl LazyStrictStore {
                 | StrictStoreRequest::Scan { group, .. }
                 | StrictStoreRequest::ReadChanges { group, .. }
                 | StrictStoreRequest::FindCorruptRows { group, .. }
+                | StrictStoreRequest::EstimateSize { group, .. }
                 | StrictStoreRequest::ListKeys { group, .. } => unknown_group_error(group),
                 StrictStoreRequest::LoadNode => {
                     drop(state);
@@ -410,6 +411,9 @@ fn into_bulk_read(
             (group, BulkRead::SnapshotPage { from, max_bytes })
         }
         StrictStoreRequest::ListKeys { group, limit } => (group, BulkRead::Keys { limit }),
+        StrictStoreRequest::EstimateSize { group, max_bytes } => {
+            (group, BulkRead::Size { max_bytes })
+        }
         StrictStoreRequest::FindCorruptRows { group, after } => {
             (group, BulkRead::CorruptKeys { after })
         }

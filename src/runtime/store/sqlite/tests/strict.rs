@@ -278,6 +278,27 @@ fn replicated_store(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<Sq
 }
 
 #[test]
+fn group_size_is_estimated_from_a_sample() {
+    let dir = new_temp_dir();
+    // Half of the values are ten times as large as the others.
+    let value = |index| "x".repeat(if index <= 500 { 1_000 } else { 10_000 });
+    let log: Vec<_> =
+        (1..=1_000).map(|index| put_entry(index, &format!("{index:04}"), &value(index))).collect();
+    let store = replicated_store(&dir, &[4], &log);
+    save_bootstrap(&*store, [5], &[1, 2], 0);
+    let estimate = |group, max_bytes| {
+        let request = StrictStoreRequest::EstimateSize { group: Partition(group), max_bytes };
+        match execute_strict(&*store, request) {
+            Ok(StrictStoreReply::SizeEstimate { group_bytes, free_disk_bytes: 1.. }) => group_bytes,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!((5_300_000..5_700_000).contains(&estimate(4, u64::MAX)), "{}", estimate(4, u64::MAX));
+    assert_eq!(estimate(4, 1_000_000), 1_000_000);
+    assert_eq!(estimate(5, u64::MAX), 0);
+}
+
+#[test]
 fn corrupt_strict_rows_are_listed_and_repaired() {
     let dir = new_temp_dir();
     let log: Vec<_> =

@@ -58,6 +58,11 @@ impl DiskSpaceMonitor {
         self.wal_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the free disk space, or 0 if it is unknown.
+    pub fn free_bytes(&self) -> u64 {
+        rustix::fs::statvfs(&self.dir).map_or(0, |stats| stats.f_bavail * stats.f_frsize)
+    }
+
     /// Returns whether free disk space is close to the reserve, or below it.
     pub fn is_nearly_full(&self) -> bool {
         self.check_budget(0) != WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS)
