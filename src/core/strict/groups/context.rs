@@ -20,6 +20,7 @@ use super::features::outbox::OutboxLoad;
 use super::full_disks::FullDisks;
 use super::group::leader_reads::LeaderRead;
 use super::membership::bootstrap::{self, BootstrapDecision};
+use super::membership::leader_load::LeaderLoad;
 use super::membership::snapshot::SnapshotSlots;
 use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::operations::{LoadedRequest, OperationCall, PendingValidation};
@@ -249,6 +250,8 @@ pub(crate) struct GroupContext {
     pub topology: Topology,
     /// The nodes that are out of disk space.
     pub full_disks: FullDisks,
+    /// The request rates by which leaders are placed.
+    pub leader_load: LeaderLoad,
     /// The groups that hold one of this node's snapshot transfer slots.
     pub snapshot_slots: SnapshotSlots,
     /// The groups that this node has left and has yet to remove from memory.
@@ -304,6 +307,7 @@ impl GroupContext {
             down_nodes: BTreeSet::new(),
             topology: Topology::default(),
             full_disks: FullDisks::default(),
+            leader_load: LeaderLoad::default(),
             snapshot_slots: SnapshotSlots::default(),
             departed_groups: Vec::new(),
             last_write_ms: None,
@@ -519,6 +523,7 @@ impl GroupContext {
             message.store_id = self.me.store_id;
             message.wall_us = self.now.wall_us;
             message.is_disk_full = self.full_disks.is_local_disk_full();
+            message.leader_rate = Some(self.leader_load.own_rate());
             self.effects.push(Effect::Send { to, message });
         }
     }

@@ -49,6 +49,9 @@ const RECENT_USE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 pub(crate) struct RaftGroup {
     pub core: GroupCore,
     pub dedup_usage: DedupUsage,
+    /// The requests that this member has received as the leader in the current window of
+    /// [`leader_load`](super::membership::leader_load).
+    pub served_count: u64,
     last_used_ms: u64,
     /// When a request last timed out while waiting for a leader.
     last_leaderless_ms: Option<u64>,
@@ -102,6 +105,7 @@ impl RaftGroup {
         RaftGroup {
             core,
             dedup_usage: DedupUsage::at_startup(stored_group, ctx.cluster_time_us),
+            served_count: 0,
             last_used_ms: ctx.now_ms(),
             last_leaderless_ms: None,
             last_counted_term: stored_group.hard_state.term,

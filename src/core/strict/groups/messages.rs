@@ -9,6 +9,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
 use super::membership::bootstrap;
+use super::membership::leader_load::Rate;
 use super::membership::row_repair::FetchedRow;
 use super::requests::read_index;
 use crate::derived::Derivation;
@@ -45,6 +46,12 @@ pub struct Message {
         deserialize_with = "format::since::<6, _, _>"
     )]
     pub(super) is_disk_full: bool,
+    /// The requests per second that the sender has recently served as a leader.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub(super) leader_rate: Option<Rate>,
 }
 
 /// A message for snapshot transfer, replica audit or row repair.

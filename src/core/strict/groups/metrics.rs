@@ -17,6 +17,8 @@ const SAMPLE_INTERVAL_MS: u64 = 1_000;
 pub struct GroupMetrics {
     /// The number of groups that this node leads.
     pub leader_count: u64,
+    /// The number of leadership transfers that this node has started because of its load.
+    pub load_transfer_count: u64,
     /// The number of groups whose local store commits are failing or stalled.
     pub store_fault_count: u64,
     /// The number of peer messages rejected since startup because no correct node sends them.
@@ -69,6 +71,7 @@ impl RaftGroups {
         let replica_lag_ms = self.lag_sampler.lag_ms.clone();
         let mut metrics = GroupMetrics {
             replica_lag_ms,
+            load_transfer_count: self.ctx.leader_load.transfer_count(),
             invalid_message_count: self.ctx.invalid_message_count,
             ..GroupMetrics::default()
         };

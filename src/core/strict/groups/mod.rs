@@ -424,6 +424,7 @@ impl RaftGroups {
             replies,
             read_index,
             is_disk_full,
+            leader_rate,
         } = message;
         self.clocks.observe(self.ctx.now, from, wall_us);
         self.on_bootstrap_messages(from, bootstrap);
@@ -432,6 +433,7 @@ impl RaftGroups {
         }
         self.bootstrap.clear_mismatch(from);
         self.ctx.full_disks.on_peer_report(from, is_disk_full, self.ctx.now.monotonic_ms);
+        self.ctx.leader_load.on_peer_report(from, leader_rate, self.ctx.now.monotonic_ms);
         let from = Member { node: from, store_id };
         self.layout.record_store_id(&mut self.ctx, from);
         if hello {
@@ -585,6 +587,7 @@ impl RaftGroups {
         features::drop_table::tick(&mut self.ctx, &mut self.groups);
         self.dedup_limiter.tick(&mut self.ctx, &mut self.groups.running);
         self.with_status(StatusChecks::try_finish);
+        membership::leader_load::tick(&mut self.ctx, &mut self.groups);
         self.layout.reconcile(&mut self.ctx, &mut self.groups, self.bootstrap.state());
     }
 

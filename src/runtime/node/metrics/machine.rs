@@ -33,7 +33,7 @@ pub fn protocol_metrics(counters: &Counters) -> Vec<MetricFamily> {
 }
 
 /// Returns the metrics of the node's Raft groups.
-pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 5] {
+pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 6] {
     let metrics = machine.strict_metrics();
     let replica_lags = metrics.replica_lag_ms.iter().filter_map(|(node, lag_ms)| {
         let member = machine.membership().member(*node)?;
@@ -43,6 +43,11 @@ pub fn strict_metrics(machine: &Machine) -> [MetricFamily; 5] {
     });
     [
         gauge("kinfold_strict_leaders", "Raft groups that this node leads", metrics.leader_count),
+        MetricFamily {
+            name: "kinfold_strict_load_transfers",
+            help: "Leadership transfers that this node has started because it was overloaded",
+            samples: MetricSamples::Counter(vec![(Vec::new(), metrics.load_transfer_count)]),
+        },
         gauge(
             "kinfold_strict_blocked_replicas",
             "Local replicas whose store commits are failing or stalled",

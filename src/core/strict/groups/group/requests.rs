@@ -35,6 +35,7 @@ impl RaftGroup {
     /// Handles a request, and executes the resulting Raft actions.
     pub fn serve(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         self.last_used_ms = ctx.now_ms();
+        self.served_count += u64::from(self.core.is_leader);
         self.dispatch_request(ctx, pending);
         self.execute_actions(ctx);
     }

@@ -7,7 +7,8 @@
 //! redundant changes, but it loses no data.
 //!
 //! A leader transfers leadership to the layout's preferred leader once that member has caught up.
-//! This rebalances the load after a rolling restart.
+//! This rebalances the load after a rolling restart. [`leader_load`](super::leader_load) overrides
+//! that for busy groups.
 //!
 //! A member's identity includes its store id, which only its node knows. Nodes therefore exchange
 //! hello messages at startup, and every message carries the sender's store id.
@@ -273,6 +274,9 @@ impl PlacementState {
             else {
                 continue;
             };
+            if ctx.leader_load.holds(partition, target_member.node, now_ms) {
+                continue;
+            }
             let has_pending_change = pending_changes.iter().any(|(other, _)| *other == partition);
             let up_since_ms = self.up_since.get(&target_member.node);
             let is_stable = up_since_ms

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `layout` | reconciliation of memberships with the cluster layout |
+//! | `leader_load` | leadership transfers away from an overloaded node |
 //! | `witness` | witnesses that replace members that are down |
 //! | `snapshot` | snapshot transfer |
 //! | `row_repair` | repair of corrupt rows from other replicas |
@@ -16,6 +17,7 @@
 pub(super) mod bootstrap;
 pub(super) mod bootstrap_driver;
 pub(super) mod layout;
+pub(super) mod leader_load;
 mod readiness;
 pub(super) mod recovery;
 pub(super) mod row_repair;

@@ -127,6 +127,7 @@ fn full_message() -> Message {
         replies: (35..).zip(replies()).collect(),
         read_index: ReadIndexHeader { term_changes: 40, probe_id: 41, acked_probe_id: 42 },
         is_disk_full: false,
+        leader_rate: None,
     }
 }
 
@@ -177,4 +178,9 @@ pub(crate) fn add_format_6_samples(golden_samples: &mut PinnedSamples) {
     golden_samples.add_value("replica-report", &report);
     let message = Message { is_disk_full: true, ..Message::default() };
     golden_samples.add_value("disk-full-message", &message);
+}
+
+/// Returns a message with the field that format version 7 introduced.
+pub(crate) fn message_with_leader_rate(rate: u32) -> Message {
+    Message { leader_rate: Some(rate), ..Message::default() }
 }

@@ -33,6 +33,11 @@ fn source_version_follows_a_deletion() {
 }
 
 #[test]
+fn leader_rate_follows_a_message() {
+    assert_appends(&crate::groups::tests::samples::message_with_leader_rate(77), &[1, 77]);
+}
+
+#[test]
 fn origins_follow_the_changes_of_a_batch() {
     let copy = ItemChange::copy_of(key(), item());
     let origins =
