@@ -362,7 +362,7 @@ fn frames_that_would_overflow_are_rejected() {
         assert_eq!(is_decodable(Message::Forward { id, item }), is_valid);
         // Encode a strict table message by hand, with `time_value` as the sender's clock (the third
         // field) and all other fields empty.
-        let bytes = postcard::to_stdvec(&(0, 0, time_value, [0_u8; 11])).expect("numbers encode");
+        let bytes = postcard::to_stdvec(&(0, 0, time_value, [0_u8; 12])).expect("numbers encode");
         let message = postcard::from_bytes(&bytes).expect("the message decodes");
         assert_eq!(is_decodable(Message::Strict { id, message }), is_valid);
     }

@@ -5,7 +5,7 @@
 //!
 //! Guarantees: an inline read sees every write acknowledged before it was submitted, and never
 //! waits for another thread or the disk. A row that is not in the OS page cache is left to the reader
-//! threads, and so are all rows if the file system cannot tell which pages are cached.
+//! threads, and so are all rows if the file system cannot report which pages are cached.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

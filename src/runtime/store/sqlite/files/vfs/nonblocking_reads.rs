@@ -8,11 +8,11 @@
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
-use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::OnceLock;
 
+use kinfold_base::shared_file::SharedFile;
 use rusqlite::ffi;
 
 type PreadFn = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
@@ -34,7 +34,7 @@ thread_local! {
 }
 
 /// Prepares [`if_cached`], and returns whether it works on the file system of `file`.
-pub fn enable(file: &File) -> bool {
+pub fn enable(file: &SharedFile) -> bool {
     static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
     let mut byte = 0_u8;
     // SAFETY: the buffer has the given length.
