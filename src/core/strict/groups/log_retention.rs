@@ -16,13 +16,13 @@ use super::local_groups::LocalGroups;
 use crate::raft::{MIN_RETAINED_SEGMENTS, Raft, SEGMENT_BYTES};
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
-/// The log may take this share of the partition's size, and of the free disk space. Replaying a longer
-/// log, whose writes are random, would cost about as much as a snapshot.
+/// The log may take a quarter of the partition's size, and of the free disk space. Replaying a log
+/// writes rows in random order, so a snapshot is preferable well before the sizes are equal.
 const SIZE_DIVISOR: u64 = 4;
 /// The segments that a node retains beyond the minimum of each group. A restart reads all of them, and
 /// the store keeps the position of each entry in memory.
 const MAX_EXTRA_SEGMENTS: usize = if cfg!(test) { 64 } else { 4_096 };
-/// The segments that can still be appended when the store is asked.
+/// The store is asked this many segments before the limit, so that writes can continue meanwhile.
 const HEADROOM_SEGMENTS: usize = MIN_RETAINED_SEGMENTS / 2;
 /// The interval between estimates while the log stays at its limit, in milliseconds.
 const RECHECK_INTERVAL_MS: u64 = 60_000;

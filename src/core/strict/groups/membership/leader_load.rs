@@ -27,10 +27,10 @@ const SETTLE_MS: u64 = 3 * WINDOW_MS;
 const MIN_BUSY_RATE: u64 = 50;
 /// A node is overloaded if its rate exceeds this percentage of a follower's.
 const OVERLOAD_PERCENT: u64 = 125;
-/// A group moves only if the nodes' rates differ by this percentage of its own. At 100, they would
-/// merely swap roles.
+/// A group moves only if the gap between the two nodes' rates is this percentage of the group's rate.
+/// At 100, the nodes would merely swap rates.
 const MIN_GAP_PERCENT: u64 = 150;
-/// How many groups a node transfers at once. Each pauses its requests for a few milliseconds.
+/// How many groups a node transfers at once. Each delays its requests by one election.
 const MAX_TRANSFERS: usize = 16;
 
 /// The request rates of this node and its peers.

@@ -69,7 +69,7 @@ fn hot_partitions_spread_and_return_when_idle(seeds: Range<u64>) {
         let (counts, terms) = (hot_leader_counts(&cluster), total_terms(&cluster));
         assert!(counts.iter().all(|count| *count < 4), "seed {seed}: {counts:?}");
         let metrics = cluster.nodes[0].groups.as_ref().expect("the node is up").metrics();
-        assert!(metrics.load_transfer_count >= 5, "seed {seed}: {metrics:?}");
+        assert!((5..=6).contains(&metrics.load_transfer_count), "seed {seed}: {metrics:?}");
 
         run_load(&mut cluster, &HOT_PARTITIONS, 125, 180);
         assert_eq!(total_terms(&cluster), terms, "seed {seed}: steady load has moved a leader");
