@@ -204,3 +204,18 @@ fn limits_endpoints_and_backups_are_described() {
     let recovery = &backups["ContinuousBackupsDescription"]["PointInTimeRecoveryDescription"];
     assert_eq!(recovery["PointInTimeRecoveryStatus"], "DISABLED");
 }
+
+#[test]
+fn large_table_is_estimated_from_some_of_its_partitions() {
+    const ITEMS: u64 = 24_001;
+    let table = TestTable::create("estimated", json!({}));
+    let put = |number: u64| json!({"PutRequest": {"Item": key(&format!("{number:05}"), 1)}});
+    let puts: Vec<Value> = (0..ITEMS).map(put).collect();
+    for batch in puts.chunks(25) {
+        let response = call("BatchWriteItem", json!({"RequestItems": {"estimated": batch}}));
+        assert_eq!(response["UnprocessedItems"], json!({}));
+    }
+    let count = || table.describe()["ItemCount"].as_u64().expect("a count");
+    wait_until("the table is counted", || count() > 0);
+    assert!((1..ITEMS / 30).contains(&count().abs_diff(ITEMS)), "{} items", count());
+}

@@ -69,8 +69,6 @@ pub struct Paginator<'s> {
     pub limit: usize,
     /// Whether an index read returns all attributes instead of only the projected ones.
     pub fetch_all_attributes: bool,
-    /// Whether to read at background priority, behind client requests.
-    pub background: bool,
 }
 
 #[derive(Debug, Default)]
@@ -85,7 +83,7 @@ pub struct Page {
 
 impl ScanTarget {
     /// Returns a target that reads the table itself rather than an index.
-    pub fn from_table(table: DynamoTable) -> Self {
+    fn from_table(table: DynamoTable) -> Self {
         ScanTarget { keys: table.shape().keys.clone().into(), table, index: None }
     }
 
@@ -179,7 +177,6 @@ impl ScanTarget {
             reverse: false,
             limit: usize::MAX,
             fetch_all_attributes: false,
-            background: false,
         }
     }
 }
@@ -249,7 +246,7 @@ impl Paginator<'_> {
                 bytes: MAX_BYTES_PER_ROUND,
                 projection: ScanProjection::Values,
                 reverse: self.reverse,
-                background: self.background,
+                background: false,
                 timeout_ms: REQUEST_TIMEOUT_MS,
             };
             parallelism = (parallelism * 4).min(MAX_PARALLEL_PARTITIONS);
