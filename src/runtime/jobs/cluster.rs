@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::id::Partition;
 use kinfold_cluster::catalog::{Catalog, CatalogChange, Table, TableDefinition};
+use kinfold_node::shards::Shard;
 use kinfold_node::strict_client::{PageOptions, Pager, StrictClient, read_batch_size};
 use kinfold_node::table_names::NameRegistry;
 use kinfold_node::{AdminError, Node, Tables};
@@ -19,64 +21,97 @@ const MIN_PROGRESS_UPDATES: usize = 16;
 
 /// Gives a job the catalog, the cluster time and the Raft groups.
 #[derive(Clone)]
-pub struct Cluster(Arc<Node>);
+pub struct Cluster {
+    node: Arc<Node>,
+    /// The groups that the job works on, or `None` for all.
+    shard: Option<Arc<Shard>>,
+}
 
 impl Cluster {
     /// Creates a handle that sends its requests through `node`.
     pub fn new(node: &Arc<Node>) -> Self {
-        Cluster(node.clone())
+        Cluster { node: node.clone(), shard: None }
+    }
+
+    /// Returns a handle for a job that works on one shard, or on all groups.
+    pub(crate) fn with_shard(&self, shard: Option<Arc<Shard>>) -> Self {
+        Cluster { node: self.node.clone(), shard }
+    }
+
+    /// Returns the shard that the job works on, or `None` if it works on all groups.
+    pub fn shard(&self) -> Option<&Shard> {
+        self.shard.as_deref()
+    }
+
+    /// Returns all shards.
+    pub fn shards(&self) -> Vec<Shard> {
+        self.node.shards()
+    }
+
+    /// Returns the name of this node.
+    pub(crate) fn node_name(&self) -> &str {
+        self.node.name()
+    }
+
+    /// Returns the Raft groups that the job works on.
+    pub fn groups(&self) -> Vec<Partition> {
+        self.shard().map_or_else(|| self.strict().groups(), |shard| shard.groups.clone())
+    }
+
+    fn group_count(&self) -> usize {
+        self.shard().map_or_else(|| self.partition_count() as usize, |shard| shard.groups.len())
     }
 
     /// Returns the current tables.
     pub fn tables(&self) -> Arc<Tables> {
-        self.0.tables()
+        self.node.tables()
     }
 
     /// Returns the current catalog.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.0.catalog()
+        self.node.catalog()
     }
 
     /// Returns the cluster time, in microseconds since the Unix epoch.
     pub fn now_us(&self) -> u64 {
-        self.0.cluster_time_us()
+        self.node.cluster_time_us()
     }
 
     /// Returns the client of the Raft groups.
     pub fn strict(&self) -> StrictClient<'_> {
-        self.0.strict()
+        self.node.strict()
     }
 
     /// Returns the reservations of table names.
     pub fn names(&self) -> NameRegistry<'_> {
-        NameRegistry::new(&self.0)
+        NameRegistry::new(&self.node)
     }
 
     /// Returns the number of partitions, each of which has a Raft group.
     pub fn partition_count(&self) -> u32 {
-        self.0.partition_count()
+        self.node.partition_count()
     }
 
     /// Returns whether the release of every member supports a format version.
     pub fn supports(&self, format_version: u32) -> bool {
-        self.0.all_members_support(format_version)
+        self.node.all_members_support(format_version)
     }
 
     /// Returns the number of members that have left or were removed.
     pub fn removed_member_count(&self) -> usize {
-        self.0.removed_member_count()
+        self.node.removed_member_count()
     }
 
     /// Returns the fingerprints of the cluster secrets that any member still has.
     pub fn secret_fingerprints(&self) -> Vec<u32> {
-        let members = self.0.cluster_view().members.into_iter();
+        let members = self.node.cluster_view().members.into_iter();
         let members = members.filter(|member| member.status != "removed");
         members.flat_map(|member| member.security_status.secret_fingerprints).collect()
     }
 
     /// Applies a catalog change on a majority of the nodes.
     pub async fn publish(&self, change: CatalogChange) -> Result<(), AdminError> {
-        self.0.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await.map(drop)
+        self.node.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await.map(drop)
     }
 
     /// Replaces a table's definition, unless the table is gone or `edit` returns `None`.
@@ -85,7 +120,7 @@ impl Cluster {
         name: &str,
         edit: impl FnOnce(&TableDefinition) -> Option<TableDefinition>,
     ) -> Result<(), AdminError> {
-        let _lock = self.0.table_edit_lock().lock_owned().await;
+        let _lock = self.node.table_edit_lock().lock_owned().await;
         let Some(table) = self.tables().get(name).cloned() else { return Ok(()) };
         let Some(definition) = edit(&table.definition) else { return Ok(()) };
         let base = Some(Box::new(table.definition.clone()));
@@ -95,17 +130,16 @@ impl Cluster {
     /// Returns the options with which one step reads up to `max_items` items of a scan, or fewer if
     /// the items may be large.
     pub fn batch_options(&self, table: &Table, pager: &Pager, max_items: usize) -> PageOptions {
-        let groups =
-            (self.partition_count() as usize / MIN_PROGRESS_UPDATES).min(pager.pending.len());
+        let groups = (self.group_count() / MIN_PROGRESS_UPDATES).min(pager.pending.len());
         let items = read_batch_size(table).min(max_items);
         let groups = groups.min(items).clamp(1, MAX_CONCURRENT_GROUPS);
         PageOptions { groups, rows: items / groups, ..PageOptions::default() }
     }
 
-    /// Returns the progress of work that consists of `count` scans of all groups. `pager` belongs to
+    /// Returns the progress of work that consists of `count` scans of its groups. `pager` belongs to
     /// scan number `index`, counted from zero.
     pub fn scan_progress(&self, pager: &Pager, index: usize, count: usize) -> JobProgress {
-        let groups = u64::from(self.partition_count());
+        let groups = self.group_count() as u64;
         let done = ((index as u64 + 1) * groups).saturating_sub(pager.pending.len() as u64);
         JobProgress { done, total: count as u64 * groups }
     }

@@ -2,7 +2,8 @@
 //!
 //! A [`Job`] lists its subjects and does one bounded batch per step. The [`Runner`] decides where
 //! and when steps run, retries them, and reports their status. A [`TableJob`] is a job per table
-//! whose position is saved, so that another node can resume it.
+//! whose position is saved, so that another node can resume it. It runs on the maintenance leader, or
+//! is split into one shard per node.
 //!
 //! To add a job, implement one of the two traits in a new file in [`maintenance`], and register it
 //! in [`maintenance::start`].

@@ -2,6 +2,9 @@
 //!
 //! Guarantees: after an error, a panic or a change of leader, a job resumes from its last completed
 //! step. A former leader may overwrite the position with an older one, which only repeats work.
+//!
+//! A job that is not [leader-only](Policy::is_leader_only) runs once per [`Shard`], each with a position
+//! of its own. A shard whose groups change with the layout starts again.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -9,10 +12,12 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use kinfold_cluster::catalog::Table;
+use kinfold_node::shards::Shard;
 use kinfold_node::strict_client::SystemTable;
 use kinfold_strict::request::Condition;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use crate::{Cluster, Job, JobProgress, Policy, Step};
 
@@ -42,6 +47,19 @@ pub trait TableJob:
 /// Runs a [`TableJob`] as a [`Job`].
 pub(crate) struct PerTable<J>(Cluster, PhantomData<J>);
 
+/// The work for one table, or for one shard of it.
+#[derive(Clone, PartialEq)]
+pub(crate) struct TableTarget {
+    name: Arc<str>,
+    revision: String,
+    shard: Option<Arc<Shard>>,
+}
+
+/// Returns a key that is unique for a table's shard. Table names contain no slash.
+pub(crate) fn shard_key(table: &str, shard: Option<&Shard>) -> String {
+    shard.map_or_else(|| table.to_owned(), |shard| format!("{table}/{}", shard.name))
+}
+
 /// A position, and the one that its record has.
 pub(crate) struct Positions<J> {
     current: J,
@@ -60,23 +78,40 @@ impl<J: TableJob> PerTable<J> {
     }
 
     /// Returns the table's current definition, or `None` if the target is outdated.
-    fn table(&self, (name, revision): &(Arc<str>, String)) -> Option<Arc<Table>> {
-        let table = self.0.tables().get(name)?.clone();
-        (self.revision(&table)? == *revision).then_some(table)
+    fn table(&self, target: &TableTarget) -> Option<Arc<Table>> {
+        let table = self.0.tables().get(&target.name)?.clone();
+        (self.revision(&table)? == target.revision).then_some(table)
     }
 }
 
 impl<J: TableJob> Job for PerTable<J> {
     const NAME: &'static str = J::NAME;
     const POLICY: Policy = J::POLICY;
-    type Target = (Arc<str>, String);
+    type Target = TableTarget;
     type State = Option<Positions<J>>;
 
     fn targets(&self) -> BTreeMap<String, Self::Target> {
-        let target = |table: &Arc<Table>| {
-            Some((table.name.to_string(), (table.name.clone(), self.revision(table)?)))
+        let tables = self.0.tables();
+        let revisions =
+            tables.values().filter_map(|table| Some((&table.name, self.revision(table)?)));
+        let revisions: Vec<(&Arc<str>, String)> = revisions.collect();
+        let shards = if J::POLICY.is_leader_only || revisions.is_empty() {
+            vec![None]
+        } else {
+            let local_shards = self.0.shards().into_iter().filter(|shard| shard.is_local);
+            local_shards.map(|shard| Some(Arc::new(shard))).collect()
         };
-        self.0.tables().values().filter_map(target).collect()
+
+        let mut targets = BTreeMap::new();
+        for shard in shards {
+            let adopted_shard = shard.as_deref().filter(|shard| &*shard.name != self.0.node_name());
+            for (name, revision) in &revisions {
+                let (name, revision, shard) = ((*name).clone(), revision.clone(), shard.clone());
+                targets
+                    .insert(shard_key(&name, adopted_shard), TableTarget { name, revision, shard });
+            }
+        }
+        targets
     }
 
     async fn step(&self, target: &Self::Target, state: &mut Self::State) -> anyhow::Result<Step> {
@@ -84,23 +119,24 @@ impl<J: TableJob> Job for PerTable<J> {
             return Ok(Step::Blocked("the table has changed".to_owned()));
         };
         // Records are keyed by name, so that those of dropped tables do not accumulate.
-        let (name, revision) = target;
-        let record =
-            self.0.strict().record(SystemTable::JobPositions, format!("{}/{name}", J::NAME));
+        let cluster = self.0.with_shard(target.shard.clone());
+        let key = format!("{}/{}", J::NAME, shard_key(&target.name, cluster.shard()));
+        let record = cluster.strict().record(SystemTable::JobPositions, key);
+        let revision = &(&target.revision, cluster.shard().map(|shard| &shard.groups));
         let Positions { current, saved } = match state {
             Some(positions) => positions,
             None => {
                 let item = record.get().await.context("failed to load the position")?;
                 // Another release may have saved a position that this one cannot decode.
                 let saved: J = item
-                    .and_then(|item| serde_json::from_slice::<(String, J)>(&item.value).ok())
-                    .filter(|(saved_revision, _)| saved_revision == revision)
+                    .and_then(|item| serde_json::from_slice::<(Value, J)>(&item.value).ok())
+                    .filter(|(saved_revision, _)| *saved_revision == json!(revision))
                     .map_or_else(J::default, |(_, position)| position);
                 state.insert(Positions { current: saved.clone(), saved })
             }
         };
         let mut next = current.clone();
-        let step = next.step(&self.0, &table).await?;
+        let step = next.step(&cluster, &table).await?;
         if step == Step::Done {
             if *saved != J::default() {
                 record.delete(Condition::None).await.context("failed to delete the position")?;
@@ -118,6 +154,7 @@ impl<J: TableJob> Job for PerTable<J> {
     }
 
     fn progress(&self, target: &Self::Target, state: &Self::State) -> Option<JobProgress> {
-        state.as_ref()?.current.progress(&self.0, &*self.table(target)?)
+        let cluster = self.0.with_shard(target.shard.clone());
+        state.as_ref()?.current.progress(&cluster, &*self.table(target)?)
     }
 }

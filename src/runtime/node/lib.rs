@@ -41,6 +41,7 @@ mod recovery;
 mod replication;
 mod replication_support;
 mod requests;
+pub mod shards;
 mod strict;
 pub mod strict_client;
 mod strict_scans;

@@ -17,7 +17,7 @@ use kinfold_strict::request::{RequestKind, Response, ScanProjection, Version, Wr
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::MAX_CONCURRENT_GROUPS;
-use crate::{Cluster, JobProgress, Step, TableJob};
+use crate::{Cluster, JobProgress, Policy, Step, TableJob};
 
 /// Number of items indexed per step: enough to share commits.
 const BATCH_SIZE: usize = 512;
@@ -45,6 +45,7 @@ struct Backfill {
 
 impl TableJob for IndexBackfill {
     const NAME: &'static str = "index_backfill";
+    const POLICY: Policy = Policy { is_leader_only: false, ..Policy::DEFAULT };
 
     fn revision(_: &Cluster, table: &Table) -> Option<String> {
         Some(table.creation_versions.as_ref()?.entry_version.to_string())
@@ -72,7 +73,7 @@ impl TableJob for IndexBackfill {
     }
 
     fn progress(&self, cluster: &Cluster, table: &Table) -> Option<JobProgress> {
-        let next = Pager::for_table(table.id, cluster.strict().groups());
+        let next = Pager::for_table(table.id, cluster.groups());
         let pager = self.current.as_ref().map_or(&next, |backfill| &backfill.pager);
         let count = self.built_count + self.unbuilt_count;
         (count > 0).then(|| cluster.scan_progress(pager, self.built_count, count))
@@ -80,11 +81,11 @@ impl TableJob for IndexBackfill {
 }
 
 impl IndexBackfill {
-    /// Sends the definitions to all groups, and starts on the first index that some group lacks.
+    /// Sends the definitions to the groups, and starts on the first index that some group lacks.
     async fn select_index(&mut self, cluster: &Cluster, table: &Table) -> anyhow::Result<Step> {
-        let (strict, groups) = (cluster.strict(), cluster.strict().groups());
+        let (strict, groups) = (cluster.strict(), cluster.groups());
         let built = strict.sync_index_definitions(table, groups.clone(), None).await?;
-        let has_retention = strict.apply_history_retention(table).await?;
+        let has_retention = strict.apply_history_retention(table, &groups).await?;
         let indexes = derivations::for_table(table).context("the table has no indexes")?.indexes;
         let mut backfills = indexes.iter().filter_map(|index| {
             let unbuilt =

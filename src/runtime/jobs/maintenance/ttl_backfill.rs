@@ -6,17 +6,21 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction};
 use kinfold_attributes::json::parse_item;
 use kinfold_attributes::schema::Schema;
 use kinfold_causality::id::Partition;
 use kinfold_cluster::catalog::Table;
-use kinfold_node::strict_client::{GroupPage, Pager, SystemTable, background_request};
-use kinfold_strict::request::{Rejection, RequestKind, Response, WriteOutcome};
+use kinfold_node::shards::Shard;
+use kinfold_node::strict_client::{
+    GroupPage, Pager, SystemRecord, SystemTable, background_request,
+};
+use kinfold_strict::request::{Condition, Rejection, RequestKind, Response, WriteOutcome};
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, JobProgress, Step, TableJob};
+use crate::table_job::shard_key;
+use crate::{Cluster, JobProgress, Policy, Step, TableJob};
 
 /// Time after a TTL setting change during which writes may still use the old setting. Expiry times
 /// are updated immediately, and again after this delay.
@@ -42,6 +46,7 @@ fn has_propagated(cluster: &Cluster, schema: &Schema) -> bool {
 
 impl TableJob for TtlBackfill {
     const NAME: &'static str = "ttl_backfill";
+    const POLICY: Policy = Policy { is_leader_only: false, ..Policy::DEFAULT };
 
     fn revision(cluster: &Cluster, Table { definition, .. }: &Table) -> Option<String> {
         let schema = definition.schema.as_ref().filter(|schema| schema.expiry_changed_us > 0)?;
@@ -51,17 +56,18 @@ impl TableJob for TtlBackfill {
 
     async fn step(&mut self, cluster: &Cluster, table: &Table) -> anyhow::Result<Step> {
         let schema = table.definition.schema.as_ref().context("not a DynamoDB table")?;
-        let strict = cluster.strict();
-        let marker = strict.record(SystemTable::TtlBackfills, &*table.name);
-        let marker_value = [table.id.0, schema.expiry_changed_us].map(u64::to_be_bytes).concat();
+        let markers = Markers { cluster, table, changed_us: schema.expiry_changed_us };
         let Some(pager) = &mut self.pager else {
-            let is_complete =
-                marker.get().await?.is_some_and(|marker| marker.value == marker_value);
+            // Read the shard's marker first, because it is deleted after the table's is written.
+            if markers.is_set(cluster.shard()).await? {
+                return markers.combine_shards().await.map(|()| Step::Done);
+            }
             self.is_final = has_propagated(cluster, schema);
-            self.pager = Some(Pager::for_table(table.id, strict.groups()));
-            return Ok(if is_complete { Step::Done } else { Step::Continue });
+            self.pager = Some(Pager::for_table(table.id, cluster.groups()));
+            return Ok(if markers.is_set(None).await? { Step::Done } else { Step::Continue });
         };
-        let pages = pager.next(strict, cluster.batch_options(table, pager, BATCH_SIZE)).await?;
+        let pages =
+            pager.next(cluster.strict(), cluster.batch_options(table, pager, BATCH_SIZE)).await?;
         for (group, error) in update_items(cluster, schema, pages).await? {
             if self.is_retry {
                 bail!(error);
@@ -76,13 +82,59 @@ impl TableJob for TtlBackfill {
             return Ok(Step::Continue);
         }
         if self.is_final {
-            marker.put(marker_value.into()).await?;
+            markers.set(cluster.shard()).await?;
+            markers.combine_shards().await?;
         }
         Ok(Step::Done)
     }
 
     fn progress(&self, cluster: &Cluster, _: &Table) -> Option<JobProgress> {
         Some(cluster.scan_progress(self.pager.as_ref()?, 0, 1))
+    }
+}
+
+/// The records that say that a shard, or with `None` the whole table, has the current TTL setting.
+struct Markers<'a> {
+    cluster: &'a Cluster,
+    table: &'a Table,
+    changed_us: u64,
+}
+
+impl Markers<'_> {
+    fn record(&self, shard: Option<&Shard>) -> SystemRecord<'_> {
+        self.cluster.strict().record(SystemTable::TtlBackfills, shard_key(&self.table.name, shard))
+    }
+
+    fn value(&self, shard: Option<&Shard>) -> Vec<u8> {
+        let mut value = [self.table.id.0, self.changed_us].map(u64::to_be_bytes).concat();
+        let groups = shard.into_iter().flat_map(|shard| &shard.groups);
+        value.extend(groups.flat_map(|group| group.0.to_be_bytes()));
+        value
+    }
+
+    async fn is_set(&self, shard: Option<&Shard>) -> Result<bool, Rejection> {
+        Ok(self.record(shard).get().await?.is_some_and(|marker| marker.value == self.value(shard)))
+    }
+
+    async fn set(&self, shard: Option<&Shard>) -> Result<(), Rejection> {
+        self.record(shard).put(self.value(shard).into()).await
+    }
+
+    /// Replaces the markers of the shards with that of the table, once all are set. Otherwise the next
+    /// change of the layout would repeat the job.
+    async fn combine_shards(&self) -> anyhow::Result<()> {
+        let shards = self.cluster.shards();
+        ensure!(!shards.is_empty(), "the node has no Raft groups");
+        for shard in &shards {
+            if !self.is_set(Some(shard)).await? {
+                return Ok(());
+            }
+        }
+        self.set(None).await?;
+        for shard in &shards {
+            self.record(Some(shard)).delete(Condition::None).await?;
+        }
+        Ok(())
     }
 }
 

@@ -121,11 +121,15 @@ impl StrictClient<'_> {
         }
     }
 
-    /// Makes every Raft group schedule trimming by the table's current retention period. Returns
+    /// Makes these Raft groups schedule trimming by the table's current retention period. Returns
     /// whether all of them already do.
-    pub async fn apply_history_retention(self, table: &Table) -> Result<bool, Rejection> {
+    pub async fn apply_history_retention(
+        self,
+        table: &Table,
+        groups: &[Partition],
+    ) -> Result<bool, Rejection> {
         let Some(history) = history_definition(table) else { return Ok(true) };
-        let states = self.history_trim_states(table, &self.groups()).await?;
+        let states = self.history_trim_states(table, groups).await?;
         Ok(states.iter().all(|state| state.retention_us == history.retention_us)
             || !self.0.all_members_support(TRIM_STATE_FORMAT_VERSION))
     }
