@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::Subcommand;
 use kinfold_base::logging;
 use kinfold_client::path::segment;
@@ -280,15 +281,24 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
 }
 
 fn job_row(job: &Value) -> Vec<String> {
-    let [done, total] = ["done", "total"].map(|key| job["progress"][key].as_f64());
-    let percent =
-        done.zip(total).map(|(done, total)| format!("{}%", (100.0 * done / total).floor()));
+    let [done, total] = ["done", "total"].map(|key| job["progress"][key].as_u64());
+    let progress = done.zip(total).map(|(done, total)| {
+        let percent = (100.0 * done as f64 / total as f64).floor();
+        if job["progress"]["unit"] != "bytes" {
+            return format!("{percent}%");
+        }
+        format!(
+            "{percent}%: {} done, {} left",
+            ByteSize(done),
+            ByteSize(total.saturating_sub(done))
+        )
+    });
     let [remaining, stalled] = ["remaining_seconds", "stalled_seconds"].map(|key| {
         let seconds = job[key].as_u64().filter(|seconds| *seconds > 0)?;
         Some(humantime::format_duration(Duration::from_secs(seconds)).to_string())
     });
     let mut row = ["name", "subject", "node", "state"].map(|key| cell(&job[key])).to_vec();
-    row.extend([percent, remaining, stalled].map(|text| cell(&text.into())));
+    row.extend([progress, remaining, stalled].map(|text| cell(&text.into())));
     row.push(escape_controls(&cell(&job["last_error"])));
     row
 }
@@ -362,6 +372,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn rebuild_shows_bytes_and_the_remaining_time() {
+        let progress = json!({"done": 1 << 30, "total": 4u64 << 30, "unit": "bytes"});
+        let row = job_row(&json!({"progress": progress, "remaining_seconds": 90}));
+        assert_eq!(row[4..6], ["25%: 1.0 GiB done, 3.0 GiB left", "1m 30s"]);
+    }
 
     #[test]
     fn security_summary_groups_members_by_auth_mode() {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use kinfold_base::logging;
 use kinfold_cluster::catalog::{MAX_TABLES, TableDefinition, table_spec};
 use kinfold_protocol::effect::Address;
-use kinfold_protocol::machine::DEFAULT_BACKGROUND_PERCENT;
+use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, DEFAULT_TRANSFER_BYTES_PER_SECOND};
 use serde::{Deserialize, Serialize};
 
 mod access;
@@ -50,6 +50,8 @@ pub const MAX_REPLICAS: u32 = 16;
 /// Minimum for `reap_after`, the grace period before tombstone GC. With a shorter period, a delayed
 /// write could resurrect a deleted item.
 pub const MIN_REAP_AFTER: Duration = Duration::from_secs(10);
+/// The lowest `transfer_rate`. Below it, requests for rows would wait longer than their timeout.
+const MIN_TRANSFER_RATE: u64 = 1_000_000;
 /// Maximum node weight. Weights are stored in thousandths, and no real machine is 1,000 times as
 /// large as its peers.
 pub const MAX_WEIGHT: f64 = 1000.0;
@@ -179,6 +181,10 @@ pub struct ClusterConfig {
     pub reap_after: Duration,
     /// Percentage of the store's time that background work may use under continuous client load.
     pub background_percent: u32,
+    /// Bytes per second that the node may send for rebuilds and repair, and that it may fetch. 0 means
+    /// no limit.
+    #[serde(deserialize_with = "units::size", serialize_with = "units::as_size")]
+    pub transfer_rate: u64,
 }
 
 impl Default for ClusterConfig {
@@ -190,6 +196,7 @@ impl Default for ClusterConfig {
             exchange_interval: Duration::from_secs(60),
             reap_after: Duration::from_secs(3600),
             background_percent: DEFAULT_BACKGROUND_PERCENT,
+            transfer_rate: DEFAULT_TRANSFER_BYTES_PER_SECOND,
         }
     }
 }
@@ -579,6 +586,13 @@ fn check_cluster(cluster: &ClusterConfig) -> Result<(), InvalidSetting> {
     if !(1..=100).contains(&percent) {
         let reason = format!("{percent} is outside the range 1 to 100 percent");
         return Err(invalid_setting(&["cluster", "background_percent"], reason));
+    }
+    if (1..MIN_TRANSFER_RATE).contains(&cluster.transfer_rate) {
+        let reason = format!(
+            "{} bytes per second is too slow for repair; use a size of at least \"1MB\", or 0 for no limit",
+            cluster.transfer_rate
+        );
+        return Err(invalid_setting(&["cluster", "transfer_rate"], reason));
     }
     Ok(())
 }

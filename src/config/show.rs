@@ -122,6 +122,7 @@ impl Config {
         self.cluster.exchange_interval = reloaded_config.cluster.exchange_interval;
         self.cluster.reap_after = reloaded_config.cluster.reap_after;
         self.cluster.background_percent = reloaded_config.cluster.background_percent;
+        self.cluster.transfer_rate = reloaded_config.cluster.transfer_rate;
         self.serving.stop_delay = reloaded_config.serving.stop_delay;
         self.reconcilers = reloaded_config.reconcilers;
         self.tables = reloaded_config.tables;

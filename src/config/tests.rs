@@ -155,6 +155,8 @@ fn invalid_values_report_key_and_line() {
             "cluster.background_percent",
             "range 1 to 100 percent",
         ),
+        ("[cluster]\ntransfer_rate = 100", 2, "cluster.transfer_rate", "or 0 for no limit"),
+        ("[cluster]\ntransfer_rate = '50MB/s'", 2, "cluster.transfer_rate", "not a size"),
         ("[cluster]\nreplicas = 0", 2, "cluster.replicas", "range 1 to"),
         ("[tables.t]\nn = 3\nr = 4", 3, "tables.t.r", "n is 3"),
         ("[tables.t]\nw = 4", 2, "tables.t.w", "n is 3"),

@@ -17,6 +17,7 @@ pub fn repair_settings(config: &Config) -> RepairSettings {
         anti_entropy_interval_ms: config.cluster.exchange_interval.as_millis() as u64,
         tombstone_grace_ms: config.cluster.reap_after.as_millis() as u64,
         background_percent: config.cluster.background_percent,
+        transfer_bytes_per_second: config.cluster.transfer_rate,
     }
 }
 

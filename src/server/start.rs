@@ -20,7 +20,7 @@ use kinfold_node::metrics::Metrics;
 use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
-use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_protocol::machine::{CURSORS_RECORD, MEMBERSHIP_RECORD, Machine};
 use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -315,6 +315,9 @@ async fn load_raft_state(
     let task = tokio::task::spawn_blocking(move || {
         let state =
             store.load_strict_state().context("failed to load the state of strict tables")?;
+        // Without the cursors, background work only starts over.
+        let cursors = store.read_metadata(CURSORS_RECORD).ok().flatten();
+        machine.load_cursors(&cursors.unwrap_or_default());
         let effects = machine.load_raft_state(state);
         anyhow::Ok((machine, effects))
     });

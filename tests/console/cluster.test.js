@@ -59,11 +59,14 @@ test('a failing job is shown with its progress and its error as text', async () 
     remaining_seconds: 7200,
     last_error: '<b>full</b>',
   };
-  const json = { jobs: [job], unreachable_nodes: ['c'], outdated_nodes: [] };
+  const progress = { done: 2 ** 30, total: 2 ** 32, unit: 'bytes' };
+  const rebuild = { ...job, name: 'rebuild', state: 'running', progress, last_error: null };
+  const json = { jobs: [job, rebuild], unreachable_nodes: ['c'], outdated_nodes: [] };
   await page.route('**/v1/jobs', (route) => route.fulfill({ json }));
   await page.getByText('No report from c.').waitFor();
   const row = await page.getByRole('row', { name: 'index_backfill' }).textContent();
   assert.match(row, /failing for 1 min33%2 h<b>full<\/b>$/u);
+  await page.getByRole('cell', { name: '25%: 1.0 GiB done, 3.0 GiB left' }).waitFor();
   await check();
 });
 

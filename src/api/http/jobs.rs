@@ -5,6 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use kinfold_cluster::access::Action;
 use kinfold_node::Node;
+use kinfold_protocol::jobs::REBUILD_JOB;
 use serde_json::{Value, json};
 
 use crate::access::RequiredPermission;
@@ -57,7 +58,10 @@ impl Endpoint {
         "steps": {"type": "integer", "description": "Batches completed on this node."},
         "progress": {
           "type": ["object", "null"],
-          "properties": {"done": {"type": "integer"}, "total": {"type": "integer"}}
+          "properties": {
+            "done": {"type": "integer"}, "total": {"type": "integer"},
+            "unit": {"const": "bytes", "description": "Set for a rebuild, whose total is an estimate."}
+          }
         },
         "remaining_seconds": {"type": ["integer", "null"], "description": "An estimate."},
         "stalled_seconds": {"type": "integer", "description": "Time without progress."},
@@ -82,6 +86,9 @@ async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let jobs = jobs.iter().map(|(node, job)| {
         let mut document = json!(job);
         document["node"] = json!(node);
+        if job.name == REBUILD_JOB {
+            document["progress"]["unit"] = json!("bytes");
+        }
         document
     });
     let document = json!({

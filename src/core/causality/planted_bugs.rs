@@ -72,6 +72,10 @@ pub enum PlantedBug {
     /// Planted bug: a node deletes a row that belongs on other nodes before those nodes have
     /// acknowledged receiving the row.
     MisplacedRowDroppedEarly,
+    /// Planted bug: a handoff trusts a primary's matching Merkle root although rows have arrived since.
+    HandoffTrustsStaleRoot,
+    /// Planted bug: an interrupted pull of a partition starts again at its first key.
+    PullStartsOver,
     /// Planted bug: a node reports its rebuild as complete without transferring data.
     RebuildSkipped,
     /// Planted bug: a rebuild is planned once, for the tables that the node knows at that moment.

@@ -21,8 +21,8 @@
 //!
 //! Guarantees: after a complete session, each side has everything that the other had at the start.
 //! Equal partitions cost only a root comparison. A session has one bounded request in flight, is
-//! rate limited, and fails on a timeout. No state outlives a session; the next one finds the
-//! remaining differences.
+//! rate limited, and fails on a timeout. Only the cursor of a pull outlives a session; the next one
+//! finds the remaining differences.
 
 mod leaf_pages;
 mod session;
@@ -37,6 +37,7 @@ use crate::format;
 use crate::machine::{Machine, io};
 use crate::message::{MessageId, Rejection};
 use crate::repair::anti_entropy_rounds::SessionId;
+use crate::repair::pulls::TreeId;
 use crate::rpc::PeerRpc;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 pub use leaf_pages::LeafPage;
@@ -53,9 +54,6 @@ pub const MAX_LEVEL: u32 = 7;
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Maximum rows per message.
 pub const MAX_BATCH_ROWS: usize = 512;
-/// Approximate bandwidth limit of one anti-entropy session. `MAX_SESSIONS` concurrent sessions use
-/// 256 Mbit/s in total, which leaves most disk bandwidth to clients.
-pub const SESSION_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Time after which a missing response fails the session.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
 
@@ -72,6 +70,11 @@ impl SyncTarget {
     /// Creates the target for syncing one Merkle tree with `peer`.
     pub fn new(peer: NodeId, partition: Partition, replication_factor: ReplicationFactor) -> Self {
         SyncTarget { peer, partition, replication_factor }
+    }
+
+    /// Returns the local tree that is synced.
+    pub(crate) fn tree(self) -> TreeId {
+        (self.partition, self.replication_factor)
     }
 }
 
@@ -99,7 +102,7 @@ pub enum RootComparison {
     Differs {
         items: u64,
     },
-    /// The responder has not built its Merkle tree yet.
+    /// The responder has not built its Merkle tree yet, or is copying the tree's rows from a peer.
     Unknown,
 }
 
@@ -314,7 +317,9 @@ impl PeerRpc for AntiEntropyRequest {
             handoff.is_handing_off(partition) || cutoff_ms.is_some_and(has_older_work)
         };
         let trees = &machine.tree_loader.trees;
-        machine.peer_requests.on_request(io!(machine), trees, sender, self, has_pending_work);
+        let pulled_trees = || anti_entropy.pulled_trees(trees);
+        let io = io!(machine);
+        machine.peer_requests.on_request(io, trees, sender, self, has_pending_work, pulled_trees);
     }
 
     fn on_response(

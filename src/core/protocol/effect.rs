@@ -278,6 +278,8 @@ pub enum StoreRequest {
     /// Applies a mutation with [`crate::replica::apply`]. If it succeeds, the same transaction
     /// stores a hint for each node in `hints`.
     Update { partition: Partition, key: ItemKey, mutation: Mutation, hints: Vec<NodeId> },
+    /// Like `Update` without hints, for many rows. A row that fails does not affect the others.
+    UpdateMany { partition: Partition, rows: Vec<(ItemKey, Mutation)> },
     /// Stores hints for an existing item.
     AddHints { partition: Partition, key: ItemKey, hints: Vec<NodeId> },
     /// Reads up to `limit` hints for `target`, oldest first, with their rows.
@@ -380,6 +382,8 @@ pub enum StoreReply {
     /// The mutation's outcome and the resulting Merkle leaf change. The leaf change is `None` if
     /// the row's state hash is unchanged.
     Updated(MutationOutcome, Option<LeafChange>),
+    /// The reply to `UpdateMany`: the Merkle leaf changes, and the error of the first row that failed.
+    UpdatedMany(Vec<LeafChange>, Option<StoreError>),
     Hints(Vec<Hint>),
     HintCounts(Vec<(NodeId, u64)>),
     /// A count. For `CountPartitionHints`, the number of hints. For `ExpireIdempotencyKeys`, the

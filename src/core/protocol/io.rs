@@ -22,9 +22,7 @@ use crate::anti_entropy::{RootComparison, SyncTarget};
 use crate::changes::LogSyncPoint;
 use crate::cluster::ClusterView;
 use crate::counters::Counters;
-use crate::effect::{
-    DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError, StoreRequest, StoreResult,
-};
+use crate::effect::{DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError, StoreRequest};
 use crate::hint::DeliveredHint;
 use crate::item::PendingRequestId;
 use crate::message::{Message, MessageId, Rejection, Response};
@@ -97,8 +95,10 @@ pub(super) enum Job {
     ReadDueRows(DueKind),
     /// Reads leaves or rows for an anti-entropy session.
     Session(SessionId),
-    /// Stores a row received from a peer.
-    IngestRow(RowSource),
+    /// Stores the batch of rows with this id, which were received from a peer.
+    IngestRows(u64),
+    /// Saves the positions of background work.
+    SaveCursors,
     /// Reads rows or leaves to serve a peer's request.
     ServePeerRequest(u64),
     /// A store request for transferring rows that belong on other nodes. Holds an id that matches
@@ -150,8 +150,8 @@ pub(super) enum InternalEvent {
     IngestRows(RowSource, Partition, Vec<(ItemKey, SiblingSet)>),
     /// The queued rows from this source are no longer needed.
     CancelIngest(RowSource),
-    /// The result of storing a row that a peer sent.
-    RowIngested(RowSource, StoreResult),
+    /// This many rows that a peer sent are stored, unless there is an error.
+    RowsIngested(RowSource, usize, Option<StoreError>),
     /// Requests a high-priority comparison of these Merkle trees with the peer's, to rebuild this
     /// node's replicas.
     CompareTrees(NodeId, Vec<(Partition, ReplicationFactor)>),

@@ -13,6 +13,9 @@ use crate::rpc::PeerRpc;
 /// Maximum number of jobs that one node reports, which bounds a message to about a megabyte.
 pub const MAX_REPORTED_JOBS: usize = 1_000;
 
+/// Name of the job that stands for the copying of replicas to a node. Its progress is in bytes.
+pub const REBUILD_JOB: &str = "rebuild";
+
 /// Requests the status of the jobs that a node runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct JobsRequest;

@@ -57,6 +57,8 @@ use crate::repair::idempotency_expiry::IdempotencyKeyExpiry;
 use crate::repair::ingest::{IngestQueue, RowSource};
 use crate::repair::misplaced::{self, MisplacedHandoff};
 use crate::repair::rebuild::{Rebuild, RebuildProgress, RebuildStage};
+use crate::repair::rebuild_meter::RebuildMeter;
+use crate::repair::saved_cursors::{CursorWriter, Cursors};
 use crate::repair::scrub::Scrubber;
 use crate::repair::tombstone_gc::TombstoneGc;
 use crate::repair::tree_loader::TreeLoader;
@@ -71,7 +73,13 @@ pub use crate::counters::{Counters, MetricKind};
 pub use crate::io::RandomSource;
 pub use crate::item::rendering::{merged_content_type, module_siblings};
 pub use crate::repair::rebuild::TransferProgress;
-pub use crate::repair::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+pub use crate::repair::saved_cursors::CURSORS_RECORD;
+pub use crate::repair::{
+    DEFAULT_BACKGROUND_PERCENT, DEFAULT_TRANSFER_BYTES_PER_SECOND, RepairSettings,
+};
+
+/// Interval at which the progress of background work is measured and saved.
+const PROGRESS_INTERVAL_MS: u64 = 1_000;
 
 /// Builds the `Io` context that is passed to a component. Borrows only the node state and the
 /// cluster view, so that the component can be borrowed mutably too.
@@ -97,6 +105,9 @@ pub struct Machine {
     dropped_tables: DroppedTables,
     pub(super) anti_entropy: AntiEntropy,
     rebuild: Rebuild,
+    rebuild_meter: RebuildMeter,
+    cursor_writer: CursorWriter,
+    next_progress_ms: u64,
     pub(super) ingest: IngestQueue,
     pub(super) misplaced_handoff: MisplacedHandoff,
     pub(super) tombstone_gc: TombstoneGc,
@@ -150,6 +161,9 @@ impl Machine {
             dropped_tables: DroppedTables::default(),
             anti_entropy: AntiEntropy::default(),
             rebuild: Rebuild::default(),
+            rebuild_meter: RebuildMeter::default(),
+            cursor_writer: CursorWriter::default(),
+            next_progress_ms: 0,
             ingest: IngestQueue::default(),
             misplaced_handoff: MisplacedHandoff::default(),
             tombstone_gc: TombstoneGc::default(),
@@ -334,6 +348,24 @@ impl Machine {
         self.try_finish_decommission();
         self.strict.tick(io!(self));
         self.coordinator.tick(io!(self));
+        if now_ms >= self.next_progress_ms {
+            self.next_progress_ms = now_ms + PROGRESS_INTERVAL_MS;
+            self.record_progress(now_ms);
+        }
+    }
+
+    /// Updates the status of a rebuild, and saves the positions of background work.
+    fn record_progress(&mut self, now_ms: u64) {
+        let (pulls, strict) = (&mut self.anti_entropy.pulls, &mut self.strict);
+        pulls.remove_obsolete(&self.cluster);
+        let received_bytes = pulls.received_bytes + strict.snapshot_bytes_received();
+        self.rebuild_meter.update(now_ms, received_bytes, || {
+            let eventual_bytes = pulls.remaining_bytes(&self.tree_loader.trees);
+            let parts = eventual_bytes.into_iter().chain(strict.remaining_snapshot_bytes());
+            parts.reduce(u64::saturating_add)
+        });
+        let cursors = Cursors { pulls: pulls.to_saved(), strict_checks: strict.check_cursors() };
+        self.cursor_writer.save(io!(self), cursors);
     }
 
     /// Dispatches queued internal events until none remain.
@@ -364,12 +396,17 @@ impl Machine {
                 self.ingest.enqueue(io!(self), source, partition, rows);
             }
             InternalEvent::CancelIngest(source) => self.ingest.discard_from(source),
-            InternalEvent::RowIngested(RowSource::Session(id), store_outcome) => {
-                let store_outcome = store_outcome.is_ok();
-                self.anti_entropy.on_row_ingested(io!(self), trees, id, store_outcome);
+            InternalEvent::RowsIngested(RowSource::Session(id), row_count, error) => {
+                self.anti_entropy.on_rows_ingested(
+                    io!(self),
+                    trees,
+                    id,
+                    row_count,
+                    error.is_none(),
+                );
             }
-            InternalEvent::RowIngested(RowSource::PeerRequest(request_id), store_outcome) => {
-                self.peer_requests.on_row_ingested(io!(self), request_id, store_outcome);
+            InternalEvent::RowsIngested(RowSource::PeerRequest(request_id), row_count, error) => {
+                self.peer_requests.on_rows_ingested(io!(self), request_id, row_count, error);
             }
             InternalEvent::CompareTrees(peer, tree_ids) => {
                 self.anti_entropy.send_roots(io!(self), trees, peer, &tree_ids, true);

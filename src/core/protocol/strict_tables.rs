@@ -11,6 +11,7 @@
 pub mod conversions;
 pub mod derivations;
 mod operations;
+mod page_reads;
 pub mod system_tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,16 +25,19 @@ use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::groups::{
-    Effect as GroupEffect, Event, GroupMetrics, Message as GroupMessage, RaftGroups, Topology,
-    UnderReplicated,
+    CheckCursors, Effect as GroupEffect, Event, GroupMetrics, Message as GroupMessage, RaftGroups,
+    Topology, UnderReplicated,
 };
 use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
 use kinfold_strict::standby::timeline::Timeline;
-use kinfold_strict::storage::{StorageError, StorageResult, StoredNode, StrictStoreReply};
+use kinfold_strict::storage::{
+    StorageError, StorageResult, StoredNode, StrictStoreReply, StrictStoreRequest,
+};
 use kinfold_strict::validation::{ValidationResult, WriteRules};
 
+use self::page_reads::{PageRead, PageReads};
 use self::system_tables::SystemTable;
 use crate::effect::{
     Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
@@ -100,6 +104,11 @@ pub(super) struct StrictTables {
     pending_requests: PendingMap<u64, bool>,
     /// The validations that await a module, by the Raft groups' job id. Bounded by the sandbox's queue.
     validations: BTreeMap<u64, Box<ModuleChecks>>,
+    page_reads: PageReads,
+    /// The bytes of all snapshot pages that this node has received since startup.
+    snapshot_bytes_received: u64,
+    /// The positions of the background checks at startup.
+    saved_check_cursors: CheckCursors,
     /// Buffer for the Raft groups' effects, reused to avoid allocation. Empty between calls.
     effects: Vec<GroupEffect>,
 }
@@ -112,6 +121,27 @@ impl StrictTables {
         self.persisted_state = Some(persisted_state);
         self.is_loaded_from_disk = has_raft_state;
         if has_raft_state { self.start_groups(io) } else { self.on_tables_changed(io) }
+    }
+
+    /// Sets the positions at which the scrub and the replica audit start.
+    pub fn resume_checks(&mut self, cursors: CheckCursors) {
+        self.saved_check_cursors = cursors;
+    }
+
+    /// Returns the current positions of the scrub and the replica audit.
+    pub fn check_cursors(&self) -> CheckCursors {
+        let groups = self.groups.as_deref();
+        groups.map_or_else(|| self.saved_check_cursors.clone(), RaftGroups::check_cursors)
+    }
+
+    /// Returns the bytes of all snapshot pages that this node has received since startup.
+    pub fn snapshot_bytes_received(&self) -> u64 {
+        self.snapshot_bytes_received
+    }
+
+    /// See [`RaftGroups::remaining_snapshot_bytes`].
+    pub fn remaining_snapshot_bytes(&mut self) -> Option<u64> {
+        self.groups.as_mut()?.remaining_snapshot_bytes()
     }
 
     /// Starts the Raft groups when the first strict table appears, and updates their index and
@@ -189,7 +219,8 @@ impl StrictTables {
         let persisted_state = self.persisted_state.take().unwrap_or_default();
         let mut rng = Rng((io.rng)());
         let rng = move || rng.next_u64();
-        let groups = RaftGroups::new(io.me, persisted_state, io.now, Box::new(rng));
+        let mut groups = RaftGroups::new(io.me, persisted_state, io.now, Box::new(rng));
+        groups.resume_checks(self.saved_check_cursors.clone());
         self.groups = Some(Box::new(groups));
         let cluster = io.cluster;
         let members = cluster.membership.members().map(|member| member.node);
@@ -251,11 +282,12 @@ impl StrictTables {
         }
     }
 
-    /// Executes the effects of one event. Returns the results of module calls that ended immediately.
+    /// Executes the effects of one event. Returns the results of requests that ended immediately.
     fn step_groups(&mut self, io: &mut Io<'_>, event: Event) -> Vec<Event> {
         let Some(groups) = &mut self.groups else {
             return Vec::new();
         };
+        groups.pause_snapshots_until(io.budget.received.ready_at_ms());
         groups.step(io.now, event, &mut self.effects);
         let mut output = Vec::new();
         let mut effects = std::mem::take(&mut self.effects);
@@ -265,6 +297,15 @@ impl StrictTables {
                     let id = MessageId(io.next_id());
                     let message = Box::new(message);
                     io.send(to, Message::Strict { id, message });
+                }
+                GroupEffect::Store {
+                    job,
+                    request: StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes },
+                } => {
+                    if !self.page_reads.submit(io, PageRead { job, group, from, max_bytes }) {
+                        let reply = Err(StorageError::Failed(StoreError::Overloaded.to_string()));
+                        output.push(Event::StoreReply { job, reply });
+                    }
                 }
                 GroupEffect::Store { job, request } => {
                     io.store(Job::Strict(job), StoreRequest::Strict(request));
@@ -291,6 +332,11 @@ impl StrictTables {
                 }
                 GroupEffect::Committed { group, entries } => {
                     io.effects.push(Effect::StrictEntriesCommitted { group, entries });
+                }
+                GroupEffect::SnapshotPageReceived { item_count, bytes } => {
+                    let now_ms = io.now.monotonic_ms;
+                    self.snapshot_bytes_received += bytes;
+                    io.budget.charge_received_rows(item_count, bytes, now_ms);
                 }
                 GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
             }
@@ -413,6 +459,7 @@ impl StrictTables {
             Err(StoreError::Full) => Err(StorageError::Full),
             Err(error) => Err(StorageError::Failed(error.to_string())),
         };
+        self.page_reads.on_reply(io, job_id, &reply);
         self.deliver_event(io, Event::StoreReply { job: job_id, reply });
     }
 
@@ -436,6 +483,7 @@ impl StrictTables {
     pub fn tick(&mut self, io: &mut Io<'_>) {
         self.check_readiness(io);
         self.update_topology(io);
+        self.page_reads.tick(io);
         let Some(groups) = &self.groups else {
             return;
         };

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::derived::ActiveDerivations;
 use crate::entry::{Change, DedupRecord, Entry, Index, Member, Membership, TableDrop, Term, Write};
 use crate::request::{
-    ChangeBatch, Item, RangeScan, RangeScanPage, Rejection, StrictRequestId, Version,
+    ChangeBatch, Item, RangeScan, RangeScanPage, Rejection, StrictRequestId, Version, size_bytes,
 };
 
 /// A member's current term and vote, which must survive restarts (thesis §3.8).
@@ -225,6 +225,16 @@ pub struct SnapshotPage {
     pub next: Option<SnapshotCursor>,
     /// No row in the page is newer than this log index.
     pub catch_up_index: Index,
+}
+
+impl SnapshotPage {
+    /// Returns the approximate size of the page's rows.
+    pub fn size_bytes(&self) -> u64 {
+        const RECORD_BYTES: usize = 50;
+        let item_bytes: usize = self.items.iter().map(|(key, item)| size_bytes(key, item)).sum();
+        let record_count = self.dedup_records.len() + self.change_records.len();
+        (item_bytes + record_count * RECORD_BYTES) as u64
+    }
 }
 
 /// Snapshot data that a [`Commit`] installs before its other changes.
@@ -436,6 +446,10 @@ pub enum StrictStoreReply {
     CorruptRows {
         keys: Vec<ItemKey>,
         resume_after: Option<ItemKey>,
+        /// The size of the keys and rows that were checked.
+        bytes_read: u64,
+        /// The size of the whole store, with all its groups.
+        store_bytes: u64,
     },
     /// The reply to any read that hit locally corrupt data which other replicas can supply.
     Unreadable(String),

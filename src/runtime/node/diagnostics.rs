@@ -10,7 +10,7 @@ use kinfold_causality::id::NodeId;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use kinfold_protocol::effect::{Address, RequestId};
-use kinfold_protocol::jobs::{JobStatus, JobsRequest};
+use kinfold_protocol::jobs::{JobStatus, JobsRequest, MAX_REPORTED_JOBS};
 use kinfold_protocol::message::{Message, MessageId};
 use tokio::sync::oneshot;
 
@@ -37,9 +37,11 @@ impl Node {
         assert!(self.job_source.set(source).is_ok(), "a node has one job runner");
     }
 
-    /// Returns the status of the jobs that run on this node.
+    /// Returns the status of the jobs that run on this node, including a rebuild of its replicas.
     pub fn local_jobs(&self) -> Vec<JobStatus> {
-        self.job_source.get().map(|source| source()).unwrap_or_default()
+        let rebuild = self.machine.lock().rebuild_status();
+        let jobs = self.job_source.get().into_iter().flat_map(|source| source());
+        rebuild.into_iter().chain(jobs).take(MAX_REPORTED_JOBS).collect()
     }
 
     /// Returns the jobs of all members with the name of their node, those that need attention first.

@@ -217,6 +217,11 @@ impl MemoryStoreState {
         let corruption_count = &mut self.stats.corrupt_rows;
         let contents = &mut self.contents;
         let request = match request {
+            StoreRequest::UpdateMany { partition, rows } if !self.disk_full => {
+                return Ok(StoreReply::updated_many(rows.into_iter().map(|(key, mutation)| {
+                    self.execute(StoreRequest::Update { partition, key, mutation, hints: vec![] })
+                })));
+            }
             StoreRequest::Strict(request) => {
                 if self.disk_full && StrictMemoryStore::is_write(&request) {
                     return Err(StoreError::Full);

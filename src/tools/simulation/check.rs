@@ -14,7 +14,7 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::DEFAULT_MAX_ACTORS;
-use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use crate::coverage::{Check, Exemption};
@@ -69,8 +69,8 @@ pub(super) fn wait_for_convergence(
     let repair_settings = sim.settings.repair;
     sim.set_repair_settings(RepairSettings {
         tombstone_grace_ms: 1 << 40,
-        background_percent: DEFAULT_BACKGROUND_PERCENT,
-        ..repair_settings
+        anti_entropy_interval_ms: repair_settings.anti_entropy_interval_ms,
+        ..RepairSettings::default()
     });
     let converged = sim.run_until(CONVERGENCE_TIMEOUT_MS, |sim| {
         sim.is_stable() && sim.divergence_reason().is_none()

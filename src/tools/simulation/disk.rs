@@ -178,6 +178,7 @@ impl SimDisk {
     fn file_of(request: &StoreRequest) -> u32 {
         match request {
             StoreRequest::Update { partition, .. }
+            | StoreRequest::UpdateMany { partition, .. }
             | StoreRequest::AddHints { partition, .. }
             | StoreRequest::DeleteRows { partition, .. }
             | StoreRequest::DeleteCorruptRows { partition, .. }
@@ -381,6 +382,12 @@ impl Simulation {
         {
             let incarnation = self.nodes[node].disk.store.incarnation();
             self.audit.record_log_start(incarnation, retention.now_us);
+        }
+        if let StoreRequest::UpdateMany { partition, rows } = request {
+            return Ok(StoreReply::updated_many(rows.into_iter().map(|(key, mutation)| {
+                let request = StoreRequest::Update { partition, key, mutation, hints: Vec::new() };
+                self.execute_write(node, request)
+            })));
         }
         let StoreRequest::Update { partition, key, mutation, .. } = &request else {
             return self.nodes[node].disk.execute(request);

@@ -92,7 +92,7 @@ use kinfold_protocol::changes::ChangeFeedPage;
 use kinfold_protocol::effect::{
     Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreRequest,
 };
-use kinfold_protocol::machine::{Machine, PublishError};
+use kinfold_protocol::machine::{CURSORS_RECORD, Machine, PublishError};
 use kinfold_protocol::message::{ItemRequest, Rejection, Response};
 use kinfold_store::Store;
 use kinfold_strict::request::Response as StrictResponse;
@@ -394,6 +394,9 @@ impl Simulation {
             Box::new(move || rng.next_u64()),
         );
         machine.set_repair_settings(self.settings.repair);
+        let cursors =
+            sim_node.disk.store.read_metadata(CURSORS_RECORD).expect("memory is readable");
+        machine.load_cursors(&cursors.unwrap_or_default());
         let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
         effects.extend(machine.load_raft_state(strict_state));
         if self.declares_tables(node) {
@@ -555,5 +558,6 @@ mod tests {
     mod rebuild;
     mod repair;
     mod transcripts;
+    mod transfers;
     mod zones;
 }

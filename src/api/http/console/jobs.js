@@ -3,13 +3,13 @@
  */
 import { fetchJson } from './api.js';
 import { h, statusBadge, table } from './dom.js';
-import { formatInterval, renderText } from './text.js';
+import { formatBytes, formatInterval, renderText } from './text.js';
 import { section } from './ui.js';
 
 /**
  * @typedef {{ name: string, subject: string, node: string, state: string, stalled_seconds: number,
- *   progress: { done: number, total: number } | null, remaining_seconds: number | null,
- *   last_error: string | null }} Job
+ *   progress: { done: number, total: number, unit?: string } | null,
+ *   remaining_seconds: number | null, last_error: string | null }} Job
  */
 
 const COLUMNS = ['Job', 'Subject', 'Node', 'State', 'Progress', 'Remaining', 'Last error'];
@@ -19,6 +19,15 @@ function renderState({ state, stalled_seconds: seconds }) {
   if (state === 'running') return statusBadge('good', state);
   const text = `${state} for ${formatInterval(seconds * 1000)}`;
   return statusBadge(state === 'failing' ? 'bad' : 'warn', text);
+}
+
+/** @param {Job} job */
+function renderProgress({ progress }) {
+  if (!progress) return '–';
+  const { done, total, unit } = progress;
+  const percent = `${Math.floor((100 * done) / total)}%`;
+  if (unit !== 'bytes') return percent;
+  return `${percent}: ${formatBytes(done)} done, ${formatBytes(total - done)} left`;
 }
 
 /** @param {AbortSignal} signal */
@@ -31,7 +40,7 @@ export async function renderJobs(signal) {
     renderText(job.subject),
     job.node,
     renderState(job),
-    job.progress ? `${Math.floor((100 * job.progress.done) / job.progress.total)}%` : '–',
+    renderProgress(job),
     job.remaining_seconds === null ? '–' : formatInterval(job.remaining_seconds * 1000),
     renderText(job.last_error ?? '–'),
   ]);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle::{FANOUT, MerkleHash};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
@@ -13,17 +13,13 @@ use kinfold_causality::siblings::SiblingSet;
 
 use super::{
     AntiEntropyRequest, AntiEntropyResponse, LeafPage, MAX_BATCH_BYTES, MAX_BRANCHES_PER_MESSAGE,
-    MAX_LEAVES_PER_MESSAGE, MAX_LEVEL, RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, SyncTarget,
-    estimate_rows_bytes,
+    MAX_LEAVES_PER_MESSAGE, MAX_LEVEL, RESPONSE_TIMEOUT_MS, SyncTarget, estimate_rows_bytes,
 };
 use crate::effect::StoreRequest;
-use crate::trees::{MerkleTrees, ReplicationFactor};
+use crate::trees::MerkleTrees;
 
-/// A replica pulls the entire partition if the peer's item count exceeds the local count by more
-/// than this factor.
-const FULL_PULL_RATIO: u64 = 2;
-/// Below this many items, descending the Merkle tree costs no more than a full pull.
-const FULL_PULL_MIN_ITEMS: usize = 64;
+/// The delay before a pull asks an overloaded peer again.
+const OVERLOAD_DELAY_MS: u64 = 200;
 /// Buckets are split until a page of leaves holds this many on average: eight items per bucket.
 /// Reading that many rows costs about as much as another split.
 const MIN_BUCKETS_PER_PAGE: u64 = 64;
@@ -123,6 +119,10 @@ pub struct AntiEntropySession {
     width: u32,
     /// The key up to which the buckets have been compared.
     compared_through: Option<ItemKey>,
+    /// Whether the session is still copying the peer's rows in key order.
+    is_pulling: bool,
+    /// The key up to which those rows are stored.
+    pulled_through: Option<ItemKey>,
     /// Set if the peer runs a release that cannot continue after a key.
     unpaged: Option<UnpagedComparison>,
     started_ms: u64,
@@ -132,7 +132,8 @@ pub struct AntiEntropySession {
     pub rows_received: u64,
     pub rows_sent: u64,
     pub bytes_transferred: u64,
-    bytes_since_pause: u64,
+    /// No further rows are transferred before this time.
+    paused_until_ms: u64,
 }
 
 impl AntiEntropySession {
@@ -141,14 +142,10 @@ impl AntiEntropySession {
     pub fn new(target: SyncTarget, trees: &MerkleTrees, peer_item_count: u64, now_ms: u64) -> Self {
         let local_item_count =
             trees.root(target.partition, target.replication_factor).map_or(0, |(_, items)| items);
-        let needs_full_pull = peer_item_count > Limit::TransferRows.or(FULL_PULL_MIN_ITEMS) as u64
-            && local_item_count < peer_item_count / FULL_PULL_RATIO;
-        let first_step =
-            if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Compare };
         AntiEntropySession {
             target,
             item_count: local_item_count.max(peer_item_count).max(1),
-            stage: SessionStage::Ready(first_step),
+            stage: SessionStage::Ready(NextStep::Compare),
             branches: [(0, 0)].into(),
             settle_ms: None,
             suspect_buckets: None,
@@ -156,14 +153,47 @@ impl AntiEntropySession {
             buckets: Vec::new(),
             width: trees.width(),
             compared_through: None,
+            is_pulling: false,
+            pulled_through: None,
             unpaged: None,
             started_ms: now_ms,
             deadline_ms: now_ms,
             rows_received: 0,
             rows_sent: 0,
             bytes_transferred: 0,
-            bytes_since_pause: 0,
+            paused_until_ms: 0,
         }
+    }
+
+    /// Makes a new session copy the peer's rows after this key before it compares the trees.
+    pub fn pull_first(&mut self, after: Option<ItemKey>) {
+        (self.is_pulling, self.pulled_through) = (true, after.clone());
+        self.stage = SessionStage::Ready(NextStep::Pull { after });
+    }
+
+    /// Returns whether the session has yet to finish [`AntiEntropySession::pull_first`].
+    pub fn is_pulling(&self) -> bool {
+        self.is_pulling
+    }
+
+    /// Returns the key up to which the pulled rows are stored.
+    pub fn pulled_through(&self) -> Option<&ItemKey> {
+        self.pulled_through.as_ref()
+    }
+
+    /// Delays the session's next transfer of rows, for the node's rate limit.
+    pub fn pause_until(&mut self, ready_at_ms: u64) {
+        self.paused_until_ms = ready_at_ms;
+    }
+
+    /// Handles a peer's rejection for overload. A pull tries again, and any other session fails.
+    pub fn on_overloaded(&mut self, now_ms: u64) -> SessionAction {
+        if self.stage != SessionStage::PullingRows {
+            return self.fail();
+        }
+        self.stage = SessionStage::Ready(NextStep::Pull { after: self.pulled_through.clone() });
+        self.deadline_ms = now_ms + OVERLOAD_DELAY_MS;
+        SessionAction::Throttle
     }
 
     /// Restricts a new session to the requests that releases before 0.5 understand.
@@ -212,11 +242,13 @@ impl AntiEntropySession {
     }
 
     fn run_step(&mut self, next_step: NextStep, trees: &MerkleTrees, now_ms: u64) -> SessionAction {
-        // Rate limit: pause in proportion to the bytes transferred.
-        let pause_ms = self.bytes_since_pause * 1000 / SESSION_BYTES_PER_SECOND;
-        if pause_ms > 0 {
-            self.bytes_since_pause = 0;
-            self.deadline_ms = now_ms + pause_ms;
+        match &next_step {
+            NextStep::Pull { after } => self.pulled_through.clone_from(after),
+            NextStep::Compare | NextStep::Push { .. } => self.is_pulling = false,
+        }
+        if now_ms < self.paused_until_ms {
+            // Check again on the next tick, because the limit may be raised meanwhile.
+            self.deadline_ms = now_ms + 1;
             self.stage = SessionStage::Ready(next_step);
             return SessionAction::Throttle;
         }
@@ -303,7 +335,8 @@ impl AntiEntropySession {
 
         if self.unpaged.is_none() && buckets_per_page < MIN_BUCKETS_PER_PAGE && level < MAX_LEVEL {
             let buckets = take(Limit::BranchesPerMessage.or(MAX_BRANCHES_PER_MESSAGE));
-            let Some(bucket_set) = trees.bucket_set(self.tree_id(), width, buckets.clone()) else {
+            let Some(bucket_set) = trees.bucket_set(self.target.tree(), width, buckets.clone())
+            else {
                 return self.fail();
             };
             self.stage = SessionStage::ReadingChildHashes { level, buckets };
@@ -313,10 +346,6 @@ impl AntiEntropySession {
         let count = if self.unpaged.is_some() { usize::MAX } else { buckets_per_page as usize / 2 };
         (self.buckets, self.width, self.compared_through) = (take(count.max(1)), width, None);
         self.read_next_page(trees)
-    }
-
-    fn tree_id(&self) -> (Partition, ReplicationFactor) {
-        (self.target.partition, self.target.replication_factor)
     }
 
     /// Sends the hashes of the split buckets to the peer. Returns `None` if none were expected.
@@ -331,7 +360,7 @@ impl AntiEntropySession {
         let (level, nodes) = (*level, buckets.drain(..).zip(hashes).collect());
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
         self.stage = SessionStage::ComparingBranches { level };
-        let (partition, class) = self.tree_id();
+        let (partition, class) = self.target.tree();
         let request = AntiEntropyRequest::CompareBranches { partition, class, level, nodes };
         Some(SessionAction::SendRequest(request))
     }
@@ -344,7 +373,7 @@ impl AntiEntropySession {
 
     fn read_next_page(&mut self, trees: &MerkleTrees) -> SessionAction {
         let buckets = self.current_buckets().to_vec();
-        let Some(buckets) = trees.bucket_set(self.tree_id(), self.width, buckets) else {
+        let Some(buckets) = trees.bucket_set(self.target.tree(), self.width, buckets) else {
             return self.fail();
         };
         self.stage = SessionStage::ReadingLeaves;
@@ -463,9 +492,7 @@ impl AntiEntropySession {
     }
 
     fn record_transfer(&mut self, rows: &[(ItemKey, SiblingSet)]) {
-        let bytes = estimate_rows_bytes(rows);
-        self.bytes_transferred += bytes;
-        self.bytes_since_pause += bytes;
+        self.bytes_transferred += estimate_rows_bytes(rows);
     }
 
     /// Continues once the received rows are stored. Returns `None` if none were being stored.

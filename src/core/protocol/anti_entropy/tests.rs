@@ -16,6 +16,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::effect::{LeafBatch, LeafChange, MerkleLeaf, StoreRequest};
 use crate::message::{Message, MessageId};
+use crate::repair::pulls::Pulls;
 use crate::rpc::{self, PeerRequest};
 
 const PARTITION: Partition = Partition(0);
@@ -157,7 +158,6 @@ struct SessionOutcome {
     is_complete: bool,
     bytes_sent: usize,
     round_trips: u32,
-    throttled_ms: u64,
     leaves_read: usize,
 }
 
@@ -170,7 +170,7 @@ fn run_session(
 ) -> SessionOutcome {
     let (_, peer_item_count) =
         responder.trees.root(PARTITION, REPLICATION_FACTOR).expect("the tree is built");
-    let mut now_ms = 1_000;
+    let now_ms = 1_000;
     let peer = NodeId(2);
     let mut session = AntiEntropySession::new(
         SyncTarget::new(peer, PARTITION, REPLICATION_FACTOR),
@@ -178,14 +178,12 @@ fn run_session(
         peer_item_count,
         now_ms,
     );
+    if Pulls::default().is_needed(&initiator.trees, session.target.tree(), peer_item_count) {
+        session.pull_first(None);
+    }
     let mut action = session.on_tick(&initiator.trees, now_ms);
-    let mut outcome = SessionOutcome {
-        is_complete: false,
-        bytes_sent: 0,
-        round_trips: 0,
-        throttled_ms: 0,
-        leaves_read: 0,
-    };
+    let mut outcome =
+        SessionOutcome { is_complete: false, bytes_sent: 0, round_trips: 0, leaves_read: 0 };
     loop {
         action = match action.expect("a session always has something to do") {
             SessionAction::SendRequest(request) => {
@@ -223,17 +221,7 @@ fn run_session(
                 }
                 session.on_stored(&initiator.trees, now_ms)
             }
-            SessionAction::Throttle => {
-                now_ms += 1;
-                outcome.throttled_ms += 1;
-                let mut next_action = session.on_tick(&initiator.trees, now_ms);
-                while next_action.is_none() {
-                    now_ms += 1;
-                    outcome.throttled_ms += 1;
-                    next_action = session.on_tick(&initiator.trees, now_ms);
-                }
-                next_action
-            }
+            SessionAction::Throttle => panic!("the session has no rate limit"),
             SessionAction::End { complete: is_complete } => {
                 outcome.is_complete = is_complete;
                 return outcome;
@@ -331,7 +319,7 @@ fn only_buckets_that_differ_twice_are_read() {
 }
 
 #[test]
-fn empty_replica_pulls_all_rows_with_throttling() {
+fn empty_replica_pulls_all_rows() {
     let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
     for number in 0..3_000 {
         b.merge_row(&key(number), &sibling_set(1, u64::from(number) + 1, 9_000));
@@ -344,8 +332,24 @@ fn empty_replica_pulls_all_rows_with_throttling() {
         "{} rounds: expected 30 pulls and a final comparison",
         outcome.round_trips
     );
-    let min_transfer_seconds = 3_000 * 9_000 / SESSION_BYTES_PER_SECOND;
-    assert!(outcome.throttled_ms >= min_transfer_seconds * 1_000, "the transfer is throttled");
+}
+
+#[test]
+fn pull_waits_for_the_rate_limit_and_for_an_overloaded_peer() {
+    let trees = MerkleTrees::with_one_partition();
+    let target = SyncTarget::new(NodeId(2), PARTITION, REPLICATION_FACTOR);
+    let mut session = AntiEntropySession::new(target, &trees, 100, 0);
+    let (partition, class, after) = (PARTITION, REPLICATION_FACTOR, Some(key(7)));
+    session.pull_first(after.clone());
+    let request = AntiEntropyRequest::PullRows { partition, class, after };
+    let request = Some(SessionAction::SendRequest(request));
+
+    session.pause_until(50);
+    assert_eq!(session.on_tick(&trees, 49), Some(SessionAction::Throttle));
+    assert_eq!(session.on_tick(&trees, 50), request);
+    assert_eq!(session.on_overloaded(60), SessionAction::Throttle);
+    assert_eq!(session.on_tick(&trees, 70), None);
+    assert_eq!(session.on_tick(&trees, 1_000), request);
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! Constructors for common store requests.
+//! Constructors for common store requests and replies.
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::StoreRequest;
+use super::{StoreReply, StoreRequest, StoreResult};
 use crate::replica::Mutation;
 
 impl StoreRequest {
@@ -35,5 +35,20 @@ impl StoreRequest {
         hints: Vec<NodeId>,
     ) -> Self {
         StoreRequest::Update { partition, key, mutation: Mutation::Sync { set, max_actors }, hints }
+    }
+}
+
+impl StoreReply {
+    /// Builds the reply to `UpdateMany` from the result of an `Update` for each row.
+    pub fn updated_many(results: impl IntoIterator<Item = StoreResult>) -> Self {
+        let (mut changes, mut first_error) = (Vec::new(), None);
+        for result in results {
+            match result {
+                Ok(StoreReply::Updated(_, change)) => changes.extend(change),
+                Ok(other) => unreachable!("expected the reply to an update, got {other:?}"),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        StoreReply::UpdatedMany(changes, first_error)
     }
 }

@@ -8,7 +8,7 @@ use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_strict::storage::StrictStoreReply;
 
-use super::{DuePage, Hint, LeafChange, MerkleLeaf, ScrubReport, StoreReply, TreePage};
+use super::{DuePage, Hint, LeafChange, MerkleLeaf, ScrubReport, StoreError, StoreReply, TreePage};
 use crate::changes::{ChangeBatch, ChangeLogPosition};
 use crate::replica::{MutationOutcome, Row};
 use crate::scan::ScanResponse;
@@ -69,6 +69,7 @@ macro_rules! reply_payloads {
 reply_payloads! {
     Option<(Row, StateHash)> { StoreReply::Row(row) => row }
     MutationOutcome { StoreReply::Updated(outcome, _) => outcome }
+    Option<StoreError> { StoreReply::UpdatedMany(_, first_error) => first_error }
     Vec<Hint> { StoreReply::Hints(hints) => hints }
     u64 { StoreReply::Count(count) => count }
     LeafBatch { StoreReply::MerkleLeaves { leaves, done } => Self { leaves, done } }

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::cluster::{ReadinessError, primaries};
 use crate::format::record::{RecordError, read_membership};
+use crate::jobs::JobStatus;
 use crate::strict_tables::StrictStatusQuery;
 use crate::trees::MerkleTrees;
 
@@ -139,6 +140,12 @@ impl Machine {
         self.rebuild.transfers()
     }
 
+    /// Returns the bytes that a rebuild has copied to this node and has yet to copy, or `None` if no
+    /// rebuild is in progress.
+    pub fn rebuild_status(&self) -> Option<JobStatus> {
+        self.rebuild_meter.status().cloned()
+    }
+
     /// Returns the node's Merkle trees.
     pub fn trees(&self) -> &MerkleTrees {
         &self.tree_loader.trees
@@ -213,6 +220,7 @@ impl Machine {
     pub fn set_repair_settings(&mut self, repair_settings: RepairSettings) {
         self.node_state.repair_settings = repair_settings;
         self.node_state.budget.set_percent(repair_settings.background_percent);
+        self.node_state.budget.set_transfer_rate(repair_settings.transfer_bytes_per_second);
     }
 
     /// Restricts tombstone GC in the given tables to tombstones that every primary had before the
@@ -241,6 +249,14 @@ impl Machine {
     /// [`Machine::step`].
     pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
         self.cluster.membership.set_bootstrap_options(options);
+    }
+
+    /// Resumes background work from the stored [`CURSORS_RECORD`](super::CURSORS_RECORD). Must be
+    /// called before [`Machine::load_raft_state`].
+    pub fn load_cursors(&mut self, record: &[u8]) {
+        let cursors = self.cursor_writer.load(record);
+        self.anti_entropy.pulls.restore(cursors.pulls);
+        self.strict.resume_checks(cursors.strict_checks);
     }
 
     /// Loads the persisted Raft state. Must be called before the first [`Machine::step`].

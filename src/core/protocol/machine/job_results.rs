@@ -28,13 +28,12 @@ impl Machine {
                     self.on_leaf_change(change);
                 }
             }
-            Ok(_) => {}
-            Err(error) => {
-                self.node_state.counters.store_failures += 1;
-                if *error == StoreError::Full {
-                    self.node_state.disk_full_at_ms = Some(self.node_state.now.monotonic_ms);
-                }
+            Ok(StoreReply::UpdatedMany(changes, first_error)) => {
+                changes.iter().for_each(|change| self.on_leaf_change(change));
+                first_error.iter().for_each(|error| self.on_store_error(error));
             }
+            Ok(_) => {}
+            Err(error) => self.on_store_error(error),
         }
         match job {
             Job::CoordinatorRead(request_id) => self.coordinator.on_local_read(
@@ -108,7 +107,11 @@ impl Machine {
                     reply.map(StoreReply::into_payload),
                 );
             }
-            Job::IngestRow(source) => self.ingest.on_stored(io!(self), source, reply),
+            Job::IngestRows(batch_id) => {
+                let error = reply.map_or_else(Some, StoreReply::into_payload);
+                self.ingest.on_stored(io!(self), batch_id, error)
+            }
+            Job::SaveCursors => self.cursor_writer.on_written(),
             Job::ServePeerRequest(id) => self.peer_requests.on_store_reply(io!(self), id, reply),
             Job::ExpiryBatch(batch_id) => self.expired_items.on_rows(io!(self), batch_id, reply),
             Job::MisplacedHandoff(step_id) => {
@@ -142,12 +145,20 @@ impl Machine {
         }
     }
 
+    fn on_store_error(&mut self, error: &StoreError) {
+        self.node_state.counters.store_failures += 1;
+        if *error == StoreError::Full {
+            self.node_state.disk_full_at_ms = Some(self.node_state.now.monotonic_ms);
+        }
+    }
+
     fn on_leaf_change(&mut self, change: &LeafChange) {
         let table = change.key.table();
         self.tree_loader.trees.on_change(change, self.cluster.replication_factor_of(table));
         self.note_due_times(change.partition, table, change.due_times);
         if change.new_hash.is_some() {
             self.dropped_tables.on_row_stored(table);
+            self.misplaced_handoff.on_row_stored(change.partition);
         }
         if change.replaced_corrupt_row {
             self.node_state.counters.trees_corrected += 1;

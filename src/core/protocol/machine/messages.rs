@@ -109,7 +109,12 @@ impl Machine {
                     self.on_request_lost(id, true);
                 }
             }
-            Message::Strict { message, .. } => self.strict.on_message(io!(self), from, *message),
+            Message::Strict { message, .. } => {
+                if message.has_client_requests() {
+                    self.node_state.budget.on_request();
+                }
+                self.strict.on_message(io!(self), from, *message)
+            }
             Message::PeerRequest { .. } | Message::PeerResponse { .. } => {
                 self.on_rpc_message(from, message)
             }

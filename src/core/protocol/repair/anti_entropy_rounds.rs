@@ -3,7 +3,7 @@
 //!
 //! Guarantees: every partition shared with a live peer is compared once per interval, initiated by
 //! the node with the smaller id. The number of concurrent sessions is bounded, and sessions for a
-//! rebuild run first.
+//! rebuild run first. While a tree is pulled from one peer, no other session for it starts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,19 +11,27 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::limits::Limit;
 
 use super::ingest::RowSource;
+use super::pulls::{Pulls, TreeId};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     AntiEntropySession, LEAF_PAGES_MIN_VERSION, LeafPage, MerkleRoot, PartitionLogPositions,
-    RootComparison, SessionAction, SyncTarget, sync_points,
+    RootComparison, SessionAction, SyncTarget, estimate_rows_bytes, sync_points,
 };
 use crate::cluster::primaries;
 use crate::effect::{RowBatch, SessionRead, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
-use crate::message::MessageId;
+use crate::message::{MessageId, Rejection};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
-/// Maximum number of anti-entropy sessions that work at once, including those for a rebuild.
-pub const MAX_SESSIONS: usize = 4;
+/// Maximum number of anti-entropy sessions that compare trees at once.
+const MAX_SESSIONS: usize = 4;
+/// Maximum number of pulls at once. Each reads one row at a time from its source's disk, so it takes
+/// many of them to keep the local writer busy.
+const MAX_PULLS: usize = 16;
+/// Maximum number of pulls from one peer, which has this many threads for background reads.
+const MAX_PULLS_PER_PEER: usize = 8;
+/// The transfer rate that justifies another pull. With more, a low limit would be kept in long bursts.
+const BYTES_PER_SECOND_PER_PULL: u64 = 4 << 20;
 /// Maximum number of sessions including those that wait for differences to settle, which only hold
 /// a list of buckets.
 const MAX_OPEN_SESSIONS: usize = 256;
@@ -81,6 +89,7 @@ pub(crate) struct AntiEntropy {
     pending_comparisons: BTreeMap<MessageId, PendingRootComparison>,
     /// Consecutive failed sessions, for the trees that this node shares with a live peer.
     failure_counts: BTreeMap<SyncTarget, u32>,
+    pub pulls: Pulls,
 }
 
 impl AntiEntropy {
@@ -95,6 +104,31 @@ impl AntiEntropy {
         sessions.any(|session| {
             session.target.partition == partition && session.started_ms() <= cutoff_ms
         })
+    }
+
+    /// Returns the trees that are being pulled, or whose pull is queued. Peers must not push rows to
+    /// them, which would repeat the work more slowly.
+    pub fn pulled_trees(&self, trees: &MerkleTrees) -> BTreeSet<TreeId> {
+        let queued = self.session_queue.iter().filter(|queued| self.needs_pull(trees, queued));
+        let targets = queued.map(|queued| queued.target).chain(self.running_pulls());
+        targets.map(SyncTarget::tree).collect()
+    }
+
+    fn needs_pull(&self, trees: &MerkleTrees, queued: &QueuedSession) -> bool {
+        self.pulls.is_needed(trees, queued.target.tree(), queued.peer_item_count)
+    }
+
+    fn running_pulls(&self) -> impl Iterator<Item = SyncTarget> {
+        let sessions = self.sessions.values().map(|active_session| &active_session.session);
+        sessions.filter(|session| session.is_pulling()).map(|session| session.target)
+    }
+
+    /// Records that a tree has everything that a peer's tree had.
+    fn on_synced(&mut self, io: &Io<'_>, target: SyncTarget) {
+        self.failure_counts.remove(&target);
+        if io.cluster.membership.is_up_and_synced(target.peer) {
+            self.pulls.remove(target.tree());
+        }
     }
 
     /// Returns the number of partitions whose sessions with some peer keep failing.
@@ -252,18 +286,18 @@ impl AntiEntropy {
                 SyncTarget::new(pending_comparison.peer, partition, replication_factor);
             let outcome = match result {
                 RootComparison::Same => {
-                    self.failure_counts.remove(&sync_target);
+                    self.on_synced(io, sync_target);
                     Some(Some(pending_comparison.started_ms))
                 }
                 RootComparison::Unknown => Some(None),
-                RootComparison::Differs { items: peer_item_count } => self
-                    .enqueue_session(
-                        io,
-                        sync_target,
-                        peer_item_count,
-                        pending_comparison.for_rebuild,
-                    )
-                    .then_some(None),
+                RootComparison::Differs { items: peer_item_count } => {
+                    if self.pulls.is_needed(trees, sync_target.tree(), peer_item_count) {
+                        self.pulls.add(sync_target.tree(), peer_item_count);
+                    }
+                    let for_rebuild = pending_comparison.for_rebuild;
+                    self.enqueue_session(io, sync_target, peer_item_count, for_rebuild)
+                        .then_some(None)
+                }
             };
             if let Some(started_ms) = outcome.filter(|_| pending_comparison.for_rebuild) {
                 io.queue_event(InternalEvent::TreeSyncFinished(sync_target, started_ms));
@@ -325,7 +359,33 @@ impl AntiEntropy {
     // Anti-entropy sessions.
 
     fn working_session_count(&self) -> usize {
-        self.sessions.values().filter(|active| !active.session.is_settling()).count()
+        let sessions = self.sessions.values().map(|active_session| &active_session.session);
+        sessions.filter(|session| !session.is_settling() && !session.is_pulling()).count()
+    }
+
+    /// Dequeues the first session that may start now, if any.
+    fn take_startable(&mut self, io: &Io<'_>, trees: &MerkleTrees) -> Option<QueuedSession> {
+        if self.session_queue.is_empty() || self.sessions.len() >= MAX_OPEN_SESSIONS {
+            return None;
+        }
+        let pulls: Vec<SyncTarget> = self.running_pulls().collect();
+        let max_pulls = io.budget.received.bytes_per_second() / BYTES_PER_SECOND_PER_PULL;
+        let may_pull = (pulls.len() as u64) < max_pulls.clamp(1, MAX_PULLS as u64);
+        let may_compare = self.working_session_count() < MAX_SESSIONS;
+        if !may_pull && !may_compare {
+            return None;
+        }
+        let can_start = |queued: &QueuedSession| {
+            let pulls_from_peer = || pulls.iter().filter(|pull| pull.peer == queued.target.peer);
+            let has_slot = if self.needs_pull(trees, queued) {
+                may_pull && pulls_from_peer().count() < MAX_PULLS_PER_PEER
+            } else {
+                may_compare
+            };
+            has_slot && pulls.iter().all(|pull| pull.tree() != queued.target.tree())
+        };
+        let index = self.session_queue.iter().position(can_start)?;
+        self.session_queue.remove(index)
     }
 
     fn run_sessions(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
@@ -351,10 +411,8 @@ impl AntiEntropy {
                 action.inspect(|_| working_count += 1)
             });
         }
-        while self.sessions.len() < MAX_OPEN_SESSIONS
-            && self.working_session_count() < MAX_SESSIONS
-            && let Some(queued) = self.session_queue.pop_front()
-        {
+        while let Some(queued) = self.take_startable(io, trees) {
+            let needs_pull = self.needs_pull(trees, &queued);
             let QueuedSession { target: sync_target, peer_item_count, for_rebuild } = queued;
             if !io.cluster.is_up(sync_target.peer) {
                 io.queue_event(InternalEvent::TreeSyncFinished(sync_target, None));
@@ -362,6 +420,9 @@ impl AntiEntropy {
             }
             let session_id = SessionId(io.next_id());
             let mut session = AntiEntropySession::new(sync_target, trees, peer_item_count, now_ms);
+            if needs_pull {
+                session.pull_first(self.pulls.add(sync_target.tree(), peer_item_count));
+            }
             let peer = io.cluster.membership.member(sync_target.peer);
             if peer.is_some_and(|peer| peer.wire_version < LEAF_PAGES_MIN_VERSION) {
                 session.disable_paging();
@@ -390,13 +451,26 @@ impl AntiEntropy {
         let Some(active_session) = self.sessions.get_mut(&session_id) else {
             return;
         };
+        let was_pulling = active_session.session.is_pulling();
+        let send_at_ms = if was_pulling { 0 } else { io.budget.sent.ready_at_ms() };
+        active_session.session.pause_until(io.budget.received.ready_at_ms().max(send_at_ms));
         let Some(action) = transition(active_session) else {
             return;
         };
-        let SyncTarget { peer, partition, .. } = active_session.session.target;
+
+        let session = &active_session.session;
+        if session.is_pulling() {
+            self.pulls.advance(session.target.tree(), session.pulled_through());
+        } else if was_pulling {
+            self.pulls.remove(session.target.tree());
+        }
+        let (SyncTarget { peer, partition, .. }, now_ms) = (session.target, io.now.monotonic_ms);
         match action {
             SessionAction::Throttle => {}
             SessionAction::SendRequest(request) => {
+                if let AntiEntropyRequest::PushRows { rows, .. } = &request {
+                    io.budget.sent.charge(estimate_rows_bytes(rows), now_ms);
+                }
                 io.send_request(peer, AntiEntropyCaller::Session(session_id), request);
             }
             SessionAction::Store(mut request) => {
@@ -406,6 +480,9 @@ impl AntiEntropy {
                 io.store(Job::Session(session_id), request);
             }
             SessionAction::Apply(rows) => {
+                if was_pulling {
+                    self.pulls.count_page(rows.len(), estimate_rows_bytes(&rows));
+                }
                 active_session.writes_in_flight = rows.len();
                 io.queue_event(InternalEvent::IngestRows(
                     RowSource::Session(session_id),
@@ -425,7 +502,7 @@ impl AntiEntropy {
         io.counters.rows_sent += session.rows_sent;
         io.counters.anti_entropy_bytes += session.bytes_transferred;
         if succeeded {
-            self.failure_counts.remove(&session.target);
+            self.on_synced(io, session.target);
         } else {
             io.counters.sessions_failed += 1;
             let count = self.failure_counts.entry(session.target).or_default();
@@ -435,18 +512,20 @@ impl AntiEntropy {
         io.queue_event(InternalEvent::TreeSyncFinished(session.target, started_ms));
     }
 
-    /// Handles the result of storing one row that a session fetched.
-    pub fn on_row_ingested(
+    /// Handles the result of storing some of the rows that a session fetched.
+    pub fn on_rows_ingested(
         &mut self,
         io: &mut Io<'_>,
         trees: &MerkleTrees,
         id: SessionId,
+        row_count: usize,
         is_stored: bool,
     ) {
         let now_ms = io.now.monotonic_ms;
         self.with_session(io, id, |active_session| {
             active_session.has_failed_write |= !is_stored;
-            active_session.writes_in_flight = active_session.writes_in_flight.saturating_sub(1);
+            active_session.writes_in_flight =
+                active_session.writes_in_flight.saturating_sub(row_count);
             // Extend the session's deadline while its rows are queued for the local store.
             active_session.session.extend_deadline(now_ms);
             match active_session.has_failed_write {
@@ -485,7 +564,7 @@ impl AntiEntropy {
         });
     }
 
-    /// Passes a peer's response to its session. A rejection fails the session.
+    /// Passes a peer's response to its session. A rejection usually fails the session.
     pub fn on_response(
         &mut self,
         io: &mut Io<'_>,
@@ -496,6 +575,7 @@ impl AntiEntropy {
         let now_ms = io.now.monotonic_ms;
         self.with_session(io, id, |ActiveSession { session, .. }| match response {
             Ok(response) => session.on_response(response, trees, now_ms),
+            Err(Rejection::Overloaded) => Some(session.on_overloaded(now_ms)),
             Err(_) => Some(session.fail()),
         });
     }

@@ -8,8 +8,8 @@
 //! - Under client load, background work runs in small sequential steps. Each step is followed by a
 //!   delay proportional to its cost, so that the work gets its configured percentage of time.
 //! - A slow store gets longer delays, up to `MAX_COST_FACTOR` times as long, whatever the cause.
-//! - A node without client load is not throttled.
-//! - A step starts at least every `MAX_DELAY_MS` under any load, so repair always finishes.
+//! - A node without client load is limited only by its transfer rate.
+//! - Client load delays a step by at most `MAX_DELAY_MS`, so repair always finishes.
 //!
 //! The design follows PostgreSQL's cost-based vacuum delay, but measures time instead of counting
 //! pages.
@@ -18,6 +18,7 @@ use std::collections::VecDeque;
 
 use kinfold_causality::limits::Limit;
 
+use super::transfer_rate::RateLimiter;
 use crate::anti_entropy::MAX_BATCH_BYTES;
 
 /// Default percentage of store time for background work under continuous client load. The goal is
@@ -47,6 +48,9 @@ const LOAD_EWMA_WINDOW: u64 = 16;
 /// Approximate value bytes per batch read for a peer under client load: about 70 typical rows, or
 /// one millisecond.
 const THROTTLED_BATCH_BYTES: usize = 64 << 10;
+/// A batch read for a peer takes at most this share of a second at the transfer rate, so that all
+/// waiting requests are served before they time out.
+const MIN_BATCHES_PER_SECOND: u64 = 16;
 /// Estimated cost of restoring one item from a backup, in microseconds. Covers the commits on three
 /// nodes and the delay that those commits cause for clients. Halving this value raised client p99
 /// latency by 40%.
@@ -76,6 +80,13 @@ pub(crate) enum BackgroundTask {
     /// Removing tombstones or expired items, including the replicas' vote that approves the
     /// removal.
     TombstoneGc,
+}
+
+impl BackgroundTask {
+    /// Returns whether the rows that this task reads count towards the transfer rate.
+    fn sends_rows(self) -> bool {
+        matches!(self, BackgroundTask::PeerRead | BackgroundTask::MisplacedHandoff)
+    }
 }
 
 const TASK_KIND_COUNT: usize = BackgroundTask::TombstoneGc as usize + 1;
@@ -129,6 +140,12 @@ pub(crate) struct BackgroundBudget {
     wait_queue: VecDeque<BackgroundTask>,
     /// Whether each task has called `may_start_step` since the last tick.
     polled_since_tick: [bool; TASK_KIND_COUNT],
+    /// Number of store files, each of which has its own share of background work.
+    pub file_count: u32,
+    /// Limits the rows that this node sends to peers.
+    pub sent: RateLimiter,
+    /// Limits the rows that this node fetches from peers.
+    pub received: RateLimiter,
 }
 
 impl Default for BackgroundBudget {
@@ -143,6 +160,9 @@ impl Default for BackgroundBudget {
             estimated_cost_us: [STEP_OVERHEAD_US; TASK_KIND_COUNT],
             wait_queue: VecDeque::new(),
             polled_since_tick: [false; TASK_KIND_COUNT],
+            file_count: 1,
+            sent: RateLimiter::default(),
+            received: RateLimiter::default(),
         }
     }
 }
@@ -152,6 +172,20 @@ impl BackgroundBudget {
     pub fn set_percent(&mut self, percent: u32) {
         assert!((1..=100).contains(&percent), "background percentage must be 1 to 100");
         self.background_percent = percent.into();
+    }
+
+    /// Sets the limit on transfers in each direction. 0 removes it.
+    pub fn set_transfer_rate(&mut self, bytes_per_second: u64) {
+        self.sent.set_rate(bytes_per_second);
+        self.received.set_rate(bytes_per_second);
+    }
+
+    /// Charges rows that were received and are stored outside the budget's steps. Under client load,
+    /// the next fetch waits as long as it would after such a step.
+    pub fn charge_received_rows(&mut self, row_count: usize, bytes: u64, now_ms: u64) {
+        let cost_us = nominal_cost_us(BackgroundTask::RowIngest, row_count, bytes);
+        let delay_us = self.cost_with_delay_us(cost_us) - cost_us;
+        self.received.charge_at_least(bytes, delay_us.min(MAX_DELAY_MS * 1_000), now_ms);
     }
 
     /// Records a request from a client, or from another node on behalf of a client.
@@ -202,12 +236,17 @@ impl BackgroundBudget {
 
     /// Returns the approximate limit on value bytes per batch read for a peer.
     pub fn batch_bytes(&self) -> usize {
-        Limit::TransferBytes.or(self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES))
+        let max_bytes = self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES) as u64;
+        let max_bytes = max_bytes.min(self.sent.bytes_per_second() / MIN_BATCHES_PER_SECOND);
+        Limit::TransferBytes.or(max_bytes as usize)
     }
 
     /// Returns whether `task` may start a batch of background work now. Waiting tasks are served in
     /// FIFO order, but must call this method on every tick to stay queued.
     pub fn may_start_step(&mut self, task: BackgroundTask, now_ms: u64) -> bool {
+        if task.sends_rows() && now_ms < self.sent.ready_at_ms() {
+            return false;
+        }
         if !self.is_under_load() {
             return true;
         }
@@ -237,8 +276,8 @@ impl BackgroundBudget {
     }
 
     /// Corrects the time budget and the cost estimate with the actual cost of a finished batch of
-    /// background work. Does nothing without client load, because batches then overlap and their
-    /// durations are not meaningful.
+    /// background work. Without client load, batches overlap and their durations are not meaningful,
+    /// so only their bytes count.
     pub fn finish_step(
         &mut self,
         task: BackgroundTask,
@@ -246,13 +285,18 @@ impl BackgroundBudget {
         bytes: u64,
         timing: StepTiming,
     ) {
+        if task.sends_rows() {
+            self.sent.charge(bytes, timing.now_ms);
+        }
         if !self.is_under_load() {
             return;
         }
         let nominal_cost_us = nominal_cost_us(task, item_count, bytes);
         let max_cost_us = nominal_cost_us.saturating_mul(MAX_COST_FACTOR);
         let elapsed_us = timing.now_ms.saturating_sub(timing.started_ms) * 1_000;
-        let cost_us = elapsed_us.clamp(nominal_cost_us, max_cost_us);
+        // Reads for peers are spread over the files, and run in parallel.
+        let parallelism = if task == BackgroundTask::PeerRead { self.file_count } else { 1 };
+        let cost_us = elapsed_us.clamp(nominal_cost_us, max_cost_us) / u64::from(parallelism);
         let estimated_us = self.estimated_cost_us[task as usize];
         let latest_next_step_us = (timing.now_ms + MAX_DELAY_MS).saturating_mul(1_000);
         self.next_step_at_us = (self.next_step_at_us + self.cost_with_delay_us(cost_us))

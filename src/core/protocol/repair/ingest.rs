@@ -3,21 +3,22 @@
 //!
 //! Guarantees:
 //!
-//! - Rows are stored in arrival order: in small batches as the [`budget`](super::budget) allows
-//!   under client load, and all at once otherwise.
+//! - Under client load, rows are stored in small steps as the [`budget`](super::budget) allows, one
+//!   batch per store file. Otherwise each message is stored with one request.
+//! - Messages take turns, so that a rebuild does not make other repairs time out.
 //! - The source of a row is notified when the row is durable.
-//! - The queue is bounded: at most `MAX_SESSIONS` sessions and `MAX_PENDING_REQUESTS` peer requests
-//!   each contribute the rows of one message.
+//! - The queue is bounded: each running session and each pending peer request contributes the rows of
+//!   one message.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::anti_entropy_rounds::SessionId;
 use super::budget::{BackgroundTask, StepTiming};
-use crate::anti_entropy::estimate_row_bytes;
-use crate::effect::{StoreRequest, StoreResult};
+use crate::anti_entropy::{estimate_row_bytes, estimate_rows_bytes};
+use crate::effect::{StoreError, StoreRequest};
 use crate::io::{InternalEvent, Io, Job};
 use crate::replica::Mutation;
 
@@ -29,6 +30,9 @@ const INGEST_BATCH_EMPTY_ROWS: usize = 256;
 /// Soft limit on value bytes stored per batch. The last row may exceed it.
 const INGEST_BATCH_BYTES: u64 = 64 << 10;
 
+/// Soft limit on the bytes in the store's write queues: a quarter of one queue, which clients share.
+const MAX_BYTES_IN_FLIGHT: u64 = 16 << 20;
+
 /// The anti-entropy session or peer request that submitted a row for storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RowSource {
@@ -37,50 +41,64 @@ pub(crate) enum RowSource {
     PeerRequest(u64),
 }
 
+/// The rows of one message that have not been submitted to the store.
 #[derive(Debug)]
-struct QueuedRow {
+struct QueuedRows {
     source: RowSource,
     partition: Partition,
-    key: ItemKey,
-    set: SiblingSet,
+    rows: VecDeque<(ItemKey, SiblingSet)>,
     received_ms: u64,
+}
+
+/// Rows that the store is writing.
+#[derive(Debug)]
+struct Batch {
+    source: RowSource,
+    partition: Partition,
+    received_ms: u64,
+    row_count: usize,
+    bytes: u64,
+}
+
+/// A number of rows, and their size.
+#[derive(Clone, Copy, Default)]
+struct Load {
+    row_count: usize,
+    bytes: u64,
 }
 
 /// Rows received from peers that are queued or being written to the store.
 #[derive(Default)]
 pub(crate) struct IngestQueue {
-    queue: VecDeque<QueuedRow>,
-    writes_in_flight: usize,
-    /// When the current batch of rows was submitted to the store, on the monotonic clock.
-    batch_started_ms: u64,
-    batch_received_ms: u64,
-    /// Number of rows in the current batch.
-    batch_rows: usize,
-    batch_bytes: u64,
+    queue: VecDeque<QueuedRows>,
+    in_flight: BTreeMap<u64, Batch>,
+    /// When the current step was submitted to the store, on the monotonic clock.
+    step_started_ms: u64,
+    /// What the current step writes to each store file.
+    step_loads: BTreeMap<u32, Load>,
 }
 
 impl IngestQueue {
     /// Returns whether no rows are queued or being written.
     pub fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.writes_in_flight == 0
+        self.queue.is_empty() && self.in_flight.is_empty()
     }
 
     /// Returns whether a row of `partition` received at or before `cutoff_ms` may not be stored
     /// yet.
     pub fn has_rows_received_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
-        let was_received_by_cutoff =
-            |row: &QueuedRow| row.partition == partition && row.received_ms <= cutoff_ms;
-        self.queue.iter().any(was_received_by_cutoff)
-            || (self.writes_in_flight > 0 && self.batch_received_ms <= cutoff_ms)
+        let queued = self.queue.iter().map(|rows| (rows.partition, rows.received_ms));
+        let in_flight = self.in_flight.values().map(|batch| (batch.partition, batch.received_ms));
+        queued.chain(in_flight).any(|(other, at_ms)| other == partition && at_ms <= cutoff_ms)
     }
 
     /// Discards the queued rows that came from `source`, for example after an anti-entropy session
     /// has ended.
     pub fn discard_from(&mut self, source: RowSource) {
-        self.queue.retain(|row| row.source != source);
+        self.queue.retain(|rows| rows.source != source);
     }
 
-    /// Queues rows received from a peer for storage.
+    /// Queues rows received from a peer for storage. There must be at least one.
     pub fn enqueue(
         &mut self,
         io: &mut Io<'_>,
@@ -88,16 +106,11 @@ impl IngestQueue {
         partition: Partition,
         rows: Vec<(ItemKey, SiblingSet)>,
     ) {
-        io.counters.rows_received += rows.len() as u64;
+        assert!(!rows.is_empty(), "{source:?} would wait forever");
         let received_ms = io.now.monotonic_ms;
-        let queued_rows = rows.into_iter().map(|(key, set)| QueuedRow {
-            source,
-            partition,
-            key,
-            set,
-            received_ms,
-        });
-        self.queue.extend(queued_rows);
+        io.counters.rows_received += rows.len() as u64;
+        io.budget.received.charge(estimate_rows_bytes(&rows), received_ms);
+        self.queue.push_back(QueuedRows { source, partition, rows: rows.into(), received_ms });
         self.tick(io);
     }
 
@@ -105,69 +118,82 @@ impl IngestQueue {
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let under_load = io.budget.is_under_load();
-        let Some(first_row) = self.queue.front() else {
-            return;
-        };
-        if under_load && self.writes_in_flight > 0
+        if self.queue.is_empty()
+            || under_load && !self.in_flight.is_empty()
             || !io.budget.may_start_step(BackgroundTask::RowIngest, now_ms)
         {
             return;
         }
         io.budget.start_step(BackgroundTask::RowIngest, now_ms);
-        if self.writes_in_flight == 0 {
-            self.batch_started_ms = now_ms;
-            self.batch_received_ms = first_row.received_ms;
-            self.batch_rows = 0;
-            self.batch_bytes = 0;
+        if self.in_flight.is_empty() {
+            self.step_started_ms = now_ms;
+            self.step_loads.clear();
         }
-        let mut upcoming_rows = self.queue.iter().take(INGEST_BATCH_EMPTY_ROWS);
-        let (mut rows_left, mut bytes_left) = match under_load {
-            false => (usize::MAX, u64::MAX),
-            true if upcoming_rows.any(|row| row.set.has_versions()) => {
-                (INGEST_BATCH_ROWS, INGEST_BATCH_BYTES)
+
+        // Messages that get no turn move ahead of those that do.
+        let mut served = Vec::new();
+        for mut queued in std::mem::take(&mut self.queue) {
+            if !self.submit_batch(io, &mut queued, under_load) {
+                self.queue.push_back(queued);
+            } else if !queued.rows.is_empty() {
+                served.push(queued);
             }
-            true => (INGEST_BATCH_EMPTY_ROWS, INGEST_BATCH_BYTES),
-        };
-        while rows_left > 0
-            && bytes_left > 0
-            && let Some(row) = self.queue.pop_front()
-        {
-            let bytes = estimate_row_bytes(&row.key, &row.set);
-            rows_left -= 1;
-            bytes_left = bytes_left.saturating_sub(bytes);
-            self.writes_in_flight += 1;
-            self.batch_rows += 1;
-            self.batch_bytes += bytes;
-            merge_row(io, row);
         }
+        self.queue.extend(served);
     }
 
-    /// Handles the result of writing one row, and reports the result to the session or peer request
-    /// that supplied the row.
-    pub fn on_stored(&mut self, io: &mut Io<'_>, source: RowSource, reply: StoreResult) {
-        debug_assert!(self.writes_in_flight > 0, "store reply without a write in flight");
-        self.writes_in_flight = self.writes_in_flight.saturating_sub(1);
-        if self.writes_in_flight == 0 {
-            let timing =
-                StepTiming { started_ms: self.batch_started_ms, now_ms: io.now.monotonic_ms };
-            let (batch_rows, bytes) = (self.batch_rows, self.batch_bytes);
-            io.budget.finish_step(BackgroundTask::RowIngest, batch_rows, bytes, timing);
+    /// Submits as many of the rows as the current step allows. Returns false if it allows none.
+    fn submit_batch(&mut self, io: &mut Io<'_>, queued: &mut QueuedRows, under_load: bool) -> bool {
+        if self.in_flight.values().map(|batch| batch.bytes).sum::<u64>() >= MAX_BYTES_IN_FLIGHT {
+            return false;
         }
-        io.queue_event(InternalEvent::RowIngested(source, reply));
+        let QueuedRows { source, partition, received_ms, .. } = *queued;
+        let mut upcoming_rows = queued.rows.iter().take(INGEST_BATCH_EMPTY_ROWS);
+        let (max_rows, max_bytes) = if !under_load {
+            (usize::MAX, u64::MAX)
+        } else if upcoming_rows.any(|(_, set)| set.has_versions()) {
+            (INGEST_BATCH_ROWS, INGEST_BATCH_BYTES)
+        } else {
+            (INGEST_BATCH_EMPTY_ROWS, INGEST_BATCH_BYTES)
+        };
+
+        let load = self.step_loads.entry(partition.0 % io.budget.file_count).or_default();
+        let (mut rows, bytes_before) = (Vec::new(), load.bytes);
+        while load.row_count < max_rows
+            && load.bytes < max_bytes
+            && let Some((key, set)) = queued.rows.pop_front()
+        {
+            load.row_count += 1;
+            load.bytes += estimate_row_bytes(&key, &set);
+            // This merges the peer's row into the local row, or replaces that if it is corrupt.
+            let mutation = Mutation::Repair { set, max_actors: io.cluster.max_actors(&key) };
+            rows.push((key, mutation));
+        }
+        if rows.is_empty() {
+            return false;
+        }
+
+        let (id, row_count, bytes) = (io.next_id(), rows.len(), load.bytes - bytes_before);
+        self.in_flight.insert(id, Batch { source, partition, received_ms, row_count, bytes });
+        io.store(Job::IngestRows(id), StoreRequest::UpdateMany { partition, rows });
+        true
+    }
+
+    /// Handles the result of writing a batch, and reports it to the session or peer request that
+    /// supplied the rows. `error` is set if any row has failed.
+    pub fn on_stored(&mut self, io: &mut Io<'_>, batch_id: u64, error: Option<StoreError>) {
+        let batch = self.in_flight.remove(&batch_id).expect("the batch is in flight");
+        if self.in_flight.is_empty() {
+            // The files are written in parallel, so the busiest one determines the cost.
+            let loads = self.step_loads.values().copied();
+            let load = loads.max_by_key(|load| load.bytes).unwrap_or_default();
+            let timing =
+                StepTiming { started_ms: self.step_started_ms, now_ms: io.now.monotonic_ms };
+            io.budget.finish_step(BackgroundTask::RowIngest, load.row_count, load.bytes, timing);
+        }
+        io.queue_event(InternalEvent::RowsIngested(batch.source, batch.row_count, error));
         self.tick(io);
     }
-}
-
-/// Merges a peer's full row into the local row, or replaces the local row if it is corrupt.
-fn merge_row(io: &mut Io<'_>, row: QueuedRow) {
-    let mutation = Mutation::Repair { set: row.set, max_actors: io.cluster.max_actors(&row.key) };
-    let request = StoreRequest::Update {
-        partition: row.partition,
-        key: row.key,
-        mutation,
-        hints: Vec::new(),
-    };
-    io.store(Job::IngestRow(row.source), request);
 }
 
 #[cfg(test)]
@@ -179,7 +205,6 @@ mod tests {
     use kinfold_causality::siblings::Version;
 
     use super::*;
-    use crate::effect::StoreError;
     use crate::io::tests::test_node::TestNode;
 
     const ROW_COUNT: usize = 3 * INGEST_BATCH_ROWS;
@@ -199,16 +224,17 @@ mod tests {
         (0..ROW_COUNT).map(build_row).collect()
     }
 
-    /// Completes all pending store requests with a disk-full error, and returns their number.
-    fn complete_store_requests(node: &mut TestNode, ingest: &mut IngestQueue) -> usize {
-        let requests = node.take_store_requests();
-        for (job, _) in &requests {
-            let Job::IngestRow(source) = job else {
-                panic!("{job:?}");
+    /// Fails all pending store requests, and returns the number of rows in each.
+    fn complete_store_requests(node: &mut TestNode, ingest: &mut IngestQueue) -> Vec<usize> {
+        let mut row_counts = Vec::new();
+        for request in node.take_store_requests() {
+            let (Job::IngestRows(id), StoreRequest::UpdateMany { rows, .. }) = request else {
+                panic!("{request:?}");
             };
-            ingest.on_stored(&mut node.io(), *source, Err(StoreError::Full));
+            ingest.on_stored(&mut node.io(), id, Some(StoreError::Full));
+            row_counts.push(rows.len());
         }
-        requests.len()
+        row_counts
     }
 
     #[test]
@@ -216,17 +242,42 @@ mod tests {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), sample_rows(10));
         assert!(!ingest.is_idle());
-        assert_eq!(complete_store_requests(&mut node, &mut ingest), ROW_COUNT);
+        assert_eq!(complete_store_requests(&mut node, &mut ingest), [ROW_COUNT]);
         assert!(ingest.is_idle());
-        let notifications = node.take_internal_events();
-        let is_notification = |event: &InternalEvent| {
-            matches!(event, InternalEvent::RowIngested(PEER_ROW_SOURCE, Err(_)))
-        };
-        assert_eq!(
-            notifications.iter().filter(|event| is_notification(event)).count(),
-            ROW_COUNT,
-            "the source is notified of every row"
-        );
+        assert!(matches!(
+            node.take_internal_events()[..],
+            [InternalEvent::RowsIngested(PEER_ROW_SOURCE, ROW_COUNT, Some(StoreError::Full))]
+        ));
+    }
+
+    #[test]
+    fn bytes_in_the_write_queue_are_bounded() {
+        let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
+        let large_row = sample_rows(MAX_BYTES_IN_FLIGHT as usize / 256).remove(0);
+        for _ in 0..3 {
+            let rows = vec![large_row.clone(); 128];
+            ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), rows);
+        }
+        assert_eq!(complete_store_requests(&mut node, &mut ingest), [128; 2]);
+        assert_eq!(complete_store_requests(&mut node, &mut ingest), [128]);
+    }
+
+    #[test]
+    fn each_file_gets_a_batch_per_step_and_messages_take_turns() {
+        let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
+        node.simulate_client_load();
+        node.node_state.budget.file_count = 2;
+        for (partition, row_count) in [(0, ROW_COUNT), (2, 5), (1, ROW_COUNT)] {
+            let rows = sample_rows(10)[..row_count].to_vec();
+            ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(partition), rows);
+        }
+        let mut steps = Vec::new();
+        for _ in 0..3 {
+            steps.push(complete_store_requests(&mut node, &mut ingest));
+            node.simulate_client_load();
+            ingest.tick(&mut node.io());
+        }
+        assert_eq!(steps, [&[64][..], &[64, 64], &[5, 59, 64]]);
     }
 
     #[test]
@@ -245,8 +296,7 @@ mod tests {
             node.node_state.budget.on_request();
             node.advance_time(5);
             ingest.tick(&mut node.io());
-            let stored_count = complete_store_requests(&mut node, &mut ingest);
-            batch_sizes.extend((stored_count > 0).then_some(stored_count));
+            batch_sizes.extend(complete_store_requests(&mut node, &mut ingest));
         }
         assert_eq!(batch_sizes, [INGEST_BATCH_ROWS; 3]);
         // The three batches would take 15 ms unthrottled; the first two are each followed by a
@@ -267,7 +317,7 @@ mod tests {
         };
         let empty_rows = (0..2 * INGEST_BATCH_EMPTY_ROWS).map(empty_row).collect();
         ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), empty_rows);
-        assert_eq!(node.take_store_requests().len(), INGEST_BATCH_EMPTY_ROWS);
+        assert_eq!(complete_store_requests(&mut node, &mut ingest), [INGEST_BATCH_EMPTY_ROWS]);
     }
 
     #[test]
@@ -276,7 +326,7 @@ mod tests {
         node.simulate_client_load();
         let large_rows = sample_rows(INGEST_BATCH_BYTES as usize / 4);
         ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), large_rows);
-        assert_eq!(node.take_store_requests().len(), 4);
+        assert_eq!(complete_store_requests(&mut node, &mut ingest), [4]);
     }
 
     #[test]
@@ -287,12 +337,11 @@ mod tests {
         ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), sample_rows(10));
         assert!(ingest.has_rows_received_by(Partition(1), batch_received_ms));
         assert!(!ingest.has_rows_received_by(Partition(1), batch_received_ms - 1));
-        // In-flight writes block tombstone GC in every partition, because only queued rows are
-        // tracked by partition.
-        assert!(ingest.has_rows_received_by(Partition(2), batch_received_ms));
-        ingest.writes_in_flight = 0;
-        assert!(ingest.has_rows_received_by(Partition(1), batch_received_ms));
         assert!(!ingest.has_rows_received_by(Partition(2), batch_received_ms));
+        ingest.discard_from(PEER_ROW_SOURCE);
+        assert!(ingest.has_rows_received_by(Partition(1), batch_received_ms), "one is in flight");
+        complete_store_requests(&mut node, &mut ingest);
+        assert!(!ingest.has_rows_received_by(Partition(1), batch_received_ms));
     }
 
     #[test]
@@ -304,7 +353,7 @@ mod tests {
         ingest.enqueue(&mut node.io(), active_session, Partition(1), sample_rows(10));
         ingest.enqueue(&mut node.io(), ended_session, Partition(1), sample_rows(10));
         ingest.discard_from(ended_session);
-        assert_eq!(ingest.queue.len(), ROW_COUNT - INGEST_BATCH_ROWS);
-        assert!(ingest.queue.iter().all(|row| row.source == active_session));
+        let queued = ingest.queue.iter().map(|queued| (queued.source, queued.rows.len()));
+        assert!(queued.eq([(active_session, ROW_COUNT - INGEST_BATCH_ROWS)]));
     }
 }

@@ -7,27 +7,31 @@
 //! - A misplaced row is deleted only after every primary has stored its state durably, and only if
 //!   it has not changed since and is still misplaced.
 //! - No row is moved during a layout change or while one of its primaries is down.
-//! - One batch is in flight at a time, and each is followed by a delay proportional to the bytes
-//!   moved.
+//! - One batch is in flight at a time, within the background budget and the transfer rate.
+//!
+//! A primary confirms each item, which costs it a random read. If its Merkle root equals the local one,
+//! as after a join without writes to the partition, that confirms all items at once. Leaf scans are
+//! ordered with writes, so a row that is stored later cancels this before any batch lists it.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
+use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::budget::{BackgroundTask, StepTiming};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
-    RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, estimate_rows_bytes,
+    MAX_LEAVES_PER_MESSAGE, MerkleRoot, RESPONSE_TIMEOUT_MS, RootComparison,
 };
 use crate::cluster::{ClusterView, primaries};
 use crate::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
-/// Number of misplaced items offered to the primaries per batch.
+/// Number of misplaced items offered to the primaries per batch under client load.
 pub const HANDOFF_BATCH_SIZE: usize = 128;
 /// Delay before the next check after a handoff failed or found no misplaced rows.
 const POLL_INTERVAL_MS: u64 = 1_000;
@@ -35,6 +39,9 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 /// The operation that a handoff of misplaced rows is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum HandoffStage {
+    CompareRoots,
+    /// The next batch waits for the background budget.
+    Throttled,
     ListItems,
     QueryPrimary,
     ReadRows,
@@ -50,6 +57,11 @@ struct PartitionHandoff {
     /// The primaries that have not yet confirmed that they store the current batch. The first in
     /// the queue is being contacted.
     pending_primaries: VecDeque<NodeId>,
+    /// The local Merkle root when the handoff started, or `None` if a row was stored since.
+    initial_root: Option<MerkleHash>,
+    /// The primaries that had that root too, and so have all local rows.
+    matching_primaries: BTreeSet<NodeId>,
+    tree_width: u32,
     cursor: Option<ItemKey>,
     /// Whether the current batch of misplaced items is the table's last in the partition.
     is_last_batch: bool,
@@ -61,7 +73,6 @@ struct PartitionHandoff {
     /// ignored.
     step_id: u64,
     deadline_ms: u64,
-    bytes_sent: u64,
 }
 
 /// Counts the local items in partitions that this node does not own, including those held as a
@@ -99,6 +110,17 @@ impl MisplacedHandoff {
         self.handoff.as_ref().is_some_and(matches_partition)
     }
 
+    /// Records that a row was stored, which no earlier comparison of Merkle roots covers.
+    pub fn on_row_stored(&mut self, partition: Partition) {
+        if let Some(handoff) = &mut self.handoff
+            && handoff.partition == partition
+            && !is_planted(PlantedBug::HandoffTrustsStaleRoot)
+        {
+            handoff.initial_root = None;
+            handoff.matching_primaries.clear();
+        }
+    }
+
     /// Returns whether the store is deleting rows that were handed off.
     pub fn is_deleting_rows(&self) -> bool {
         !self.pending_deletions.is_empty()
@@ -125,9 +147,16 @@ impl MisplacedHandoff {
         has_pending_hints: impl FnOnce() -> bool,
     ) {
         let now_ms = io.now.monotonic_ms;
-        if let Some(handoff) = &self.handoff {
+        if let Some(handoff) = &mut self.handoff {
+            // A primary that went down may return with an empty disk.
+            let membership = &io.cluster.membership;
+            handoff
+                .matching_primaries
+                .retain(|primary| membership.is_up_and_fully_synced(*primary));
             if now_ms >= handoff.deadline_ms {
                 self.end_handoff(io);
+            } else if handoff.stage == HandoffStage::Throttled {
+                self.list_next_batch_if_allowed(io);
             }
             return;
         }
@@ -164,11 +193,21 @@ impl MisplacedHandoff {
             return;
         };
         self.last_attempted = Some((partition, table));
+        // One batch costs no more than the comparison of roots.
+        let root = trees.root(partition, replication_factor).filter(|(_, item_count)| {
+            *item_count > Limit::LeafScanRows.or(HANDOFF_BATCH_SIZE) as u64
+        });
         self.handoff = Some(PartitionHandoff {
             partition,
             table,
             replication_factor,
-            pending_primaries: VecDeque::new(),
+            pending_primaries: primaries(ring, partition, replication_factor)
+                .iter()
+                .copied()
+                .collect(),
+            initial_root: root.map(|(hash, _)| hash),
+            matching_primaries: BTreeSet::new(),
+            tree_width: trees.width(),
             cursor: ItemKey::before_table(table),
             is_last_batch: false,
             items: Vec::new(),
@@ -176,9 +215,30 @@ impl MisplacedHandoff {
             stage: HandoffStage::ListItems,
             step_id: 0,
             deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
-            bytes_sent: 0,
         });
-        self.list_next_batch(io);
+        self.compare_next_root(io);
+    }
+
+    /// Sends the local root to the next primary, or starts on the first batch.
+    fn compare_next_root(&mut self, io: &mut Io<'_>) {
+        let Some(handoff) = &self.handoff else {
+            return;
+        };
+        let (Some(hash), Some(&primary)) =
+            (handoff.initial_root, handoff.pending_primaries.front())
+        else {
+            return self.list_next_batch(io);
+        };
+        let root =
+            MerkleRoot { partition: handoff.partition, class: handoff.replication_factor, hash };
+        let request = AntiEntropyRequest::CompareRoots {
+            width: handoff.tree_width,
+            roots: vec![root],
+            log_positions: None,
+        };
+        if let Some((step_id, _)) = self.enter_stage(io, HandoffStage::CompareRoots) {
+            io.send_request(primary, AntiEntropyCaller::MisplacedHandoff(step_id), request);
+        }
     }
 
     /// Ends the current handoff. A later handoff picks up any remaining rows.
@@ -210,14 +270,24 @@ impl MisplacedHandoff {
         Some((handoff.step_id, handoff))
     }
 
+    fn list_next_batch_if_allowed(&mut self, io: &mut Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        if io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms) {
+            self.list_next_batch(io);
+        } else {
+            self.enter_stage(io, HandoffStage::Throttled);
+        }
+    }
+
     fn list_next_batch(&mut self, io: &mut Io<'_>) {
+        let batch_size = io.budget.step_size(MAX_LEAVES_PER_MESSAGE, HANDOFF_BATCH_SIZE);
         let Some((step_id, handoff)) = self.enter_stage(io, HandoffStage::ListItems) else {
             return;
         };
         let request = StoreRequest::ScanLeaves {
             partition: handoff.partition,
             after: handoff.cursor.clone(),
-            limit: Limit::LeafScanRows.or(HANDOFF_BATCH_SIZE),
+            limit: Limit::LeafScanRows.or(batch_size),
         };
         io.store(Job::MisplacedHandoff(step_id), request);
     }
@@ -286,6 +356,7 @@ impl MisplacedHandoff {
             == handoff.replication_factor
             && !handoff.pending_primaries.is_empty()
             && !handoff.pending_primaries.contains(&io.me);
+        handoff.pending_primaries.retain(|primary| !handoff.matching_primaries.contains(primary));
         let (is_batch_empty, is_last_batch) = (handoff.items.is_empty(), handoff.is_last_batch);
         self.handoff = is_misplaced.then_some(handoff);
         match (is_batch_empty, is_last_batch) {
@@ -320,7 +391,6 @@ impl MisplacedHandoff {
         let Some(&primary) = handoff.pending_primaries.front() else {
             return self.end_handoff(io);
         };
-        handoff.bytes_sent += estimate_rows_bytes(&rows);
         let partition = handoff.partition;
         io.counters.rows_sent += rows.len() as u64;
         if let Some((step_id, _)) = self.enter_stage(io, HandoffStage::PushRows) {
@@ -329,25 +399,12 @@ impl MisplacedHandoff {
         }
     }
 
-    /// Continues after a completed batch, with a delay proportional to the bytes sent.
+    /// Continues with the next batch or table.
     fn finish_batch(&mut self, io: &mut Io<'_>) {
-        let now_ms = io.now.monotonic_ms;
-        let Some(handoff) = &mut self.handoff else {
-            return;
-        };
-        let delay_ms = std::mem::take(&mut handoff.bytes_sent) * 1000 / SESSION_BYTES_PER_SECOND;
-        if handoff.is_last_batch {
-            self.end_handoff(io);
-            self.not_before_ms = now_ms + delay_ms;
-        } else if delay_ms > 0
-            || !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms)
-        {
-            // End this handoff to throttle the transfer. A new handoff picks up the remaining rows
-            // after the delay.
-            self.handoff = None;
-            self.not_before_ms = now_ms + delay_ms;
+        if self.handoff.take_if(|handoff| handoff.is_last_batch).is_some() {
+            self.not_before_ms = io.now.monotonic_ms;
         } else {
-            self.list_next_batch(io);
+            self.list_next_batch_if_allowed(io);
         }
     }
 
@@ -415,6 +472,13 @@ impl MisplacedHandoff {
             return;
         };
         match (stage, response) {
+            (HandoffStage::CompareRoots, Ok(AntiEntropyResponse::RootComparisons(comparisons))) => {
+                let is_same =
+                    comparisons == [RootComparison::Same] && handoff.initial_root.is_some();
+                let primary = handoff.pending_primaries.pop_front();
+                handoff.matching_primaries.extend(primary.filter(|_| is_same));
+                self.compare_next_root(io);
+            }
             (
                 HandoffStage::QueryPrimary,
                 Ok(AntiEntropyResponse::MissingItems(missing_indexes)),

@@ -5,6 +5,8 @@
 //! - [`scrub`]: finds corrupt and lost rows.
 //! - [`anti_entropy_rounds`]: Merkle tree comparison with peers.
 //! - [`rebuild`]: fetches the data that this node should hold.
+//! - [`pulls`]: the positions of the partitions that are being copied.
+//! - [`rebuild_meter`], [`saved_cursors`]: report and save that progress.
 //! - [`misplaced`]: hands off rows that this node should not hold.
 //! - [`due_sweeps`]: finds the rows for the next two tasks.
 //! - [`expired_items`]: removes items whose TTL has passed.
@@ -13,7 +15,8 @@
 //! - [`idempotency_expiry`]: expires evicted idempotency keys.
 //! - [`change_log`]: manages change feed retention.
 //!
-//! These tasks share one time [`budget`], so that client requests take priority.
+//! These tasks share one time [`budget`], so that client requests take priority. Those that move rows
+//! between nodes also share a [`transfer_rate`].
 
 pub(super) mod anti_entropy_rounds;
 pub(super) mod budget;
@@ -25,13 +28,18 @@ pub(super) mod hints;
 pub(super) mod idempotency_expiry;
 pub(super) mod ingest;
 pub(super) mod misplaced;
+pub(super) mod pulls;
 pub(super) mod rebuild;
+pub(super) mod rebuild_meter;
+pub(super) mod saved_cursors;
 pub(super) mod scrub;
 pub(super) mod tombstone_gc;
 mod tombstone_votes;
+mod transfer_rate;
 pub(super) mod tree_loader;
 
 pub use self::budget::DEFAULT_BACKGROUND_PERCENT;
+pub use self::transfer_rate::DEFAULT_TRANSFER_BYTES_PER_SECOND;
 
 /// A node's settings for anti-entropy, tombstone GC and background throttling.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +51,9 @@ pub struct RepairSettings {
     /// Percentage (1 to 100) of store time that background work may use under continuous client
     /// load.
     pub background_percent: u32,
+    /// Limit on the rows that the node sends for rebuilds and repair, and on those that it fetches.
+    /// 0 means no limit.
+    pub transfer_bytes_per_second: u64,
 }
 
 impl Default for RepairSettings {
@@ -52,6 +63,7 @@ impl Default for RepairSettings {
             anti_entropy_interval_ms: 60_000,
             tombstone_grace_ms: 3_600_000,
             background_percent: DEFAULT_BACKGROUND_PERCENT,
+            transfer_bytes_per_second: DEFAULT_TRANSFER_BYTES_PER_SECOND,
         }
     }
 }

@@ -113,6 +113,7 @@ impl Scrubber {
 
         if self.file_count == 0 {
             self.file_count = report.file_count;
+            io.budget.file_count = report.file_count;
             self.unfinished_files.extend(1..report.file_count);
         }
         io.counters.rows_scrubbed += rows_read as u64;

@@ -8,7 +8,7 @@
 mod changes;
 mod scans;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
@@ -27,6 +27,7 @@ use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
 use crate::repair::budget::{BackgroundTask, StepTiming};
 use crate::repair::ingest::RowSource;
+use crate::repair::pulls::TreeId;
 use crate::scan::StoreScan;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
@@ -180,7 +181,8 @@ impl PeerRequestHandler {
     ///
     /// `has_pending_work` is called only for tombstone GC votes. The callback returns true if the
     /// partition's misplaced rows are being handed off, or if an operation on the partition that
-    /// started by the given time is still in flight.
+    /// started by the given time is still in flight. `pulled_trees` returns the trees that this node
+    /// is copying from a peer.
     pub fn on_request(
         &mut self,
         io: &mut Io<'_>,
@@ -188,14 +190,25 @@ impl PeerRequestHandler {
         sender: RequestSender,
         peer_request: AntiEntropyRequest,
         has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
+        pulled_trees: impl FnOnce() -> BTreeSet<TreeId>,
     ) {
         let not_ready_error = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
         let trees_missing_error = || not_ready_error("the replica is rebuilding its Merkle trees");
-        let is_overloaded = sender.0 != io.me
-            && Limit::PendingPeerRequests.is_reached(self.len(), MAX_PENDING_REQUESTS);
+        // Pulls retry, and leave half of the capacity to the requests that do not.
+        let is_pull = matches!(peer_request, AntiEntropyRequest::PullRows { .. });
+        let max_requests = MAX_PENDING_REQUESTS / if is_pull { 2 } else { 1 };
+        let is_overloaded =
+            sender.0 != io.me && Limit::PendingPeerRequests.is_reached(self.len(), max_requests);
         match peer_request {
             AntiEntropyRequest::CompareRoots { width, roots, log_positions } => {
-                let response = changes::compare_roots(io, trees, width, &roots, log_positions);
+                let response = changes::compare_roots(
+                    io,
+                    trees,
+                    width,
+                    &roots,
+                    log_positions,
+                    &pulled_trees(),
+                );
                 send_response(io, sender, Ok(response));
             }
             AntiEntropyRequest::CompareBranches {
@@ -466,9 +479,15 @@ impl PeerRequestHandler {
         io.store(Job::ServePeerRequest(request_id), request);
     }
 
-    /// Handles the result of storing one row that a peer pushed. Responds to the peer once all rows
-    /// of its request are processed.
-    pub fn on_row_ingested(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
+    /// Handles the result of storing some of the rows that a peer pushed. Responds to the peer once all
+    /// rows of its request are processed.
+    pub fn on_rows_ingested(
+        &mut self,
+        io: &mut Io<'_>,
+        request_id: u64,
+        row_count: usize,
+        error: Option<StoreError>,
+    ) {
         let Some(pending_request) = self.in_flight_requests.get_mut(&request_id) else {
             return;
         };
@@ -477,8 +496,8 @@ impl PeerRequestHandler {
         else {
             return;
         };
-        *rows_remaining -= 1;
-        *first_error = first_error.take().or(store_reply.err());
+        *rows_remaining -= row_count;
+        *first_error = first_error.take().or(error);
         if *rows_remaining == 0 {
             let response = first_error
                 .take()

@@ -22,6 +22,7 @@ use super::group::leader_reads::LeaderRead;
 use super::membership::bootstrap::{self, BootstrapDecision};
 use super::membership::leader_load::LeaderLoad;
 use super::membership::snapshot::SnapshotSlots;
+use super::membership::snapshot_meter::SnapshotMeter;
 use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::operations::{LoadedRequest, OperationCall, PendingValidation};
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
@@ -254,6 +255,11 @@ pub(crate) struct GroupContext {
     pub leader_load: LeaderLoad,
     /// The groups that hold one of this node's snapshot transfer slots.
     pub snapshot_slots: SnapshotSlots,
+    pub snapshot_meter: SnapshotMeter,
+    /// No snapshot page is requested before this time.
+    pub snapshots_paused_until_ms: u64,
+    /// The size of the store, as of the latest scrub batch.
+    pub store_bytes: u64,
     /// The groups that this node has left and has yet to remove from memory.
     pub departed_groups: Vec<Partition>,
     /// When any local group last committed a write.
@@ -309,6 +315,9 @@ impl GroupContext {
             full_disks: FullDisks::default(),
             leader_load: LeaderLoad::default(),
             snapshot_slots: SnapshotSlots::default(),
+            snapshot_meter: SnapshotMeter::default(),
+            snapshots_paused_until_ms: 0,
+            store_bytes: 0,
             departed_groups: Vec::new(),
             last_write_ms: None,
             is_stopping: false,

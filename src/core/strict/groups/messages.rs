@@ -65,7 +65,16 @@ pub(crate) enum SnapshotMessage {
     /// recent as index `applied`.
     PageRequest { rpc_id: u64, from: SnapshotCursor, applied: Index },
     /// Sent in response to `PageRequest`, with the same id.
-    PageResponse { rpc_id: u64, page: Box<SnapshotPage> },
+    PageResponse {
+        rpc_id: u64,
+        page: Box<SnapshotPage>,
+        /// The average size of a group in the sender's store, for the receiver's progress report.
+        #[serde(
+            skip_serializing_if = "format::before::<7, _>",
+            deserialize_with = "format::since::<7, _, _>"
+        )]
+        group_bytes: Option<u64>,
+    },
     /// Sent by a replica with a corrupt row to request the item as of index `applied` or later.
     RowRequest { rpc_id: u64, key: ItemKey, applied: Index },
     /// Sent in response to `RowRequest`, with the same id.

@@ -69,6 +69,7 @@ use std::sync::Arc;
 use kinfold_attributes::schema::Schema;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::time::Now;
+use serde::{Deserialize, Serialize};
 
 use crate::derived::Derivation;
 use crate::entry::{Entry, Member};
@@ -82,7 +83,7 @@ use context::{GroupContext, Job, PendingRequest, RequestSender};
 use features::audit::ReplicaAudit;
 use features::coordinators::Coordinators;
 use features::drop_table::PurgeScheduler;
-use features::scrub::ScrubProgress;
+use features::scrub::{CheckCursor, ScrubProgress};
 use group::RaftGroup;
 use local_groups::LocalGroups;
 use membership::bootstrap::TargetLayout;
@@ -181,8 +182,17 @@ pub enum Effect {
     /// Wake the clients that wait for these newly committed entries. The store may not have applied
     /// them yet, but reads through the group see them.
     Committed { group: Partition, entries: Vec<Arc<Entry>> },
+    /// Charge a received snapshot page to the node's transfer rate.
+    SnapshotPageReceived { item_count: usize, bytes: u64 },
     /// Log a problem for the operator.
     Fault { text: String },
+}
+
+/// The positions of the scrub and of the replica audit. The runtime keeps them across restarts.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CheckCursors {
+    scrub: CheckCursor,
+    audit: CheckCursor,
 }
 
 /// The state machine for all Raft groups of a node.
@@ -301,6 +311,16 @@ impl RaftGroups {
         }
         self.ctx.flush();
         std::mem::swap(&mut self.ctx.effects, effects);
+    }
+
+    /// Returns the positions of the background checks.
+    pub fn check_cursors(&self) -> CheckCursors {
+        CheckCursors { scrub: self.scrub.cursor.clone(), audit: self.audit.cursor.clone() }
+    }
+
+    /// Continues the background checks of an earlier process. Call it before the first event.
+    pub fn resume_checks(&mut self, cursors: CheckCursors) {
+        (self.scrub.cursor, self.audit.cursor) = (cursors.scrub, cursors.audit);
     }
 
     /// Updates the zones and network latencies of this node's peers.
@@ -583,7 +603,7 @@ impl RaftGroups {
         features::expiry::tick(&mut self.ctx);
         self.lag_sampler.tick(now_ms, &self.groups);
         self.scrub.tick(&mut self.ctx, &self.groups);
-        self.audit.tick(&mut self.ctx, &mut self.groups.running);
+        self.audit.tick(&mut self.ctx, &mut self.groups);
         features::drop_table::tick(&mut self.ctx, &mut self.groups);
         self.dedup_limiter.tick(&mut self.ctx, &mut self.groups.running);
         self.with_status(StatusChecks::try_finish);

@@ -101,7 +101,9 @@ impl RaftGroups {
             // mistake missing items for deleted ones.
             Job::ReadSnapshotPage { group, .. } if !self.has_full_state(group) => {}
             Job::ReadSnapshotPage { group, to, rpc_id: id } => {
-                on_snapshot_page_read(&mut self.ctx, (group, to, id), reply);
+                let group_count = self.groups.running.len() + self.groups.dormant.len();
+                let group_bytes = self.ctx.store_bytes.checked_div(group_count as u64);
+                on_snapshot_page_read(&mut self.ctx, (group, to, id), group_bytes, reply);
             }
             Job::ReadRowForPeer { group, to, .. } => {
                 let reply = reply.ok().filter(|_| self.has_full_state(group));
@@ -122,7 +124,7 @@ impl RaftGroups {
                 expiry::on_expiries_read(&mut self.ctx, &mut self.groups, reply);
             }
             Job::Scrub(partition) => {
-                for key in self.scrub.on_scrubbed(partition, reply) {
+                for key in self.scrub.on_scrubbed(&mut self.ctx, partition, reply) {
                     self.on_corruption(partition, Some(&key));
                 }
             }
@@ -206,11 +208,13 @@ impl RaftGroups {
 fn on_snapshot_page_read(
     ctx: &mut GroupContext,
     (group, to, rpc_id): (Partition, NodeId, u64),
+    group_bytes: Option<u64>,
     reply: StorageResult,
 ) {
     match reply {
         Ok(StrictStoreReply::SnapshotPage(page)) => {
-            ctx.send_snapshot_message(to, group, SnapshotMessage::PageResponse { rpc_id, page })
+            let response = SnapshotMessage::PageResponse { rpc_id, page, group_bytes };
+            ctx.send_snapshot_message(to, group, response)
         }
         Ok(_) => {}
         // Only log the error: the requester times out and tries another replica.

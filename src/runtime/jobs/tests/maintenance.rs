@@ -81,6 +81,26 @@ async fn index_is_built_and_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_node_backfills_its_share_and_a_peer_adopts_that_of_a_failed_node() {
+    for has_failure in [false, true] {
+        let mut cluster = MemoryCluster::start(setup(2)).await;
+        add_filled_table(&cluster, "orders", definition(json!({})), 400).await;
+        cluster.set_table("orders", indexed_table()).await;
+        cluster.wait_for_job("index_backfill", |job| job.steps > 3).await;
+        if has_failure {
+            cluster.kill(2);
+        }
+        wait_until("the index is correct", async || index_is_correct(&cluster.nodes[0]).await)
+            .await;
+        let jobs = local_statuses(&cluster, "index_backfill");
+        let total_steps: u64 = jobs.iter().map(|(_, job)| job.steps).sum();
+        assert_eq!(jobs.len(), 3, "{jobs:?}");
+        assert!(jobs.iter().all(|(_, job)| job.steps < total_steps / 2), "{jobs:?}");
+        assert_eq!(jobs.iter().any(|(_, job)| job.subject == "orders/c"), has_failure);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn small_backfill_overtakes_a_large_one_that_clients_write_to() {
     let cluster = MemoryCluster::start(setup(6)).await;
     add_filled_table(&cluster, "orders", definition(json!({})), 400).await;
@@ -108,8 +128,9 @@ async fn joining_node_with_the_lowest_id_does_not_stop_jobs() {
         cluster.is_ready()
     })
     .await;
-    let has_jobs = |node: usize| !cluster.nodes[node].local_jobs().is_empty();
-    wait_until("the jobs have moved", async || has_jobs(4) && !has_jobs(0)).await;
+    let nodes_with_job =
+        || local_statuses(&cluster, "table_name_sync").into_iter().map(|(node, _)| node);
+    wait_until("the job has moved", async || nodes_with_job().eq([4])).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,9 +221,10 @@ async fn ttl_reaches_all_items_and_is_not_backfilled_again() {
         enable_ttl(&cluster, 0).await;
         finish_despite_crashes(&mut cluster, "ttl_backfill", seed).await;
         assert_eq!(count_expiring_items(&cluster.nodes[0]).await, ITEMS);
-        let is_done = |job: &JobStatus| job.state == JobState::Done;
-        cluster.kill(cluster.wait_for_job("ttl_backfill", is_done).await.0);
-        assert_eq!(cluster.wait_for_job("ttl_backfill", is_done).await.1.steps, 1);
+        let (node, _) = cluster.wait_for_job("ttl_backfill", |_| true).await;
+        cluster.kill(node);
+        let is_adopted = |job: &JobStatus| job.subject.contains('/') && job.state == JobState::Done;
+        assert_eq!(cluster.wait_for_job("ttl_backfill", is_adopted).await.1.steps, 1);
     }
 }
 

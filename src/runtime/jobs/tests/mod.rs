@@ -1,6 +1,7 @@
 //! Runs the runner and the real jobs on an in-memory cluster, in virtual time.
 
 mod maintenance;
+mod rebuild;
 mod runner;
 
 use std::ops::Range;
@@ -92,25 +93,55 @@ async fn read_rows(node: &Node, range: KeyRange) -> Vec<(Partition, ItemKey, Ite
     rows
 }
 
+/// Returns the status of a job on each running node that has it.
+fn local_statuses(cluster: &MemoryCluster, name: &str) -> Vec<(usize, JobStatus)> {
+    let nodes = cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_shutting_down());
+    let jobs =
+        nodes.flat_map(|(index, node)| node.local_jobs().into_iter().map(move |job| (index, job)));
+    jobs.filter(|(_, job)| job.name == name).collect()
+}
+
 /// Runs a job until it finishes, and kills its node after each step or during the following one. The job
-/// can finish only if each leader resumes where the previous one stopped.
+/// can finish only if each node resumes where the previous one stopped.
 async fn finish_despite_crashes(cluster: &mut MemoryCluster, name: &str, seed: u64) {
     /// Far more than the number of steps in any test.
     const MAX_CRASHES: usize = 150;
     let (mut rng, mut dead_node) = (SeededRng::from_seed(seed), None);
     cluster.wait_for_job(name, |job| job.state.is_active()).await;
     for crashes in 0..MAX_CRASHES {
-        let (leader, status) = cluster.wait_for_job(name, |job| job.steps > 0).await;
+        let mut busy_node = None;
+        wait_until(&format!("{name} has run a step"), async || {
+            let jobs = local_statuses(cluster, name);
+            let has_run = |(_, job): &&(usize, JobStatus)| job.steps > 0;
+            busy_node = jobs
+                .iter()
+                .filter(has_run)
+                .find(|(_, job)| job.state.is_active())
+                .map(|(node, _)| *node);
+            busy_node.is_some() || !jobs.is_empty() && jobs.iter().all(|job| has_run(&job))
+        })
+        .await;
         if let Some(node) = dead_node.take() {
             cluster.restart(node);
         }
-        if !status.state.is_active() {
-            assert!(crashes > 0, "no crash interrupted {status:?}");
-            return wait_until("the cluster is ready", async || cluster.is_ready()).await;
-        }
+        let Some(node) = busy_node else {
+            assert!(crashes > 0, "no crash interrupted {name}");
+            wait_until("the cluster is ready", async || cluster.is_ready()).await;
+            return wait_until_finished(cluster, name).await;
+        };
         sleep(Duration::from_millis(rng.next_u64() % (1 + seed % 4 * 15))).await;
-        cluster.kill(leader);
-        dead_node = Some(leader);
+        cluster.kill(node);
+        dead_node = Some(node);
     }
     panic!("{name} does not resume after a crash");
+}
+
+/// Waits until no node has had work left for a job for longer than a shard takes to move.
+async fn wait_until_finished(cluster: &MemoryCluster, name: &str) {
+    sleep(Duration::from_secs(3)).await;
+    let is_finished = |(_, job): &(usize, JobStatus)| !job.state.is_active();
+    wait_until("the job is finished", async || {
+        local_statuses(cluster, name).iter().all(is_finished)
+    })
+    .await;
 }

@@ -156,7 +156,12 @@ impl GroupStorage {
 
     fn find_corrupt_keys(&self, after: Option<&ItemKey>) -> StrictStoreReply {
         let corrupt_keys = self.corrupt_keys.iter().filter(|key| Some(*key) > after);
-        StrictStoreReply::CorruptRows { keys: corrupt_keys.cloned().collect(), resume_after: None }
+        StrictStoreReply::CorruptRows {
+            keys: corrupt_keys.cloned().collect(),
+            resume_after: None,
+            bytes_read: 0,
+            store_bytes: 0,
+        }
     }
 
     fn read_changes(

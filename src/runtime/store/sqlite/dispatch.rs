@@ -99,6 +99,10 @@ impl SqliteStore {
                 let write_op = WriteOp::Update { partition, key, mutation, hints };
                 self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);
             }
+            StoreRequest::UpdateMany { partition, rows } => {
+                let write_op = WriteOp::UpdateMany { partition, rows };
+                self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);
+            }
             StoreRequest::AddHints { partition, key, hints } => {
                 let write_op = WriteOp::AddHints { partition, key, hints };
                 self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);

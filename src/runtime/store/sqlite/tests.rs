@@ -20,6 +20,7 @@ mod cold_reads;
 mod corruption;
 mod deferred_indexing;
 mod disk_space;
+mod dropped_tables;
 mod forward_compatibility;
 mod key_index;
 mod leaf_index;

@@ -44,23 +44,22 @@ fn with_cluster(test: impl FnOnce(&mut Simulation)) {
     });
 }
 
+/// Returns the state of an item that some other node has written once.
+pub(super) fn single_version(value: Bytes, expires_at_us: Option<u64>) -> SiblingSet {
+    let dot = Dot { actor: Actor { node: NodeId(77), epoch: Epoch(7) }, counter: 1 };
+    let expires = expires_at_us.map(|at_us| Expiry::new(Some(at_us), 0));
+    let version = Version { expires, ..Version::new(Some(value), "a/b".into(), 5) };
+    SiblingSet::delta(&Context::new(), dot, version)
+}
+
 fn store_row(
     sim: &Simulation,
     node: usize,
     (partition, key): (Partition, ItemKey),
     expires_at_us: Option<u64>,
 ) {
-    let dot = Dot { actor: Actor { node: NodeId(77), epoch: Epoch(7) }, counter: 1 };
-    let expires = expires_at_us.map(|at_us| Expiry::new(Some(at_us), 0));
-    let version =
-        Version { expires, ..Version::new(Some(Bytes::from_static(b"x")), "a/b".into(), 5) };
-    let request = StoreRequest::sync(
-        partition,
-        key,
-        SiblingSet::delta(&Context::new(), dot, version),
-        20,
-        vec![],
-    );
+    let set = single_version(Bytes::from_static(b"x"), expires_at_us);
+    let request = StoreRequest::sync(partition, key, set, 20, vec![]);
     execute_sync(&*sim.nodes[node].disk.store, request).expect("the in-memory store cannot fail");
 }
 
@@ -101,7 +100,7 @@ fn total(sim: &Simulation, counter: impl Fn(Counters) -> u64) -> usize {
     (0..3).map(|node| counter(sim.machine(node).expect("up").counters()) as usize).sum()
 }
 
-fn row_count(sim: &Simulation, node: usize) -> usize {
+pub(super) fn row_count(sim: &Simulation, node: usize) -> usize {
     sim.nodes[node].disk.store.rows().len()
 }
 

@@ -4,6 +4,8 @@
 //! Guarantees: changes come from one consistent snapshot of the local store. A node that is
 //! rebuilding, or does not log the table's changes yet, rejects the request.
 
+use std::collections::BTreeSet;
+
 use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
 use crate::anti_entropy::{
     AntiEntropyResponse, MerkleRoot, PartitionLogPositions, RootComparison, sync_points,
@@ -12,6 +14,7 @@ use crate::changes::{self, ChangeBatch};
 use crate::effect::{StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io};
 use crate::message::Rejection;
+use crate::repair::pulls::TreeId;
 use crate::trees::MerkleTrees;
 
 /// Maximum number of pending change feed reads and scans combined.
@@ -86,8 +89,14 @@ pub(super) fn compare_roots(
     tree_width: u32,
     roots: &[MerkleRoot],
     peer_positions: Option<PartitionLogPositions>,
+    pulled_trees: &BTreeSet<TreeId>,
 ) -> AntiEntropyResponse {
-    let comparisons = roots.iter().map(|root| compare_root(trees, tree_width, root));
+    let comparisons = roots.iter().map(|root| match compare_root(trees, tree_width, root) {
+        RootComparison::Differs { .. } if pulled_trees.contains(&(root.partition, root.class)) => {
+            RootComparison::Unknown
+        }
+        comparison => comparison,
+    });
     let comparisons: Vec<RootComparison> = comparisons.collect();
     io.record_root_comparison(&comparisons);
     let local_positions = trees.log_positions(roots.iter().map(|root| root.partition));

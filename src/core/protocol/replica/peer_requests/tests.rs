@@ -11,7 +11,7 @@ const NO_PENDING_WORK: fn(Partition, Option<u64>) -> bool = |_, _| false;
 #[test]
 fn deferred_requests_count_toward_pending_limit() {
     let (mut node, mut handler) = (TestNode::new(), PeerRequestHandler::default());
-    node.simulate_client_load();
+    node.node_state.budget.sent.charge(u32::MAX.into(), node.node_state.now.monotonic_ms);
     let trees = MerkleTrees::default();
     for id in 0..2 * MAX_PENDING_REQUESTS as u64 {
         let pull_request = AntiEntropyRequest::PullRows {
@@ -20,7 +20,20 @@ fn deferred_requests_count_toward_pending_limit() {
             after: None,
         };
         let from = (NodeId::from_name("b"), MessageId(id));
-        handler.on_request(&mut node.io(), &trees, from, pull_request, NO_PENDING_WORK);
+        handler.on_request(
+            &mut node.io(),
+            &trees,
+            from,
+            pull_request,
+            NO_PENDING_WORK,
+            BTreeSet::new,
+        );
+    }
+    assert_eq!(handler.len(), MAX_PENDING_REQUESTS / 2, "pulls leave room for other requests");
+    for id in 0..MAX_PENDING_REQUESTS as u64 {
+        let request = AntiEntropyRequest::FindMissing { partition: Partition(1), items: vec![] };
+        let from = (NodeId::from_name("c"), MessageId(id));
+        handler.on_request(&mut node.io(), &trees, from, request, NO_PENDING_WORK, BTreeSet::new);
     }
     assert_eq!(handler.len(), MAX_PENDING_REQUESTS);
     assert!(!handler.deferred_requests.is_empty());
@@ -42,14 +55,15 @@ fn pushed_rows_are_stored_before_response() {
         from,
         push_request,
         NO_PENDING_WORK,
+        BTreeSet::new,
     );
     let events = node.take_internal_events();
     let [InternalEvent::IngestRows(RowSource::PeerRequest(request_id), _, _)] = &events[..] else {
         panic!("{events:?}");
     };
-    handler.on_row_ingested(&mut node.io(), *request_id, Err(StoreError::Full));
+    handler.on_rows_ingested(&mut node.io(), *request_id, 1, Some(StoreError::Full));
     assert!(node.take_internal_events().is_empty(), "one row is not stored yet");
-    handler.on_row_ingested(&mut node.io(), *request_id, Ok(StoreReply::Done));
+    handler.on_rows_ingested(&mut node.io(), *request_id, 1, None);
     let events = node.take_internal_events();
     let [InternalEvent::Loopback(Message::PeerResponse { response, .. })] = &events[..] else {
         panic!("{events:?}");

@@ -8,9 +8,9 @@
 //! Writes continue during the check. The leader picks a log index and records the keys that later
 //! entries change. All members then read the page, and only the unchanged keys are compared.
 //!
-//! Guarantees: a node without write traffic sends no audit requests. A difference is reported only
-//! if a second read confirms it. The audit repairs nothing, because it cannot know which replica is
-//! correct.
+//! Guarantees: a node without write traffic sends no audit requests, unless its groups are too large
+//! to finish a pass in time at the regular interval. A difference is reported only if a second read
+//! confirms it. The audit repairs nothing, because it cannot know which replica is correct.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,21 +18,28 @@ use std::ops::Bound;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
+use super::scrub::{CheckCursor, max_batch_ms, next_cursor, scheduled_start_ms};
 use crate::entry::{Command, Entry, Index};
 use crate::groups::context::{GroupContext, Job};
 use crate::groups::group::RaftGroup;
 use crate::groups::group_core::GroupCore;
+use crate::groups::local_groups::LocalGroups;
 use crate::groups::membership::snapshot::SNAPSHOT_PAGE_BYTES;
 use crate::groups::messages::SnapshotMessage;
 use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreRequest};
 
-/// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
-/// should be negligible next to client traffic.
+/// The regular interval between audited pages, in milliseconds. Each member reads and sends the page,
+/// which should be negligible next to client traffic.
 const AUDIT_INTERVAL_MS: u64 = 10_000;
-/// How long the replica consistency check waits at each step, in milliseconds: first for the
-/// replicas to apply the chosen log entry, then for their rows. Long enough for a heartbeat and a
-/// store commit.
-const AUDIT_STEP_DELAY_MS: u64 = 400;
+/// How long the replica consistency check waits for the replicas to apply the chosen log entry, in
+/// milliseconds. Long enough for a heartbeat and a store commit.
+const APPLY_DELAY_MS: u64 = 400;
+/// How long it waits for their pages, which may be read from a slow disk or throttled.
+const PAGE_TIMEOUT_MS: u64 = 2_000;
+/// Number of times that a page cannot be compared before the rest of its group is skipped.
+const MAX_FAILED_ATTEMPTS: u32 = 3;
+/// How long after startup the audit waits for this node to lead the group at its cursor again.
+const LEADERSHIP_WAIT_MS: u64 = 60_000;
 /// The audit runs only if the node has committed a write within this many milliseconds.
 const RECENT_WRITE_WINDOW_MS: u64 = 200;
 /// Limit on the total size of the item keys written while a page of rows is being compared across
@@ -46,8 +53,11 @@ type RowMismatch = (NodeId, ItemKey);
 #[derive(Debug)]
 pub(crate) struct ReplicaAudit {
     /// The group being audited, and the key after which its next page starts.
-    cursor: (Partition, Option<ItemKey>),
+    pub cursor: CheckCursor,
     due_ms: u64,
+    failed_attempts: u32,
+    /// The estimated size of the groups that this node leads.
+    led_bytes: u64,
     /// The interval between comparisons of two pages of rows, in milliseconds. Tests use a shorter
     /// interval.
     pub interval_ms: u64,
@@ -62,6 +72,8 @@ impl Default for ReplicaAudit {
         ReplicaAudit {
             cursor: (Partition(0), None),
             due_ms: 0,
+            failed_attempts: 0,
+            led_bytes: 0,
             interval_ms: AUDIT_INTERVAL_MS,
             unconfirmed_mismatches: BTreeSet::new(),
             mismatch_count: 0,
@@ -79,6 +91,8 @@ pub(crate) struct PageComparison {
     changed_key_bytes: usize,
     /// The id of the page requests, or `None` until they are sent.
     rpc_id: Option<u64>,
+    requested_ms: u64,
+    requested_count: usize,
     pages: BTreeMap<NodeId, SnapshotPage>,
 }
 
@@ -113,13 +127,18 @@ impl PageComparison {
 
     /// Returns the rows that differ from the local page, and the key after which the next page
     /// starts. Returns `None` if the local page is missing or too many keys have changed.
-    fn find_mismatches(&self, me: NodeId) -> Option<(BTreeSet<RowMismatch>, Option<ItemKey>)> {
+    fn find_mismatches(
+        &self,
+        core: &GroupCore,
+        me: NodeId,
+    ) -> Option<(BTreeSet<RowMismatch>, Option<ItemKey>)> {
         let are_all_changes_tracked = self.changed_key_bytes <= MAX_CHANGED_KEY_BYTES;
         let local_page = self.pages.get(&me).filter(|_| are_all_changes_tracked)?;
         let page_end_key = self.pages.values().filter_map(resume_key).min();
         let is_comparable = |key: &ItemKey| {
             page_end_key.is_none_or(|page_end_key| key <= page_end_key)
                 && !self.changed_keys.contains(key)
+                && !core.state.dropped_tables.contains(key.table())
         };
         let mut mismatches = BTreeSet::new();
         for (node, page) in &self.pages {
@@ -145,7 +164,8 @@ impl PageComparison {
     ) {
         let (group, rpc_id, from) =
             (core.id, (ctx.rng)(), SnapshotCursor::Items { after: start_after_key });
-        self.rpc_id = Some(rpc_id);
+        (self.rpc_id, self.requested_count) = (Some(rpc_id), 1);
+        self.pages.clear();
         let members = core.raft.members();
         for member in &members.voters {
             let is_down = ctx.down_nodes.contains(&member.node);
@@ -156,6 +176,7 @@ impl PageComparison {
                     applied: self.log_index,
                 };
                 ctx.send_snapshot_message(member.node, group, request);
+                self.requested_count += 1;
             }
         }
         let read_request =
@@ -171,61 +192,67 @@ impl ReplicaAudit {
     }
 
     /// Runs the next step of the replica audit if it is due.
-    pub(crate) fn tick(
-        &mut self,
-        ctx: &mut GroupContext,
-        groups: &mut BTreeMap<Partition, RaftGroup>,
-    ) {
+    pub(crate) fn tick(&mut self, ctx: &mut GroupContext, groups: &mut LocalGroups) {
         let now_ms = ctx.now_ms();
+        if let Some(group) = groups.running.get_mut(&self.cursor.0) {
+            self.end_comparison_if_due(ctx, group);
+        }
         if now_ms < self.due_ms {
             return;
         }
+
         let has_recent_write = (ctx.last_write_ms)
             .is_some_and(|last_write_ms| now_ms < last_write_ms + RECENT_WRITE_WINDOW_MS);
-        let (partition, start_after_key) = self.cursor.clone();
-        let group = groups.get_mut(&partition);
-        let Some(RaftGroup { core, audit_comparison: comparison_slot @ Some(_), .. }) = group
-        else {
-            if has_recent_write {
-                self.begin_comparison(ctx, groups);
+        let may_send = has_recent_write || self.is_large(self.led_bytes);
+        match groups.running.get_mut(&self.cursor.0) {
+            Some(RaftGroup { core, audit_comparison: Some(comparison), .. })
+                if may_send && core.is_leader =>
+            {
+                comparison.requested_ms = scheduled_start_ms(self.due_ms, now_ms);
+                self.due_ms = now_ms + PAGE_TIMEOUT_MS;
+                comparison.request_audit_pages(core, ctx, self.cursor.1.clone());
             }
-            return;
-        };
-        let were_pages_requested =
-            comparison_slot.as_ref().is_some_and(|comparison| comparison.rpc_id.is_some());
-        if !were_pages_requested
-            && has_recent_write
-            && core.is_leader
-            && let Some(comparison) = comparison_slot
-        {
-            self.due_ms = now_ms + AUDIT_STEP_DELAY_MS;
-            return comparison.request_audit_pages(core, ctx, start_after_key);
+            Some(RaftGroup { audit_comparison: comparison @ Some(_), .. }) => {
+                *comparison = None;
+                self.due_ms = now_ms + self.interval_ms;
+            }
+            _ if has_recent_write || self.is_large(ctx.store_bytes) => {
+                self.begin_comparison(ctx, groups)
+            }
+            _ => {}
         }
-        self.due_ms = now_ms + self.interval_ms;
-        if let Some(comparison) = comparison_slot.take().filter(|_| were_pages_requested) {
-            self.end_comparison(ctx, &comparison);
-        }
+    }
+
+    /// Returns whether a pass over this many bytes would take too long at the regular interval.
+    fn is_large(&self, bytes: u64) -> bool {
+        max_batch_ms(SNAPSHOT_PAGE_BYTES as u64, bytes) < self.interval_ms
     }
 
     /// Starts a comparison at the commit index of the next group that this node leads, beginning at
     /// the audit cursor.
-    fn begin_comparison(
-        &mut self,
-        ctx: &mut GroupContext,
-        groups: &mut BTreeMap<Partition, RaftGroup>,
-    ) {
-        let cursor_partition = self.cursor.0;
-        let groups_from_cursor = groups.range(cursor_partition..);
+    fn begin_comparison(&mut self, ctx: &mut GroupContext, groups: &mut LocalGroups) {
+        let (cursor_partition, now_ms) = (self.cursor.0, ctx.now_ms());
+        let group_count = groups.running.len() + groups.dormant.len();
+        let groups_from_cursor = groups.running.range(cursor_partition..);
         let groups_before_cursor =
-            groups.range((Bound::Unbounded, Bound::Excluded(cursor_partition)));
-        let led_partition =
-            groups_from_cursor.chain(groups_before_cursor).find(|(_, group)| group.core.is_leader);
-        let led_partition = led_partition.map(|(partition, _)| *partition);
-        self.due_ms = ctx.now_ms() + AUDIT_STEP_DELAY_MS;
-        let Some(group) = led_partition.and_then(|partition| groups.get_mut(&partition)) else {
+            groups.running.range((Bound::Unbounded, Bound::Excluded(cursor_partition)));
+        let mut led_partitions = groups_from_cursor
+            .chain(groups_before_cursor)
+            .filter(|(_, group)| group.core.is_leader)
+            .map(|(partition, _)| *partition);
+        self.led_bytes =
+            ctx.store_bytes / group_count.max(1) as u64 * led_partitions.clone().count() as u64;
+        self.due_ms = now_ms + APPLY_DELAY_MS;
+        let led_partition = led_partitions.next();
+        let Some(group) = led_partition.and_then(|partition| groups.running.get_mut(&partition))
+        else {
             return;
         };
+
         if group.core.id != cursor_partition {
+            if self.cursor.1.is_some() && now_ms < ctx.loaded_ms + LEADERSHIP_WAIT_MS {
+                return;
+            }
             self.cursor = (group.core.id, None);
             self.unconfirmed_mismatches.clear();
         }
@@ -234,16 +261,58 @@ impl ReplicaAudit {
             changed_keys: BTreeSet::new(),
             changed_key_bytes: 0,
             rpc_id: None,
+            requested_ms: 0,
+            requested_count: 0,
             pages: BTreeMap::new(),
         }));
     }
 
-    /// Finishes comparing a page across replicas. Reports the rows that differed in two consecutive
-    /// comparisons, and schedules a second comparison after a first mismatch.
-    fn end_comparison(&mut self, ctx: &mut GroupContext, comparison: &PageComparison) {
+    /// Compares the requested pages once all have arrived or timed out, and schedules the next ones.
+    fn end_comparison_if_due(&mut self, ctx: &mut GroupContext, group: &mut RaftGroup) {
+        let Some(mut comparison) = group.audit_comparison.take_if(|comparison| {
+            let has_all_pages = comparison.pages.len() >= comparison.requested_count;
+            comparison.rpc_id.is_some() && (has_all_pages || ctx.now_ms() >= self.due_ms)
+        }) else {
+            return;
+        };
+        let local_items = comparison.pages.get(&ctx.me.node).map(|page| &page.items);
+        let sizes = local_items
+            .into_iter()
+            .flatten()
+            .map(|(key, item)| key.as_bytes().len() + item.value.len());
+        let interval_ms =
+            self.interval_ms.min(max_batch_ms(sizes.sum::<usize>() as u64, self.led_bytes));
+        self.due_ms = comparison.requested_ms + interval_ms;
+
+        let previous_cursor = self.cursor.clone();
+        self.compare_pages(ctx, &group.core, &comparison);
+        // The next page can use the same log index, which saves the wait for a newer one.
+        let is_next_page = self.cursor.0 == previous_cursor.0 && self.cursor != previous_cursor;
+        if is_next_page
+            && interval_ms < PAGE_TIMEOUT_MS
+            && comparison.changed_key_bytes < MAX_CHANGED_KEY_BYTES / 2
+        {
+            comparison.rpc_id = None;
+            group.audit_comparison = Some(comparison);
+        }
+    }
+
+    /// Reports the rows that differed in two consecutive comparisons, and advances the cursor unless
+    /// the page must be compared again.
+    fn compare_pages(
+        &mut self,
+        ctx: &mut GroupContext,
+        core: &GroupCore,
+        comparison: &PageComparison,
+    ) {
         let partition = self.cursor.0;
-        let (mismatches, page_end_key) =
-            comparison.find_mismatches(ctx.me.node).unwrap_or_default();
+        let result = comparison.find_mismatches(core, ctx.me.node);
+        if result.is_none() && self.failed_attempts < MAX_FAILED_ATTEMPTS {
+            self.failed_attempts += 1;
+            return;
+        }
+        self.failed_attempts = 0;
+        let (mismatches, page_end_key) = result.unwrap_or_default();
         let unconfirmed_mismatches = std::mem::take(&mut self.unconfirmed_mismatches);
         if unconfirmed_mismatches.is_empty() && !mismatches.is_empty() {
             // Compare the page again before reporting: a single mismatch may be transient, for
@@ -264,10 +333,7 @@ impl ReplicaAudit {
                 node_mismatches.len()
             ));
         }
-        self.cursor = match page_end_key {
-            Some(key) => (partition, Some(key)),
-            None => (Partition(partition.0.wrapping_add(1)), None),
-        };
+        self.cursor = next_cursor(partition, page_end_key);
     }
 }
 

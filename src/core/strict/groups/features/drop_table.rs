@@ -86,7 +86,7 @@ impl GroupPurge {
             Ok(StrictStoreReply::ScanPage(page)) => {
                 (page.items.into_iter().map(|(key, _)| key).collect(), page.resume_after.is_none())
             }
-            Ok(StrictStoreReply::CorruptRows { mut keys, resume_after }) => {
+            Ok(StrictStoreReply::CorruptRows { mut keys, resume_after, .. }) => {
                 keys.retain(|key| key.table() == table);
                 if keys.is_empty() {
                     return match resume_after {

@@ -76,11 +76,12 @@ impl RaftGroup {
             SnapshotMessage::PageRequest { rpc_id, from: cursor, applied } => {
                 self.snapshot.on_page_request(&self.core, ctx, (from, rpc_id), cursor, applied);
             }
-            SnapshotMessage::PageResponse { rpc_id, page } => {
+            SnapshotMessage::PageResponse { rpc_id, page, group_bytes } => {
                 let comparison = self.audit_comparison.as_deref_mut();
                 if let Some(page) = audit::accept_page(comparison, &self.core, from, rpc_id, *page)
                 {
-                    self.on_snapshot_page(ctx, rpc_id, page);
+                    ctx.snapshot_meter.source_group_bytes = group_bytes.unwrap_or_default();
+                    self.on_snapshot_page(ctx, (from, rpc_id), page);
                 }
             }
             SnapshotMessage::RowRequest { rpc_id, key, applied } => {
@@ -103,8 +104,13 @@ impl RaftGroup {
         self.execute_actions(ctx);
     }
 
-    fn on_snapshot_page(&mut self, ctx: &mut GroupContext, rpc_id: u64, page: SnapshotPage) {
-        if self.with_snapshot(|snapshot, env| snapshot.on_page(env, ctx, rpc_id, page)) {
+    fn on_snapshot_page(
+        &mut self,
+        ctx: &mut GroupContext,
+        sender: (NodeId, u64),
+        page: SnapshotPage,
+    ) {
+        if self.with_snapshot(|snapshot, env| snapshot.on_page(env, ctx, sender, page)) {
             self.purge = GroupPurge::default();
             self.derivations = PendingDerivations::default();
         }

@@ -5,7 +5,7 @@
 //! | `layout` | reconciliation of memberships with the cluster layout |
 //! | `leader_load` | leadership transfers away from an overloaded node |
 //! | `witness` | witnesses that replace members that are down |
-//! | `snapshot` | snapshot transfer |
+//! | `snapshot`, `snapshot_meter` | snapshot transfer, and its progress |
 //! | `row_repair` | repair of corrupt rows from other replicas |
 //! | `bootstrap`, `bootstrap_driver` | the Paxos decision that creates all groups, and its execution |
 //! | `recovery` | forced reconfiguration after the permanent loss of a majority |
@@ -22,6 +22,7 @@ mod readiness;
 pub(super) mod recovery;
 pub(super) mod row_repair;
 pub(super) mod snapshot;
+pub(super) mod snapshot_meter;
 pub(super) mod status;
 pub(super) mod status_check;
 pub(super) mod witness;

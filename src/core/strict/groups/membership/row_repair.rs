@@ -333,7 +333,7 @@ impl RowRepairer {
         repair.pause(ctx, REPAIR_STEP_DELAY_MS);
         repair.last_scan_ms = ctx.now_ms();
         repair.scan_cursor = match reply {
-            Ok(StrictStoreReply::CorruptRows { keys, resume_after }) => {
+            Ok(StrictStoreReply::CorruptRows { keys, resume_after, .. }) => {
                 repair.queue_rows(keys, core.commit_index);
                 resume_after.map(Some)
             }

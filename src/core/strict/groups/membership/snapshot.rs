@@ -23,6 +23,7 @@ use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Entry, Index, Term};
+use crate::groups::Effect;
 use crate::groups::commits::CommitPipeline;
 use crate::groups::context::{GroupContext, Job, PendingCommit};
 use crate::groups::group_core::GroupCore;
@@ -37,9 +38,9 @@ use crate::storage::{
     StoredGroup, StrictStoreReply, StrictStoreRequest,
 };
 
-/// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
-/// within seconds, without filling the disk queues.
-const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
+/// How many groups of a node receive snapshots concurrently. Each reads one row at a time from its
+/// source's disk, so it takes many of them to keep the local writer busy.
+const MAX_CONCURRENT_SNAPSHOTS: usize = 16;
 /// The size of a snapshot page: a few milliseconds of disk or network time.
 pub(crate) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
 /// How many items of a discarded replica are deleted per store commit.
@@ -47,8 +48,13 @@ const DELETE_BATCH_SIZE: usize = 500;
 /// The size limit of the committed log entries that are buffered while waiting for a snapshot page.
 /// Above the limit, the entries are applied and a newer page is requested.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
-/// How long a member waits for a snapshot page before trying another source, in milliseconds.
+/// How long a member waits for a snapshot page before trying another source, in milliseconds. The
+/// timeout doubles after each miss, and follows the time that the last page took.
 const PAGE_TIMEOUT_MS: u64 = 1_000;
+/// The longest such timeout. A page that takes even longer is still accepted during a retry.
+const MAX_PAGE_TIMEOUT_MS: u64 = 8_000;
+/// How often a source that is known to be slow is asked again for a page that only it can supply.
+const MAX_SLOW_SOURCE_RETRIES: usize = 3;
 /// The delay before a blocked snapshot transfer tries again, in milliseconds.
 const RETRY_DELAY_MS: u64 = 50;
 /// After this many milliseconds without a message, a joining member that never received the Raft
@@ -64,6 +70,14 @@ enum SnapshotStep {
     AwaitingStore(u64),
     /// A page request to another member is outstanding.
     AwaitingPage(u64),
+}
+
+/// A request for a page that has not arrived. Retries keep its id, so that a late response counts.
+#[derive(Debug)]
+struct PageRequest {
+    rpc_id: u64,
+    cursor: SnapshotCursor,
+    first_sent_ms: u64,
 }
 
 /// The receiver's state of a snapshot transfer.
@@ -85,6 +99,8 @@ struct SnapshotTransfer {
     due_ms: u64,
     /// The number of page requests that have timed out since the last page arrived.
     failed_attempts: usize,
+    page_request: Option<PageRequest>,
+    page_timeout_ms: u64,
     /// The index of the last entry submitted to the store for applying.
     submitted_index: Index,
     /// The highest index that may be applied before the next page arrives.
@@ -119,6 +135,8 @@ impl SnapshotTransfer {
             step: SnapshotStep::Idle,
             due_ms: 0,
             failed_attempts: 0,
+            page_request: None,
+            page_timeout_ms: PAGE_TIMEOUT_MS,
             submitted_index,
             max_apply_index,
             buffered_entries: VecDeque::new(),
@@ -402,7 +420,12 @@ impl SnapshotReceiver {
         if let SnapshotStep::AwaitingPage(_) = transfer.step {
             // The source timed out, so release the transfer slot to a waiting group.
             transfer.failed_attempts += 1;
-            transfer.source_node = None;
+            // Another source would start the deduplication records over.
+            let keeps_source = transfer.dedup_cursor > 0
+                && transfer.page_timeout_ms == MAX_PAGE_TIMEOUT_MS
+                && transfer.failed_attempts <= MAX_SLOW_SOURCE_RETRIES;
+            transfer.source_node.take_if(|_| !keeps_source);
+            transfer.page_timeout_ms = (2 * transfer.page_timeout_ms).min(MAX_PAGE_TIMEOUT_MS);
             ctx.snapshot_slots.release(env.core.id);
             return transfer.pause(ctx, 2 * RETRY_DELAY_MS);
         }
@@ -464,6 +487,11 @@ impl SnapshotReceiver {
                     transfer.pause(ctx, RETRY_DELAY_MS);
                 }
             }
+            // A witness needs no rows, and a group may need it to commit.
+            Some(_) if ctx.now_ms() < ctx.snapshots_paused_until_ms && is_witness != Some(true) => {
+                transfer
+                    .pause(ctx, RETRY_DELAY_MS.min(ctx.snapshots_paused_until_ms - ctx.now_ms()))
+            }
             Some(_) => self.request_snapshot_page(env, ctx),
         }
     }
@@ -518,9 +546,12 @@ impl SnapshotReceiver {
             _ if is_witness => SnapshotCursor::StateOnly,
             _ => SnapshotCursor::Items { after: None },
         };
-        let rpc_id = (ctx.rng)();
+        transfer.page_request.take_if(|request| request.cursor != from);
+        let PageRequest { rpc_id, .. } = *transfer.page_request.get_or_insert_with(|| {
+            PageRequest { rpc_id: (ctx.rng)(), cursor: from.clone(), first_sent_ms: ctx.now_ms() }
+        });
         transfer.step = SnapshotStep::AwaitingPage(rpc_id);
-        transfer.due_ms = ctx.now_ms() + PAGE_TIMEOUT_MS;
+        transfer.due_ms = ctx.now_ms() + transfer.page_timeout_ms;
         let request =
             SnapshotMessage::PageRequest { rpc_id, from, applied: transfer.submitted_index };
         ctx.send_snapshot_message(source, env.core.id, request);
@@ -575,7 +606,7 @@ impl SnapshotReceiver {
         &mut self,
         env: &mut SnapshotEnv<'_>,
         ctx: &mut GroupContext,
-        rpc_id: u64,
+        (from, rpc_id): (NodeId, u64),
         page: SnapshotPage,
     ) -> bool {
         let Some(transfer) = &mut self.transfer else {
@@ -585,6 +616,15 @@ impl SnapshotReceiver {
             return false;
         }
         transfer.pause(ctx, RETRY_DELAY_MS);
+        let request = transfer.page_request.take().expect("a page was requested");
+        // After a retry, it is unknown which request this page answers.
+        if transfer.failed_attempts == 0 {
+            let elapsed_ms = ctx.now_ms() - request.first_sent_ms;
+            transfer.page_timeout_ms = (2 * elapsed_ms).clamp(PAGE_TIMEOUT_MS, MAX_PAGE_TIMEOUT_MS);
+        }
+        if transfer.source_node != Some(from) {
+            (transfer.source_node, transfer.dedup_cursor) = (Some(from), 0);
+        }
         let (applied, _) = page.state.applied;
         if applied < transfer.submitted_index && !is_planted(PlantedBug::StaleSnapshotPageApplied) {
             return false;
@@ -612,7 +652,7 @@ impl SnapshotReceiver {
             ctx.purge_scheduler.schedule_purge(env.core.id);
             env.core.overlay = WriteOverlay::new(page.state.version_offset);
             raft_write_id = Some(rpc_id);
-            state = Some((page.state, keeps_log_tail));
+            state = Some((page.state.clone(), keeps_log_tail));
         }
         if transfer.needs_state_only {
             transfer.needs_state_only = false;
@@ -633,6 +673,9 @@ impl SnapshotReceiver {
         };
         let catch_up_index = previous_index.max(page.catch_up_index);
         transfer.failed_attempts = 0;
+        let (item_count, bytes) = (page.items.len(), page.size_bytes());
+        ctx.snapshot_meter.on_page(env.core.id, bytes, is_first, page.next.is_none());
+        ctx.effects.push(Effect::SnapshotPageReceived { item_count, bytes });
         transfer.missing_state = Some(transfer.missing_after_page(page.next, catch_up_index));
         // Do not apply log entries beyond this snapshot page yet: the next page can be installed
         // only if it is at least as recent as the applied log.

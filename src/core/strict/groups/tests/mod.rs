@@ -18,6 +18,7 @@ mod derived;
 mod drop_table;
 mod expiry;
 mod history_trim;
+mod large_stores;
 mod leader_load;
 mod malformed;
 mod membership;

@@ -79,7 +79,7 @@ fn snapshot_messages() -> Vec<SnapshotMessage> {
     vec![
         SnapshotMessage::NeedsSnapshot { applied: (10, 2), is_witness: true },
         SnapshotMessage::PageRequest { rpc_id: 31, from: snapshot_cursor(), applied: 10 },
-        SnapshotMessage::PageResponse { rpc_id: 31, page: Box::new(page()) },
+        SnapshotMessage::PageResponse { rpc_id: 31, page: Box::new(page()), group_bytes: None },
         SnapshotMessage::RowRequest { rpc_id: 32, key: key(), applied: 10 },
         SnapshotMessage::RowResponse { rpc_id: 32, row: FetchedRow::Absent },
     ]
@@ -183,4 +183,11 @@ pub(crate) fn add_format_6_samples(golden_samples: &mut PinnedSamples) {
 /// Returns a message with the field that format version 7 introduced.
 pub(crate) fn message_with_leader_rate(rate: u32) -> Message {
     Message { leader_rate: Some(rate), ..Message::default() }
+}
+
+/// Returns a snapshot page with the field that format version 7 introduced.
+pub(crate) fn page_with_group_size(bytes: u64) -> SnapshotMessage {
+    // Change records have a new field too.
+    let page = Box::new(crate::storage::SnapshotPage { change_records: Vec::new(), ..page() });
+    SnapshotMessage::PageResponse { rpc_id: 31, page, group_bytes: Some(bytes) }
 }

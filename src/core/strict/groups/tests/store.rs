@@ -47,6 +47,10 @@ pub struct SimulatedStore {
     pub is_nearly_full: bool,
     /// The free disk space that the store reports, or `None` if it is unlimited.
     pub free_disk_bytes: Option<u64>,
+    /// The size that the store reports. Each row counts as a full batch of the scrub.
+    pub reported_bytes: u64,
+    /// The additional time that the read of a snapshot page takes.
+    pub page_read_ms: u64,
     /// True if every range scan fails.
     pub fails_scans: bool,
     /// The number of further writes that complete before the store stalls, or `None` if it never
@@ -214,6 +218,8 @@ impl SimulatedStore {
                     next_key.iter().filter(|key| replica.corrupt_keys.contains(*key));
                 Ok(StrictStoreReply::CorruptRows {
                     keys: corrupt_keys.cloned().collect(),
+                    bytes_read: if self.reported_bytes > 0 { 1 << 20 } else { 0 },
+                    store_bytes: self.reported_bytes,
                     resume_after: next_key,
                 })
             }

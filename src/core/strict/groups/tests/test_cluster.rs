@@ -386,7 +386,7 @@ impl TestCluster {
                 Effect::Respond { client_request_id, response } => {
                     self.on_response(client_request_id, response)
                 }
-                Effect::Committed { .. } => {}
+                Effect::Committed { .. } | Effect::SnapshotPageReceived { .. } => {}
                 Effect::Fault { text } => {
                     self.log_trace(|| format!("node {node} reports: {text}"));
                     assert!(self.allows_divergence || !text.contains("items differ"), "{text}");
@@ -459,7 +459,10 @@ impl TestCluster {
         if is_read {
             let reads_immediately = self.rng.chance(500);
             let result = reads_immediately.then(|| self.nodes[node].store.read(&request));
-            let delay_ms = self.rng.below(self.config.max_read_latency_ms + 1);
+            let mut delay_ms = self.rng.below(self.config.max_read_latency_ms + 1);
+            if let StrictStoreRequest::ReadSnapshotPage { .. } = request {
+                delay_ms += self.nodes[node].store.page_read_ms;
+            }
             let read_done_event =
                 NodeEvent::StoreReadDone { job, request: Box::new(request), result };
             return self.schedule_event(delay_ms, node, read_done_event);

@@ -38,6 +38,11 @@ fn leader_rate_follows_a_message() {
 }
 
 #[test]
+fn group_size_follows_a_snapshot_page() {
+    assert_appends(&crate::groups::tests::samples::page_with_group_size(99), &[1, 99]);
+}
+
+#[test]
 fn origins_follow_the_changes_of_a_batch() {
     let copy = ItemChange::copy_of(key(), item());
     let origins =

@@ -27,6 +27,7 @@ use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::{page_cache, vacuum, wal};
 use crate::leaf_index::LeafIndex;
+use crate::sqlite::strict::unlinked_rows;
 use crate::sqlite::unindexed::{
     self, FileCorruption, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };
@@ -167,10 +168,11 @@ fn check_integrity(connection: &Connection) -> rusqlite::Result<Option<String>> 
     }
     let indexed_below = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
     let has_missing_index_entry = connection
-        .prepare(
-            "SELECT 1 FROM items i WHERE i.id < ?1 AND NOT EXISTS
+        .prepare(&format!(
+            "SELECT 1 FROM items i WHERE i.id < ?1 AND NOT {} AND NOT EXISTS
                  (SELECT 1 FROM places p WHERE p.partition = i.partition AND p.key = i.key)",
-        )?
+            unlinked_rows::may_be_unlinked_sql(connection)?
+        ))?
         .exists([indexed_below.cast_signed()])?;
     Ok(has_missing_index_entry.then(|| "a row is missing from the index".into()))
 }

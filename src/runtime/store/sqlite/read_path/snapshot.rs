@@ -12,6 +12,7 @@ use kinfold_strict::request::{RangeScan, RangeScanPage, ScanProjection};
 use kinfold_strict::storage::{GroupState, SnapshotCursor, SnapshotPage, StrictStoreReply};
 
 use super::scanner::{PartitionScanner, RowLookup};
+use crate::sqlite::files::file::PAGE_BYTES;
 use crate::sqlite::strict::{change_records, encoding, raft_log};
 use crate::strict::unknown_group_error;
 
@@ -143,7 +144,7 @@ impl PartitionScanner<'_> {
             }
             scanned_count += 1;
             let lookup = scanner.read_row(location, &key, |row| {
-                scanned_bytes += row.len();
+                scanned_bytes += key.as_bytes().len() + row.len();
                 match encoding::decode_item(&key, row) {
                     // A row written by a newer release is not corrupt.
                     Err(corruption) if !corruption.is_newer_format() => Err(corruption),
@@ -156,8 +157,14 @@ impl PartitionScanner<'_> {
             last_key = Some(key);
             Ok(ControlFlow::Continue(()))
         })?;
-        let resume_after = last_key.filter(|_| !is_done);
-        Ok(StoreReply::Strict(StrictStoreReply::CorruptRows { keys: corrupt_keys, resume_after }))
+        let page_count: u32 =
+            self.connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
+        Ok(StoreReply::Strict(StrictStoreReply::CorruptRows {
+            keys: corrupt_keys,
+            resume_after: last_key.filter(|_| !is_done),
+            bytes_read: scanned_bytes as u64,
+            store_bytes: u64::from(page_count) * PAGE_BYTES,
+        }))
     }
 
     /// Returns the first `limit` item keys of the Raft group.

@@ -1,12 +1,12 @@
 //! The deduplication table of the Raft groups: stored responses by request id.
 //!
 //! Request ids are unordered, so a row or index entry per response would cost as much as writing
-//! the item. Instead, each transaction packs its responses into one row, and an in-memory index
+//! the item. Instead, each transaction packs its responses into a few rows, and an in-memory index
 //! maps request ids to rows. Checking a new request, the common case, needs only a memory lookup.
 //!
 //! Guarantees:
 //! - A lookup is at least as recent as any item that the reader has read before it.
-//! - Each response takes about 30 bytes of memory and 50 bytes on disk, plus 50 bytes of memory per
+//! - Each response takes about 30 bytes of memory and 50 bytes on disk, plus 80 bytes of memory per
 //!   row.
 //! - After responses expire, each new row triggers garbage collection of two old rows, so the table
 //!   is at most twice its live size.
@@ -28,8 +28,9 @@ use super::encoding::{decode, encode};
 use crate::row::RowDecodeError;
 use crate::sqlite::write_path::statements::PreparedStatements;
 
-/// Maximum number of responses packed into one row. A lookup decodes the entire row.
-const MAX_RESPONSES_PER_ROW: usize = 128;
+/// Maximum number of responses packed into one row. A lookup decodes the entire row, and so does the
+/// snapshot of each group that has a response in it.
+const MAX_RESPONSES_PER_ROW: usize = 16;
 /// Determines when a corrupt deduplication row, whose timestamps are unreadable, is deleted: once a
 /// row written at least this many rows later has expired.
 const CORRUPT_ROW_EXPIRY_DISTANCE: i64 = 64;
@@ -41,11 +42,12 @@ const MAX_PAGE_READ_BYTES: usize = 2 << 20;
 /// lock blocks the writer thread.
 const MAX_PAGE_SCANNED_ROWS: usize = 32_768;
 
-/// Bitmap of the Raft groups that may have responses in a row. Groups share bits, modulo 128.
-type GroupBitmap = u128;
+/// Bitmap of the Raft groups that may have responses in a row. Groups share bits, modulo 256.
+type GroupBitmap = [u64; 4];
 
-fn group_bit(group: Partition) -> GroupBitmap {
-    1 << (group.0 % GroupBitmap::BITS)
+/// Returns the index of the group's word in a [`GroupBitmap`], and its bit there.
+fn group_bit(group: Partition) -> (usize, u64) {
+    (group.0 as usize / 64 % 4, 1 << (group.0 % 64))
 }
 
 /// The responses packed into one row of the deduplication table, each with its Raft group.
@@ -117,8 +119,10 @@ impl DedupIndex {
     /// Records which Raft groups have responses in a deduplication row. Adds to any existing bitmap
     /// for the row id, because an id can be reused after a rollback.
     fn add_row(&mut self, row_id: i64, batch: &[(Partition, DedupRecord)]) {
-        let group_bitmap = batch.iter().fold(0, |bitmap, (group, _)| bitmap | group_bit(*group));
-        *self.groups_by_row.entry(row_id).or_default() |= group_bitmap;
+        let group_bitmap = self.groups_by_row.entry(row_id).or_default();
+        for (word, bit) in batch.iter().map(|(group, _)| group_bit(*group)) {
+            group_bitmap[word] |= bit;
+        }
     }
 
     fn remove_row(&mut self, row_id: i64) {
@@ -131,9 +135,9 @@ impl DedupIndex {
     fn candidate_rows(&self, group: Partition, after_row_id: i64) -> (Vec<i64>, Option<i64>) {
         let later_rows =
             self.groups_by_row.range((Bound::Excluded(after_row_id), Bound::Unbounded));
-        let mut rows = Vec::new();
+        let (mut rows, (word, bit)) = (Vec::new(), group_bit(group));
         for (scanned_count, (row, group_bitmap)) in (1..).zip(later_rows) {
-            if group_bitmap & group_bit(group) != 0 {
+            if group_bitmap[word] & bit != 0 {
                 rows.push(*row);
             }
             if scanned_count == MAX_PAGE_SCANNED_ROWS {
@@ -178,7 +182,7 @@ impl DedupTable {
                     let corruption = decode_error(row_id, &corruption);
                     tracing::error!(damage = %corruption, "strict tables cannot deduplicate all retries");
                     index.corrupt_rows.insert(row_id, corruption);
-                    index.groups_by_row.insert(row_id, GroupBitmap::MAX);
+                    index.groups_by_row.insert(row_id, [u64::MAX; 4]);
                     continue;
                 }
             };
@@ -444,7 +448,7 @@ mod tests {
     #[test]
     fn paging_returns_each_row_of_the_group_exactly_once() {
         let row_count = 3 * MAX_PAGE_SCANNED_ROWS as i64 - 1;
-        let rows = (1..=row_count).map(|row| (row, group_bit(Partition(row as u32 % 4))));
+        let rows = (1..=row_count).map(|row| (row, [1 << (row % 4), 0, 0, 0]));
         let index = DedupIndex { groups_by_row: rows.collect(), ..DedupIndex::default() };
         let (mut returned_rows, mut next_cursor, mut page_count) = (Vec::new(), Some(0), 0);
         while let Some(after) = next_cursor {

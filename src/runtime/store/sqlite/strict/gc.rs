@@ -13,7 +13,7 @@ use super::writes::StrictWriterState;
 use crate::sqlite::write_path::statements::PreparedStatements;
 
 /// Number of deduplication table rows examined per garbage collection step.
-const DEDUP_ROWS_PER_STEP: usize = 8;
+const DEDUP_ROWS_PER_STEP: usize = 64;
 /// Number of (table, Raft group) pairs checked for orphaned change records per garbage collection
 /// step.
 const CHANGE_FEEDS_PER_STEP: usize = 64;

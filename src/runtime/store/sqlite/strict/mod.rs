@@ -18,6 +18,7 @@ pub mod gc;
 pub mod group_commit;
 pub mod ordered_reads;
 pub mod raft_log;
+pub mod unlinked_rows;
 pub mod writes;
 
 use std::path::{Path, PathBuf};
@@ -183,15 +184,20 @@ fn prepare_strict_file(connection: &Connection, dedup_table: &DedupTable) -> rus
     connection.execute_batch(raft_log::SCHEMA)?;
     connection.execute_batch(expiry::SCHEMA)?;
     connection.execute_batch(change_records::SCHEMA)?;
+    connection.execute_batch(unlinked_rows::SCHEMA)?;
     dedup_table.load(connection)?;
     // Corrupt group state is ignored here. It is reported when the Raft groups are loaded.
-    if let Ok(mut writer_state) = StrictWriterState::load(connection)? {
+    if dedup_table.has_corrupt_rows()
+        && let Ok(mut writer_state) = StrictWriterState::load(connection)?
+    {
         let transaction = connection.unchecked_transaction()?;
-        if dedup_table.has_corrupt_rows() && writer_state.mark_dedup_records_missing(connection)? {
+        if writer_state.mark_dedup_records_missing(connection)? {
             dedup_table.delete_corrupt_rows(connection)?;
         }
         transaction.commit()?;
-        dedup_table.update_cutoffs(writer_state.dedup_cutoffs());
+    }
+    if let Ok(logs) = raft_log::load_groups(connection)? {
+        dedup_table.update_cutoffs(logs.dedup_cutoffs());
     }
     Ok(())
 }

@@ -7,6 +7,7 @@
 //! applied(block, places)            applied index of each group
 //! answers(id, answers)              request deduplication table
 //! notes(…)                          change records
+//! unlinked(block, prefix)           where rows of dropped tables await deletion
 //! ```
 //!
 //! Items use the same tables as in the main store. Compacted log entries are deleted in batches,
@@ -153,9 +154,8 @@ fn missing_entry_error(group: Partition, index: Index) -> StoreError {
     StoreError::Corrupt(format!("log entry {index} of Raft group {group} is missing"))
 }
 
-/// Loads the metadata and log row ids of all Raft groups, without the entries. The inner error
-/// reports corruption.
-pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, StoreError>> {
+/// Loads the metadata of all groups, without their logs. The inner error reports corruption.
+pub fn load_groups(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, StoreError>> {
     let applied_indexes = match applied_index::load(connection)? {
         Ok(applied_indexes) => applied_indexes,
         Err(corruption) => {
@@ -194,6 +194,16 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, St
         });
         logs.groups.insert(group, log);
     }
+    Ok(Ok(logs))
+}
+
+/// Loads the metadata and log row ids of all Raft groups, without the entries. The inner error
+/// reports corruption.
+pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, StoreError>> {
+    let mut logs = match load_groups(connection)? {
+        Ok(logs) => logs,
+        Err(error) => return Ok(Err(error)),
+    };
     let mut select = connection.prepare("SELECT id, partition, place FROM log ORDER BY id")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
@@ -275,6 +285,12 @@ fn delete_rows(connection: &Connection, row_ids: &[i64]) -> rusqlite::Result<u64
 }
 
 impl RaftLogStore {
+    /// Returns, for each Raft group, the time before which deduplication records have expired.
+    pub fn dedup_cutoffs(&self) -> Vec<(Partition, u64)> {
+        let groups = self.groups.iter();
+        groups.map(|(group, log)| (*group, log.group_record.state.dedup_horizon_us)).collect()
+    }
+
     /// Replaces the bootstrap record and creates the Raft groups that do not exist yet.
     pub fn bootstrap(
         &mut self,

@@ -23,6 +23,7 @@ use super::encoding::encode_item;
 use super::expiry::ExpiryIndex;
 use super::gc::GcProgress;
 use super::raft_log::{self, RaftLogStore};
+use super::unlinked_rows::UnlinkedRows;
 use crate::sqlite::SharedStoreState;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 use crate::sqlite::write_path::statements::WriterState;
@@ -117,6 +118,7 @@ pub struct StrictWriterState {
     /// The next Raft group to check for expired change records.
     next_retention_group: u32,
     pub(super) gc_progress: GcProgress,
+    pub unlinked_rows: UnlinkedRows,
 }
 
 impl StrictWriterState {
@@ -125,13 +127,26 @@ impl StrictWriterState {
         let dedup_writer = DedupWriter::new(connection)?;
         let logs = raft_log::load(connection)?;
         let expiry_index = ExpiryIndex::load(connection)?;
+        let unlinked_rows = UnlinkedRows::load(connection)?;
         Ok(logs.map(|raft_logs| StrictWriterState {
+            unlinked_rows,
             raft_logs,
             dedup_writer,
             expiry_index,
             next_retention_group: 0,
             gc_progress: GcProgress::default(),
         }))
+    }
+
+    /// Returns whether unlinked rows should be deleted now. During a purge, their neighbours are about
+    /// to be unlinked too.
+    pub fn is_sweep_due(&self, is_disk_nearly_full: bool) -> bool {
+        let is_purging = || {
+            let mut groups = self.raft_logs.groups.values();
+            groups.any(|log| log.group_record.state.dropped_tables.next_to_purge().is_some())
+        };
+        !self.unlinked_rows.is_empty()
+            && (is_disk_nearly_full || self.unlinked_rows.is_overdue() || !is_purging())
     }
 
     /// Returns the change record for an applied write, or `None` if the table's change feed is off
@@ -152,14 +167,6 @@ impl StrictWriterState {
         connection: &Connection,
     ) -> rusqlite::Result<bool> {
         self.raft_logs.mark_dedup_records_missing(connection)
-    }
-
-    /// Returns, for each Raft group, the time before which deduplication records have expired.
-    pub fn dedup_cutoffs(&self) -> Vec<(Partition, u64)> {
-        let groups = self.raft_logs.groups.iter();
-        groups
-            .map(|(group, group_log)| (*group, group_log.group_record.state.dedup_horizon_us))
-            .collect()
     }
 
     /// Reads the bootstrap record and the state of all Raft groups for node startup.
@@ -191,6 +198,8 @@ enum RowUpdate {
     /// The row is copied from another member's snapshot.
     FromSnapshot(Item),
     Deleted,
+    /// The row is deleted because its table was dropped.
+    Dropped,
 }
 
 impl RowUpdate {
@@ -206,7 +215,7 @@ impl RowUpdate {
         match self {
             RowUpdate::Written(write, version) => write.resulting_item(*version).flatten(),
             RowUpdate::FromSnapshot(item) => Some(item.clone()),
-            RowUpdate::Deleted => None,
+            RowUpdate::Deleted | RowUpdate::Dropped => None,
         }
     }
 }
@@ -233,6 +242,8 @@ pub struct StrictRowChanges {
     pub inserted_rows: Vec<UnindexedEntry>,
     /// Row id, partition and key of each row to delete.
     pub deleted_rows: Vec<(i64, Partition, ItemKey)>,
+    /// The same for the rows of dropped tables.
+    pub dropped_rows: Vec<(i64, Partition, ItemKey)>,
     pub had_index_miss: bool,
 }
 
@@ -263,7 +274,7 @@ impl StrictBatch {
                     new_groups,
                     *version_offset,
                 )?;
-                self.dedup_cutoffs = strict_state.dedup_cutoffs();
+                self.dedup_cutoffs = strict_state.raft_logs.dedup_cutoffs();
                 return done_reply;
             }
             StrictWrite::ExpireChangeRecords(retention) => {
@@ -322,7 +333,7 @@ impl StrictBatch {
             metadata_changed |= apply_effect.changes_metadata();
             if let apply::ApplyEffect::Drop(dropped_rows) = apply_effect {
                 let deletions = dropped_rows.keys.iter();
-                let deletions = deletions.map(|key| ((partition, key.clone()), RowUpdate::Deleted));
+                let deletions = deletions.map(|key| ((partition, key.clone()), RowUpdate::Dropped));
                 self.item_updates.extend(deletions);
             }
             for (write, version) in apply_effect.writes() {
@@ -407,7 +418,11 @@ impl StrictBatch {
                 if let (Some(id), Some(strict_state)) = (row_id, &mut writer.strict_state) {
                     strict_state.expiry_index.set(writer.statements.connection, id, None)?;
                 }
-                row_changes.deleted_rows.extend(row_id.map(|id| (id, partition, key)));
+                let rows = match update {
+                    RowUpdate::Dropped => &mut row_changes.dropped_rows,
+                    _ => &mut row_changes.deleted_rows,
+                };
+                rows.extend(row_id.map(|id| (id, partition, key)));
                 continue;
             };
             update.record_repair(shared, partition, &key);

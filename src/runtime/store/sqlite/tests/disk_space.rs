@@ -17,7 +17,7 @@ use crate::tests::suite::strict::{
 const MIB: u64 = 1 << 20;
 
 /// Waits until the database files and their WALs occupy less than `max_bytes`.
-fn wait_until_smaller(store: &SqliteStore, max_bytes: u64) {
+pub(super) fn wait_until_smaller(store: &SqliteStore, max_bytes: u64) {
     let stopwatch = Stopwatch::start();
     loop {
         let stats = store.stats();

@@ -313,7 +313,7 @@ fn corrupt_strict_rows_are_listed_and_repaired() {
     let find_corrupt_keys = || {
         let request = StrictStoreRequest::FindCorruptRows { group: Partition(4), after: None };
         match execute_strict(&*store, request) {
-            Ok(StrictStoreReply::CorruptRows { keys, resume_after: None }) => keys,
+            Ok(StrictStoreReply::CorruptRows { keys, resume_after: None, .. }) => keys,
             other => panic!("{other:?}"),
         }
     };

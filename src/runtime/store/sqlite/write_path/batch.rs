@@ -36,7 +36,7 @@ pub const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 /// A write transaction in progress, with a write-back cache of the rows it touches.
 pub struct WriteBatch<'t, 'c> {
     pub(super) writer: &'t mut WriterState<'c>,
-    unindexed_rows: &'t UnindexedRows,
+    pub(super) unindexed_rows: &'t UnindexedRows,
     pub(super) file_index: u32,
     pub(super) row_changes: RowChanges,
     row_cache: BTreeMap<(Partition, ItemKey), CachedRow>,
@@ -122,6 +122,12 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         match write_op {
             WriteOp::Update { partition, key, mutation, hints } => {
                 self.update(*partition, key, mutation, hints, shared)
+            }
+            WriteOp::UpdateMany { partition, rows } => {
+                let results = rows
+                    .iter()
+                    .map(|(key, mutation)| self.update(*partition, key, mutation, &[], shared));
+                Ok(Ok(StoreReply::updated_many(results.collect::<rusqlite::Result<Vec<_>>>()?)))
             }
             WriteOp::AddHints { partition, key, hints } => {
                 self.add_hints(*partition, key, hints)?;
@@ -446,6 +452,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             &self.deleted_keys,
             shared,
         )?;
+        let first_new_row_id = self.writer.next_row_id;
         let mut inserted_rows = Vec::with_capacity(self.row_cache.len());
         let mut has_new_format_rows = false;
         let mut leaf_index = shared.lock_leaf_index(self.file_index);
@@ -496,6 +503,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         for (id, partition, key) in strict_changes.deleted_rows {
             self.delete_row(id, partition, &key)?;
         }
+        self.remove_dropped_rows(strict_changes.dropped_rows, first_new_row_id, shared)?;
         if has_new_format_rows {
             file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_EXTENDED_ROWS)?;
         }

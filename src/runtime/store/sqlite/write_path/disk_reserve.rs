@@ -113,15 +113,16 @@ pub fn adds_values(write_op: &WriteOp) -> bool {
     let has_values = |set: &kinfold_causality::siblings::SiblingSet| {
         set.siblings().any(|(_, version)| version.value.is_some())
     };
-    let mutation = match write_op {
-        WriteOp::Update { mutation, .. } => mutation,
-        WriteOp::Strict(write_op) => return write_op.adds_values(),
-        _ => return false,
-    };
-    match mutation {
+    let adds_value = |mutation: &Mutation| match mutation {
         Mutation::Write { write, .. } => write.value.is_some(),
         Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => has_values(set),
         Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => has_values(&row.set),
+    };
+    match write_op {
+        WriteOp::Update { mutation, .. } => adds_value(mutation),
+        WriteOp::UpdateMany { rows, .. } => rows.iter().any(|(_, mutation)| adds_value(mutation)),
+        WriteOp::Strict(write_op) => write_op.adds_values(),
+        _ => false,
     }
 }
 

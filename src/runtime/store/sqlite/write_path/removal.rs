@@ -1,13 +1,16 @@
 //! Deletion of rows and hints within a write transaction.
 
+use std::collections::BTreeSet;
+
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::effect::{HintId, LeafChange};
 
 use super::batch::{UnreadableRow, WriteBatch};
 use crate::leaf_index::OldRow;
-use crate::sqlite::SharedStoreState;
+use crate::sqlite::files::file;
 use crate::sqlite::leaf_storage::FileStorage;
+use crate::sqlite::{SharedStoreState, unindexed};
 
 impl WriteBatch<'_, '_> {
     /// Deletes a row if its hash equals `state_hash`. Returns the Merkle leaf change, if any, and
@@ -137,12 +140,56 @@ impl WriteBatch<'_, '_> {
         partition: Partition,
         key: &ItemKey,
     ) -> rusqlite::Result<()> {
-        let connection = self.connection();
-        connection.prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
-        connection
+        self.connection().prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
+        self.remove_from_key_index(partition, key)
+    }
+
+    fn remove_from_key_index(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+    ) -> rusqlite::Result<()> {
+        self.connection()
             .prepare_cached("DELETE FROM places WHERE partition = ?1 AND key = ?2")?
             .execute((partition.0, key.as_bytes()))?;
         self.deleted_keys.push((partition, key.clone()));
+        Ok(())
+    }
+
+    /// Deletes the rows of dropped strict tables, or only unlinks those that are cheaper to delete
+    /// later; see [`unlinked_rows`](crate::sqlite::strict::unlinked_rows). The rows that this
+    /// transaction has inserted start at `first_new_row_id`.
+    pub(super) fn remove_dropped_rows(
+        &mut self,
+        rows: Vec<(i64, Partition, ItemKey)>,
+        first_new_row_id: i64,
+        shared: &SharedStoreState,
+    ) -> rusqlite::Result<()> {
+        let connection = self.connection();
+        let may_defer = !rows.is_empty() && !shared.disk_space.is_nearly_full();
+        let mut unlinked_ids = BTreeSet::new();
+        for (id, partition, key) in rows {
+            if may_defer
+                && let Some(state) = &mut self.writer.strict_state
+                && state.unlinked_rows.try_add(connection, id, key.table())?
+            {
+                self.remove_from_key_index(partition, &key)?;
+                unlinked_ids.insert(id);
+            } else {
+                self.delete_row(id, partition, &key)?;
+            }
+        }
+
+        // Recovery would take a recent row for one that has yet to be indexed.
+        let Some(newest_id) = unlinked_ids.last() else {
+            return Ok(());
+        };
+        let watermark = file::get_property(connection, unindexed::INDEXED_BELOW_PROPERTY)?;
+        if watermark.is_none_or(|watermark| newest_id.cast_unsigned() >= watermark) {
+            let mut row_ids = self.unindexed_rows.row_ids(&[]);
+            row_ids.retain(|id| !unlinked_ids.contains(id));
+            unindexed::save_progress(connection, &row_ids, first_new_row_id)?;
+        }
         Ok(())
     }
 }

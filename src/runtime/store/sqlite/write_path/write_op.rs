@@ -27,6 +27,10 @@ pub enum WriteOp {
         mutation: Mutation,
         hints: Vec<NodeId>,
     },
+    UpdateMany {
+        partition: Partition,
+        rows: Vec<(ItemKey, Mutation)>,
+    },
     AddHints {
         partition: Partition,
         key: ItemKey,
@@ -82,15 +86,11 @@ impl WriteOp {
     /// Returns the write's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         let payload_bytes = match self {
-            WriteOp::Update { mutation, .. } => match mutation {
-                Mutation::Write { write, .. } => write.value.as_ref().map_or(0, Bytes::len),
-                Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => {
-                    sibling_value_bytes(set)
-                }
-                Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => {
-                    sibling_value_bytes(&row.set)
-                }
-            },
+            WriteOp::Update { mutation, .. } => mutation_bytes(mutation),
+            WriteOp::UpdateMany { rows, .. } => rows
+                .iter()
+                .map(|(_, mutation)| mutation_bytes(mutation) + REQUEST_OVERHEAD_BYTES)
+                .sum(),
             WriteOp::PutMeta { bytes, .. } => bytes.len(),
             WriteOp::DropHints(hints) => hints.len() * REQUEST_OVERHEAD_BYTES,
             WriteOp::PurgeRows { items, .. } => items.len() * REQUEST_OVERHEAD_BYTES,
@@ -106,6 +106,16 @@ impl WriteOp {
             | WriteOp::ExpireEvictedKeys { .. } => 0,
         };
         payload_bytes + REQUEST_OVERHEAD_BYTES
+    }
+}
+
+fn mutation_bytes(mutation: &Mutation) -> usize {
+    match mutation {
+        Mutation::Write { write, .. } => write.value.as_ref().map_or(0, Bytes::len),
+        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => sibling_value_bytes(set),
+        Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => {
+            sibling_value_bytes(&row.set)
+        }
     }
 }
 

@@ -267,7 +267,9 @@ impl<'c> Writer<'c> {
     fn update_state_cache(&self, reply: &Result<StoreReply, StoreError>) {
         let leaf_changes = match reply {
             Ok(StoreReply::Updated(_, Some(leaf_change))) => std::slice::from_ref(leaf_change),
-            Ok(StoreReply::RowsDeleted(leaf_changes)) => leaf_changes,
+            Ok(
+                StoreReply::RowsDeleted(leaf_changes) | StoreReply::UpdatedMany(leaf_changes, _),
+            ) => leaf_changes,
             _ => return,
         };
         for leaf_change in leaf_changes {

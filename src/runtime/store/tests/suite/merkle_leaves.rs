@@ -109,6 +109,20 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     );
 }
 
+pub fn batch_update_stores_the_other_rows_if_one_fails(store: &impl TestStore) {
+    put(store, 0, "b", "one");
+    store.corrupt_row(Partition(0), &key("b"));
+    // The second update of `a` changes nothing.
+    let rows = ["a", "b", "c", "a"].map(|name| (key(name), sync_mutation(1))).into();
+    let reply = execute(store, StoreRequest::UpdateMany { partition: Partition(0), rows });
+    let Ok(StoreReply::UpdatedMany(changes, Some(StoreError::Corrupt(_)))) = reply else {
+        panic!("{reply:?}");
+    };
+    let insertion = |name| leaf_change(name, None, Some(state_hash_of(store, 0, name)));
+    assert_eq!(changes, ["a", "c"].map(insertion));
+    assert_eq!(values(store, 0, "c"), ["theirs"]);
+}
+
 pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
     let target = NodeId(2);
     for (name, epoch) in ["a", "b", "c", "d"].into_iter().zip(1..) {

@@ -1,7 +1,7 @@
 //! Returns unused disk space to the file system, between the writer's batches.
 //!
-//! A pass deletes compacted Raft log entries, removes free pages with SQLite's incremental vacuum,
-//! and checkpoints the WAL, which truncates the database file.
+//! A pass deletes compacted Raft log entries and the unlinked rows of dropped tables, removes free
+//! pages with SQLite's incremental vacuum, and checkpoints the WAL, which truncates the database file.
 //!
 //! SQLite searches the freelist for each page that it vacuums, so a long freelist takes quadratic
 //! time. To keep it short, the writer applies backpressure to the purges of dropped tables: it delays
@@ -60,6 +60,7 @@ const RETAINED_DEMAND_PERCENT: u64 = if cfg!(test) { 50 } else { 88 };
 enum Phase {
     Start,
     DeleteLogEntries,
+    DeleteUnlinkedRows,
     Vacuum,
     Finish,
 }
@@ -216,6 +217,7 @@ impl Writer<'_> {
                 Phase::DeleteLogEntries
             }
             Phase::DeleteLogEntries => self.delete_log_entries(max_pages)?,
+            Phase::DeleteUnlinkedRows => self.delete_unlinked_rows(max_pages, is_nearly_full)?,
             Phase::Vacuum => {
                 let excess_pages = self.excess_pages(is_nearly_full);
                 self.vacuum(excess_pages.map_err(TransactionError::BeforeCommit)?, max_pages)?
@@ -224,7 +226,9 @@ impl Writer<'_> {
                 self.update_free_bytes();
                 let reclaimer = &mut self.reclaimer;
                 reclaimer.phase = Phase::Start;
-                let is_busy = reclaimer.written_pages + reclaimer.demand_pages > 0;
+                let strict_state = self.state.strict_state.as_ref();
+                let is_busy = reclaimer.written_pages + reclaimer.demand_pages > 0
+                    || strict_state.is_some_and(|state| !state.unlinked_rows.is_empty());
                 return Ok(is_busy.then_some(PASS_INTERVAL));
             }
         };
@@ -232,6 +236,8 @@ impl Writer<'_> {
             if is_nearly_full { MIN_RECLAIMABLE_WAL_PAGES } else { CHECKPOINT_THRESHOLD_PAGES };
         self.reclaimer.needs_checkpoint = match self.reclaimer.phase {
             Phase::Finish => self.reclaimer.vacuumed_pages > 0,
+            // A sweep writes few pages, and may take hours.
+            Phase::DeleteUnlinkedRows if self.reclaimer.vacuumed_pages >= max_wal_pages => true,
             _ => self.wal_pages >= max_wal_pages,
         };
         Ok(Some(MIN_PAUSE))
@@ -243,7 +249,7 @@ impl Writer<'_> {
         if strict_state.is_some_and(|state| state.raft_logs.poll_compaction_backlog()) {
             Phase::DeleteLogEntries
         } else {
-            Phase::Vacuum
+            Phase::DeleteUnlinkedRows
         }
     }
 
@@ -255,7 +261,42 @@ impl Writer<'_> {
         });
         let has_more = result.map_err(TransactionError::BeforeCommit)?;
         self.commit_step()?;
-        Ok(if has_more { Phase::DeleteLogEntries } else { Phase::Vacuum })
+        Ok(if has_more { Phase::DeleteLogEntries } else { Phase::DeleteUnlinkedRows })
+    }
+
+    /// Deletes some unlinked rows if that is due. Returns the next phase.
+    fn delete_unlinked_rows(
+        &mut self,
+        max_pages: u64,
+        is_nearly_full: bool,
+    ) -> Result<Phase, TransactionError> {
+        if !self.state.strict_state.as_ref().is_some_and(|state| state.is_sweep_due(is_nearly_full))
+        {
+            return Ok(Phase::Vacuum);
+        }
+        self.begin().map_err(TransactionError::BeforeCommit)?;
+        let pages = self.sweep_and_vacuum(max_pages).map_err(TransactionError::BeforeCommit)?;
+        self.commit_step()?;
+        self.reclaimer.vacuumed_pages += pages;
+        Ok(Phase::DeleteUnlinkedRows)
+    }
+
+    /// Deletes unlinked rows, and releases their pages. That must happen in one transaction, or SQLite
+    /// would write the emptied pages. Returns the number of released pages.
+    fn sweep_and_vacuum(&mut self, max_pages: u64) -> rusqlite::Result<u64> {
+        let (connection, has_budget) = (self.connection, step_budget(max_pages));
+        let initial_free_pages = file::free_pages(connection)?;
+        let freed_pages = || Ok(file::free_pages(connection)?.saturating_sub(initial_free_pages));
+        let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file_index as usize];
+        if let Some(state) = &mut self.state.strict_state {
+            state
+                .unlinked_rows
+                .sweep(connection, unindexed_rows, || freed_pages().map(&has_budget))?;
+        }
+        match freed_pages()? {
+            0 => Ok(0),
+            freed_pages => incremental_vacuum(connection, |pages| pages < freed_pages),
+        }
     }
 
     /// Returns the number of free pages that the file should release.
