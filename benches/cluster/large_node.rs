@@ -1,7 +1,10 @@
 //! Measures how the cost of maintenance grows with the stored data.
 //!
 //! Three nodes are filled with 900-byte values, about 4.5 GB of disk per million items. Each step then
-//! does a fixed amount of work, so its cost should be the same for any `--items`.
+//! does a fixed amount of work, so its cost should be the same for any `--items`. The steps in
+//! [`transfers`] move all items, so their cost per item should be the same.
+
+mod transfers;
 
 use std::path::Path;
 use std::process::Command;
@@ -34,6 +37,10 @@ enum Step {
     Expiry,
     Drop,
     Backup,
+    Rebuild,
+    Restore,
+    Join,
+    DropAll,
 }
 
 #[derive(clap::Args)]
@@ -44,6 +51,9 @@ pub struct Args {
     /// With 4, a partition is as large as with 64 times the items and the default
     #[arg(long, default_value_t = 256)]
     partitions: u32,
+    /// Store the items in a strict table, and skip the steps that concern eventual tables
+    #[arg(long)]
+    strict: bool,
     /// The steps to run [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     steps: Vec<Step>,
@@ -56,17 +66,19 @@ struct Benchmark<'a> {
 
 /// Loads the items, and prints one line per measurement.
 pub fn run(args: &Args, server: &Path) {
-    let benchmark = Benchmark { args, cluster: harness::prepare(server, NODE_COUNT, "") };
+    let mut benchmark = Benchmark { args, cluster: harness::prepare(server, NODE_COUNT + 1, "") };
     benchmark.configure("");
-    let benchmark = Benchmark { cluster: harness::start(benchmark.cluster), args };
+    let mut spare_node = benchmark.cluster.nodes.pop();
+    let mut benchmark = Benchmark { cluster: harness::start(benchmark.cluster), args };
     benchmark.measure("load", || benchmark.put_items("raw", 0..args.items, None));
-    let stored_mb = benchmark.nodes()[0].metric("kinfold_store_file_bytes") / 1e6;
-    println!("stored per node: {stored_mb:.0} MB; peak memory: {} MB", benchmark.peak_memory_mb());
+    let stored_mb = transfers::stored_bytes(&benchmark.nodes()[0]) / 1_000_000;
+    println!("stored per node: {stored_mb} MB; peak memory: {} MB", benchmark.peak_memory_mb());
     for step in Step::value_variants()
         .iter()
         .filter(|step| args.steps.is_empty() || args.steps.contains(step))
     {
         match step {
+            Step::Repair | Step::Writes | Step::Expiry | Step::Drop if args.strict => {}
             Step::Restart => benchmark.restart(),
             Step::Idle => benchmark.measure("one idle minute", || sleep(Duration::from_secs(60))),
             Step::Repair => benchmark.repair(),
@@ -74,6 +86,10 @@ pub fn run(args: &Args, server: &Path) {
             Step::Expiry => benchmark.expire_and_purge(),
             Step::Drop => benchmark.drop_table(),
             Step::Backup => benchmark.back_up(),
+            Step::Rebuild => benchmark.rebuild(),
+            Step::Restore => benchmark.restore(),
+            Step::Join => benchmark.join(spare_node.take().expect("one join")),
+            Step::DropAll => benchmark.drop_all(),
         }
     }
 }
@@ -96,11 +112,13 @@ impl Benchmark<'_> {
 
     /// Writes the config files, with these settings under `[cluster]`.
     fn configure(&self, settings: &str) {
-        let (seeds, partitions) = (self.cluster.seeds(), self.args.partitions);
+        let (seeds, partitions) = (&self.cluster.seeds()[..NODE_COUNT], self.args.partitions);
+        let consistency = if self.args.strict { "strict" } else { "eventual" };
         for node in self.nodes() {
-            let node_section = node.node_section(&seeds);
+            let node_section = node.node_section(seeds);
             node.write_config(&format!(
-                "{node_section}[cluster]\npartitions = {partitions}\n{settings}\n[tables.raw]\n"
+                "{node_section}[cluster]\npartitions = {partitions}\n{settings}\n\
+                 [tables.raw]\nconsistency = \"{consistency}\"\n"
             ));
         }
     }
