@@ -36,10 +36,10 @@ pub(super) struct PageReads {
 impl PageReads {
     /// Starts a read as soon as that is allowed. Returns false if there are too many.
     pub fn submit(&mut self, io: &mut Io<'_>, read: PageRead) -> bool {
-        let has_room = self.waiting.len() + self.started_ms.len() < MAX_PAGE_READS;
-        self.waiting.extend(has_room.then_some(read));
+        let is_accepted = self.waiting.len() + self.started_ms.len() < MAX_PAGE_READS;
+        self.waiting.extend(is_accepted.then_some(read));
         self.tick(io);
-        has_room
+        is_accepted
     }
 
     /// Starts the waiting reads that the budget allows.

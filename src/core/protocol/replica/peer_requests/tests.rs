@@ -29,7 +29,7 @@ fn deferred_requests_count_toward_pending_limit() {
             BTreeSet::new,
         );
     }
-    assert_eq!(handler.len(), MAX_PENDING_REQUESTS / 2, "pulls leave room for other requests");
+    assert_eq!(handler.len(), MAX_PENDING_REQUESTS / 2, "pulls use half of the capacity");
     for id in 0..MAX_PENDING_REQUESTS as u64 {
         let request = AntiEntropyRequest::FindMissing { partition: Partition(1), items: vec![] };
         let from = (NodeId::from_name("c"), MessageId(id));
