@@ -58,6 +58,7 @@ fn checks_of_a_terabyte_take_under_a_week_without_writes_and_resume() {
     let cursors = groups(&mut cluster, 0).check_cursors();
     cluster.crash(0);
     cluster.start(0);
+    groups(&mut cluster, 0).audit.interval_ms = 10_000;
     groups(&mut cluster, 0).resume_checks(cursors);
     cluster.run_until(cluster.now_ms + 5_000);
     assert!(is_success(&call_node(&mut cluster, 0, &put("more"), 5_000)));
