@@ -116,7 +116,7 @@ fn each_operation_is_applied_exactly_once() {
 #[test]
 #[ignore = "full tier"]
 fn detects_operation_that_misses_an_applied_entry() {
-    assert_bug_detected(PlantedBug::StaleStoreReadUsed, 0..50, |seed| {
+    assert_bug_detected(PlantedBug::StaleStoreReadUsed, 0..500, |seed| {
         run_concurrent_increments(seed).err()
     });
 }
