@@ -81,6 +81,13 @@ export class Item<T> {
     return this.#siblings[0] && toText(this.#siblings[0].body);
   }
 
+  /** The text of each sibling that may be JSON.
+   * @internal */
+  get rawTexts(): string[] {
+    const isParsed = (index: number) => !(this.versions[index] instanceof Uint8Array);
+    return this.#siblings.filter((_, index) => isParsed(index)).map(({ body }) => toText(body));
+  }
+
   #throwIfConflict() {
     if (this.versions.length < 2) return;
     const reason = this.#reason && ` (${this.#reason})`;

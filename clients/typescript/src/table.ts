@@ -39,7 +39,7 @@ import {
 } from "./options.js";
 import { type Page, type PageOptions, page } from "./pages.js";
 import { errorFromReply, jsonBody, type Reply, SORT_KEY_HINT } from "./replies.js";
-import { encode, JSON_TYPE, toJson } from "./values.js";
+import { checkNothingRounded, encode, JSON_TYPE, toJson } from "./values.js";
 import { parseWriteResult, type Written } from "./written.js";
 
 /** Maximum read-modify-write attempts in an eventual table. A retry is needed when concurrent
@@ -192,7 +192,8 @@ export class Table<T = unknown> {
    * The item keeps its expiry time unless `expires` is given.
    *
    * @param change Receives undefined if the item does not exist. May be called more than once.
-   * @throws Conflict if the item has siblings and `fold` is not given. */
+   * @throws Conflict if the item has siblings and `fold` is not given.
+   * @throws TypeError if the new value has a stored number that JavaScript has rounded. */
   async update(
     key: Key,
     change: (value: T | undefined) => T | Promise<T>,
@@ -208,6 +209,7 @@ export class Table<T = unknown> {
       const item = await this.get(key, { quorum, timeoutMs, signal });
       const skipMerge = item.versions.length < 2 || fold === undefined;
       const value = await change(skipMerge ? item.value : await fold([...item.versions]));
+      checkNothingRounded(item.rawTexts, value);
       const expires = putOptions.expires ?? preservedExpiry(item);
       try {
         await this.put(key, value, { ...putOptions, expires, context: item.context });

@@ -48,6 +48,38 @@ export function decode(body: string | Uint8Array, contentType: string): unknown 
   return text !== undefined && mediaType(contentType).startsWith("text/") ? text : body;
 }
 
+/** Matches a string, or captures a number, in JSON text. */
+const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|(-?\d[\d.e+-]*)/gi;
+
+function* numbersIn(json: string): Generator<string> {
+  for (const [, number] of json.matchAll(STRING_OR_NUMBER)) if (number) yield number;
+}
+
+/** Returns the digits of a JSON number without its leading and trailing zeros. */
+const significantDigits = (number: string) =>
+  number.replace(/e.*|\D/gi, "").replace(/^0+/, "").match(/^.*[1-9]/)?.[0] ?? "";
+
+/** Throws if `value` has a number that was rounded when one of the JSON `texts` was parsed. */
+export function checkNothingRounded(texts: readonly string[], value: unknown): void {
+  const rounded = new Map<number, string>();
+  // Shorter numbers are exact, unless they are tiny.
+  for (const text of texts.filter((text) => /[\d.]{16}|e-\d{3}/i.test(text))) {
+    for (const number of numbersIn(text)) {
+      const isExact = significantDigits(number) === significantDigits(String(Number(number)));
+      if (!isExact) rounded.set(Number(number), number);
+    }
+  }
+  if (rounded.size === 0 || typeof value === "string" || value instanceof Uint8Array) return;
+  for (const number of numbersIn(toJson(value))) {
+    const original = rounded.get(Number(number));
+    if (original === undefined) continue;
+    throw new TypeError(
+      `JavaScript would change the stored number ${original} to ${number}, so nothing was ` +
+        "written: edit the item's `text`, and put() it with the item's `context`",
+    );
+  }
+}
+
 /** Serializes a value as JSON. Throws where `JSON.stringify` would silently lose data. */
 export function toJson(value: unknown): string {
   const text = stringify(value);

@@ -31,3 +31,20 @@ test("errors explain whether the table has sort keys", async () => {
   }
   await assert.rejects(client.table("sorted").put("a", 1), /pass \[partition key, sort key\]/);
 });
+
+test("update does not write back a rounded number", async () => {
+  const table = client.table<Record<string, unknown>>("plain");
+  const put = (key: string, text: string) =>
+    client.table("plain").put(key, text, { contentType: "application/json" });
+  for (const number of ["9007199254740993", "-0.12345678901234567890123"]) {
+    await put(number, `{"id":${number}}`);
+    await assert.rejects(
+      table.update(number, (value) => ({ ...value, seen: true })),
+      new RegExp(`stored number ${number}`),
+    );
+    assert.equal((await table.get(number)).text, `{"id":${number}}`);
+    assert.deepEqual(await table.update(number, () => ({ id: 1 })), { id: 1 });
+  }
+  await put("exact", '{"a":"9007199254740993","b":1.2500000000000000000,"c":0.30000000000000004}');
+  assert.equal((await table.update("exact", (value) => ({ ...value }))).b, 1.25);
+});
