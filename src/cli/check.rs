@@ -150,6 +150,7 @@ impl LawCheckResult<'_> {
             "digest": self.digest,
             "seed": report.seed,
             "tried": report.tried,
+            "cut_short": report.is_cut_short,
             "unresolved": report.unresolved,
             "refused": report.refused,
             "calls": report.calls,
@@ -202,7 +203,8 @@ impl LawCheckResult<'_> {
         let verdict = match &report.verdict {
             Verdict::Violated(counterexample) => return self.format_violation(counterexample),
             Verdict::NoCounterexample { cases } => {
-                format!("no counterexample in {cases} cases (seed {})", report.seed)
+                let limit = if report.is_cut_short { "; the check was cut short" } else { "" };
+                format!("no counterexample in {cases} cases (seed {}){limit}", report.seed)
             }
             Verdict::Unchecked { reason } => format!("UNCHECKED: {reason} with --samples"),
         };

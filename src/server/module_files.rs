@@ -9,7 +9,7 @@ use kinfold_base::clock::SeededRng;
 use kinfold_cluster::catalog::{Catalog, CatalogChange};
 use kinfold_node::ConfigModule;
 use kinfold_reconcile::cancellation::{LAW_CHECK_TIMEOUT, run_cancellable};
-use kinfold_reconcile::registry::Registry;
+use kinfold_reconcile::registry::{Registry, UploadCheck};
 use kinfold_reconcile::wasm::{MAX_MODULE_BYTES, Sandbox};
 
 use crate::config::Config;
@@ -59,7 +59,7 @@ pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
         let upload = run_cancellable(
             LAW_CHECK_TIMEOUT,
             || true,
-            || registry.validate_upload(&bytes, false, seed),
+            || registry.validate_upload(&bytes, &UploadCheck::default(), seed),
         );
         catalog.set_reconciler(&name, upload.with_context(|| error_context(&name, &path))?.info);
     }

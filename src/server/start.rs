@@ -25,7 +25,7 @@ use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 use kinfold_reconcile::quarantine::QuarantineRunner;
-use kinfold_reconcile::registry::{LoadError, Registry, UploadError};
+use kinfold_reconcile::registry::{LoadError, Registry, UploadCheck, UploadError, ValidatedUpload};
 use kinfold_reconcile::single_flight::SingleFlightRunner;
 use kinfold_reconcile::version_fallback::VersionFallbackRunner;
 use kinfold_reconcile::wasm::{Sandbox, WorkerPool};
@@ -75,16 +75,17 @@ impl ModuleRegistry for RegistryModules {
         loaded_module.is_some_and(|loaded_module| loaded_module.supports_idempotency())
     }
 
-    fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError> {
+    fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError> {
         let seed = self.rng.lock().map_err(storage_error)?.next_u64();
-        match self.registry.validate_upload(bytes, accept_unlawful, seed) {
-            Ok(inspection) => Ok(inspection.info),
-            Err(UploadError::Invalid(error)) => Err(ModuleError::Invalid(error.to_string())),
-            Err(UploadError::LawViolation(counterexample)) => Err(ModuleError::LawViolation {
-                text: format!("the module failed the law check; {counterexample}"),
-                counterexample: counterexample.to_json(),
-            }),
-        }
+        self.registry.validate_upload(bytes, check, seed).map_err(|error| {
+            let text = error.to_string();
+            match error {
+                UploadError::Invalid(_) => ModuleError::Invalid(text),
+                UploadError::LawViolation { counterexample, .. } => {
+                    ModuleError::LawViolation { text, counterexample }
+                }
+            }
+        })
     }
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {

@@ -144,3 +144,55 @@ fn replay_command_merges_stored_siblings_locally() {
     assert_eq!(replay_output.code, Some(1), "{}", replay_output.text());
     assert!(replay_output.text().contains("not order-free"), "{}", replay_output.text());
 }
+
+#[test]
+fn law_check_uses_the_values_of_tables_before_it_gives_up() {
+    const UNSAMPLED: &str = "test/accounts/unsampled.wasm";
+    let cluster = shared_cluster();
+    let laws = |reply: crate::common::Reply| reply.assert_status(201).json_body()["laws"].clone();
+    assert_eq!(laws(upload_module(&cluster, "first", "", UNSAMPLED))["verdict"], "unchecked");
+
+    upload_module(&cluster, "iban", "", "test/c-bitmap.wasm").assert_status(201);
+    let checked = current_digest(&cluster, "iban");
+    create_table(&cluster, "payees", "iban");
+    let assert_rejected = |status, code: &str, text: &str| {
+        let reply = upload_module(&cluster, "iban", "", UNSAMPLED).assert_status(status);
+        assert_eq!(reply.json_body()["code"], code);
+        assert!(reply.text().contains(text), "{}", reply.text());
+        assert_eq!(current_digest(&cluster, "iban"), checked);
+    };
+    assert_rejected(409, "needs_confirm", "`samples`");
+
+    let set_schema = |schema: Value| {
+        let settings = json!({"json_schema": schema}).to_string();
+        let request = Request::new(hyper::Method::PATCH, "/v1/tables/payees").body(settings);
+        cluster.client(0).send(request).assert_status(200);
+    };
+    set_schema(json!({"type": "string", "pattern": "^IBAN\\d{4}$"}));
+    assert_rejected(422, "law_violated", "not order-free");
+    set_schema(Value::Null);
+    write_siblings(&cluster, "payees", "ada", &[r#""IBAN 7300""#]);
+    wait_for_replication(&cluster, "payees", &["ada".to_owned()], 1);
+    assert_rejected(422, "law_violated", "not order-free");
+
+    let laws = laws(upload_module(&cluster, "iban", "?accept=unlawful&confirm=iban", UNSAMPLED));
+    assert_eq!(laws["verdict"], "unlawful");
+    assert!(!laws.to_string().contains("IBAN"), "the catalog must not quote a stored value");
+}
+
+#[test]
+fn unlawful_module_merges_on_write_only_with_explicit_fold_above() {
+    let cluster = shared_cluster();
+    upload_module(&cluster, "first-wins", "?accept=unlawful", "test/mistakes/first_wins.wasm")
+        .assert_status(201);
+    for (table, fold_above, status) in [("folded", json!(2), 204), ("unfolded", Value::Null, 409)] {
+        let settings = json!({"reconciler": "first-wins", "n": 1, "max_siblings": 4, "fold_above": fold_above});
+        let path = format!("/v1/tables/{table}");
+        cluster.client(0).put(&path, settings.to_string()).assert_status(201);
+        for node in &cluster.nodes {
+            wait_for_response(200, || node.http().get(&path));
+        }
+        write_siblings(&cluster, table, "key", &["1", "2", "3", "4"]);
+        cluster.client(0).put(&item_url(table, "key"), "5").assert_status(status);
+    }
+}

@@ -20,6 +20,7 @@ from helpers import (
     expect_error,
     http,
     item,
+    kinfold,
     put_items,
     wait_until,
     with_failover,
@@ -264,3 +265,69 @@ def balance_changes(endpoint, table):
     while (page := wait_until(partial(read_page, cursor)))["items"]:
         cursor = page["cursor"]
         yield from ((balance(change.get("old", {})), balance(change)) for change in page["items"])
+
+
+@EACH_RULE
+@pytest.mark.parametrize("is_native", [False, True])
+def test_import_names_the_invalid_item(cluster, db, tmp_path, rule, message, is_native):
+    table = configure(cluster, None if is_native else create_table(db), **rule)
+    rows = [{"pk": f"account{n}", "balance": 5} for n in range(100)]
+    rows[57] = {"pk": "overdrawn", "balance": -1}
+    (tmp_path / "rows.ndjson").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    run = partial(kinfold, "--endpoint", cluster.endpoints[0], cwd=tmp_path)
+    flags = ["--partition-key", "pk"] if is_native else []
+    error = run("import", table, "rows.ndjson", *flags, fails=True)
+    assert "line 58: the item overdrawn" in error
+    assert message in error
+    path = f"tables/{table}/items"
+    stored = sum(send(cluster.endpoints[0], "GET", f"{path}/{row['pk']}")[0] == 200 for row in rows)
+    assert stored == (99 if "validator" in rule else 0)
+    assert ("after writing 99 other items" if stored else "nothing was imported") in error
+    assert "nothing was written" not in error
+
+
+def test_export_and_import_report_missing_rules(cluster, db, tmp_path):
+    table = configure(cluster, create_table(db), json_schema=SCHEMA, validator="accounts")
+    put_items(db, table, [item(pk="ada", balance=1)])
+    run = partial(kinfold, "--endpoint", cluster.endpoints[0], "--json", cwd=tmp_path)
+    rules = 'a json_schema and the validator "accounts"'
+    assert rules in json.loads(run("export", table, "items.ndjson"))["warnings"][0]
+    assert json.loads(run("export", table, "out"))["warnings"] == []
+    assert rules in json.loads(run("import", next(TABLE_NAMES), "out"))["warnings"][0]
+    assert json.loads(run("import", table, "out"))["warnings"] == []
+
+
+@EACH_CONSISTENCY
+def test_validator_sees_the_ttl(cluster, consistency):
+    table = configure(cluster, consistency=consistency, validator="accounts")
+    put = partial(send, cluster.endpoints[0], "PUT")
+    path = f"tables/{table}/items/ada"
+    for expires in ("1h", "2100-01-01T00:00:00Z"):
+        status, error = put(f"{path}?expires={expires}", {"balance": 5})
+        assert (status, "cannot expire" in error["detail"]) == (422, True)
+        assert put(f"{path}?expires={expires}", {"balance": 0})[0] < 300
+    configure(cluster, table, expire_after="1h")
+    assert "cannot expire in 3600000 ms" in put(path, {"balance": 5})[1]["detail"]
+    assert put(f"{path}?expires=never", {"balance": 5})[0] < 300
+
+
+def test_validator_sees_the_ttl_attribute(cluster, db):
+    table = configure(cluster, create_table(db), validator="accounts")
+    ttl = {"Enabled": True, "AttributeName": "ttl"}
+    db.update_time_to_live(TableName=table, TimeToLiveSpecification=ttl)
+    for offset in (-60, 3600):
+        values = {"pk": "ada", "ttl": int(time.time()) + offset}
+        db.put_item(TableName=table, Item=item(balance=0, **values))
+        with pytest.raises(ClientError, match="cannot expire"):
+            db.put_item(TableName=table, Item=item(balance=5, **values))
+
+
+@EACH_CONSISTENCY
+def test_large_values_are_validated(cluster, consistency):
+    """These validations run on another thread."""
+    schema = {"items": {"pattern": "^(?!0{8})[0-9a-f]{8}-[0-9a-f]{4}$"}}
+    path = f"tables/{configure(cluster, consistency=consistency, json_schema=schema)}/items/ids"
+    ids = [f"{n:08x}-abcd" for n in range(1, 10_001)]
+    assert send(cluster.endpoints[0], "PUT", path, ids)[0] < 300
+    status, error = send(cluster.endpoints[0], "PUT", path, [*ids, "00000000-abcd"])
+    assert (status, "/10000" in error["detail"]) == (422, True)

@@ -154,6 +154,8 @@ fn assert_replication_rejected(cluster: &Cluster, index: usize) {
 fn assert_json_schema_enforced(cluster: &Cluster, index: usize) {
     let table = format!("checked{index}");
     let path = format!("/v1/tables/{table}");
+    let lookahead = json!({"json_schema": {"pattern": "^(?!admin)"}});
+    cluster.client(index).put(&path, lookahead.to_string()).assert_error(409, "nodes_too_old");
     let settings = json!({"consistency": "strict", "json_schema": {"type": "number"}});
     cluster
         .client(index)

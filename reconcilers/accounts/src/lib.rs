@@ -118,7 +118,7 @@ impl<F: Format> Migration for Account<F> {
     }
 }
 
-/// A validator: a balance never goes below zero, and a non-empty account cannot be deleted.
+/// A validator: a balance never goes below zero, and a non-empty account cannot be deleted or expire.
 #[derive(Deserialize)]
 pub struct BalanceRule {
     balance: Option<f64>,
@@ -146,5 +146,12 @@ impl JsonValidator for BalanceRule {
             return Err("the balance cannot go below zero".to_owned());
         }
         Ok(())
+    }
+
+    fn check_ttl(_: &Item, new: Self, ttl: std::time::Duration) -> Result<(), String> {
+        match new.balance {
+            None | Some(0.0) => Ok(()),
+            Some(_) => Err(format!("a funded account cannot expire in {} ms", ttl.as_millis())),
+        }
     }
 }

@@ -102,6 +102,16 @@ pub(crate) fn infer_content_type(value: Option<&[u8]>) -> String {
     text.to_owned()
 }
 
+/// Returns the sibling of an item that has no other.
+pub(crate) fn only_sibling(value: &[u8]) -> Sibling {
+    Sibling {
+        value: Some(value.to_vec()),
+        content_type: infer_content_type(Some(value)),
+        written_at_us: 1,
+        dot: dot(0, 1),
+    }
+}
+
 pub(crate) fn default_item() -> Item {
     Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None }
 }
@@ -143,6 +153,25 @@ pub(crate) struct CaseGenerator {
     pub merge_results: Vec<Vec<u8>>,
     pub kind: Kind,
     pub max_siblings: usize,
+    /// If false, cases use only the samples and the results of their merges.
+    pub allows_mutation: bool,
+}
+
+impl Case {
+    /// Returns the values or operations that clients wrote.
+    pub fn inputs(&self) -> Vec<&Vec<u8>> {
+        match self {
+            Case::SiblingSet(set) => {
+                set.siblings.iter().flat_map(|sibling| &sibling.value).collect()
+            }
+            Case::History(history) => (history.steps.iter())
+                .filter_map(|step| match &step.action {
+                    Action::Apply(operation) => Some(operation),
+                    Action::Merge(_) | Action::Delete => None,
+                })
+                .collect(),
+        }
+    }
 }
 
 impl CaseGenerator {
@@ -164,7 +193,7 @@ impl CaseGenerator {
         if number < BASIC_CASES {
             return Case::SiblingSet(self.basic_case(rng, number));
         }
-        if rng.once_in(LARGE_CASE_ONE_IN) {
+        if self.allows_mutation && rng.once_in(LARGE_CASE_ONE_IN) {
             return Case::SiblingSet(self.large_case(rng));
         }
         Case::SiblingSet(self.siblings(rng))
@@ -173,9 +202,9 @@ impl CaseGenerator {
     /// Generates the cases with large collections that follow case `number`, if any. They expose
     /// merges that truncate a collection, which small samples never fill.
     pub fn collection_cases(&self, rng: &mut Dice, number: u64) -> Vec<Case> {
-        if !EARLY_COLLECTION_CASES.contains(&number)
-            && !(number + 1).is_multiple_of(COLLECTION_INTERVAL)
-        {
+        let is_due = EARLY_COLLECTION_CASES.contains(&number)
+            || (number + 1).is_multiple_of(COLLECTION_INTERVAL);
+        if !is_due || !self.allows_mutation {
             return Vec::new();
         }
         if self.kind.takes_operations() {
@@ -252,7 +281,7 @@ impl CaseGenerator {
             0 | 1 => None,
             2 | 3 if !siblings.is_empty() => rng.pick(siblings).value.clone(),
             // Mutate another sibling's value to get equal keys with different values.
-            4 | 5 if !siblings.is_empty() => {
+            4 | 5 if !siblings.is_empty() && self.allows_mutation => {
                 let base = rng.pick(siblings).value.clone();
                 base.map(|base| mutate(rng, &base, &self.pool))
             }
@@ -341,7 +370,7 @@ impl CaseGenerator {
                 _ => {
                     let operation = &self.pool[rng.below(operation_count)];
                     let operation = match rng.below(16) {
-                        0 => mutate(rng, operation, &self.pool),
+                        0 if self.allows_mutation => mutate(rng, operation, &self.pool),
                         _ => operation.clone(),
                     };
                     Action::Apply(operation)

@@ -2,11 +2,10 @@
 //! passed.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::case::{
-    Case, CaseGenerator, SAMPLE_COUNT, SiblingSet, default_item, dot, infer_content_type,
-};
+use crate::case::{Case, CaseGenerator, SAMPLE_COUNT, SiblingSet, default_item, dot, only_sibling};
 use crate::dice::Dice;
 use crate::finding::{Law, Side, Violation};
 use crate::mutate::mutate;
@@ -28,6 +27,10 @@ const MUTATIONS_PER_ROUND: usize = 32;
 const MUTATION_INTERVAL: u64 = 200;
 /// The maximum number of accepted samples to retain.
 const MAX_POOL_SIZE: usize = 512;
+/// The maximum number of values remembered as unmutated. Further ones count as mutated.
+const MAX_UNMUTATED_VALUES: usize = 8192;
+/// The number of cases that test whether a violation depends on mutation.
+const UNMUTATED_CASES: u64 = 32;
 const MAX_REJECTED_SAMPLES: usize = 8;
 /// The report warns if the module rejects at least this percentage of mutated samples.
 const REJECTION_WARNING_PERCENT: u64 = 75;
@@ -73,6 +76,8 @@ pub struct Report {
     pub seed: u64,
     /// The number of cases run, resolved or not.
     pub tried: u64,
+    /// Whether the check ran out of fuel or time, or was stopped, before it had run all cases.
+    pub is_cut_short: bool,
     /// The number of calls to the module.
     pub calls: u64,
     /// The number of cases that the module left unresolved.
@@ -112,6 +117,10 @@ impl Subject for CountingSubject<'_> {
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         self.count(None);
         self.subject.samples(seed, count)
+    }
+
+    fn allows_mutation(&self) -> bool {
+        self.subject.allows_mutation()
     }
 
     fn fold(&self, item: &Item, siblings: &[&Sibling]) -> Answer {
@@ -181,13 +190,16 @@ pub fn check(
         tried: 0,
         unresolved: 0,
         rejected: 0,
+        is_cut_short: false,
         mutation_stats: MutationStats::default(),
+        unmutated: None,
     };
     let verdict = search.run(samples, settings, progress);
     Report {
         verdict,
         seed: settings.seed,
         tried: search.tried,
+        is_cut_short: search.is_cut_short,
         unresolved: search.unresolved,
         refused: search.rejected,
         notes: search.notes,
@@ -220,7 +232,10 @@ struct LawCheck<'a> {
     tried: u64,
     unresolved: u64,
     rejected: u64,
+    is_cut_short: bool,
     mutation_stats: MutationStats,
+    /// The samples, and some results of merging only those. `None` if the samples are generic.
+    unmutated: Option<BTreeSet<Vec<u8>>>,
 }
 
 /// Counts the mutated samples generated and rejected.
@@ -256,6 +271,7 @@ impl LawCheck<'_> {
                     "the check exhausted its fuel budget after {number} of {} cases",
                     settings.cases
                 ));
+                self.is_cut_short = true;
                 break;
             }
             if number > 0
@@ -281,6 +297,7 @@ impl LawCheck<'_> {
                     resolved += 1;
                     let value = value.filter(|value| value.len() <= MAX_REUSED_RESULT_BYTES);
                     if let Some(value) = value {
+                        self.record_merge_result(&case, &value);
                         generator.add_merge_result(&mut self.rng, value);
                     }
                 }
@@ -298,6 +315,7 @@ impl LawCheck<'_> {
             }
             self.tried += 1;
             if self.tried.is_multiple_of(PROGRESS_INTERVAL) && progress(self.tried).is_break() {
+                self.is_cut_short = self.tried < settings.cases;
                 break;
             }
         }
@@ -332,10 +350,44 @@ impl LawCheck<'_> {
         others.peek().is_some() && others.all(is_equal)
     }
 
+    /// Returns whether a case has an input that neither is one of the samples nor was merged from them.
+    fn is_mutated(&self, case: &Case) -> bool {
+        let Some(unmutated) = self.unmutated.as_ref().filter(|_| self.subject.allows_mutation())
+        else {
+            return false;
+        };
+        !case.inputs().iter().all(|input| unmutated.contains(*input))
+    }
+
+    fn record_merge_result(&mut self, case: &Case, value: &[u8]) {
+        if !self.is_mutated(case)
+            && let Some(unmutated) = &mut self.unmutated
+            && unmutated.len() < MAX_UNMUTATED_VALUES
+        {
+            unmutated.insert(value.to_vec());
+        }
+    }
+
+    /// Returns whether a few cases of unmutated samples violate a law too.
+    fn fails_without_mutation(&self, seed: u64) -> bool {
+        let generator = CaseGenerator {
+            pool: self.unmutated.iter().flatten().cloned().collect(),
+            rejected: Vec::new(),
+            merge_results: Vec::new(),
+            kind: self.subject.kind(),
+            max_siblings: 3,
+            allows_mutation: false,
+        };
+        let mut rng = Dice::new(seed);
+        let mut cases = (0..UNMUTATED_CASES).take_while(|_| !self.subject.is_spent());
+        cases.any(|number| try_case(self.subject, &generator.case(&mut rng, number)).is_err())
+    }
+
     fn shrink_to_verdict(&self, case: Case, finding: Violation, seed: u64) -> Verdict {
+        let is_mutated = self.is_mutated(&case) && !self.fails_without_mutation(seed);
         let (case, finding) = shrink(self.subject, case, finding);
         let counterexample = counterexample(self.subject, &case, finding, seed, self.tried);
-        Verdict::Violated(Box::new(counterexample))
+        Verdict::Violated(Box::new(Counterexample { is_mutated, ..counterexample }))
     }
 
     /// Builds a case generator from the samples and mutations that the module accepts.
@@ -360,6 +412,7 @@ impl LawCheck<'_> {
                 }
             },
         };
+        self.unmutated = (!are_generic).then(|| candidates.iter().cloned().collect());
         let kind = self.subject.kind();
         let mut generator = CaseGenerator {
             pool: Vec::new(),
@@ -367,6 +420,7 @@ impl LawCheck<'_> {
             merge_results: Vec::new(),
             kind,
             max_siblings: max_siblings.clamp(1, MAX_SIBLINGS),
+            allows_mutation: self.subject.allows_mutation(),
         };
         if kind.takes_operations() {
             // Do not filter operations, because some are valid only in later states.
@@ -430,6 +484,9 @@ impl LawCheck<'_> {
 
     /// Extends the pool with mutations of accepted samples.
     fn add_mutations(&mut self, generator: &mut CaseGenerator) -> Result<(), SamplingError> {
+        if !generator.allows_mutation {
+            return Ok(());
+        }
         for _ in 0..MUTATIONS_PER_ROUND {
             let sample = self.rng.pick(&generator.pool).clone();
             let mutated = mutate(&mut self.rng, &sample, &generator.pool);
@@ -471,12 +528,7 @@ impl LawCheck<'_> {
     /// exceeded limit is a violation. On other values, only running out of fuel, memory or stack is
     /// a violation.
     fn fold_single(&self, value: &[u8], is_own: bool) -> Result<Answer, SamplingError> {
-        let sibling = Sibling {
-            value: Some(value.to_vec()),
-            content_type: infer_content_type(Some(value)),
-            written_at_us: 1,
-            dot: dot(0, 1),
-        };
+        let sibling = only_sibling(value);
         let result = self.subject.fold(&default_item(), &[&sibling]);
         let is_violation = match &result {
             // A host that cannot meter the stack reports an overflow as a trap.

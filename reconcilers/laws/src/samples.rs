@@ -2,15 +2,22 @@
 //!
 //! Sample files are read in name order, and their number and size are limited.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::case::{default_item, only_sibling};
+use crate::subject::Subject;
+
 /// The maximum number of files in a sample directory.
 pub const MAX_SAMPLE_FILES: usize = 4096;
 /// The maximum size of a sample file, in bytes.
 pub const MAX_SAMPLE_BYTES: u64 = 1 << 20;
+
+/// With fewer stored values than this, variants of them are added.
+const MIN_STORED_SAMPLES: usize = 16;
 
 /// The source of the law check's samples.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +69,22 @@ impl std::error::Error for SamplesError {
 }
 
 impl Samples {
+    /// Selects the stored values that a reconciler accepts. Returns `None` if there are no two
+    /// distinct ones, because merging equal values proves nothing.
+    pub fn from_stored_values(subject: &dyn Subject, values: &[Vec<u8>]) -> Option<Self> {
+        let is_accepted = |value: &Vec<u8>| {
+            !subject.is_spent() && subject.fold(&default_item(), &[&only_sibling(value)]).is_ok()
+        };
+        let mut samples: BTreeSet<Vec<u8>> = values.iter().cloned().filter(is_accepted).collect();
+        if subject.allows_mutation() {
+            let missing = MIN_STORED_SAMPLES.saturating_sub(samples.len());
+            let variants = samples.iter().flat_map(|value| variants(value)).filter(is_accepted);
+            let variants = Vec::from_iter(variants.take(missing));
+            samples.extend(variants);
+        }
+        (samples.len() >= 2).then(|| Samples::Given(samples.into_iter().collect()))
+    }
+
     /// Loads one sample per file in the directory, in name order.
     pub fn from_dir(dir: &Path) -> Result<Self, SamplesError> {
         let io_error = |path: &Path| {
@@ -92,6 +115,16 @@ impl Samples {
         }
         Ok(Samples::Given(samples))
     }
+}
+
+/// Returns copies of `value` with one digit changed, which keeps formats such as dates valid.
+fn variants(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let digits = (0..value.len()).rev().filter(|index| value[*index].is_ascii_digit());
+    digits.take(MIN_STORED_SAMPLES).map(|index| {
+        let mut variant = value.to_vec();
+        variant[index] = if value[index] == b'1' { b'2' } else { b'1' };
+        variant
+    })
 }
 
 /// Fallback samples for modules that provide none: text, numbers, bytes, and JSON with colliding

@@ -42,7 +42,13 @@ pub(crate) fn shrink(
     let mut attempts_left =
         if violation.is_slow() { MAX_SLOW_SHRINK_ATTEMPTS } else { MAX_SHRINK_ATTEMPTS };
     'smaller: loop {
-        for candidate in candidates(&case) {
+        let mut candidates = candidates(&case);
+        if !subject.allows_mutation() {
+            let inputs = case.inputs();
+            candidates
+                .retain(|candidate| candidate.inputs().iter().all(|input| inputs.contains(input)));
+        }
+        for candidate in candidates {
             if attempts_left == 0 || subject.is_spent() {
                 return (case, violation);
             }

@@ -132,6 +132,12 @@ pub trait Subject {
     /// provides none.
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure>;
 
+    /// Returns whether the check may derive further inputs by changing the samples. False for formats
+    /// in which that can give one id two contents.
+    fn allows_mutation(&self) -> bool {
+        true
+    }
+
     /// Merges one or more siblings in the given order.
     fn fold(&self, item: &Item, siblings: &[&Sibling]) -> Answer;
 

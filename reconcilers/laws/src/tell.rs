@@ -13,6 +13,10 @@ use crate::text::{as_json, display_value, format_truncated, format_value, mark_d
 /// The maximum number of characters of a value shown next to an error.
 const MAX_PREVIEW_CHARS: usize = 48;
 
+const MUTATION_NOTE: &str = "the input is a mutated sample. If no client can write it, for example \
+    because it gives one operation id two contents, turn mutation off: `const MUTATE_SAMPLES: bool = \
+    false` in Rust, `export const mutateSamples = false` in TypeScript, or the WIT interface `sampling`";
+
 /// A set of siblings or a replica history that violates a law.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Counterexample {
@@ -29,6 +33,8 @@ pub struct Counterexample {
     pub right: Side,
     /// The likely mistake and its fix, if one was recognized.
     pub hint: Option<&'static str>,
+    /// Whether the check found the violation only on inputs that it derived by changing the samples.
+    pub is_mutated: bool,
 }
 
 pub(crate) fn counterexample(
@@ -70,6 +76,7 @@ pub(crate) fn counterexample(
         case: number,
         history,
         hint: hint(subject, item, &violation),
+        is_mutated: false,
         siblings: violation.siblings,
         left: violation.left,
         right: violation.right,
@@ -173,6 +180,7 @@ impl Counterexample {
             "left": self.left.to_json(),
             "right": self.right.to_json(),
             "hint": self.hint,
+            "mutated": self.is_mutated,
             "replay": format!("kinfold reconciler check FILE {}", self.replay_options()),
         })
     }
@@ -197,6 +205,7 @@ impl Counterexample {
         self.write_sides(&mut lines);
         lines.push(String::new());
         lines.extend(self.hint.map(|hint| format!("  likely cause: {hint}")));
+        lines.extend(self.is_mutated.then(|| format!("  note: {MUTATION_NOTE}")));
         lines.join("\n")
     }
 

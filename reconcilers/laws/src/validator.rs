@@ -33,6 +33,7 @@ pub fn check_validator(
         },
         seed: settings.seed,
         tried: 0,
+        is_cut_short: false,
         calls: 0,
         unresolved: 0,
         refused: 0,
@@ -69,6 +70,7 @@ pub fn check_validator(
         }
         report.tried += 1;
         if progress(report.tried).is_break() {
+            report.is_cut_short = report.tried < settings.cases;
             break;
         }
     }
@@ -114,5 +116,6 @@ fn counterexample(
         left: side("new", "the write", Ok(written)),
         right: side("check(old, new)", "its validation", Err(failure)),
         hint: None,
+        is_mutated: false,
     }
 }

@@ -2,10 +2,11 @@
 
 mod native;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use kinfold_laws::{Failure, Law, Limit, Outcome, Samples, Settings, Verdict, check};
-use native::{NativeSubject, assert_violates, report, values};
+use native::{NativeSubject, SEEDS, assert_violates, counterexamples_by_seed, report, values};
 
 #[test]
 fn counterexample_formats_as_text_and_json() {
@@ -33,6 +34,41 @@ not idempotent: merging a sibling or a result again must not change the result
     assert_eq!(json["right"]["expression"], "fold(a, a)");
     assert_eq!(json["right"]["value"]["text"], "aa");
     assert_eq!(json["replay"], "kinfold reconciler check FILE --seed 42 --cases 1");
+}
+
+#[test]
+fn module_with_unique_ids_can_opt_out_of_mutation() {
+    // Like a Yjs merge, this keeps whichever content it finds first for an id.
+    let samples = [r#"{"id1":"a"}"#, r#"{"id2":"b"}"#, r#"{"id1":"a","id3":"c"}"#];
+    let mut log = NativeSubject::fold("operations by id", &samples, |siblings| {
+        let mut merged = BTreeMap::new();
+        for value in values(siblings) {
+            let operations: BTreeMap<String, String> =
+                serde_json::from_slice(value).map_err(|_| Failure::Refused("not a log".into()))?;
+            for (id, content) in operations {
+                merged.entry(id).or_insert(content);
+            }
+        }
+        Ok(Outcome::Merged(serde_json::to_vec(&merged).expect("JSON")))
+    });
+    for seed in SEEDS {
+        let Verdict::Violated(counterexample) = report(&log, seed, 500).verdict else {
+            panic!("seed {seed} gave no id two contents");
+        };
+        assert!(counterexample.to_string().contains("MUTATE_SAMPLES"), "{counterexample}");
+    }
+    log.allows_mutation = false;
+    assert!(counterexamples_by_seed(&log, 500).iter().all(|(_, found)| found.is_none()));
+}
+
+#[test]
+fn report_says_whether_the_check_was_cut_short() {
+    let greatest = NativeSubject::fold("greatest", &["a", "b"], |siblings| {
+        Ok(values(siblings).max().map_or(Outcome::Deleted, |value| Outcome::Merged(value.to_vec())))
+    });
+    assert!(!report(&greatest, 1, 100).is_cut_short);
+    let stop = &mut |_| ControlFlow::Break(());
+    assert!(check(&greatest, &Samples::Module, Settings::new(1, 100), stop).is_cut_short);
 }
 
 #[test]

@@ -13,6 +13,10 @@ pub mod once;
 #[rustfmt::skip]
 pub mod reconciler;
 #[rustfmt::skip]
+pub mod sampling;
+#[rustfmt::skip]
 pub mod strict;
+#[rustfmt::skip]
+pub mod validate_ttl;
 #[rustfmt::skip]
 pub mod validator;

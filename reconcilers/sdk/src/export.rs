@@ -25,6 +25,7 @@ macro_rules! export {
             $crate::bindings::reconciler::export_reconciler!(
                 Exported with_types_in $crate::bindings::reconciler
             );
+            $crate::__export_sampling!(Exported, <$merge as $crate::Reconciler>::MUTATE_SAMPLES);
         };
     };
 }
@@ -50,6 +51,7 @@ macro_rules! export_data_type {
             $crate::bindings::data_type::export_data_type!(
                 Exported with_types_in $crate::bindings::data_type
             );
+            $crate::__export_sampling!(Exported, <$merge as $crate::DataType>::MUTATE_SAMPLES);
         };
     };
 }
@@ -198,6 +200,10 @@ macro_rules! export_validator {
             $crate::bindings::validator::export_validator!(
                 Exported with_types_in $crate::bindings::validator
             );
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::validate_ttl::export_validate_ttl!(
+                Exported with_types_in $crate::bindings::validate_ttl
+            );
         };
     };
 }
@@ -209,6 +215,35 @@ macro_rules! export_strict_type {
         $crate::export_data_type!($crate::strict::Only<$state>);
         $crate::export_strict!($crate::strict::Only<$state>);
     };
+}
+
+/// Exports the settings of the law check. Internal.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __export_sampling {
+    ($exported:ident, $mutate_samples:expr) => {
+        impl $crate::Sampling for $exported {
+            const MUTATE_SAMPLES: bool = $mutate_samples;
+        }
+
+        #[cfg(target_arch = "wasm32")]
+        $crate::bindings::sampling::export_sampling!(
+            $exported with_types_in $crate::bindings::sampling
+        );
+    };
+}
+
+/// Passes the settings of the law check from the export macros to the bindings. Internal.
+#[doc(hidden)]
+pub trait Sampling {
+    const MUTATE_SAMPLES: bool;
+}
+
+#[cfg(target_arch = "wasm32")]
+impl<S: Sampling> crate::bindings::sampling::exports::kinfold::reconciler::sampling::Guest for S {
+    fn allows_mutation() -> bool {
+        S::MUTATE_SAMPLES
+    }
 }
 
 /// Passes the calling crate's type and version from the export macros to the bindings. Internal.
@@ -395,7 +430,10 @@ mod migration {
 
 #[cfg(target_arch = "wasm32")]
 mod validator {
+    use std::time::Duration;
+
     use super::Package;
+    use crate::bindings::validate_ttl::exports::kinfold::reconciler::validate_ttl;
     use crate::bindings::validator::exports::kinfold::reconciler::validate;
     use crate::{Item, Validator};
 
@@ -404,6 +442,20 @@ mod validator {
             #[cfg(feature = "words")]
             crate::words::install_panic_hook();
             P::Merge::validate(&item, old.as_deref(), new.as_deref())
+        }
+    }
+
+    impl<P: Package<Merge: Validator>> validate_ttl::Guest for P {
+        fn check(
+            item: Item,
+            old: Option<Vec<u8>>,
+            new: Vec<u8>,
+            ttl_ms: u64,
+        ) -> Result<(), String> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            P::Merge::validate(&item, old.as_deref(), Some(&new))?;
+            P::Merge::validate_ttl(&item, &new, Duration::from_millis(ttl_ms))
         }
     }
 }

@@ -28,6 +28,8 @@ pub trait JsonMerge: Serialize + DeserializeOwned {
     const EXPECTED: &'static str;
     /// Whether siblings may be merged before a client reads them. See [`Reconciler::EAGER`].
     const EAGER: bool = false;
+    /// See [`Reconciler::MUTATE_SAMPLES`].
+    const MUTATE_SAMPLES: bool = true;
 
     /// Merges two values. Must be commutative, associative and idempotent, like a union, a maximum,
     /// or one of those per field.
@@ -51,6 +53,8 @@ pub trait JsonDataType: Serialize + DeserializeOwned + Default {
     const EXPECTED: &'static str;
     /// Whether siblings may be merged before a client reads them. See [`DataType::EAGER`].
     const EAGER: bool = true;
+    /// See [`Reconciler::MUTATE_SAMPLES`].
+    const MUTATE_SAMPLES: bool = true;
 
     /// Joins two states. Must be commutative, associative and idempotent.
     fn join(self, other: Self) -> Self;
@@ -69,6 +73,7 @@ pub trait JsonDataType: Serialize + DeserializeOwned + Default {
 impl<M: JsonMerge> Reconciler for M {
     const SUMMARY: &'static str = M::SUMMARY;
     const EAGER: bool = M::EAGER;
+    const MUTATE_SAMPLES: bool = M::MUTATE_SAMPLES;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
         let read = |value: &[u8]| parse::<M>(value, M::EXPECTED);
@@ -86,6 +91,7 @@ impl<M: JsonMerge> Reconciler for M {
 impl<D: JsonDataType> DataType for D {
     const SUMMARY: &'static str = D::SUMMARY;
     const EAGER: bool = D::EAGER;
+    const MUTATE_SAMPLES: bool = D::MUTATE_SAMPLES;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
         match fold_values(siblings, parse_state::<D>, D::join)? {

@@ -71,7 +71,7 @@ use std::fmt;
 
 pub use dice::Dice;
 #[doc(hidden)]
-pub use export::Package;
+pub use export::{Package, Sampling};
 pub use json::{JsonDataType, JsonMerge};
 pub use strict::JsonStrictType;
 pub use validator::{JsonValidator, Validator};
@@ -170,6 +170,9 @@ pub trait Reconciler {
     /// merging never undoes a later write: true for last-write-wins, false if clients remove
     /// elements by omitting them.
     const EAGER: bool = false;
+    /// Whether the law check may derive further inputs by changing the samples. Set it to false if
+    /// that can give one id two contents, as in a Yjs update.
+    const MUTATE_SAMPLES: bool = true;
 
     /// Merges one or more `siblings`, sorted by dot. An error affects only the request that
     /// triggered the merge, whose client receives the siblings.
@@ -191,6 +194,8 @@ pub trait DataType {
     const SUMMARY: &'static str;
     /// See [`Reconciler::EAGER`]. True by default, because joining states never undoes a write.
     const EAGER: bool = true;
+    /// See [`Reconciler::MUTATE_SAMPLES`].
+    const MUTATE_SAMPLES: bool = true;
 
     /// Joins the states in `siblings`. See [`Reconciler::fold`].
     fn fold(item: &Item, siblings: &[Sibling]) -> Result<Outcome, String>;

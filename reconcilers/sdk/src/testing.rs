@@ -20,6 +20,7 @@ use std::env;
 use std::hash::BuildHasher;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 pub use kinfold_laws::Report;
 use kinfold_laws::{self as laws, Kind, Samples, Settings, Subject, Verdict};
@@ -89,6 +90,12 @@ pub fn check_validator<V: Validator>(samples: &[&str]) {
 /// Validates a write that replaces `old` with `new`, and returns the message of a rejection.
 pub fn validate<V: Validator>(old: Option<&str>, new: Option<&str>) -> Result<(), String> {
     V::validate(&item(), old.map(str::as_bytes), new.map(str::as_bytes))
+}
+
+/// Validates the insertion of a value that expires after `ttl`.
+pub fn validate_ttl<V: Validator>(new: &str, ttl: Duration) -> Result<(), String> {
+    validate::<V>(None, Some(new))?;
+    V::validate_ttl(&item(), new.as_bytes(), ttl)
 }
 
 /// Runs the law check and returns its report instead of panicking.

@@ -1,5 +1,7 @@
 //! Validators, which accept or reject each client write to a table.
 
+use std::time::Duration;
+
 use serde::de::DeserializeOwned;
 
 use crate::Item;
@@ -13,6 +15,13 @@ pub trait Validator {
     /// `new` is `None` for a delete. `old` is `None` if there is no item, and always in eventual
     /// tables. For a data type, both are rendered views.
     fn validate(item: &Item, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<(), String>;
+
+    /// Accepts or rejects the TTL of a value that [`validate`](Validator::validate) has accepted.
+    /// Expiry does not call the validator, so a rule against deletes must also restrict TTLs.
+    fn validate_ttl(item: &Item, new: &[u8], ttl: Duration) -> Result<(), String> {
+        let _ = (item, new, ttl);
+        Ok(())
+    }
 }
 
 /// A [`Validator`] for JSON objects, which are parsed as `Self`.
@@ -26,6 +35,12 @@ pub trait JsonValidator: DeserializeOwned {
 
     /// Like [`Validator::validate`], with parsed values.
     fn check(item: &Item, old: Option<Self>, new: Option<Self>) -> Result<(), String>;
+
+    /// Like [`Validator::validate_ttl`], with a parsed value.
+    fn check_ttl(item: &Item, new: Self, ttl: Duration) -> Result<(), String> {
+        let _ = (item, new, ttl);
+        Ok(())
+    }
 }
 
 fn parse_object<V: JsonValidator>(json: &[u8]) -> Result<V, String> {
@@ -47,6 +62,10 @@ impl<V: JsonValidator> Validator for V {
             )
         })?;
         V::check(item, old, new)
+    }
+
+    fn validate_ttl(item: &Item, new: &[u8], ttl: Duration) -> Result<(), String> {
+        V::check_ttl(item, parse_object(new)?, ttl)
     }
 }
 

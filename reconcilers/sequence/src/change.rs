@@ -111,6 +111,9 @@ pub fn apply_steps<'a>(
                 let deleted = draft.cut(position, step.count);
                 draft.reinsert(to, deleted);
             }
+            None if kind == ElementKind::Char && step.count > 0 => {
+                draft.replace_words(position, step.count, &step.content)
+            }
             None => draft.replace(position, step.count, &step.content),
         }
     }

@@ -11,7 +11,7 @@
 //! | --- | --- |
 //! | `run` | runs of adjacent elements, with the edits that inserted and deleted them |
 //! | `state` | encoding, joining and rendering of states |
-//! | `draft` | positional edits relative to the version that a client read, and their deduplication |
+//! | `draft` | positional edits relative to the version that a client read, their deduplication, and separators between words |
 //! | `diff` | diffs between two versions of a document |
 //! | `change` | parsing edits and applying operations |
 //! | `save` | applying full documents |

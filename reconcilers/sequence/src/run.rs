@@ -123,7 +123,8 @@ pub struct Run<'a> {
     /// Whether each element was inserted by a separate edit, rather than all by one.
     pub is_keystrokes: bool,
     pub deletion: Deletion,
-    /// The original id of a moved value. A moved value always has its own run.
+    /// The original id of a moved value. A moved value always has its own run. In a text, it marks
+    /// a separator instead.
     pub origin: Option<Box<ElementId>>,
     /// The elements' content. Empty if it was purged: discarded after deletion to save space.
     pub content: &'a str,

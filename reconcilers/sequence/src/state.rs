@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
+use crate::diff::would_join;
 use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
 
 const FORMAT_VERSION: u8 = 1;
@@ -172,8 +173,27 @@ impl<'a> StateReader<'a> {
         }))
     }
 
-    /// Returns the live content. A concurrently moved value appears at its newest destination.
-    pub fn view(mut self) -> Result<String, Fault> {
+    /// Returns the live text, with a space for each separator between characters that would join.
+    pub fn text(mut self) -> Result<String, Fault> {
+        let (mut text, mut offsets) = (String::with_capacity(self.content.len()), Vec::new());
+        while let Some(run) = self.next_run()? {
+            if run.deletion == Deletion::Live {
+                text.push_str(run.content);
+            } else if run.origin.is_some() && run.deletion.stamps() == [run.first.stamp] {
+                offsets.push(text.len());
+            }
+        }
+        offsets.dedup();
+        offsets.retain(|offset| would_join(&text[..*offset], &text[*offset..]));
+        if offsets.is_empty() {
+            return Ok(text);
+        }
+        let bounds = [&[0], &offsets[..], &[text.len()]].concat();
+        Ok(Vec::from_iter(bounds.windows(2).map(|part| &text[part[0]..part[1]])).join(" "))
+    }
+
+    /// Returns the live values. A concurrently moved value appears at its newest destination.
+    pub fn values(mut self) -> Result<String, Fault> {
         let (mut parts, mut newest) =
             (Vec::new(), BTreeMap::<ElementId, (ElementId, usize)>::new());
         while let Some(run) = self.next_run()? {

@@ -57,7 +57,8 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
-        let content = StateReader::open(state, Self::ELEMENT_KIND).and_then(StateReader::view);
+        let read = if OF_VALUES { StateReader::values } else { StateReader::text };
+        let content = StateReader::open(state, Self::ELEMENT_KIND).and_then(read);
         let content = content.map_err(Self::decode_error)?;
         Ok(match OF_VALUES {
             true => View {

@@ -257,7 +257,7 @@ pub async fn batch_write_item(
     // As on AWS, a malformed item fails the batch before anything is written.
     if !retries::is_retry(context.call) {
         for write in &writes {
-            write.check_json_schema()?;
+            write.check_json_schema(context).await?;
         }
     }
     let invocation = context.invocation();

@@ -37,7 +37,7 @@ pub struct RequestContext<'a> {
 /// A table that has a DynamoDB schema.
 #[derive(Clone, Debug)]
 pub struct DynamoTable {
-    table: Arc<Table>,
+    pub table: Arc<Table>,
     pub schema: Arc<Schema>,
 }
 

@@ -5,18 +5,18 @@
 //! to the Raft leader. An SDK retry gets the original result, even after a leader change. If
 //! that result was evicted, the retry is executed again, as on AWS.
 
+use bytes::Bytes;
 use kinfold_api::access::rate_limits::usage;
 use kinfold_api::write_checks;
 use kinfold_attributes::condition::Condition;
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction, WriteReport};
 use kinfold_attributes::update::Update;
-use kinfold_attributes::{
-    AttributeError, Attributes, MAX_ITEM_BYTES, json, plain_json, size_of_item,
-};
+use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_of_item};
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action as Permission, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::KeyAccess;
+use kinfold_protocol::effect::{ModuleResponse, SchemaCheck};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
     self as strict, ExpiryPolicy, Item, Rejection, RequestKind, Response, Version, WriteOutcome,
@@ -249,12 +249,21 @@ impl PreparedWrite {
     }
 
     /// Fails if the write is a put that the table's JSON Schema rejects. The leader checks again.
-    pub fn check_json_schema(&self) -> Result<()> {
-        match (&self.location.table.definition.json_schema, &self.item_write.action) {
-            (Some(schema), WriteAction::Put(item)) => schema
-                .check(plain_json::format_item(item).as_bytes())
-                .map_err(error::value_rejected),
-            _ => Ok(()),
+    pub async fn check_json_schema(&self, context: &RequestContext<'_>) -> Result<()> {
+        let table = &self.location.table.table;
+        let (Some(_), WriteAction::Put(item)) =
+            (&table.definition.json_schema, &self.item_write.action)
+        else {
+            return Ok(());
+        };
+        let value = Bytes::from(json::serialize_item(item));
+        if let Some(result) = table.definition.check_json_schema_if_cheap(&value) {
+            return result.map_err(error::value_rejected);
+        }
+        match context.node.check_schema(SchemaCheck { table: table.clone(), value }).await {
+            ModuleResponse::Done { .. } => Ok(()),
+            ModuleResponse::Rejected(reason) => Err(error::value_rejected(reason)),
+            _ => Err(Rejection::Overloaded.into()),
         }
     }
 

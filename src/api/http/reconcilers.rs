@@ -13,6 +13,7 @@ use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
 use kinfold_causality::id::ItemKey;
+use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
     ModuleKind, ReconcilerDefinition, table_spec,
@@ -59,7 +60,7 @@ pub(super) fn law_check_to_json(law_check: &LawCheckResult) -> Value {
         }),
         LawCheckResult::Unchecked => json!({
             "verdict": "unchecked",
-            "text": "the module accepted none of the samples",
+            "text": "the module accepted none of the samples; let it export samples in its format",
         }),
         LawCheckResult::BuiltIn => json!({
             "verdict": "built in",
@@ -69,7 +70,7 @@ pub(super) fn law_check_to_json(law_check: &LawCheckResult) -> Value {
             "verdict": "unlawful",
             "law": law.as_ref(),
             "counterexample": counterexample.as_ref(),
-            "text": "accepted despite a law violation; never merged eagerly",
+            "text": "accepted despite a law violation; writes merge siblings only if a table sets fold_above",
         }),
     }
 }
@@ -355,8 +356,13 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     if bytes.is_empty() {
         return Err(invalid_module_error(&"the body is empty; send the module's bytes"));
     }
+    let may_quote_table_values = catalog.tables().all(|(table, definition)| {
+        definition.reconciler.as_deref() != Some(name.as_str())
+            || request.caller.is_allowed(Action::Read, Scope::Table(table))
+    });
     let options = UploadOptions {
         accept_unlawful,
+        may_quote_table_values,
         is_confirmed: query.get("confirm") == Some(name.as_str()),
         keep_current_version: query.get("current").is_some() && !query.flag("current")?,
     };
@@ -373,6 +379,12 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     let status = if upload.was_changed { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
+    let mut laws = law_check_to_json(&module.law_check);
+    if upload.is_check_cut_short {
+        let text = laws["text"].as_str().unwrap_or_default();
+        laws["text"] = format!("{text}; the check was cut short by its fuel or time limit").into();
+        laws["cut_short"] = true.into();
+    }
     Ok(crate::json_response(
         status,
         &json!({
@@ -380,7 +392,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
             "digest": module.digest.to_string(),
             "size_bytes": module.size_bytes,
             "kind": kind_label(module.kind),
-            "laws": law_check_to_json(&module.law_check),
+            "laws": laws,
         }),
     ))
 }

@@ -296,6 +296,7 @@ async fn create_or_update(
     let (definition, omission_warning) = new_definition(node, request, current, body)?;
     validate_definition(node, &name, existing_table.as_deref(), &definition)?;
     let mut warnings = definition_warnings(node, &definition);
+    warnings.extend(definition.json_schema.iter().flat_map(|schema| schema.warnings()).cloned());
     warnings.extend(omission_warning);
     let is_confirmed = query.get("confirm") == Some(name.as_str());
     if let Some(table) = &existing_table {

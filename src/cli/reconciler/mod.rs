@@ -118,6 +118,9 @@ fn format_kind(module: &Value) -> String {
 fn format_law_check(laws: &Value) -> String {
     match (&laws["verdict"], &laws["law"], &laws["cases"]) {
         (_, Value::String(law), _) => format!("VIOLATED: not {law}"),
+        (_, _, Value::Number(cases)) if laws["cut_short"] == true => format!(
+            "no counterexample in {cases} cases; the check was cut short by its fuel or time limit"
+        ),
         (_, _, Value::Number(cases)) => format!("no counterexample in {cases} cases"),
         (verdict, ..) => cell(verdict),
     }
@@ -134,6 +137,10 @@ mod tests {
             (
                 json!({"verdict": "no counterexample", "cases": 400}),
                 "no counterexample in 400 cases",
+            ),
+            (
+                json!({"verdict": "no counterexample", "cases": 40, "cut_short": true}),
+                "no counterexample in 40 cases; the check was cut short by its fuel or time limit",
             ),
             (json!({"verdict": "unchecked"}), "unchecked"),
             (

@@ -16,7 +16,8 @@ use crate::cli::{GlobalArgs, item};
 pub const EXAMPLES: &str = "\
 The node runs the law check before it accepts the module, and shows any counterexample. It
 also does a dry run on the tables that use the module. If clients would read different
-results, nothing changes until you pass --yes. Otherwise the tables switch to the new
+results, or an unchecked version would replace a checked one, nothing changes until you pass
+--yes. Otherwise the tables switch to the new
 version.
 
 Examples:
@@ -37,8 +38,8 @@ pub struct PushArgs {
     /// Name that tables use to refer to the module [default: the file name]
     #[arg(long)]
     name: Option<String>,
-    /// Accept the module even if it violates a merge law; such a module is never used to merge
-    /// siblings eagerly on write
+    /// Accept the module even if it violates a merge law; writes then merge siblings only in
+    /// tables that set --fold-above
     #[arg(long)]
     accept_unlawful: bool,
     /// Store the version without making it current; `table set --reconciler-digest` selects it
@@ -113,8 +114,8 @@ fn report_law_violation(
     Ok(CliError::LawViolated {
         module: name.to_owned(),
         law: problem["counterexample"]["law"].as_str().unwrap_or("a law").to_owned(),
-        advice: "fix the module, or upload it with --accept-unlawful, which disables eager \
-                 merging",
+        advice: "fix the module, or upload it with --accept-unlawful; siblings then accumulate \
+                 unless a table sets --fold-above",
     })
 }
 

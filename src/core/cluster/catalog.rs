@@ -196,16 +196,17 @@ pub struct Table {
 
 impl Table {
     /// Returns the sibling limits for writes. If the module violates the merge laws (such as
-    /// commutativity), stored siblings are never replaced by their merge; they are merged only for
-    /// reads.
+    /// commutativity), stored siblings are replaced by their merge only if the table sets `fold_above`.
     pub fn limits(&self) -> SiblingLimits {
         let merge_threshold = self.module.as_ref().and_then(|module| {
-            let violates_merge_laws = matches!(module.law_check, LawCheckResult::Unlawful { .. });
-            let default_threshold = if module.merges_eagerly() { 1 } else { 16 };
-            let fold_above = self.definition.fold_above.unwrap_or(default_threshold);
+            let default_threshold = match module.law_check {
+                LawCheckResult::Unlawful { .. } => None,
+                _ => Some(if module.merges_eagerly() { 1 } else { 16 }),
+            };
+            let fold_above = self.definition.fold_above.or(default_threshold)?;
             // Cap the merge threshold, so that a write that can be merged is never rejected for too
             // many siblings.
-            (!violates_merge_laws).then(|| fold_above.min(self.definition.max_siblings) as usize)
+            Some(fold_above.min(self.definition.max_siblings) as usize)
         });
         SiblingLimits {
             merge_threshold,

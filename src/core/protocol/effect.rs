@@ -26,7 +26,7 @@ pub use self::leaf_index::{
 };
 pub use self::module_calls::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
-    ResourceLimit,
+    ResourceLimit, SchemaCheck, ValidatedWrite,
 };
 pub(crate) use self::typed_replies::{LeafBatch, RowBatch, RowOrHash, SessionRead};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
@@ -133,6 +133,8 @@ pub enum Effect {
     Store { job: JobId, request: StoreRequest },
     /// Calls a WASM module.
     RunModule { job: JobId, request: ModuleRequest },
+    /// Validates a value on another thread. The result is an [`Input::ModuleResult`].
+    CheckSchema { job: JobId, check: SchemaCheck },
     /// Responds to a client.
     Respond { request: RequestId, response: Response },
     /// Sends a module's bytes to the peer that requested them, if this node has them.

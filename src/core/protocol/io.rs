@@ -33,6 +33,7 @@ use crate::repair::ingest::RowSource;
 use crate::replica::MintParams;
 use crate::rpc::{RegisteredRpc, RpcCaller};
 use crate::trees::ReplicationFactor;
+use crate::write_validation::CheckCall;
 
 /// The random number generator that the runtime injects.
 pub type RandomSource = Box<dyn FnMut() -> u64 + Send>;
@@ -256,11 +257,30 @@ impl NodeState {
         self.effects.push(Effect::Store { job: id, request });
     }
 
+    /// Returns the time from which a TTL counts: the cluster time, or the local time while that is
+    /// unknown.
+    pub fn ttl_start_us(&self) -> u64 {
+        match self.cluster_time_us() {
+            0 => self.now.wall_us,
+            cluster_time_us => cluster_time_us,
+        }
+    }
+
     /// Submits a WASM module call. `job` determines which component receives the result.
     pub fn run_module(&mut self, job: Job, request: ModuleRequest) {
         let id = JobId(self.next_id());
         self.jobs.insert(id, job);
         self.effects.push(Effect::RunModule { job: id, request });
+    }
+
+    /// Submits one step of a write's validation. Its result arrives like that of a module call.
+    pub fn run_check(&mut self, job: Job, call: CheckCall) {
+        let id = JobId(self.next_id());
+        self.jobs.insert(id, job);
+        self.effects.push(match call {
+            CheckCall::Schema(check) => Effect::CheckSchema { job: id, check },
+            CheckCall::Module(request) => Effect::RunModule { job: id, request },
+        });
     }
 
     /// Returns whether any pending job matches `predicate`.

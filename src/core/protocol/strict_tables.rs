@@ -44,7 +44,7 @@ use crate::effect::{
 };
 use crate::io::{Io, Job};
 use crate::message::{Message, MessageId};
-use crate::write_validation::{CheckStep, ModuleChecks, TableRules};
+use crate::write_validation::{CheckStep, TableRules, WriteChecks};
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
@@ -102,8 +102,8 @@ pub(super) struct StrictTables {
     /// The client requests that await a response, and whether each is a write. Bounded by the
     /// API's concurrency limit.
     pending_requests: PendingMap<u64, bool>,
-    /// The validations that await a module, by the Raft groups' job id. Bounded by the sandbox's queue.
-    validations: BTreeMap<u64, Box<ModuleChecks>>,
+    /// The validations that await a result, by the Raft groups' job id. Bounded by the runtime's queues.
+    validations: BTreeMap<u64, Box<WriteChecks>>,
     page_reads: PageReads,
     /// The bytes of all snapshot pages that this node has received since startup.
     snapshot_bytes_received: u64,
@@ -319,7 +319,7 @@ impl StrictTables {
                 }
                 GroupEffect::RunValidator { job, key, change } => {
                     let step = match io.cluster.table(key.table()) {
-                        Some(table) => ModuleChecks::start(table, key, *change, io.now.wall_us),
+                        Some(table) => WriteChecks::start(table, key, *change, io.now.wall_us),
                         None => {
                             CheckStep::Finished(ValidationResult::Failed(Rejection::TableDropped))
                         }
@@ -345,12 +345,12 @@ impl StrictTables {
         output
     }
 
-    /// Calls the next module that validates a write, or returns the event that reports the result.
+    /// Starts the next check of a write, or returns the event that reports the result.
     fn continue_validation(&mut self, io: &mut Io<'_>, job: u64, step: CheckStep) -> Option<Event> {
         match step {
-            CheckStep::Call(checks, request) => {
+            CheckStep::Call(checks, call) => {
                 self.validations.insert(job, checks);
-                io.run_module(Job::StrictModuleCall(job), *request);
+                io.run_check(Job::StrictModuleCall(job), *call);
                 None
             }
             CheckStep::Finished(result) => Some(Event::ValidationFinished { job, result }),

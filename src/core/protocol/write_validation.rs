@@ -14,7 +14,9 @@ use kinfold_cluster::catalog::Table;
 use kinfold_strict::request::Rejection;
 use kinfold_strict::validation::{ValidationResult, ValueChange, WriteRules};
 
-use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
+use crate::effect::{
+    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, SchemaCheck, ValidatedWrite,
+};
 use crate::item::rendering::module_request;
 use crate::strict_tables::conversions::STRICT_ITEM_ACTOR;
 
@@ -28,21 +30,36 @@ pub(crate) struct TableRules(Arc<Table>);
 impl TableRules {
     /// Returns `None` if the table has no validation settings.
     pub fn of(table: &Arc<Table>) -> Option<Self> {
-        let definition = &table.definition;
-        let has_rules = definition.json_schema.is_some()
-            || definition.validator.is_some()
-            || checks_values(table);
-        has_rules.then(|| TableRules(table.clone()))
+        has_rules(table).then(|| TableRules(table.clone()))
     }
 }
 
 impl WriteRules for TableRules {
-    fn schema_violation(&self, value: &[u8]) -> Option<String> {
-        self.0.definition.check_json_schema(value).err().map(truncated)
+    fn validate_if_cheap(&self, change: &ValueChange) -> Option<ValidationResult> {
+        if needs_module(&self.0) {
+            return None;
+        }
+        Some(match check_schema_if_cheap(&self.0, change)? {
+            Ok(()) => ValidationResult::Accepted,
+            Err(reason) => ValidationResult::Rejected(truncated(reason)),
+        })
     }
+}
 
-    fn needs_module(&self) -> bool {
-        self.0.definition.validator.is_some() || checks_values(&self.0)
+/// Returns whether the table has validation settings.
+pub(crate) fn has_rules(table: &Table) -> bool {
+    table.definition.json_schema.is_some() || needs_module(table)
+}
+
+fn needs_module(table: &Table) -> bool {
+    table.definition.validator.is_some() || checks_values(table)
+}
+
+/// Returns `None` if the check must run off the protocol thread.
+fn check_schema_if_cheap(table: &Table, change: &ValueChange) -> Option<Result<(), String>> {
+    match &change.new {
+        Some((value, _)) => table.definition.check_json_schema_if_cheap(value),
+        None => Some(Ok(())),
     }
 }
 
@@ -55,45 +72,74 @@ fn truncated(mut reason: String) -> String {
     reason
 }
 
-/// The module calls that validate one write.
+/// The checks of one write.
 #[derive(Debug)]
-pub(crate) struct ModuleChecks {
+pub(crate) struct WriteChecks {
     table: Arc<Table>,
     key: ItemKey,
     change: ValueChange,
-    /// Whether the pending call is to the validator, and not to the reconciler.
-    awaits_validator: bool,
+    now_us: u64,
+    /// The rule whose result is pending.
+    rule: Rule,
 }
 
-/// The next step of [`ModuleChecks`].
+#[derive(Clone, Copy, Debug)]
+enum Rule {
+    Schema,
+    Reconciler,
+    Validator,
+}
+
+/// The next step of [`WriteChecks`].
 pub(crate) enum CheckStep {
-    /// Run the request, and pass its response to [`ModuleChecks::on_response`].
-    Call(Box<ModuleChecks>, Box<ModuleRequest>),
+    /// Run the call, and pass its response to [`WriteChecks::on_response`].
+    Call(Box<WriteChecks>, Box<CheckCall>),
     Finished(ValidationResult),
 }
 
-impl ModuleChecks {
-    /// Starts validating a write that has passed the table's schema.
+/// A check that runs off the protocol thread.
+pub enum CheckCall {
+    Schema(SchemaCheck),
+    Module(ModuleRequest),
+}
+
+impl WriteChecks {
+    /// Starts validating a write.
     pub fn start(table: &Arc<Table>, key: ItemKey, change: ValueChange, now_us: u64) -> CheckStep {
         // A restore or a copy replays deletions as ordinary deletes.
         if change.new.is_none() && table.definition.restoring.is_some() {
             return CheckStep::Finished(ValidationResult::Accepted);
         }
-        let checks = ModuleChecks { table: table.clone(), key, change, awaits_validator: false };
-        let reconciler = table.module.as_ref().filter(|_| checks_values(table));
-        let Some((module, (value, content_type))) = reconciler.zip(checks.change.new.clone())
-        else {
-            return checks.call_validator();
+        let schema_result = check_schema_if_cheap(table, &change);
+        let checks = WriteChecks { table: table.clone(), key, change, now_us, rule: Rule::Schema };
+        match (schema_result, checks.change.new.clone()) {
+            (Some(Err(reason)), _) => checks.on_response(ModuleResponse::Rejected(reason)),
+            (None, Some((value, _))) => {
+                checks.call(CheckCall::Schema(SchemaCheck { table: table.clone(), value }))
+            }
+            _ => checks.call_reconciler(),
+        }
+    }
+
+    fn call(self, call: CheckCall) -> CheckStep {
+        CheckStep::Call(Box::new(self), Box::new(call))
+    }
+
+    fn call_reconciler(mut self) -> CheckStep {
+        let reconciler = self.table.module.as_ref().filter(|_| checks_values(&self.table));
+        let Some((module, (value, content_type))) = reconciler.zip(self.change.new.clone()) else {
+            return self.call_validator();
         };
         // The write has no dot yet, so it gets a placeholder.
         let dot = Dot { actor: STRICT_ITEM_ACTOR, counter: 1 };
-        let version = Version::new(Some(value), content_type, now_us);
+        let version = Version::new(Some(value), content_type, self.now_us);
         let request = ModuleRequest {
             task: ModuleTask::CheckValue,
             siblings: vec![ModuleSibling { dot, version }],
-            ..module_request(table, &checks.key, module, &SiblingSet::new())
+            ..module_request(&self.table, &self.key, module, &SiblingSet::new())
         };
-        CheckStep::Call(Box::new(checks), Box::new(request))
+        self.rule = Rule::Reconciler;
+        self.call(CheckCall::Module(request))
     }
 
     fn call_validator(mut self) -> CheckStep {
@@ -101,25 +147,35 @@ impl ModuleChecks {
         if definition.validator.is_none() {
             return CheckStep::Finished(ValidationResult::Accepted);
         }
-        self.awaits_validator = true;
+        self.rule = Rule::Validator;
         let Some(validator) = validator else { return self.on_response(ModuleResponse::Missing) };
         let plain = |value: &Bytes| Bytes::from(definition.plain_value(value).into_owned());
-        let old = self.change.old.as_ref().map(plain);
-        let new = self.change.new.as_ref().map(|(value, _)| plain(value));
+        let write = ValidatedWrite {
+            old: self.change.old.as_ref().map(plain),
+            new: self.change.new.as_ref().map(|(value, _)| plain(value)),
+            ttl_ms: self.change.expiry.map(|expiry| expiry.ttl_us.div_ceil(1_000)),
+        };
         let request =
-            ModuleRequest::validate(validator.digest, name.clone(), self.key.clone(), old, new);
-        CheckStep::Call(Box::new(self), Box::new(request))
+            ModuleRequest::validate(validator.digest, name.clone(), self.key.clone(), write);
+        self.call(CheckCall::Module(request))
     }
 
-    /// Continues with the response to the pending module call.
+    /// Continues with the response to the pending call.
     pub fn on_response(self, response: ModuleResponse) -> CheckStep {
+        let result = match (self.rule, response) {
+            (_, ModuleResponse::Rejected(reason)) => ValidationResult::Rejected(truncated(reason)),
+            (Rule::Schema, ModuleResponse::Done { .. }) => return self.call_reconciler(),
+            (Rule::Schema, _) => ValidationResult::Failed(Rejection::Overloaded),
+            (Rule::Reconciler, _) => return self.call_validator(),
+            (Rule::Validator, response) => self.validator_result(response),
+        };
+        CheckStep::Finished(result)
+    }
+
+    fn validator_result(&self, response: ModuleResponse) -> ValidationResult {
         let name = self.table.definition.validator.as_deref().unwrap_or_default();
         let rejection = match response {
-            ModuleResponse::Rejected(reason) => {
-                return CheckStep::Finished(ValidationResult::Rejected(truncated(reason)));
-            }
-            _ if !self.awaits_validator => return self.call_validator(),
-            ModuleResponse::Done { .. } => return CheckStep::Finished(ValidationResult::Accepted),
+            ModuleResponse::Done { .. } => return ValidationResult::Accepted,
             ModuleResponse::Missing => Rejection::NotReady(format!(
                 "the validator {name} is missing; retry, or upload it again if it was deleted"
             )),
@@ -131,10 +187,38 @@ impl ModuleChecks {
             ModuleResponse::Failed(reason, _) | ModuleResponse::BadOperation { reason, .. } => {
                 Rejection::ModuleFailed(format!("validator {name}: {reason}"))
             }
-            ModuleResponse::Unresolved => {
+            ModuleResponse::Unresolved | ModuleResponse::Rejected(_) => {
                 Rejection::ModuleFailed(format!("validator {name}: no result"))
             }
         };
-        CheckStep::Finished(ValidationResult::Failed(rejection))
+        ValidationResult::Failed(rejection)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_cluster::catalog::{Catalog, TableDefinition};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_cheap_schema_checks_run_on_the_protocol_thread() {
+        let schema = json!({"items": {"type": "number"}}).into();
+        let mut catalog = Catalog::default();
+        catalog.set_table(
+            "t",
+            TableDefinition { json_schema: Some(schema), ..TableDefinition::default() },
+        );
+        let table = &catalog.resolve()["t"];
+        assert_eq!(table.definition.check_json_schema(b"[]"), Ok(()), "this compiles the schema");
+        // The second value is small, but takes many steps.
+        for (count, is_cheap) in [(10, true), (1_500, false), (100_000, false)] {
+            let new = Some((json!(vec![0; count]).to_string().into(), "".into()));
+            let change = ValueChange { old: None, new, expiry: None };
+            assert_eq!(TableRules(table.clone()).validate_if_cheap(&change).is_some(), is_cheap);
+            let step = WriteChecks::start(table, ItemKey::new(table.id, b"k", None), change, 0);
+            assert_eq!(matches!(step, CheckStep::Finished(ValidationResult::Accepted)), is_cheap);
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Validates a client's write against the rules of its table, on the Raft leader.
 //!
-//! The schema is checked during evaluation. Modules run asynchronously, and the write is then
-//! evaluated again.
+//! Cheap checks run during evaluation. Others run asynchronously, and the write is then evaluated
+//! again.
 //!
 //! Guarantees: a module's result is used only for the exact old and new values that it saw, so
 //! validation is atomic with the write. Followers never validate.
@@ -21,11 +21,8 @@ use crate::transactions::TransactionStep;
 
 /// The validation settings of a table.
 pub trait WriteRules: Debug + Send + Sync {
-    /// Returns why a new value violates the table's schema, or `None` if it does not.
-    fn schema_violation(&self, value: &[u8]) -> Option<String>;
-
-    /// Returns whether a module must also accept each write.
-    fn needs_module(&self) -> bool;
+    /// Validates a change, or returns `None` if that must be done asynchronously.
+    fn validate_if_cheap(&self, change: &ValueChange) -> Option<ValidationResult>;
 }
 
 /// The change that a write would make to an item's value.
@@ -35,6 +32,36 @@ pub struct ValueChange {
     pub old: Option<Bytes>,
     /// The new value and its content type, or `None` for a delete.
     pub new: Option<(Bytes, Arc<str>)>,
+    /// When the new value expires, or `None` if it does not.
+    pub expiry: Option<ValueExpiry>,
+}
+
+/// The expiry of a written value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ValueExpiry {
+    /// The expiry time, in microseconds since the Unix epoch.
+    pub at_us: u64,
+    /// The time from the write's evaluation until then.
+    pub ttl_us: u64,
+}
+
+impl ValueExpiry {
+    /// Returns the expiry of a value that is written at `now_us`.
+    pub fn new(at_us: u64, now_us: u64) -> Self {
+        ValueExpiry { at_us, ttl_us: at_us.saturating_sub(now_us) }
+    }
+}
+
+impl ValueChange {
+    /// Returns whether two evaluations of a write make the same change. A request fixes either the
+    /// expiry time or the TTL, and the other one moves with the clock.
+    fn is_same_as(&self, other: &ValueChange) -> bool {
+        let has_same_expiry = match (self.expiry, other.expiry) {
+            (Some(one), Some(other)) => one.at_us == other.at_us || one.ttl_us == other.ttl_us,
+            (one, other) => one == other,
+        };
+        has_same_expiry && self.old == other.old && self.new == other.new
+    }
 }
 
 /// The decision of a table's modules about a write.
@@ -98,16 +125,21 @@ pub(crate) fn find_violation(
     if matches!(kind, RequestKind::DynamoDbWrite(write) if ItemWrite::recomputes_expiry(write)) {
         return Ok(None);
     }
-    let change = ValueChange { old: context.item.map(|item| item.value.clone()), new };
-    match module_result.filter(|(validated, _)| *validated == change).map(|(_, result)| result) {
+    let change = ValueChange {
+        old: context.item.map(|item| item.value.clone()),
+        new,
+        expiry: change.expires_at_us().map(|at_us| ValueExpiry::new(at_us, context.now_us)),
+    };
+    let result = match module_result {
+        Some((validated, result)) if validated.is_same_as(&change) => Some(result.clone()),
+        _ => rules.validate_if_cheap(&change),
+    };
+    match result {
         Some(ValidationResult::Accepted) => Ok(None),
-        Some(ValidationResult::Rejected(reason)) => Ok(Some(reason.clone())),
+        Some(ValidationResult::Rejected(reason)) => Ok(Some(reason)),
         Some(ValidationResult::Failed(rejection)) => {
-            Err(Box::new(Evaluation::Respond(Response::Rejected(rejection.clone()))))
+            Err(Box::new(Evaluation::Respond(Response::Rejected(rejection))))
         }
-        None => match change.new.as_ref().and_then(|(value, _)| rules.schema_violation(value)) {
-            None if rules.needs_module() => Err(Box::new(Evaluation::RunValidator(change))),
-            violation => Ok(violation),
-        },
+        None => Err(Box::new(Evaluation::RunValidator(change))),
     }
 }

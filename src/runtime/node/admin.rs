@@ -12,7 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::{
-    Catalog, CatalogChange, CatalogChangeError, ChangeOutcome, Digest, MAX_RECONCILERS, ModuleInfo,
+    Catalog, CatalogChange, CatalogChangeError, ChangeOutcome, Digest, LawCheckResult,
+    MAX_RECONCILERS, ModuleInfo,
 };
 use kinfold_cluster::membership::{LeaveError, RemoveError};
 use kinfold_protocol::effect::{Effect, Input, RequestId, StoreError, StoreRequest};
@@ -23,7 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::dry_run::{DryRunReport, InvalidItem};
 use crate::table_names::TableNameError;
-use crate::{ModuleError, Node, lock};
+use crate::{ModuleError, Node, UploadCheck, ValidatedUpload, lock};
 
 /// The result of a module upload.
 #[derive(Clone, Debug)]
@@ -31,6 +32,8 @@ pub struct UploadResult {
     pub module: ModuleInfo,
     /// False if the upload changed nothing, because the same module was already current.
     pub was_changed: bool,
+    /// Whether the law check ran out of fuel or time before it had tried all its cases.
+    pub is_check_cut_short: bool,
 }
 
 /// Options for a module upload.
@@ -38,7 +41,9 @@ pub struct UploadResult {
 pub struct UploadOptions {
     /// Accept the module even if it violates a merge law, such as commutativity.
     pub accept_unlawful: bool,
-    /// Apply the upload even if stored items may become unreadable.
+    /// Whether a counterexample may quote values of the tables that use the module.
+    pub may_quote_table_values: bool,
+    /// Apply the upload even if it is unchecked, or stored items may become unreadable.
     pub is_confirmed: bool,
     /// Add the module only for tables that pin its digest, without making it the current version.
     pub keep_current_version: bool,
@@ -143,6 +148,29 @@ pub(super) fn map_join_error<T>(
     result.map_err(|error| {
         AdminError::Rejected(Rejection::Storage(StoreError::Io(error.to_string())))
     })
+}
+
+/// Fails if `module` is unchecked, and the current version of `name` has passed the law check.
+fn ensure_stays_checked(
+    catalog: &Catalog,
+    name: &str,
+    module: &ModuleInfo,
+) -> Result<(), AdminError> {
+    let current = catalog.reconciler(name).and_then(|entry| entry.module(entry.current));
+    let is_current_checked = current.is_some_and(|current| {
+        matches!(
+            current.law_check,
+            LawCheckResult::NoCounterexample { .. } | LawCheckResult::BuiltIn
+        )
+    });
+    if module.law_check != LawCheckResult::Unchecked || !is_current_checked {
+        return Ok(());
+    }
+    Err(AdminError::ConfirmationRequired(format!(
+        "the law check could not test this version, which would replace a checked one; nothing was \
+         changed. Give the module samples that it accepts: export an array named `samples` in \
+         TypeScript, or implement `samples` in Rust. Add ?confirm={name} to deploy it unchecked"
+    )))
 }
 
 impl Node {
@@ -262,10 +290,10 @@ impl Node {
             .reconciler(name)
             .filter(|existing| existing.current == digest || options.keep_current_version)
             .and_then(|existing| existing.module(digest));
-        let module = match existing {
+        let ValidatedUpload { info: module, is_cut_short } = match existing {
             // Skip validation for a module that is already in the catalog. Still replicate the
             // change, because this upload may be a retry after a failed or lost response.
-            Some(module) => module.clone(),
+            Some(module) => ValidatedUpload { info: module.clone(), is_cut_short: false },
             None => {
                 let is_at_reconciler_limit = catalog.reconcilers().count() >= MAX_RECONCILERS;
                 if is_at_reconciler_limit && catalog.reconciler(name).is_none() {
@@ -274,7 +302,12 @@ impl Node {
                     );
                     return Err(AdminError::InvalidModule(text));
                 }
-                self.validate_and_install(digest, bytes, options.accept_unlawful).await?
+                let check = UploadCheck {
+                    accept_unlawful: options.accept_unlawful,
+                    table_values: self.sample_table_values(name).await,
+                    may_quote_table_values: options.may_quote_table_values,
+                };
+                self.validate_and_install(digest, bytes, check).await?
             }
         };
         let added_module = module.clone();
@@ -284,10 +317,17 @@ impl Node {
             CatalogChange::SetReconciler { name: name.into(), module: added_module }
         };
         if !options.is_confirmed {
+            if !options.keep_current_version {
+                ensure_stays_checked(&self.catalog(), name, &module)?;
+            }
             self.preflight_catalog_change(&change, name).await?;
         }
         let outcome = self.replicate_catalog_change(change, timeout_ms).await?;
-        Ok(UploadResult { module, was_changed: outcome.was_changed })
+        Ok(UploadResult {
+            module,
+            was_changed: outcome.was_changed,
+            is_check_cut_short: is_cut_short,
+        })
     }
 
     /// Validates a module on a blocking thread and installs it on this node.
@@ -295,8 +335,8 @@ impl Node {
         &self,
         digest: Digest,
         bytes: Bytes,
-        accept_unlawful: bool,
-    ) -> Result<ModuleInfo, AdminError> {
+        check: UploadCheck,
+    ) -> Result<ValidatedUpload, AdminError> {
         let modules = self.services.modules.clone();
         // If the client disconnects, this future and the receiver are dropped, which cancels the
         // validation.
@@ -307,7 +347,7 @@ impl Node {
             let is_client_connected = move || !cancellation.is_closed();
             let module =
                 cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
-                    modules.inspect(&bytes, accept_unlawful)
+                    modules.inspect(&bytes, &check)
                 })?;
             if cancel_sender.is_closed() {
                 return Err(ModuleError::Invalid("the client disconnected".to_owned()));

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kinfold_cluster::catalog::{CatalogChange, Digest, ModuleInfo};
 
 use crate::admin::map_join_error;
-use crate::{AdminError, Node};
+use crate::{AdminError, Node, UploadCheck};
 
 /// Time for a majority of nodes to fetch and compile a module. The upload is retried after that.
 const REPLICATION_TIMEOUT_MS: u64 = 30_000;
@@ -83,7 +83,7 @@ impl Node {
                 self.install_module(digest, bytes).await?;
                 module
             }
-            None => self.validate_and_install(digest, bytes, false).await?,
+            None => self.validate_and_install(digest, bytes, UploadCheck::default()).await?.info,
         };
         upload.validated = Some(module.clone());
         let change = CatalogChange::InitReconciler { name: name.clone(), module };

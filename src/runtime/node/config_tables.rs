@@ -523,6 +523,9 @@ impl Node {
                 let change = set_table_change(name, definition);
                 let change = cluster_events::describe_catalog_change(&catalog, &change);
                 tracing::info!(by = config.file, "the config file changes {change}");
+                for warning in definition.json_schema.iter().flat_map(|schema| schema.warnings()) {
+                    tracing::warn!(file = config.file, table = name, "{warning}");
+                }
             }
             self.update_local_catalog(move |catalog| {
                 for (name, definition) in updates {

@@ -41,6 +41,7 @@ mod recovery;
 mod replication;
 mod replication_support;
 mod requests;
+mod schema_checks;
 pub mod shards;
 mod strict;
 pub mod strict_client;
@@ -65,6 +66,7 @@ pub use config_tables::ConfigTables;
 pub use diagnostics::{JobSource, MissingNodes};
 pub use history::HistoryEvent;
 pub use hot_keys::{ClusterHotKeys, HotKey, KeyAccess};
+pub use kinfold_reconcile::registry::{UploadCheck, ValidatedUpload};
 pub use lifecycle::NotReadyError;
 use machine_lock::MachineLock;
 pub use module_logs::ClusterModuleLog;
@@ -79,7 +81,7 @@ pub use views::{
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ClusterId, Partition, RingPosition, TableId};
 use kinfold_cluster::access::limits::{TokenBuckets, Usage};
-use kinfold_cluster::catalog::{Catalog, ChangeOutcome, Digest, ModuleInfo};
+use kinfold_cluster::catalog::{Catalog, ChangeOutcome, Digest};
 use kinfold_protocol::changes::ChangeFeedPage;
 use kinfold_protocol::diagnostics::DiagnosticsResponse;
 use kinfold_protocol::effect::{
@@ -141,8 +143,8 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     /// Returns whether a loaded module deduplicates retried operations.
     fn is_idempotent(&self, digest: Digest) -> bool;
     /// Validates a module and returns its metadata. Rejects a module whose merge function is not
-    /// commutative, associative and idempotent, unless `accept_unlawful` is set.
-    fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError>;
+    /// commutative, associative and idempotent, unless `check` accepts that.
+    fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError>;
     /// Creates a WebAssembly sandbox for dry runs, isolated from the sandboxes that serve requests.
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError>;
     /// Returns a module's execution statistics.
@@ -203,6 +205,7 @@ pub struct Node {
     /// Allows only one preflight check at a time. A preflight check tests a table or module change
     /// on sampled items before the change is applied.
     preflight_lock: tokio::sync::Mutex<()>,
+    schema_checks: schema_checks::SchemaChecks,
     next_request_id: AtomicU64,
     /// The partition count, cached because every request needs it and it never changes within a
     /// cluster.
@@ -291,6 +294,7 @@ impl Node {
             complete_indexes: indexes::CompleteIndexes::default(),
             dry_run_permits: Arc::new(tokio::sync::Semaphore::new(1)),
             preflight_lock: tokio::sync::Mutex::default(),
+            schema_checks: schema_checks::SchemaChecks::default(),
             next_request_id: AtomicU64::new(1),
             cached_partition_count: OnceLock::new(),
             tables: RwLock::new(tables),
@@ -456,6 +460,14 @@ impl Node {
                         node.enqueue_input(Input::ModuleResult { job, reply, cost });
                     };
                     self.services.module_runner.submit(request, Box::new(on_complete));
+                }
+                Effect::CheckSchema { job, check } => {
+                    let node = self.to_arc();
+                    self.runtime.spawn(async move {
+                        let reply = node.check_schema(check).await;
+                        let cost = ModuleCost::default();
+                        node.enqueue_input(Input::ModuleResult { job, reply, cost });
+                    });
                 }
                 Effect::Respond { request, response } => {
                     if let Some(client) = lock(&self.pending_item_requests).remove(&request) {

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kinfold_cluster::catalog::{Digest, ModuleInfo};
+use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 
-use crate::{ModuleError, ModuleRegistry, ModuleStats};
+use crate::{ModuleError, ModuleRegistry, ModuleStats, UploadCheck, ValidatedUpload};
 
 /// A module registry and runner that has no modules and rejects uploads.
 pub struct NoModules;
@@ -38,7 +38,7 @@ impl ModuleRegistry for NoModules {
         false
     }
 
-    fn inspect(&self, _: &Bytes, _: bool) -> Result<ModuleInfo, ModuleError> {
+    fn inspect(&self, _: &Bytes, _: &UploadCheck) -> Result<ValidatedUpload, ModuleError> {
         unavailable()
     }
 

@@ -19,7 +19,7 @@ use kinfold_causality::dot::{self, Actor};
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::{LawCheckResult, ModuleKind};
-use kinfold_protocol::effect::{ModuleSibling, Operation};
+use kinfold_protocol::effect::{ModuleSibling, Operation, ValidatedWrite};
 
 use crate::cancellation;
 use crate::wasm::{CallContext, CallError, LoadedModule, MergeOutcome, Sandbox};
@@ -32,6 +32,8 @@ pub const DEFAULT_CASES: u64 = 1_000;
 /// The total WebAssembly fuel budget of one merge law check, about 20 seconds of CPU time. The
 /// budget scales up for more than [`DEFAULT_CASES`] test cases.
 const MAX_CHECK_FUEL: u64 = 20_000_000_000;
+/// The number of test cases with values of the module's tables. They get this share of the budget.
+const TABLE_VALUE_CASES: u64 = 250;
 /// Size limit of a module's output during the merge law check, equal to a table's default value
 /// size limit.
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
@@ -81,6 +83,25 @@ pub fn check(
         report.notes.extend(validation.notes);
     }
     report
+}
+
+/// Searches for a counterexample among values of the tables that use a reconciler. Returns `None` if
+/// the module accepts too few of them.
+pub fn check_table_values(
+    sandbox: &Sandbox,
+    loaded_module: &LoadedModule,
+    values: &[Vec<u8>],
+    seed: u64,
+) -> Option<Report> {
+    let module = SandboxedModule {
+        sandbox,
+        loaded_module,
+        fuel_before: loaded_module.stats().fuel,
+        max_fuel: MAX_CHECK_FUEL / DEFAULT_CASES * TABLE_VALUE_CASES,
+    };
+    let samples = Samples::from_stored_values(&module, values)?;
+    let settings = Settings::new(seed, TABLE_VALUE_CASES);
+    Some(kinfold_laws::check(&module, &samples, settings, &mut |_| ControlFlow::Continue(())))
 }
 
 /// Checks the merge laws on the given siblings only.
@@ -156,9 +177,9 @@ impl SandboxedModule<'_> {
         let context = call_context(&item);
         let report = kinfold_laws::check_validator(
             &|old, new| {
-                self.sandbox
-                    .validate(self.loaded_module, &context, old, new)
-                    .map_err(to_law_failure)
+                let [old, new] = [old, new].map(|value| value.map(Bytes::copy_from_slice));
+                let write = ValidatedWrite { old, new, ttl_ms: None };
+                self.sandbox.validate(self.loaded_module, &context, &write).map_err(to_law_failure)
             },
             samples,
             settings,
@@ -240,6 +261,10 @@ impl Subject for SandboxedModule<'_> {
             }
         };
         samples.map_err(to_law_failure)
+    }
+
+    fn allows_mutation(&self) -> bool {
+        self.loaded_module.allows_mutation
     }
 
     fn fold(&self, item: &Item, siblings: &[&Sibling]) -> Answer {

@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn output_is_bounded_and_does_not_evict_a_panic() {
         let key = ItemKey::new(TableId(1), b"k", None);
-        let request = ModuleRequest::validate(Digest::of(b""), "t".into(), key, None, None);
+        let request = ModuleRequest::validate(Digest::of(b""), "t".into(), key, Default::default());
         let log = ModuleLog::default();
         let failure = ModuleResponse::Failed("trapped: panicked at lib.rs…".to_owned(), None);
         log.record(0, &request, &failure, "before\npanicked at lib.rs:\nboom");

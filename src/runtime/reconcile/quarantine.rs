@@ -111,7 +111,7 @@ impl RequestSummary {
             digest: request.digest,
             call_kind: match request.task {
                 ModuleTask::CheckValue => CallKind::CheckValue,
-                ModuleTask::Validate { .. } => CallKind::ValidateWrite,
+                ModuleTask::Validate(_) => CallKind::ValidateWrite,
                 _ if operation.is_some() => CallKind::ApplyOperation,
                 ModuleTask::Merge | ModuleTask::Migrate => CallKind::Merge,
             },

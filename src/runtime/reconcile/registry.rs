@@ -14,9 +14,9 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use kinfold_base::shared_file::sync_dir;
-use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
+use serde_json::{Value, json};
 
-use crate::cancellation;
 use crate::laws::{self, Counterexample, Samples, Settings, Verdict};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 
@@ -79,8 +79,8 @@ pub enum UploadError {
     #[error(transparent)]
     Invalid(#[from] InvalidModule),
     /// The module's merge function violates a merge law (HTTP 422 `law_violated`).
-    #[error("the module failed the law check; {0}")]
-    LawViolation(Box<Counterexample>),
+    #[error("the module failed the law check; {text}")]
+    LawViolation { text: String, counterexample: Value },
 }
 
 /// An error loading a stored module into the sandbox.
@@ -94,11 +94,23 @@ pub enum LoadError {
     NotFound(Digest),
 }
 
+/// How to check an uploaded module.
+#[derive(Clone, Debug, Default)]
+pub struct UploadCheck {
+    /// Accept the module even if it violates a merge law.
+    pub accept_unlawful: bool,
+    /// Stored values of the tables that use the module, and values that match their schemas.
+    pub table_values: Vec<Vec<u8>>,
+    /// Whether a counterexample may quote `table_values`.
+    pub may_quote_table_values: bool,
+}
+
 /// The metadata and law check result of an accepted upload.
 #[derive(Clone, Debug)]
 pub struct ValidatedUpload {
     pub info: ModuleInfo,
-    pub verdict: Verdict,
+    /// Whether the law check ran out of fuel or time before it had tried all its cases.
+    pub is_cut_short: bool,
 }
 
 /// This node's content-addressed store of module binaries.
@@ -194,7 +206,7 @@ impl Registry {
     pub fn validate_upload(
         &self,
         bytes: &[u8],
-        accept_unlawful: bool,
+        check: &UploadCheck,
         seed: u64,
     ) -> Result<ValidatedUpload, UploadError> {
         let loaded_module = self.sandbox.prepare(bytes)?;
@@ -205,21 +217,30 @@ impl Registry {
             Settings::new(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
-        if cancellation::is_cancelled() {
-            tracing::warn!(
-                digest = %loaded_module.digest(), cases = report.tried,
-                "module law check was cut short by a timeout or client disconnect"
-            );
-        }
         for note in &report.notes {
             tracing::info!(digest = %loaded_module.digest(), note, "note from module law check");
         }
-        let verdict = report.verdict;
-        if let (Verdict::Violated(counterexample), false) = (&verdict, accept_unlawful) {
-            return Err(UploadError::LawViolation(counterexample.clone()));
+        let mut law_check = laws::to_law_check_result(&report.verdict);
+        let needs_table_values = match &report.verdict {
+            Verdict::Violated(_) if check.accept_unlawful => false,
+            Verdict::Violated(counterexample) => {
+                let (text, counterexample) = (counterexample.to_string(), counterexample.to_json());
+                return Err(UploadError::LawViolation { text, counterexample });
+            }
+            // Values of different items can conflict just like mutated ones.
+            Verdict::NoCounterexample { .. } => loaded_module.allows_mutation,
+            Verdict::Unchecked { .. } => true,
+        };
+        let mut is_cut_short = report.is_cut_short;
+        if needs_table_values
+            && loaded_module.kind() == ModuleKind::Reconciler
+            && let Some(report) =
+                laws::check_table_values(&self.sandbox, &loaded_module, &check.table_values, seed)
+        {
+            is_cut_short |= report.is_cut_short;
+            law_check = add_table_verdict(law_check, &report.verdict, check)?;
         }
-        let info = describe_module(&loaded_module, laws::to_law_check_result(&verdict));
-        Ok(ValidatedUpload { info, verdict })
+        Ok(ValidatedUpload { info: describe_module(&loaded_module, law_check), is_cut_short })
     }
 
     /// Loads the built-in modules and returns their metadata.
@@ -232,6 +253,42 @@ impl Registry {
         };
         BUILT_INS.iter().map(load).collect()
     }
+}
+
+/// Combines the result on a module's own samples with the verdict on the values of its tables.
+fn add_table_verdict(
+    own_result: LawCheckResult,
+    verdict: &Verdict,
+    check: &UploadCheck,
+) -> Result<LawCheckResult, UploadError> {
+    let counterexample: &Counterexample = match (verdict, own_result) {
+        (Verdict::Violated(counterexample), _) => counterexample,
+        (
+            Verdict::NoCounterexample { cases },
+            LawCheckResult::NoCounterexample { cases: own_cases },
+        ) => {
+            return Ok(LawCheckResult::NoCounterexample { cases: cases + own_cases });
+        }
+        (Verdict::NoCounterexample { .. }, _) => return Ok(laws::to_law_check_result(verdict)),
+        (Verdict::Unchecked { .. }, own_result) => return Ok(own_result),
+    };
+    let law = counterexample.law.name();
+    let summary = format!("not {law} on values of the tables that use the module");
+    if check.accept_unlawful {
+        // The catalog is visible to clients that may not read those tables.
+        return Ok(LawCheckResult::Unlawful { law: law.into(), counterexample: summary.into() });
+    }
+    if !check.may_quote_table_values {
+        let text = format!("{summary}; they are shown only to an access key with read permission");
+        return Err(UploadError::LawViolation { text, counterexample: json!({"law": law}) });
+    }
+    let text = format!(
+        "{}\n  the inputs are derived from the stored values or the schema of a table that uses the module",
+        counterexample.tell_case()
+    );
+    let mut counterexample = counterexample.to_json();
+    counterexample["replay"] = "kinfold reconciler push FILE".into();
+    Err(UploadError::LawViolation { text, counterexample })
 }
 
 /// Builds a module's metadata from its own description and the law check result.
@@ -326,23 +383,25 @@ mod tests {
         let registry = registry(&dir);
         let (_, or_cart) =
             built_ins().iter().find(|(name, _)| *name == "or-cart").expect("or-cart");
-        let info = registry.validate_upload(or_cart, false, 1).expect("lawful").info;
+        let lawful = UploadCheck::default();
+        let any = UploadCheck { accept_unlawful: true, ..UploadCheck::default() };
+        let info = registry.validate_upload(or_cart, &lawful, 1).expect("lawful").info;
         assert_eq!(info.kind, ModuleKind::DataType);
         assert!(info.eager && info.built_in && info.merges_eagerly());
         assert!(matches!(info.law_check, LawCheckResult::NoCounterexample { .. }));
 
         let upload_error =
-            registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
-        assert!(matches!(upload_error, UploadError::LawViolation(_)), "{upload_error}");
+            registry.validate_upload(MISBEHAVING_MODULE, &lawful, 1).expect_err("refused");
+        assert!(matches!(upload_error, UploadError::LawViolation { .. }), "{upload_error}");
         let accepted_info =
-            registry.validate_upload(MISBEHAVING_MODULE, true, 1).expect("admitted").info;
+            registry.validate_upload(MISBEHAVING_MODULE, &any, 1).expect("admitted").info;
         assert!(matches!(accepted_info.law_check, LawCheckResult::Unlawful { .. }));
         assert!(!accepted_info.built_in);
         // The C module satisfies the merge laws, and accepts any bytes as a value.
         let c_module = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
-        let info = registry.validate_upload(c_module, false, 1).expect("lawful").info;
+        let info = registry.validate_upload(c_module, &lawful, 1).expect("lawful").info;
         assert!(matches!(info.law_check, LawCheckResult::NoCounterexample { .. }));
-        let garbage_result = registry.validate_upload(b"garbage", true, 1);
+        let garbage_result = registry.validate_upload(b"garbage", &any, 1);
         assert!(matches!(garbage_result, Err(UploadError::Invalid(_))));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
-use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats};
+use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, UploadCheck, ValidatedUpload};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -65,7 +65,7 @@ impl ModuleRegistry for FakeModules {
 
     /// Fakes module validation: `bytes` ending in "data type" count as a CRDT, and `bytes` ending
     /// in "unlawful" violate the merge laws.
-    fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError> {
+    fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError> {
         if !bytes.starts_with(b"\0asm") {
             return Err(ModuleError::Invalid("it does not begin with \\0asm".into()));
         }
@@ -76,7 +76,7 @@ impl ModuleRegistry for FakeModules {
         };
         let mut module = module_info(Digest::of(bytes), bytes.len(), kind);
         if bytes.ends_with(b"unlawful") {
-            if !accept_unlawful {
+            if !check.accept_unlawful {
                 return Err(ModuleError::LawViolation {
                     text: "the module is not order-free".into(),
                     counterexample: serde_json::json!({"law": "order-free", "inputs": ["a", "b"]}),
@@ -87,7 +87,7 @@ impl ModuleRegistry for FakeModules {
                 counterexample: "a, b".into(),
             };
         }
-        Ok(module)
+        Ok(ValidatedUpload { info: module, is_cut_short: false })
     }
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {

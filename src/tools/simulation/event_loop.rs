@@ -134,6 +134,9 @@ impl Simulation {
                 }
                 Effect::Store { job, request } => self.submit_to_store(node, job, request),
                 Effect::RunModule { job, request } => self.run_module(node, job, &request),
+                Effect::CheckSchema { job, check } => {
+                    self.schedule(1, node, SimEvent::ModuleCompleted(job, check.run()));
+                }
                 Effect::Respond { request, response } => {
                     self.hash_event(&request.0.to_be_bytes());
                     if let Some(tracer) = &mut self.tracer

@@ -23,6 +23,7 @@ pub struct NativeSubject {
     fold: Fold,
     data_type: Option<(Apply, Render)>,
     is_strict: bool,
+    pub allows_mutation: bool,
     pub migrate: fn(&[u8]) -> Vec<u8>,
 }
 
@@ -43,6 +44,7 @@ impl NativeSubject {
             fold: Box::new(fold),
             data_type: None,
             is_strict: false,
+            allows_mutation: true,
             migrate: <[u8]>::to_vec,
         }
     }
@@ -79,6 +81,10 @@ impl Subject for NativeSubject {
 
     fn samples(&self, _: u64, _: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         Ok((!self.samples.is_empty()).then(|| self.samples.clone()))
+    }
+
+    fn allows_mutation(&self) -> bool {
+        self.allows_mutation
     }
 
     fn fold(&self, _: &Item, siblings: &[&Sibling]) -> Answer {

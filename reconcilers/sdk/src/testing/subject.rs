@@ -124,6 +124,10 @@ impl<M: Reconciler> Subject for ReconcilerSubject<M> {
         catch_panic(|| Ok(non_empty(M::samples(seed, count))))
     }
 
+    fn allows_mutation(&self) -> bool {
+        M::MUTATE_SAMPLES
+    }
+
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
         call_fold(M::fold, item, siblings)
     }
@@ -143,6 +147,10 @@ impl<D: DataType> Subject for DataTypeSubject<D> {
 
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         catch_panic(|| Ok(non_empty(D::operations(seed, count))))
+    }
+
+    fn allows_mutation(&self) -> bool {
+        D::MUTATE_SAMPLES
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {

@@ -12,7 +12,7 @@ use std::ops::Range;
 use self::align::Aligner;
 pub use self::text::diff_texts;
 use self::tokens::Tokens;
-pub use self::tokens::is_word_boundary;
+pub use self::tokens::{ends_with_word, is_word_boundary, starts_with_word, would_join};
 
 /// The maximum number of hunks in a diff. They take 1 MiB of the sandbox's 16 MiB.
 const MAX_HUNKS: usize = 1 << 16;

@@ -251,6 +251,21 @@ pub fn starts_with_number(word: &str) -> bool {
     strip_number_prefix(word).starts_with(char::is_numeric)
 }
 
+/// Returns whether `text` starts with a word or a number.
+pub fn starts_with_word(text: &str) -> bool {
+    text.starts_with(forms_words) || starts_with_number(text)
+}
+
+/// Returns whether `text` ends with a word or a number, perhaps in a combining accent.
+pub fn ends_with_word(text: &str) -> bool {
+    text.ends_with(|last| forms_words(last) || ('\u{300}'..='\u{36f}').contains(&last))
+}
+
+/// Returns whether two adjacent texts would read as one word or number.
+pub fn would_join(before: &str, after: &str) -> bool {
+    ends_with_word(before) && starts_with_word(after)
+}
+
 fn digits_len(text: &str, classes: &CharClasses) -> usize {
     text.len() - text.trim_start_matches(|character| classes.of(character).is_digit).len()
 }

@@ -8,6 +8,7 @@
 
 mod deque;
 mod list_dedup;
+mod separators;
 mod text_dedup;
 
 use std::collections::BTreeSet;
@@ -101,6 +102,8 @@ pub struct Draft<'a> {
     has_deleted_shadow: bool,
     /// The number of shadow runs that this edit inserted into a text.
     shadow_pieces: usize,
+    /// The number of separators that this edit inserted into a text.
+    separator_count: usize,
 }
 
 impl<'a> Draft<'a> {
@@ -156,7 +159,7 @@ impl<'a> Draft<'a> {
             actor: actors.partition_point(|actor| *actor < &dot.actor[..]) as u32,
             counter: dot.counter,
         };
-        Ok(Draft {
+        let mut draft = Draft {
             kind,
             actors,
             before: ChunkedDeque::new(),
@@ -170,7 +173,12 @@ impl<'a> Draft<'a> {
             superseded_origins,
             has_deleted_shadow: false,
             shadow_pieces: 0,
-        })
+            separator_count: 0,
+        };
+        if kind == ElementKind::Char {
+            draft.show_separators();
+        }
+        Ok(draft)
     }
 
     /// Returns the content visible to the client.
@@ -373,7 +381,8 @@ impl<'a> Draft<'a> {
         self.seek(position);
         for run in runs {
             if self.kind == ElementKind::Char {
-                self.insert_run(run);
+                // A moved separator becomes a space.
+                self.insert_run(Run { origin: None, ..run });
                 continue;
             }
             let mut remaining = Some(run);

@@ -34,7 +34,7 @@ impl<'a> Draft<'a> {
             return self.insert_carriage_return();
         }
         if self.unseen_stamp.is_none() || !self.has_base {
-            return self.replace(position, count, content);
+            return self.replace_words(position, count, content);
         }
         let previous = self.before.back().map(|(run, _)| run);
         let extends_word = previous.is_some_and(|run| run.content.ends_with(char::is_alphanumeric))
@@ -68,7 +68,7 @@ impl<'a> Draft<'a> {
             self.insert_shadow_lines(content, &theirs.text);
         } else {
             self.delete_with_line_endings(count.min(1));
-            self.insert_at_cursor(content, Deletion::Live);
+            self.insert_words(content, extends_word);
             remaining -= count.min(1);
         }
         self.delete_with_line_endings(remaining);
@@ -187,6 +187,7 @@ impl<'a> Draft<'a> {
         if is_document && self.has_deleted_shadow {
             self.delete_shadowed_text();
         }
+        self.settle_separators();
         self.encode()
     }
 
@@ -207,7 +208,7 @@ impl<'a> Draft<'a> {
                 }
                 shadows.push_back((original, run.content, self.has_deleted(&run)));
             } else if let Some((edit, text, is_deleted)) =
-                shadows.pop_front_if(|(edit, ..)| *edit == run.last_stamp())
+                shadows.pop_front_if(|(edit, ..)| *edit == run.last_stamp() && run.origin.is_none())
             {
                 let len = text.len().min(run.content.len());
                 if len > 0 && (text.ends_with(run.content) || run.content.ends_with(text)) {

@@ -11,7 +11,18 @@ use serde_json::{Value, json};
 use super::model::{RgaModel, Step, WriteId};
 use super::{Node, Sequence};
 
-const ELEMENTS: [&str; 6] = ["a", "b", " ", "ñ", "🍎", "\n"];
+const ELEMENTS: [&str; 6] = ["a", "1", " ", "ñ", "🍎", "\n"];
+/// Elements that form no words. The model has no separators.
+const SYMBOLS: [&str; 6] = ["*", "#", " ", "§", "🍎", "\n"];
+
+/// What the editors of a history send.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Edits {
+    /// Operations whose results the model predicts.
+    Modelled,
+    Operations,
+    Documents,
+}
 
 /// A simulated client: its local document and the writes that it has seen.
 #[derive(Clone, Default)]
@@ -30,7 +41,7 @@ fn body(elements: &[String], is_list: bool) -> String {
 
 impl Editor {
     /// Makes a random local edit, usually one keystroke at the caret so that runs form.
-    fn step(&mut self, rng: &mut Dice) -> Step {
+    fn step(&mut self, rng: &mut Dice, elements: [&str; 6]) -> Step {
         let mut below = |end: usize| rng.below(end as u64) as usize;
         let len = self.document.len();
         let caret = if below(4) == 0 { below(len + 1) } else { self.caret.min(len) };
@@ -43,7 +54,7 @@ impl Editor {
             _ => (caret, selection_len, below(5), None),
         };
         let insert: Vec<String> =
-            (0..insert_count).map(|_| ELEMENTS[below(ELEMENTS.len())].into()).collect();
+            (0..insert_count).map(|_| elements[below(elements.len())].into()).collect();
         let removed: Vec<String> = self.document.splice(at..at + count, insert.clone()).collect();
         if let Some(to) = to {
             self.document.splice(to..to, removed);
@@ -62,10 +73,11 @@ fn operation(steps: &[Step], is_list: bool) -> String {
     steps.iter().map(to_json).collect::<Value>().to_string()
 }
 
-/// Runs one random history. With `send_documents`, editors send full documents. The model cannot
-/// predict the diffs, so the test then checks only that each editor's version is reproducible and
-/// that nodes converge.
-fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
+/// Runs one random history, and checks that each editor's version is reproducible and that nodes
+/// converge.
+fn run_history<const IS_LIST: bool>(seed: u64, edits: Edits) {
+    let send_documents = edits == Edits::Documents;
+    let elements = if edits == Edits::Modelled { SYMBOLS } else { ELEMENTS };
     let mut rng = Dice::new(seed);
     let mut nodes = [1, 2, 3].map(|actor| (Node::<IS_LIST>::new(actor), RgaModel::default()));
     let mut editors = vec![Editor::default(); 4];
@@ -89,13 +101,13 @@ fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
             (editor.seen, editor.document) = (node.writes.clone(), node.elements());
         }
         let count = if rng.below(5) == 0 { 3 } else { 1 };
-        let steps: Vec<Step> = (0..count).map(|_| editor.step(&mut rng)).collect();
+        let steps: Vec<Step> = (0..count).map(|_| editor.step(&mut rng, elements)).collect();
         let request = match send_documents {
             true => body(&editor.document, IS_LIST),
             false => operation(&steps, IS_LIST),
         };
         let write = node.edit(&editor.seen, &request, send_documents).expect("the edit is valid");
-        if !send_documents {
+        if edits == Edits::Modelled {
             tree.edit(write, &editor.seen, &steps, IS_LIST);
             assert_eq!(node.elements(), tree.view(&tree.writes), "after {request}");
         }
@@ -116,21 +128,26 @@ fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
 proptest! {
     #[test]
     fn text_matches_reference_model(seed: u64) {
-        run_history::<false>(seed, false);
+        run_history::<false>(seed, Edits::Modelled);
     }
 
     #[test]
     fn list_matches_reference_model(seed: u64) {
-        run_history::<true>(seed, false);
+        run_history::<true>(seed, Edits::Modelled);
+    }
+
+    #[test]
+    fn edited_words_round_trip(seed: u64) {
+        run_history::<false>(seed, Edits::Operations);
     }
 
     #[test]
     fn saved_texts_round_trip(seed: u64) {
-        run_history::<false>(seed, true);
+        run_history::<false>(seed, Edits::Documents);
     }
 
     #[test]
     fn saved_lists_round_trip(seed: u64) {
-        run_history::<true>(seed, true);
+        run_history::<true>(seed, Edits::Documents);
     }
 }

@@ -143,7 +143,7 @@ fn concurrent_saves_keep_both_changes() {
         ("one two three", ["one three", "one two three four"], "one three four"),
         ("今日は晴れです", ["今日は雨です", "明日は晴れです"], "明日は雨です"),
         ("tea", ["\u{feff}tea", "green tea"], "green tea"),
-        ("a brown fox", ["a blue fox", "a black fox"], "a blackblue fox"),
+        ("a brown fox", ["a blue fox", "a black fox"], "a black blue fox"),
     ] {
         assert_eq!(merge_concurrent::<false>(start, saved, true), merged, "{saved:?}");
     }

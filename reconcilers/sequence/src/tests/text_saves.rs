@@ -59,8 +59,48 @@ fn conflicting_replacements_stay_intact() {
         for template in ["_", "It is _ now.", "値は_です"] {
             let text = |part: &str| template.replace('_', part);
             let merged = merge_concurrent::<false>(&text(old), [&text(one), &text(other)], true);
-            assert_eq!(merged, text(&[other, one].concat()));
+            let is_spaced = !["🇩🇪", "👍", "👩‍💻", "東京"].contains(&old);
+            assert_eq!(merged, text(&[other, one].join(if is_spaced { " " } else { "" })));
         }
+    }
+}
+
+#[test]
+fn adjacent_changes_form_no_new_word() {
+    for (start, saved, merged) in [
+        ("take 1 pill", ["take 2 pill", "take 3 pill"], "take 3 2 pill"),
+        ("take ", ["take 2", "take 3"], "take 3 2"),
+        ("", ["tea", "coffee"], "coffee tea"),
+        ("in New York", ["in Paris", "in New Jersey"], "in Paris Jersey"),
+        ("pages 10-20", ["pages 11-20", "pages 12-20"], "pages 12 11-20"),
+    ] {
+        assert_eq!(merge_concurrent::<false>(start, saved, true), merged);
+    }
+    let operations = [r#"{"at":5,"delete":1,"insert":"2"}"#, r#"{"at":5,"delete":1,"insert":"3"}"#];
+    assert_eq!(merge_concurrent::<false>("take 1 pill", operations, false), "take 3 2 pill");
+}
+
+#[test]
+fn separator_can_be_edited_like_a_space() {
+    let mut conflict = Node::<false>::new(1);
+    conflict.edit_latest("take 1 pill", true);
+    let seen = conflict.writes.clone();
+    for saved in ["take 2 pill", "take 3 pill"] {
+        conflict.edit(&seen, saved, true).expect("the edit is valid");
+    }
+    for (change, expected) in [
+        ("take 3 2 pills", "take 3 2 pills"),
+        ("take 32 pill", "take 32 pill"),
+        ("take 3 or 2 pill", "take 3 or 2 pill"),
+        ("take 2 pill", "take 2 pill"),
+        (r#"{"at":6,"delete":1}"#, "take 32 pill"),
+        (r#"{"at":6,"insert":","}"#, "take 3, 2 pill"),
+        (r#"{"at":7,"delete":1}"#, "take 3  pill"),
+        (r#"{"at":6,"move":2,"to":11}"#, "take 3 pill 2"),
+    ] {
+        let mut node = conflict.clone();
+        node.edit_latest(change, !change.starts_with('{'));
+        assert_eq!(node.view(), expected);
     }
 }
 

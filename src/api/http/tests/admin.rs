@@ -80,6 +80,8 @@ async fn json_schema_is_checked_against_stored_items() {
             patch("", settings).await.assert_problem(422, "invalid_table");
         }
         assert_eq!(patch("", schema_of_size(64 << 10)).await.status, 200);
+        let wrapped = patch("", json!({"json_schema": {"$jsonSchema": {"required": ["a"]}}})).await;
+        assert!(wrapped.json()["warnings"].to_string().contains("enforces nothing"));
 
         let numbers = json!({"json_schema": {"type": "number"}});
         let rejection = patch("", numbers.clone()).await;

@@ -1,10 +1,12 @@
-//! NAME: a balance never goes below zero, and a non-empty account cannot be deleted. Replace these
-//! rules with your own.
+//! NAME: a balance never goes below zero, and a non-empty account cannot be deleted or expire.
+//! Replace these rules with your own.
 //!
 //! A node calls `check` before every client write. A rejected write has no effect, and the client
 //! gets 422 with the message. In strict and DynamoDB tables, the check is atomic with the write.
 
 #![forbid(unsafe_code)]
+
+use std::time::Duration;
 
 use kinfold_reconciler::{Item, JsonValidator};
 use serde::Deserialize;
@@ -28,6 +30,14 @@ impl JsonValidator for Account {
                 Err(format!("the account still holds {}", old.balance))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Called after `check` if the write has a TTL. Expiry deletes an item without calling `check`.
+    fn check_ttl(_: &Item, new: Self, _: Duration) -> Result<(), String> {
+        match new.balance {
+            0 => Ok(()),
+            balance => Err(format!("an account that holds {balance} cannot expire")),
         }
     }
 }
@@ -54,6 +64,13 @@ mod tests {
     fn only_empty_account_can_be_deleted() {
         assert_eq!(testing::validate::<Account>(Some(EMPTY), None), Ok(()));
         assert!(testing::validate::<Account>(Some(FUNDED), None).is_err());
+    }
+
+    #[test]
+    fn only_empty_account_can_expire() {
+        let ttl = Duration::from_secs(1);
+        assert_eq!(testing::validate_ttl::<Account>(EMPTY, ttl), Ok(()));
+        assert!(testing::validate_ttl::<Account>(FUNDED, ttl).is_err());
     }
 
     /// Fails if `check` panics on any combination of these values.

@@ -175,9 +175,11 @@ impl CatalogChange {
         match self {
             CatalogChange::SetTable { definition, .. } => {
                 let (setting, min_version) = definition.required_format()?;
-                let schema_feature =
-                    definition.gated_schema_feature().filter(|(_, version)| *version > min_version);
-                schema_feature
+                let feature = definition
+                    .gated_json_schema_feature()
+                    .or_else(|| definition.gated_schema_feature());
+                feature
+                    .filter(|(_, version)| *version > min_version)
                     .or_else(|| Some((format!("the setting {setting:?}").into(), min_version)))
             }
             CatalogChange::SetKey { .. } => {

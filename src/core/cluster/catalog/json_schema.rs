@@ -1,29 +1,43 @@
-//! The `json_schema` table setting: a JSON Schema (draft 2020-12) that written values must match.
+//! The `json_schema` table setting: a JSON Schema that written values must match.
+//!
+//! The evaluator is kinfold's own, because no library can be stopped at a deterministic budget. A
+//! property test compares its verdicts with a library's.
 //!
 //! Guarantees: no other document is ever loaded. The time, memory and stack depth of a validation
 //! are bounded, and its result is the same on every node.
 
-mod cost;
+mod analysis;
+mod compile;
+mod ecmascript;
+mod evaluate;
+mod failure;
+mod graph;
 mod instance;
+mod numbers;
 mod patterns;
+mod references;
+mod samples;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use boon::{Compiler, Draft, ErrorKind, SchemaIndex, Schemas, SchemeUrlLoader, ValidationError};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
 
-use self::cost::CostModel;
+use self::evaluate::{Budget, STEP_COST, Stop};
+use self::graph::Graph;
 
 /// Maximum size of a schema as compact JSON. Schemas are gossiped with the catalog.
 pub const MAX_JSON_SCHEMA_BYTES: usize = 64 << 10;
 /// Maximum nesting depth of a schema document, which is compiled recursively.
 const MAX_DOCUMENT_DEPTH: usize = 64;
-/// The base URL of a schema without `$id`.
-const BASE_URL: &str = "kinfold:/json_schema";
+/// The budget of one validation. It bounds how long the validations of other tables wait.
+const MAX_COST: usize = STEP_COST << 22;
+/// The limits of a cheap validation, which takes about as long as a write without one.
+const MAX_CHEAP_COST: usize = STEP_COST << 10;
+pub(super) const MAX_CHEAP_BYTES: usize = 4 << 10;
 
 /// A JSON Schema. It is compiled on first use, so that decoding a catalog stays cheap.
 #[derive(Clone)]
@@ -32,13 +46,7 @@ pub struct JsonSchema(Arc<SharedSchema>);
 struct SharedSchema {
     document: Value,
     size_bytes: usize,
-    compiled: OnceLock<Result<CompiledSchema, String>>,
-}
-
-struct CompiledSchema {
-    schemas: Schemas,
-    root: SchemaIndex,
-    cost_model: CostModel,
+    compiled: OnceLock<Result<Graph, String>>,
 }
 
 impl JsonSchema {
@@ -52,26 +60,63 @@ impl JsonSchema {
         self.compiled().as_ref().err().map(String::as_str)
     }
 
-    /// Validates a JSON text.
+    /// Returns warnings about unknown keywords, or about a schema that enforces nothing.
+    pub fn warnings(&self) -> &[String] {
+        self.compiled().as_ref().map_or(&[], |graph| &graph.warnings)
+    }
+
+    /// Names a feature of the schema that release 0.4 does not support, if there is one.
+    pub(super) fn newest_feature(&self) -> Option<&'static str> {
+        self.compiled().as_ref().ok()?.newest_feature
+    }
+
+    /// Returns whether the schema has been compiled, which can take much longer than a validation.
+    pub(super) fn is_compiled(&self) -> bool {
+        self.0.compiled.get().is_some()
+    }
+
+    /// Validates a JSON text. This can take a second.
     ///
     /// # Errors
     ///
     /// Returns a message for the client, with the JSON pointer and keyword of the first failure.
     pub fn check(&self, json: &[u8]) -> Result<(), String> {
-        let compiled = self.compiled().as_ref();
-        let compiled = compiled.map_err(|error| format!("json_schema is invalid: {error}"))?;
-        let value = instance::parse(json)
-            .map_err(|error| format!("json_schema requires a JSON value: {error}"))?;
-        if !compiled.cost_model.is_within_limits(&value) {
-            return Err("the value is too complex to validate against json_schema; write a \
-                        smaller value, or simplify the schema"
-                .to_owned());
-        }
-        let error = compiled.schemas.validate(&value, compiled.root).err();
-        error.as_ref().and_then(first_failure).map_or(Ok(()), |failure| Err(describe(failure)))
+        self.check_within(json, MAX_COST).unwrap_or_else(|| {
+            Err("the value is too complex to validate against json_schema; write a smaller value, \
+                 or simplify the schema"
+                .to_owned())
+        })
     }
 
-    fn compiled(&self) -> &Result<CompiledSchema, String> {
+    /// Like [`JsonSchema::check`], but returns `None` instead of delaying the caller.
+    pub(super) fn check_if_cheap(&self, json: &[u8]) -> Option<Result<(), String>> {
+        (json.len() <= MAX_CHEAP_BYTES).then(|| self.check_within(json, MAX_CHEAP_COST))?
+    }
+
+    /// Returns `None` if the validation would exceed `max_cost`.
+    fn check_within(&self, json: &[u8], max_cost: usize) -> Option<Result<(), String>> {
+        let (graph, value) = match (self.compiled(), instance::parse(json)) {
+            (Ok(graph), Ok(value)) => (graph, value),
+            (Err(error), _) => return Some(Err(format!("json_schema is invalid: {error}"))),
+            (_, Err(error)) => {
+                return Some(Err(format!("json_schema requires a JSON value: {error}")));
+            }
+        };
+        match evaluate::evaluate(graph, json, &value, Budget(max_cost)) {
+            Ok(()) => Some(Ok(())),
+            Err(Stop::Invalid(failure)) => Some(Err(failure.describe(&value))),
+            Err(Stop::TooComplex) => None,
+        }
+    }
+
+    /// Tries to generate a small JSON text that matches the schema. `below` returns a random number
+    /// below its argument.
+    pub fn sample(&self, below: &mut dyn FnMut(usize) -> usize) -> Option<String> {
+        let json = samples::generate(self.compiled().as_ref().ok()?, below)?.to_string();
+        self.check_within(json.as_bytes(), 16 * MAX_CHEAP_COST)?.is_ok().then_some(json)
+    }
+
+    fn compiled(&self) -> &Result<Graph, String> {
         self.0.compiled.get_or_init(|| {
             let SharedSchema { document, size_bytes, .. } = &*self.0;
             if *size_bytes > MAX_JSON_SCHEMA_BYTES {
@@ -80,14 +125,7 @@ impl JsonSchema {
             if nesting_depth(document) > MAX_DOCUMENT_DEPTH {
                 return Err(format!("the schema is nested more than {MAX_DOCUMENT_DEPTH} levels"));
             }
-            let cost_model = CostModel::new(document)?;
-            let (mut compiler, mut schemas) = (Compiler::new(), Schemas::new());
-            compiler.set_default_draft(Draft::V2020_12);
-            // The default loader reads files. This one supports no URL scheme.
-            compiler.use_loader(Box::new(SchemeUrlLoader::new()));
-            compiler.add_resource(BASE_URL, document.clone()).map_err(describe_compile_error)?;
-            let root = compiler.compile(BASE_URL, &mut schemas).map_err(describe_compile_error)?;
-            Ok(CompiledSchema { schemas, root, cost_model })
+            compile::compile(document)
         })
     }
 }
@@ -98,63 +136,6 @@ fn nesting_depth(value: &Value) -> usize {
         Value::Object(members) => 1 + members.values().map(nesting_depth).max().unwrap_or(0),
         _ => 0,
     }
-}
-
-fn describe_compile_error(error: boon::CompileError) -> String {
-    match &error {
-        boon::CompileError::ValidationError { src, .. } => {
-            let mut cause = src;
-            while let Some(nested) = cause.causes.first() {
-                cause = nested;
-            }
-            format!("the schema is invalid at \"{}\": {}", cause.instance_location, cause.kind)
-        }
-        // The library reports an oversized regular expression as a bug.
-        boon::CompileError::Bug(cause) => format!("the schema cannot be compiled: {cause}"),
-        _ => format!("{error:#}"),
-    }
-}
-
-/// Returns the first failed keyword, or `None` if all failures are rounding errors of `multipleOf`.
-/// The library divides binary floats, so that 19.99 would not be a multiple of 0.01.
-fn first_failure<'e, 's, 'v>(
-    error: &'e ValidationError<'s, 'v>,
-) -> Option<&'e ValidationError<'s, 'v>> {
-    let matching_branches =
-        || error.causes.iter().filter(|cause| first_failure(cause).is_none()).count();
-    let is_rounding_error = match &error.kind {
-        ErrorKind::Group
-        | ErrorKind::Schema { .. }
-        | ErrorKind::Reference { .. }
-        | ErrorKind::AllOf
-            if !error.causes.is_empty() =>
-        {
-            return error.causes.iter().find_map(first_failure);
-        }
-        ErrorKind::AnyOf => matching_branches() > 0,
-        ErrorKind::OneOf(None) => matching_branches() == 1,
-        ErrorKind::MultipleOf { got, want } => {
-            got.as_f64().zip(want.as_f64()).is_some_and(|(number, divisor)| {
-                let quotient = (number / divisor).abs();
-                divisor.fract() != 0.0
-                    && (quotient - quotient.round()).abs() <= 2.0 * f64::EPSILON * quotient
-            })
-        }
-        _ => false,
-    };
-    (!is_rounding_error).then_some(error)
-}
-
-fn describe(failure: &ValidationError<'_, '_>) -> String {
-    let keyword = match (&failure.kind, failure.kind.keyword_path()) {
-        // The library misspells this keyword.
-        (ErrorKind::AdditionalProperties { .. }, _) => "additionalProperties",
-        (_, Some(path)) => path.keyword,
-        // A `false` schema has no keyword, so report its location.
-        (_, None) => failure.schema_url.trim_start_matches(BASE_URL),
-    };
-    let ValidationError { instance_location, kind, .. } = failure;
-    format!("the value at \"{instance_location}\" fails the json_schema keyword {keyword}: {kind}")
 }
 
 impl From<Value> for JsonSchema {

@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use kinfold_attributes::{json, plain_json};
 
+use super::json_schema::MAX_CHEAP_BYTES;
 use super::{Catalog, CatalogChangeError, JsonSchema, ModuleInfo, TableApi, TableDefinition};
 
 /// The first format version with `json_schema`, `validator`, and `check_values` in strict tables.
 pub(super) const VALIDATION_FORMAT_VERSION: u32 = 6;
+/// The first format version with older JSON Schema drafts, nested `$id` and lookaround in patterns.
+const SCHEMA_DIALECTS_FORMAT_VERSION: u32 = 7;
 /// Maximum total size of all tables' JSON Schemas, because the catalog must fit into one frame.
 const MAX_TOTAL_SCHEMA_BYTES: usize = 8 << 20;
 
@@ -36,6 +39,20 @@ impl TableDefinition {
     /// Returns the message for the client; see [`JsonSchema::check`].
     pub fn check_json_schema(&self, stored: &[u8]) -> Result<(), String> {
         self.json_schema.as_ref().map_or(Ok(()), |schema| schema.check(&self.plain_value(stored)))
+    }
+
+    /// Like [`TableDefinition::check_json_schema`], but returns `None` instead of delaying the caller.
+    pub fn check_json_schema_if_cheap(&self, stored: &[u8]) -> Option<Result<(), String>> {
+        let Some(schema) = &self.json_schema else { return Some(Ok(())) };
+        let is_cheap = stored.len() <= MAX_CHEAP_BYTES && schema.is_compiled();
+        is_cheap.then(|| schema.check_if_cheap(&self.plain_value(stored)))?
+    }
+
+    /// Returns a feature of the JSON Schema that release 0.4 would reject, and the format version
+    /// that it requires. Returns `None` if there is no such feature.
+    pub(super) fn gated_json_schema_feature(&self) -> Option<(Arc<str>, u32)> {
+        let feature = self.json_schema.as_ref()?.newest_feature()?;
+        Some((feature.into(), SCHEMA_DIALECTS_FORMAT_VERSION))
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::Version;
-use kinfold_cluster::catalog::Digest;
+use kinfold_cluster::catalog::{Digest, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::editing::EditBase;
@@ -47,20 +47,14 @@ pub struct ModuleRequest {
 
 impl ModuleRequest {
     /// Creates a request to a table's validator; see [`ModuleTask::Validate`].
-    pub fn validate(
-        digest: Digest,
-        table: Arc<str>,
-        key: ItemKey,
-        old: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> Self {
+    pub fn validate(digest: Digest, table: Arc<str>, key: ItemKey, write: ValidatedWrite) -> Self {
         ModuleRequest {
             digest,
             table,
             key,
             siblings: Vec::new(),
             operation: None,
-            task: ModuleTask::Validate { old, new },
+            task: ModuleTask::Validate(write),
             render: false,
             max_output_bytes: 0,
             fallback_digests: Arc::default(),
@@ -80,14 +74,43 @@ pub enum ModuleTask {
     /// Checks that the module's merge function accepts the single sibling as a valid value.
     CheckValue,
     /// Validates a write. The response is `Done` without a value, or `Rejected` with the module's
-    /// message. `old` is `None` if there is no item, and `new` is `None` for a delete.
-    Validate { old: Option<Bytes>, new: Option<Bytes> },
+    /// message.
+    Validate(ValidatedWrite),
+}
+
+/// A write as a validator sees it.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub struct ValidatedWrite {
+    /// `None` if there is no item.
+    pub old: Option<Bytes>,
+    /// `None` for a delete.
+    pub new: Option<Bytes>,
+    /// The time until the new value expires, or `None` if it does not.
+    pub ttl_ms: Option<u64>,
+}
+
+/// The validation of a value against its table's JSON Schema, which can take a second.
+#[derive(Clone, Debug)]
+pub struct SchemaCheck {
+    pub table: Arc<Table>,
+    /// The value in its stored form.
+    pub value: Bytes,
+}
+
+impl SchemaCheck {
+    /// Validates the value, and responds as a validator would.
+    pub fn run(&self) -> ModuleResponse {
+        match self.table.definition.check_json_schema(&self.value) {
+            Ok(()) => ModuleResponse::Done { value: None, view: None },
+            Err(reason) => ModuleResponse::Rejected(reason),
+        }
+    }
 }
 
 impl ModuleTask {
     /// Returns whether the task only accepts or rejects a client's write.
     pub fn is_write_check(&self) -> bool {
-        matches!(self, ModuleTask::CheckValue | ModuleTask::Validate { .. })
+        matches!(self, ModuleTask::CheckValue | ModuleTask::Validate(_))
     }
 }
 

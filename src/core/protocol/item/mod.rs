@@ -44,7 +44,7 @@ use crate::io::{InternalEvent, Io, PendingRpc};
 use crate::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
 use crate::put::QuorumWrite;
 use crate::replica::{AppliedWrite, MintParams, Row};
-use crate::write_validation::ModuleChecks;
+use crate::write_validation::WriteChecks;
 
 /// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
 /// plus its value, so this bounds memory, not throughput.
@@ -101,7 +101,7 @@ enum RequestStage {
     /// Other primaries are being queried for the write's idempotency key, before a merge.
     CheckingIdempotencyKey,
     /// A module is validating a put, a delete, or the result of `operation`.
-    Validating { checks: Box<ModuleChecks>, operation: Option<Box<PlannedOperation>> },
+    Validating { checks: Box<WriteChecks>, operation: Option<Box<PlannedOperation>> },
     /// The local store is assigning the write a dot (write id) and storing it.
     WritingLocally,
     /// The module is merging the write with the existing siblings.

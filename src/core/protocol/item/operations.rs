@@ -23,7 +23,7 @@ use crate::message::{ItemOperation, Rejection, Response};
 use crate::replica::{
     MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
 };
-use crate::write_validation::TableRules;
+use crate::write_validation::has_rules;
 
 impl ItemCoordinator {
     /// Locks the item and starts a CRDT operation's quorum read. With R = 1, reads only the local
@@ -232,16 +232,17 @@ impl ItemCoordinator {
                 max_actors,
             ),
         };
-        let validation = TableRules::of(&pending_request.table).map(|rules| (rules, view.clone()));
+        let validation = has_rules(&pending_request.table).then(|| view.clone());
         let response = match pending_request.document_edit().filter(|edit| edit.minimal_response) {
             Some(edit) => Response::Written { context: edit.context_after(dot_and_timestamp) },
             None => pending_request.view_response(&row.set, view),
         };
         let operation = PlannedOperation { base_row, row, response };
         match validation {
-            Some((rules, view)) => {
+            Some(view) => {
                 let new = Some((view.body, view.content_type));
-                self.start_validation(io, id, &rules, new, Some(Box::new(operation)));
+                let expires_at_us = expires.map(|expiry| expiry.at_us);
+                self.start_validation(io, id, new, expires_at_us, Some(Box::new(operation)));
             }
             None => self.store_operation(io, id, operation),
         }

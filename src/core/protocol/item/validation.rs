@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_strict::request::Rejection as StrictRejection;
-use kinfold_strict::validation::{ValidationResult, ValueChange, WriteRules};
+use kinfold_strict::validation::{ValidationResult, ValueChange, ValueExpiry};
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection, Response};
 use crate::replica::Row;
-use crate::write_validation::{CheckStep, ModuleChecks, TableRules};
+use crate::write_validation::{CheckStep, WriteChecks, has_rules};
 
 /// The result of an operation, to be stored if its view is valid.
 #[derive(Debug)]
@@ -24,16 +25,17 @@ impl ItemCoordinator {
     /// Validates a put or a delete, and stores it if it is valid.
     pub(super) fn validate_write(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let Some(pending_request) = self.requests.get(&id) else { return };
-        let Some(rules) = TableRules::of(&pending_request.table) else {
+        if !has_rules(&pending_request.table) {
             return self.start_write(io, id);
-        };
+        }
         let new = match &pending_request.item.operation {
             ItemOperation::Put { value, content_type, .. } => {
                 Some((value.clone(), content_type.clone()))
             }
             _ => None,
         };
-        self.start_validation(io, id, &rules, new, None);
+        let expires_at_us = new.as_ref().and(pending_request.expires_at_us(io));
+        self.start_validation(io, id, new, expires_at_us, None);
     }
 
     /// Validates a new value with its content type, or a delete if `new` is `None`.
@@ -41,20 +43,21 @@ impl ItemCoordinator {
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        rules: &TableRules,
         new: Option<(Bytes, Arc<str>)>,
+        expires_at_us: Option<u64>,
         operation: Option<Box<PlannedOperation>>,
     ) {
         let Some(pending_request) = self.requests.get(&id) else { return };
-        if let Some(reason) = new.as_ref().and_then(|(value, _)| rules.schema_violation(value)) {
-            return self.reject(io, id, Rejection::ValueRejected(reason));
-        }
-        let (key, change) = (pending_request.item.key.clone(), ValueChange { old: None, new });
-        let step = ModuleChecks::start(&pending_request.table, key, change, io.now.wall_us);
+        let expiry = expires_at_us
+            .filter(|at_us| *at_us != NEVER_EXPIRES_US)
+            .map(|at_us| ValueExpiry::new(at_us, io.ttl_start_us()));
+        let (key, change) =
+            (pending_request.item.key.clone(), ValueChange { old: None, new, expiry });
+        let step = WriteChecks::start(&pending_request.table, key, change, io.now.wall_us);
         self.continue_validation(io, id, step, operation);
     }
 
-    /// Calls the next module, or stores or rejects the write.
+    /// Starts the next check, or stores or rejects the write.
     pub(super) fn continue_validation(
         &mut self,
         io: &mut Io<'_>,
@@ -63,10 +66,10 @@ impl ItemCoordinator {
         operation: Option<Box<PlannedOperation>>,
     ) {
         match step {
-            CheckStep::Call(checks, request) => {
+            CheckStep::Call(checks, call) => {
                 let Some(pending_request) = self.requests.get_mut(&id) else { return };
                 pending_request.start_job(RequestStage::Validating { checks, operation });
-                io.run_module(Job::CoordinatorModuleCall(id), *request);
+                io.run_check(Job::CoordinatorModuleCall(id), *call);
             }
             CheckStep::Finished(ValidationResult::Accepted) => match operation {
                 Some(operation) => self.store_operation(io, id, *operation),

@@ -332,11 +332,7 @@ impl PendingRequest {
     pub(super) fn expires_at_us(&self, io: &Io<'_>) -> Option<u64> {
         self.item.expires_at_us.or_else(|| {
             let ttl_ms = self.table.definition.expire_after?;
-            let now_us = match io.cluster_time_us() {
-                0 => io.now.wall_us,
-                cluster_time_us => cluster_time_us,
-            };
-            Some(now_us.saturating_add(ttl_ms.saturating_mul(1_000)))
+            Some(io.ttl_start_us().saturating_add(ttl_ms.saturating_mul(1_000)))
         })
     }
 

@@ -6,6 +6,7 @@
 //! may cover only part of a large table, and skips unavailable partitions. The rollback of a strict
 //! table passes only if every item was tested, because the rolled-back version is no fallback.
 
+mod law_samples;
 pub(super) mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};

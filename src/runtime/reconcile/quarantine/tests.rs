@@ -283,7 +283,10 @@ fn rejected_writes_do_not_block_later_validation() {
 #[test]
 fn validator_is_quarantined_only_by_failures_on_many_items() {
     let write = |key: usize, value: u32| ModuleRequest {
-        task: ModuleTask::Validate { old: None, new: Some(value.to_string().into()) },
+        task: ModuleTask::Validate(kinfold_protocol::effect::ValidatedWrite {
+            new: Some(value.to_string().into()),
+            ..Default::default()
+        }),
         ..merge_request("m", &key.to_string(), &[])
     };
     let mut fixture = Fixture::default();

@@ -31,6 +31,12 @@ pub const EQUIVALENCE_INTERFACE: &str = "kinfold:reconciler/meaning@1.0.0";
 /// The WIT interface that accepts or rejects client writes.
 pub const VALIDATE_INTERFACE: &str = "kinfold:reconciler/validate@1.0.0";
 
+/// The optional WIT interface that validates writes with a TTL.
+pub const VALIDATE_TTL_INTERFACE: &str = "kinfold:reconciler/validate-ttl@1.0.0";
+
+/// The optional WIT interface with which a module configures the law check.
+pub const SAMPLING_INTERFACE: &str = "kinfold:reconciler/sampling@1.0.0";
+
 /// The optional WIT interface with which a data type converts the states of its other versions.
 pub const MIGRATION_INTERFACE: &str = "kinfold:reconciler/migration@1.0.0";
 
@@ -173,11 +179,12 @@ pub type EditParams<'a> = (Item<'a>, Option<&'a [u8]>, ClientEdit<'a>, Dot<'a>, 
 pub type EqualParams<'a> = (&'a [u8], &'a [u8]);
 pub type EqualResult = (bool,);
 pub type ApplyResult = (Result<Vec<u8>, String>,);
-pub type IsStrictOnlyParams = ();
-pub type IsStrictOnlyResult = (bool,);
+pub type FlagParams = ();
+pub type FlagResult = (bool,);
 pub type CheckParams<'a> = (&'a [u8],);
 pub type CheckResult = (Result<(), String>,);
 pub type ValidateParams<'a> = (Item<'a>, Option<&'a [u8]>, Option<&'a [u8]>);
+pub type ValidateTtlParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], u64);
 pub type MigrateParams<'a> = (Item<'a>, &'a [u8]);
 pub type RenderParams<'a> = (&'a [u8],);
 pub type RenderResult = (Result<RenderedView, String>,);

@@ -36,6 +36,8 @@ pub struct LoadedModule {
     pub(super) description: ModuleDescription,
     /// Whether the module is for strict tables only.
     pub(super) is_strict_only: bool,
+    /// Whether the law check may derive further values from the module's samples.
+    pub allows_mutation: bool,
     pub(super) instance_pre: InstancePre<InstanceState>,
     pub(super) exports: ModuleExports,
     pub(super) counters: ModuleCallCounters,
@@ -49,6 +51,8 @@ pub(super) struct ModuleExports {
     pub describe: Option<ComponentExportIndex>,
     pub fold: Option<ComponentExportIndex>,
     pub validate: Option<ComponentExportIndex>,
+    pub validate_ttl: Option<ComponentExportIndex>,
+    pub allows_mutation: Option<ComponentExportIndex>,
     pub generate: Option<ComponentExportIndex>,
     pub equal: Option<ComponentExportIndex>,
     pub data_type: Option<DataTypeExports>,
@@ -201,6 +205,14 @@ pub(super) fn link(
             abi::VALIDATE_INTERFACE,
             "check",
         )?,
+        validate_ttl: interface.optional_func::<abi::ValidateTtlParams, abi::CheckResult>(
+            abi::VALIDATE_TTL_INTERFACE,
+            "check",
+        )?,
+        allows_mutation: interface.optional_func::<abi::FlagParams, abi::FlagResult>(
+            abi::SAMPLING_INTERFACE,
+            "allows-mutation",
+        )?,
         generate: interface.optional_func::<abi::GenerateParams, abi::GenerateResult>(
             abi::SAMPLES_INTERFACE,
             "generate",
@@ -248,8 +260,7 @@ fn find_strict_table_exports(
         return Ok(None);
     }
     Ok(Some(StrictExports {
-        is_strict_only: interface
-            .typed_func::<abi::IsStrictOnlyParams, abi::IsStrictOnlyResult>("is-only")?,
+        is_strict_only: interface.typed_func::<abi::FlagParams, abi::FlagResult>("is-only")?,
         check: interface.typed_func::<abi::CheckParams<'_>, abi::CheckResult>("check")?,
     }))
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Digest;
-use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView};
+use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView, ValidatedWrite};
 use wasmtime::component::{ComponentExportIndex, ComponentNamedList, Lift, Lower};
 use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
 
@@ -226,6 +226,7 @@ impl Sandbox {
                 eager: false,
             },
             is_strict_only: false,
+            allows_mutation: true,
             instance_pre,
             exports,
             counters: ModuleCallCounters::default(),
@@ -238,18 +239,15 @@ impl Sandbox {
             ..description
         };
         let data_type = module.exports.data_type.as_ref();
-        if let Some(strict_exports) = data_type.and_then(|exports| exports.strict) {
-            let (is_strict_only,) = self
-                .call::<_, abi::IsStrictOnlyResult>(
-                    &module,
-                    strict_exports.is_strict_only,
-                    (),
-                    OUTPUT_OVERHEAD_BYTES,
-                )
-                .map_err(InvalidModule::DescribeFailed)?;
-            module.is_strict_only = is_strict_only;
-        }
-        Ok(Arc::new(module))
+        let strict_exports = data_type.and_then(|exports| exports.strict);
+        let read_flag = |index| {
+            let result = self.call::<_, abi::FlagResult>(&module, index, (), OUTPUT_OVERHEAD_BYTES);
+            result.map(|(flag,)| flag).map_err(InvalidModule::DescribeFailed)
+        };
+        let is_strict_only =
+            strict_exports.map_or(Ok(false), |exports| read_flag(exports.is_strict_only))?;
+        let allows_mutation = module.exports.allows_mutation.map_or(Ok(true), read_flag)?;
+        Ok(Arc::new(LoadedModule { is_strict_only, allows_mutation, ..module }))
     }
 
     /// Compiles a module and registers it for requests. Blocks during compilation.
@@ -297,6 +295,21 @@ impl Sandbox {
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift + 'static,
     {
+        self.call_with_fuel(module, export_index, params, max_output_bytes, self.limits.fuel)
+    }
+
+    fn call_with_fuel<Params, Return>(
+        &self,
+        module: &LoadedModule,
+        export_index: ComponentExportIndex,
+        params: Params,
+        max_output_bytes: u64,
+        fuel: u64,
+    ) -> Result<Return, CallError>
+    where
+        Params: ComponentNamedList + Lower,
+        Return: ComponentNamedList + Lift + 'static,
+    {
         let mut state = InstanceState {
             memory_limit_bytes: self.limits.memory_bytes,
             memory_used: 0,
@@ -317,14 +330,14 @@ impl Sandbox {
         let hostcall_fuel = max_output_bytes.saturating_add(OUTPUT_OVERHEAD_BYTES);
         store.set_hostcall_fuel(usize::try_from(hostcall_fuel).unwrap_or(usize::MAX));
         let instantiate_and_call = |store: &mut Store<InstanceState>| {
-            store.set_fuel(self.limits.fuel)?;
+            store.set_fuel(fuel)?;
             let instance = module.instance_pre.instantiate(&mut *store)?;
             let func = instance.get_typed_func::<Params, Return>(&mut *store, &export_index)?;
             func.call(&mut *store, params)
         };
         let result = instantiate_and_call(&mut store);
         let remaining_fuel = store.get_fuel().unwrap_or(0);
-        let consumed_fuel = self.limits.fuel.saturating_sub(remaining_fuel);
+        let consumed_fuel = fuel.saturating_sub(remaining_fuel);
         let counters = &module.counters;
         counters.fuel.fetch_add(consumed_fuel, Ordering::Relaxed);
         counters.fuel_peak.fetch_max(consumed_fuel, Ordering::Relaxed);
@@ -337,7 +350,7 @@ impl Sandbox {
                 return CallError::Busy;
             }
             let limits = CallLimits {
-                fuel: self.limits.fuel,
+                fuel,
                 deadline_ms: self.limits.deadline_ms,
                 memory_bytes: self.limits.memory_bytes,
                 output_bytes: max_output_bytes,
@@ -381,15 +394,26 @@ impl Sandbox {
         &self,
         module: &LoadedModule,
         call_context: &CallContext<'_>,
-        old: Option<&[u8]>,
-        new: Option<&[u8]>,
+        write: &ValidatedWrite,
     ) -> Result<(), CallError> {
-        let index = module.exports.validate.ok_or_else(|| missing_interface_error("validate"))?;
-        let params: abi::ValidateParams<'_> = (call_context.item(), old, new);
+        let (item, old, new) = (call_context.item(), write.old.as_deref(), write.new.as_deref());
         // Allow the rejection message to quote both values.
         let input_bytes: usize = old.into_iter().chain(new).map(<[u8]>::len).sum();
         let max_bytes = OUTPUT_OVERHEAD_BYTES + input_bytes as u64;
-        let (result,) = self.call::<_, abi::CheckResult>(module, index, params, max_bytes)?;
+        // The limit applies per value, so that an item that could be inserted can be overwritten.
+        let fuel = self.limits.fuel.saturating_mul(1 + u64::from(old.and(new).is_some()));
+        let (result,): abi::CheckResult = match (module.exports.validate_ttl, new, write.ttl_ms) {
+            (Some(index), Some(new), Some(ttl_ms)) => {
+                let params: abi::ValidateTtlParams<'_> = (item, old, new, ttl_ms);
+                self.call_with_fuel(module, index, params, max_bytes, fuel)?
+            }
+            _ => {
+                let index =
+                    module.exports.validate.ok_or_else(|| missing_interface_error("validate"))?;
+                let params: abi::ValidateParams<'_> = (item, old, new);
+                self.call_with_fuel(module, index, params, max_bytes, fuel)?
+            }
+        };
         result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))
     }
 

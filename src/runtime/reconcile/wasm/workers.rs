@@ -343,7 +343,7 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     let Some(module) = sandbox.get_module(request.digest) else {
         return ModuleResponse::Missing;
     };
-    let is_validation = matches!(request.task, ModuleTask::Validate { .. });
+    let is_validation = matches!(request.task, ModuleTask::Validate(_));
     let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &module, request)));
     let reply = match result {
         Ok(Ok(reply)) => reply,
@@ -436,8 +436,8 @@ fn execute_request(
 ) -> Result<ModuleResponse, CallError> {
     let limits = OutputLimits::new(request, module.kind());
     let call_context = CallContext::new(&request.table, &request.key, limits.call);
-    if let ModuleTask::Validate { old, new } = &request.task {
-        sandbox.validate(module, &call_context, old.as_deref(), new.as_deref())?;
+    if let ModuleTask::Validate(write) = &request.task {
+        sandbox.validate(module, &call_context, write)?;
         return Ok(ModuleResponse::Done { value: None, view: None });
     }
     if request.is_fallback_module && module.kind().takes_operations() {

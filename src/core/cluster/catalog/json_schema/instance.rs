@@ -2,12 +2,13 @@
 //!
 //! Unlike the parser of [`Value`], this one bounds memory, and gives no member name a special
 //! meaning. It rejects duplicate names, because a reader might use the member that was not validated.
+//! It parses `1.0` as `1`, so that equal numbers compare equal.
 
 use std::cell::Cell;
 use std::fmt;
 
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 
 /// Maximum number of JSON elements in a value: as many as fit into the default `max_value_bytes`.
 const MAX_ELEMENTS: usize = 1 << 19;
@@ -59,7 +60,8 @@ impl<'de> Visitor<'de> for ValueParser<'_> {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(value.into())
+        let integer = Number::from_i128(value as i128).filter(|_| value.fract() == 0.0);
+        Ok(integer.map_or_else(|| value.into(), Value::Number))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Value, E> {

@@ -1,4 +1,8 @@
-//! Tests the messages and resource limits of JSON Schema validation.
+//! Tests the dialects, messages and resource limits of JSON Schema validation.
+
+mod differential;
+
+use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
@@ -35,11 +39,184 @@ fn failure_names_pointer_and_keyword() {
     assert_rejects(&schema, r#"{"a":[]} x"#, "requires a JSON value");
 }
 
+#[track_caller]
+fn assert_verdicts(schema: &Value, valid: &[&str], invalid: &[&str]) {
+    for value in valid {
+        assert_eq!(check(schema, value), Ok(()), "{schema} with {value}");
+    }
+    for value in invalid {
+        assert_rejects(schema, value, "fails the json_schema keyword");
+    }
+}
+
 #[test]
-fn decimal_multiples_are_accepted() {
-    let schema = json!({"anyOf": [{"type": "null"}, {"multipleOf": 0.01}]});
-    assert_eq!(check(&schema, "19.99"), Ok(()));
-    assert_rejects(&schema, "19.991", "anyOf");
+fn decimal_multiples_are_exact_in_every_subschema() {
+    let cents = json!({"multipleOf": 0.01});
+    let multiples = ["19.99", "-0.07", "0", "1e300", "1999e-2", "123456789012345678901234.56"];
+    let others = ["19.991", "1e-3", "19.990000000000000001", "70368744177664.005"];
+    assert_verdicts(&cents, &multiples, &others);
+    assert_verdicts(&json!({"not": cents}), &others, &multiples);
+    assert_verdicts(&json!({"if": cents, "then": false}), &others, &multiples);
+    assert_verdicts(&json!({"oneOf": [cents, {"type": "number"}]}), &others, &multiples);
+    let with_text = r#"["\\", "\" 0.010000000000000000001", 0.01]"#;
+    assert_verdicts(&json!({"items": cents}), &[with_text], &[]);
+    assert_verdicts(&json!({"multipleOf": 3}), &["9007199254740993"], &["9007199254740992"]);
+}
+
+#[test]
+fn dialects_of_generators_are_accepted() {
+    let draft_7 = "http://json-schema.org/draft-07/schema#";
+    let pair =
+        json!({"items": [{"type": "string"}, {"type": "integer"}], "additionalItems": false});
+    assert_verdicts(&pair, &[r#"["a",1]"#], &[r#"["a","b"]"#, r#"["a",1,2]"#]);
+    let alias = json!({"$schema": draft_7, "$ref": "#/definitions/a", "type": "null", "definitions": {"a": pair}});
+    assert_verdicts(&alias, &[r#"["a",1]"#], &["[1]"]);
+    let tree = |min| json!({"$id": "Tree", "type": "array", "minItems": min, "items": {"anyOf": [{"$ref": "Tree"}, {"const": 1}]}});
+    let forest = json!({"properties": {"a": tree(0), "b": tree(1)}});
+    assert_verdicts(&forest, &[r#"{"a":[[]],"b":[[1.0]]}"#], &[r#"{"a":[[2]]}"#, r#"{"b":[[]]}"#]);
+    let openapi =
+        json!({"type": "number", "nullable": true, "minimum": 0, "exclusiveMinimum": true});
+    assert_verdicts(&openapi, &["null", "1"], &["0", "\"\""]);
+    for schema in [pair, alias, forest, openapi, json!({"pattern": "(?=a)"})] {
+        assert!(JsonSchema::from(schema).newest_feature().is_some());
+    }
+    let released =
+        json!({"$schema": "https://json-schema.org/draft/2020-12/schema", "pattern": r"^\d+$"});
+    assert_eq!(JsonSchema::from(released).newest_feature(), None);
+}
+
+#[test]
+fn patterns_match_as_in_ecmascript() {
+    let long_name = "é".repeat(255);
+    for (pattern, matching, others) in [
+        (r"^[^<>[\]]+$", &["plain"][..], &["a[b", "a]b"][..]),
+        (r"^[\p{L} ]{1,255}$", &["Zoë M", &long_name], &["R2D2", &"a".repeat(256)]),
+        (r"^\S+\s\S+$", &["山田\u{3000}花子", "a\u{feff}b"], &["a\u{85}b"]),
+        (r"^\d\w.$", &["1_é"], &["١ab", "1éb", "1a\r"]),
+        (r"^[\w-.&&~~]+\/{a}$", &["a-.&~/{a}"], &[",/{a}"]),
+        (r"^[^][]?\cJ\uD83D\uDE00\u{e9}$", &["\n\n😀é"], &["\n😀é"]),
+        (r"\bé", &["aé"], &[" é"]),
+        (
+            r"^(?=.*\d)(?!.*\.\.)[a\-z\d.&~]{4,}\b(?<!z)$",
+            &["a-.1", "&~1a"],
+            &["a-za", "a..1", "1aaz", "1bbb"],
+        ),
+        (r"^(?<quote>.)a\k<quote>$", &["'a'"], &["'a\""]),
+        (r"^(.)\1$", &["aa"], &["ab"]),
+        (r"(?i)\A[[:alpha:]]+\z", &["aB"], &["a1"]),
+    ] {
+        let schema = JsonSchema::from(json!({"pattern": pattern}));
+        assert_eq!(schema.compile_error(), None);
+        let matches = |text: &&str| schema.check(json!(text).to_string().as_bytes()).is_ok();
+        assert!(matching.iter().all(matches) && !others.iter().any(matches), "{pattern}");
+    }
+}
+
+/// Returns a schema for rich text. Its tag comes after the recursive member, and through `allOf`.
+fn rich_text(union: &str) -> Value {
+    let container = |number| {
+        let tag = json!({"properties": {"type": {"const": format!("node{number}")}}});
+        json!({"allOf": [{"$ref": "#/$defs/parent"}, tag]})
+    };
+    let text = json!({"properties": {"type": {"enum": ["text"]}, "text": {"type": "string"}}});
+    let branches = Vec::from_iter((0..10).map(container).chain([text]));
+    json!({union: branches, "$defs": {"parent": {"properties": {"content": {"items": {"$ref": "#"}}}}}})
+}
+
+#[test]
+fn cost_of_tagged_unions_and_anchored_patterns_is_linear() {
+    let nest = |depth, leaf| {
+        (0..depth).fold(leaf, |inner, _| json!({"type": "node9", "content": [inner]}))
+    };
+    for union in ["oneOf", "anyOf"] {
+        let (schema, text) = (rich_text(union), json!({"type": "text", "text": "a"}));
+        let shallow = JsonSchema::from(schema.clone())
+            .check_if_cheap(nest(40, text.clone()).to_string().as_bytes());
+        assert_eq!(shallow, Some(Ok(())));
+        let large = json!({"type": "node0", "content": vec![nest(5, text); 6_000]}).to_string();
+        assert!(large.len() > 1_000_000);
+        assert_eq!(check(&schema, &large), Ok(()));
+        let invalid = nest(40, json!({"type": "text", "text": 7})).to_string();
+        assert_rejects(&schema, &invalid, "/0/text\" fails the json_schema keyword type");
+        assert_rejects(
+            &schema,
+            r#"{"type":"other"}"#,
+            &format!("\"/type\" fails the json_schema keyword {union}"),
+        );
+    }
+    let uuid = "^([0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[1-8][0-9a-fA-F]{3}-[89abAB][0-9a-fA-F]{3}-[0-9a-fA-F]{12}|00000000-0000-0000-0000-000000000000)$";
+    for (pattern, text, count) in [
+        (uuid, "00000000-0000-4000-8000-000000000001", 25_000),
+        ("^[^<>]{1,2000}$", &"word ".repeat(200), 1_000),
+        (r"^(?!\.)(?!.*\.\.)[\w.]+@(\w+\.)+[a-z]{2,}$", "ada.lovelace@example.com", 25_000),
+    ] {
+        let texts = json!(vec![text; count]).to_string();
+        assert_eq!(check(&json!({"items": {"pattern": pattern}}), &texts), Ok(()), "{pattern}");
+    }
+}
+
+#[test]
+fn failure_in_a_union_names_the_member_of_the_closest_branch() {
+    let address = json!({
+        "type": "object", "required": ["town"],
+        "properties": {"postcode": {"minLength": 5}, "country": {"enum": ["de", "fr"]}},
+    });
+    let schema = json!({"items": {"anyOf": [{"type": "null"}, {"$ref": "#/$defs/a"}]}, "$defs": {"a": address}});
+    assert_rejects(
+        &schema,
+        r#"[{"town":1,"postcode":"89"}]"#,
+        "\"/0/postcode\" fails the json_schema keyword minLength",
+    );
+    assert_rejects(
+        &schema,
+        r#"[{"town":1,"country":"uk"}]"#,
+        "\"/0/country\" fails the json_schema keyword enum",
+    );
+    assert_rejects(&schema, "[{}]", "\"town\"");
+    assert_rejects(&schema, "[7]", "anyOf");
+}
+
+#[test]
+fn likely_mistakes_cause_a_warning() {
+    let warnings = |schema| JsonSchema::from(schema).warnings().join("\n");
+    let openapi = json!({"openapi": "3.0.0", "components": {"schemas": {"A": {"type": "object"}}}});
+    for (schema, expected) in [
+        (json!({"properties": {"a": {"minimun": 0}}}), "\"/properties/a/minimun\""),
+        (
+            json!({"$jsonSchema": {"required": ["a"]}}),
+            "enforces nothing except that values are JSON; use",
+        ),
+        (openapi, "#/components/schemas/NAME"),
+        (json!({"$ref": "#/$defs/a", "$defs": {"a": {"title": "A"}}}), "enforces nothing"),
+    ] {
+        assert!(warnings(schema.clone()).contains(expected), "{}", warnings(schema));
+    }
+    let selected =
+        json!({"$ref": "#/components/A", "components": {"A": {"type": "object"}}, "x-owner": 1});
+    for schema in [selected, json!({"properties": {"bsonType": {"const": {"typo": 1}}}})] {
+        assert_eq!(warnings(schema), "");
+    }
+}
+
+#[test]
+fn samples_follow_formats_patterns_and_limits() {
+    let object = json!({"type": "object", "required": ["at", "code", "n"], "properties": {
+        "at": {"type": "string", "format": "date-time"},
+        "code": {"type": "string", "pattern": r"^[A-Z]{2}-\d{3}$"},
+        "n": {"type": "integer", "minimum": 100, "multipleOf": 5},
+        "tags": {"type": "array", "minItems": 1, "items": {"$ref": "#"}},
+    }});
+    let mut state: usize = 1;
+    let mut below = |bound| {
+        state = (state * 75 + 74) % 65_537;
+        state % bound
+    };
+    let schema = JsonSchema::from(object);
+    let samples: BTreeSet<String> = (0..50).filter_map(|_| schema.sample(&mut below)).collect();
+    assert!(samples.len() > 40, "{samples:?}");
+    assert!(samples.iter().all(|sample| sample.contains("T12:00:00Z")));
+    let endless = json!({"required": ["a"], "properties": {"a": {"$ref": "#"}}, "type": "object"});
+    assert_eq!(JsonSchema::from(endless).sample(&mut below), None);
 }
 
 #[test]
@@ -58,7 +235,11 @@ fn invalid_and_unbounded_schemas_are_rejected() {
         (json!({"$ref": "#"}), "cycle"),
         (json!({"items": {"not": {"$dynamicRef": "#/items"}}}), "cycle"),
         (json!({"$ref": "#/$defs/0", "$defs": doubling}), "too many"),
-        (json!({"pattern": "(a)\\1"}), "backreferences"),
+        (json!({"pattern": "(a"}), "unclosed group"),
+        (
+            json!({"$ref": "a", "$defs": {"1": {"$id": "a"}, "2": {"$id": "a", "type": "null"}}}),
+            "several",
+        ),
         (json!({"pattern": "(a{1000}){1000}"}), "too large"),
         (json!({"title": "x".repeat(MAX_JSON_SCHEMA_BYTES)}), "64 KiB"),
     ] {
@@ -76,7 +257,10 @@ fn expensive_values_are_rejected() {
     assert_rejects(&exponential, &nested_arrays(60), "too complex");
     let text = format!("\"{}!\"", "a".repeat(100_000));
     assert_rejects(&json!({"pattern": "^(a+)+$"}), &text, "keyword pattern");
-    assert_rejects(&json!({"pattern": "a.{1000}b"}), &text, "too complex");
+    assert_rejects(&json!({"pattern": "a.{2000}b"}), &text, "too complex");
+    let backtracking = json!({"pattern": r"^(a|aa?(?=a))+$"});
+    assert_rejects(&backtracking, &format!("\"{}!\"", "a".repeat(100)), "too complex");
+    assert_eq!(JsonSchema::from(exponential).check_if_cheap(nested_arrays(12).as_bytes()), None);
 }
 
 #[test]
@@ -86,7 +270,7 @@ fn deepest_recursion_fits_half_of_the_default_stack() {
         assert_eq!(check(&deepest, "[]"), Ok(()));
         let recursive = json!({"items": {"$ref": "#"}, "minItems": 1});
         assert_rejects(&recursive, &nested_arrays(127), "minItems");
-        let indirect = json!({"items": {"allOf": [{"$ref": "#"}]}});
+        let indirect = json!({"items": {"allOf": [{"anyOf": [{"oneOf": [{"$ref": "#"}]}]}]}});
         assert_rejects(&indirect, &nested_arrays(127), "too complex");
     };
     std::thread::Builder::new().stack_size(1 << 20).spawn(recurse).unwrap().join().unwrap();

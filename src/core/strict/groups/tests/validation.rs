@@ -18,12 +18,8 @@ use crate::validation::{ValidationResult, ValueChange, WriteRules};
 struct ValidatorOnly;
 
 impl WriteRules for ValidatorOnly {
-    fn schema_violation(&self, _: &[u8]) -> Option<String> {
+    fn validate_if_cheap(&self, _: &ValueChange) -> Option<ValidationResult> {
         None
-    }
-
-    fn needs_module(&self) -> bool {
-        true
     }
 }
 

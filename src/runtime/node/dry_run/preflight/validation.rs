@@ -9,7 +9,7 @@ use kinfold_base::clock::Clock;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{Digest, Table};
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ValidatedWrite};
 use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -215,13 +215,8 @@ impl SampleChecker {
     ) -> Result<(), String> {
         let value = Some(Bytes::from(table.definition.plain_value(value).into_owned()));
         let check = |old| {
-            let request = ModuleRequest::validate(
-                digest,
-                table.name.clone(),
-                key.clone(),
-                old,
-                value.clone(),
-            );
+            let write = ValidatedWrite { old, new: value.clone(), ttl_ms: None };
+            let request = ModuleRequest::validate(digest, table.name.clone(), key.clone(), write);
             match self.execute(&request) {
                 ModuleResponse::Done { .. } => Ok(()),
                 ModuleResponse::Rejected(message) => Err(message),

@@ -2,6 +2,8 @@
 
 use std::ops::ControlFlow;
 
+use kinfold_protocol::effect::ValidatedWrite;
+
 use super::*;
 use crate::laws::{self, Samples, Settings, Verdict};
 
@@ -20,8 +22,9 @@ fn validator_rejections_are_not_failures_but_traps_are() {
     assert_eq!(module.kind(), ModuleKind::Validator);
     let validate = |old: Option<&'static str>, new: Option<&'static str>| {
         let key = ItemKey::new(TableId(1), b"alice", None);
-        let (old, new) = (old.map(Bytes::from), new.map(Bytes::from));
-        run_blocking(&sandbox, &ModuleRequest::validate(module.digest(), "t".into(), key, old, new))
+        let write =
+            ValidatedWrite { old: old.map(Bytes::from), new: new.map(Bytes::from), ttl_ms: None };
+        run_blocking(&sandbox, &ModuleRequest::validate(module.digest(), "t".into(), key, write))
     };
     let funded = Some(r#"{"balance":5}"#);
     assert_eq!(validate(None, funded), ModuleResponse::Done { value: None, view: None });

@@ -1,0 +1,449 @@
+//! Compiles a schema document into a [`Graph`].
+//!
+//! Generators mix dialects, so every known keyword is enforced in every dialect, and the form of its
+//! argument decides its meaning. `$schema` affects only `id` and the siblings of `$ref`.
+
+use std::cmp::Ordering::{Greater, Less};
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+use super::graph::{
+    Graph, Keyword, Members, ResourceId, Rule, Subschema, SubschemaId, comparison_cost,
+};
+use super::patterns::{Pattern, Patterns};
+use super::references::{self, References};
+use super::{analysis, instance};
+
+const TYPE_NAMES: [&str; 7] = ["null", "boolean", "integer", "number", "string", "array", "object"];
+/// The keywords that become rules, in the order of evaluation.
+const RULE_KEYWORDS: &str = "type const enum minimum maximum exclusiveMinimum exclusiveMaximum \
+    multipleOf minLength maxLength minItems maxItems minProperties maxProperties required \
+    dependentRequired pattern uniqueItems propertyNames properties patternProperties \
+    additionalProperties prefixItems items contains $ref $dynamicRef $recursiveRef allOf anyOf oneOf \
+    not if dependentSchemas dependencies unevaluatedProperties unevaluatedItems";
+/// The other keywords of JSON Schema, OpenAPI and the common generators.
+const OTHER_KEYWORDS: &str = "$schema $id id $anchor $dynamicAnchor $recursiveAnchor $vocabulary \
+    $comment $defs definitions then else additionalItems minContains maxContains nullable title \
+    description default examples deprecated readOnly writeOnly format contentEncoding \
+    contentMediaType contentSchema discriminator example externalDocs xml";
+
+type Object = Map<String, Value>;
+
+/// The generations of the specification that differ in more than their keywords.
+#[derive(Clone, Copy, PartialEq)]
+enum Dialect {
+    Draft4,
+    /// Drafts 6 and 7.
+    Draft7,
+    /// Drafts 2019-09 and 2020-12.
+    Current,
+}
+
+struct Compiler<'d> {
+    graph: Graph,
+    dialect: Dialect,
+    /// The id of each subschema, by its address in the document.
+    ids: BTreeMap<*const Value, SubschemaId>,
+    references: References<'d>,
+    patterns: Patterns,
+    /// The JSON pointer of the current keyword, for errors.
+    pointer: String,
+    /// The pointers of the first few unknown keywords.
+    unknown_keywords: Vec<String>,
+}
+
+/// Compiles a document. Returns a message for its author if it is invalid.
+pub(super) fn compile(document: &Value) -> Result<Graph, String> {
+    let mut compiler = Compiler {
+        graph: Graph::default(),
+        dialect: Dialect::Current,
+        ids: BTreeMap::new(),
+        references: References::new(document),
+        patterns: Patterns::default(),
+        pointer: String::new(),
+        unknown_keywords: Vec::new(),
+    };
+    if let Some(url) = document.get("$schema") {
+        compiler.dialect = compiler.parse_dialect(url)?;
+    }
+    compiler.add(document, 0)?;
+    while let Some(reference) = compiler.references.resolve_next(compiler.graph.targets.len()) {
+        let references::Resolved { json, resource, pointer, dynamic_anchor } = reference?;
+        // A keyword that holds the targets of references is not a mistake.
+        compiler.unknown_keywords.retain(|keyword| !pointer.starts_with(&format!("{keyword}/")));
+        compiler.pointer = pointer;
+        let id = compiler.add(json, resource)?;
+        compiler.graph.targets.push(super::graph::Target { id, dynamic_anchor });
+    }
+
+    let Compiler { mut graph, unknown_keywords, .. } = compiler;
+    analysis::check_expansion(&graph)?;
+    graph.tags = analysis::find_tags(&graph);
+    graph.warnings = analysis::warnings(&graph, document, &unknown_keywords);
+    Ok(graph)
+}
+
+fn is_listed(keywords: &str, name: &str) -> bool {
+    keywords.split(' ').any(|keyword| keyword == name)
+}
+
+impl<'d> Compiler<'d> {
+    fn invalid(&self, expected: &str) -> String {
+        format!("the schema is invalid at \"{}\": expected {expected}", self.pointer)
+    }
+
+    /// Runs `work` with `segment` appended to the pointer.
+    fn within<T>(&mut self, segment: &str, work: impl FnOnce(&mut Self) -> T) -> T {
+        let length = self.pointer.len();
+        self.pointer.extend(["/", &segment.replace('~', "~0").replace('/', "~1")]);
+        let result = work(self);
+        self.pointer.truncate(length);
+        result
+    }
+
+    /// Notes a feature that release 0.4 lacks.
+    fn uses(&mut self, feature: &'static str) {
+        self.graph.newest_feature.get_or_insert(feature);
+    }
+
+    fn parse_dialect(&mut self, url: &Value) -> Result<Dialect, String> {
+        let path = url.as_str().and_then(|url| url.split_once("://json-schema.org/"));
+        if url.as_str().is_none_or(|url| !url.starts_with("https://json-schema.org/draft/2020")) {
+            self.uses("a json_schema of an earlier draft");
+        }
+        match path.map(|(_, path)| path.trim_end_matches('#')) {
+            Some("draft-04/schema") => Ok(Dialect::Draft4),
+            Some("draft-06/schema" | "draft-07/schema") => Ok(Dialect::Draft7),
+            Some("draft/2019-09/schema" | "draft/2020-12/schema" | "schema") => {
+                Ok(Dialect::Current)
+            }
+            _ => Err(format!(
+                "$schema is {url}; remove it, or name draft 4, 6, 7, 2019-09 or 2020-12"
+            )),
+        }
+    }
+
+    /// Adds a subschema with its descendants, unless it was added before.
+    fn add(&mut self, json: &'d Value, resource: ResourceId) -> Result<SubschemaId, String> {
+        let id = *self.ids.entry(std::ptr::from_ref(json)).or_insert(self.graph.subschemas.len());
+        if id < self.graph.subschemas.len() {
+            return Ok(id);
+        }
+        self.graph.subschemas.push(Subschema { resource, ..Subschema::default() });
+        match json {
+            Value::Bool(true) => {}
+            Value::Bool(false) => self.graph.subschemas[id]
+                .keywords
+                .push(Keyword { name: "false", rule: Rule::Never }),
+            Value::Object(object) => {
+                let resource = self.identify(json, id, resource)?;
+                self.graph.subschemas[id] = self.compile_object(object, resource)?;
+            }
+            _ => return Err(self.invalid("a schema, which is an object or a boolean")),
+        }
+        Ok(id)
+    }
+
+    /// Returns whether an old dialect ignores all of a subschema's keywords except `$ref`.
+    fn is_only_reference(&self, object: &Object) -> bool {
+        self.dialect != Dialect::Current && object.contains_key("$ref")
+    }
+
+    /// Registers a subschema's `$id` and anchors. Returns the resource that it belongs to.
+    fn identify(
+        &mut self,
+        json: &'d Value,
+        id: SubschemaId,
+        mut resource: ResourceId,
+    ) -> Result<ResourceId, String> {
+        if let Some(url) = json.get("$schema") {
+            self.parse_dialect(url)?;
+        }
+        let is_ignored = id > 0 && json.as_object().is_some_and(|o| self.is_only_reference(o));
+        let id_keyword = if self.dialect == Dialect::Draft4 { "id" } else { "$id" };
+        if let Some(url) = json.get(id_keyword).filter(|_| !is_ignored) {
+            let url = self.within(id_keyword, |this| this.string(url))?;
+            resource = self.references.add_id(url, json, resource)?;
+            if id > 0 {
+                self.uses("a json_schema with a nested $id");
+            }
+        }
+        // `$recursiveAnchor` works like a dynamic anchor with an empty name.
+        let recursive_anchor = (json["$recursiveAnchor"] == true).then_some("");
+        let dynamic_anchor = json["$dynamicAnchor"].as_str().or(recursive_anchor);
+        for name in json["$anchor"].as_str().into_iter().chain(dynamic_anchor) {
+            self.references.add_anchor(name, json, resource)?;
+        }
+        if let Some(name) = dynamic_anchor {
+            self.graph.dynamic_anchors.entry(name.to_owned()).or_default().insert(resource, id);
+        }
+        Ok(resource)
+    }
+
+    fn compile_object(
+        &mut self,
+        object: &'d Object,
+        resource: ResourceId,
+    ) -> Result<Subschema, String> {
+        let mut keywords = Vec::new();
+        for name in RULE_KEYWORDS.split(' ') {
+            if let Some(argument) = object.get(name) {
+                let rules = self.rules(name, argument, object, resource)?;
+                keywords.extend(rules.into_iter().map(|rule| Keyword { name, rule }));
+            }
+        }
+        if self.is_only_reference(object) {
+            keywords.retain(|keyword| keyword.name == "$ref");
+        }
+
+        for (name, argument) in object {
+            match name.as_str() {
+                // References may lead into these.
+                "$defs" | "definitions" => {
+                    drop(self.within(name, |this| this.map(argument, resource))?)
+                }
+                "then" | "else" | "contentSchema" | "additionalItems" => {
+                    self.sibling(object, name, resource)?;
+                }
+                _ if is_listed(RULE_KEYWORDS, name) || is_listed(OTHER_KEYWORDS, name) => {}
+                _ if name.starts_with("x-") => {}
+                _ if self.unknown_keywords.len() > analysis::MAX_REPORTED_KEYWORDS => {}
+                _ => self.within(name, |this| this.unknown_keywords.push(this.pointer.clone())),
+            }
+        }
+        let is_nullable = object.get("nullable") == Some(&Value::Bool(true));
+        if is_nullable {
+            self.uses("a json_schema with nullable");
+        }
+        let examples = object.get("examples").and_then(Value::as_array).into_iter().flatten();
+        let examples = examples.chain(object.get("example")).chain(object.get("default"));
+        Ok(Subschema {
+            keywords,
+            resource,
+            is_nullable,
+            format: object.get("format").and_then(Value::as_str).map(str::to_owned),
+            examples: examples.cloned().collect(),
+        })
+    }
+
+    /// Compiles a keyword. Keywords that work together give one rule, under the first of their names.
+    fn rules(
+        &mut self,
+        name: &str,
+        argument: &'d Value,
+        object: &'d Object,
+        resource: ResourceId,
+    ) -> Result<Vec<Rule>, String> {
+        let has = |name| object.contains_key(name);
+        let rule = match name {
+            "patternProperties" if has("properties") => return Ok(Vec::new()),
+            "additionalProperties" if has("properties") || has("patternProperties") => {
+                return Ok(Vec::new());
+            }
+            "properties" | "patternProperties" | "additionalProperties" => {
+                Rule::Members(self.members(object, resource)?)
+            }
+            "items" if has("prefixItems") => return Ok(Vec::new()),
+            "prefixItems" => Rule::Items {
+                prefix: self.within(name, |this| this.list(argument, resource))?,
+                rest: self.sibling(object, "items", resource)?,
+            },
+            "items" if argument.is_array() => {
+                self.uses("a json_schema with a list as items");
+                Rule::Items {
+                    prefix: self.within(name, |this| this.list(argument, resource))?,
+                    rest: self.sibling(object, "additionalItems", resource)?,
+                }
+            }
+            "items" => {
+                Rule::Items { prefix: Vec::new(), rest: self.sibling(object, name, resource)? }
+            }
+            "contains" => {
+                let [min, max] = ["minContains", "maxContains"].map(|name| {
+                    object.get(name).map(|count| self.within(name, |this| this.count(count)))
+                });
+                let schema = self.within(name, |this| this.add(argument, resource))?;
+                Rule::Contains {
+                    schema,
+                    min: min.unwrap_or(Ok(1))?,
+                    max: max.unwrap_or(Ok(u64::MAX))?,
+                }
+            }
+            "if" => Rule::If {
+                condition: self.within(name, |this| this.add(argument, resource))?,
+                then: self.sibling(object, "then", resource)?,
+                otherwise: self.sibling(object, "else", resource)?,
+            },
+            "dependentRequired" | "dependentSchemas" | "dependencies" => {
+                return self.within(name, |this| this.dependencies(argument, resource));
+            }
+            "uniqueItems" if *argument == false => return Ok(Vec::new()),
+            // In draft 4 and OpenAPI 3.0, these only modify `minimum` and `maximum`.
+            "exclusiveMinimum" | "exclusiveMaximum" if argument.is_boolean() => {
+                self.uses("a json_schema with a boolean exclusive limit");
+                return Ok(Vec::new());
+            }
+            _ => self.within(name, |this| this.simple_rule(name, argument, object, resource))?,
+        };
+        Ok(vec![rule])
+    }
+
+    fn simple_rule(
+        &mut self,
+        name: &str,
+        argument: &'d Value,
+        object: &Object,
+        resource: ResourceId,
+    ) -> Result<Rule, String> {
+        let side = if name.to_lowercase().contains("min") { Greater } else { Less };
+        let length = |type_name| Ok(Rule::Length { type_name, limit: self.count(argument)?, side });
+        let number = || argument.as_number().cloned().ok_or_else(|| self.invalid("a number"));
+        let is_set = |flag| object.get(flag) == Some(&Value::Bool(true));
+        Ok(match name {
+            "type" => Rule::Type(self.type_names(argument)?),
+            "const" => enum_rule(std::slice::from_ref(argument))?,
+            "enum" => enum_rule(self.array(argument)?)?,
+            "minimum" => {
+                Rule::Bound { limit: number()?, side, is_exclusive: is_set("exclusiveMinimum") }
+            }
+            "maximum" => {
+                Rule::Bound { limit: number()?, side, is_exclusive: is_set("exclusiveMaximum") }
+            }
+            "exclusiveMinimum" | "exclusiveMaximum" => {
+                Rule::Bound { limit: number()?, side, is_exclusive: true }
+            }
+            "multipleOf" if argument.as_f64() > Some(0.0) => {
+                let divisor = number()?;
+                self.graph.has_multiple_of = true;
+                Rule::MultipleOf(divisor)
+            }
+            "multipleOf" => return Err(self.invalid("a positive number")),
+            "minLength" | "maxLength" => return length("string"),
+            "minItems" | "maxItems" => return length("array"),
+            "minProperties" | "maxProperties" => return length("object"),
+            "required" => Rule::Required { trigger: None, names: self.names(argument)? },
+            "pattern" => Rule::Pattern(self.pattern(self.string(argument)?)?),
+            "uniqueItems" if argument.is_boolean() => Rule::UniqueItems,
+            "uniqueItems" => return Err(self.invalid("a boolean")),
+            "propertyNames" => Rule::MemberNames(self.add(argument, resource)?),
+            "$ref" | "$dynamicRef" | "$recursiveRef" => {
+                let url = self.string(argument)?;
+                Rule::Reference(self.references.add(url, resource, name != "$ref"))
+            }
+            "allOf" | "anyOf" | "oneOf" if self.array(argument)?.is_empty() => {
+                return Err(self.invalid("at least one schema"));
+            }
+            "allOf" => Rule::AllOf(self.list(argument, resource)?),
+            "anyOf" | "oneOf" => Rule::Union {
+                branches: self.list(argument, resource)?,
+                is_exclusive: name == "oneOf",
+            },
+            "not" => Rule::Not(self.add(argument, resource)?),
+            "unevaluatedProperties" => Rule::Unevaluated("object", self.add(argument, resource)?),
+            "unevaluatedItems" => Rule::Unevaluated("array", self.add(argument, resource)?),
+            _ => unreachable!("{name} is not a simple rule"),
+        })
+    }
+
+    fn members(&mut self, object: &'d Object, resource: ResourceId) -> Result<Members, String> {
+        let others = self.sibling(object, "additionalProperties", resource)?;
+        let mut members = Members { others, ..Members::default() };
+        if let Some(argument) = object.get("properties") {
+            members.named = self.within("properties", |this| this.map(argument, resource))?;
+        }
+        if let Some(argument) = object.get("patternProperties") {
+            for (source, id) in
+                self.within("patternProperties", |this| this.map(argument, resource))?
+            {
+                members.matching.push((self.pattern(&source)?, id));
+            }
+        }
+        Ok(members)
+    }
+
+    fn dependencies(&mut self, json: &'d Value, resource: ResourceId) -> Result<Vec<Rule>, String> {
+        let dependencies = json.as_object().ok_or_else(|| self.invalid("an object"))?;
+        let compile = |(name, dependency): (&String, &'d Value)| {
+            self.within(name, |this| match dependency {
+                Value::Array(_) => Ok(Rule::Required {
+                    trigger: Some(name.clone()),
+                    names: this.names(dependency)?,
+                }),
+                _ => Ok(Rule::Dependent(name.clone(), this.add(dependency, resource)?)),
+            })
+        };
+        dependencies.iter().map(compile).collect()
+    }
+
+    fn pattern(&mut self, source: &str) -> Result<std::sync::Arc<Pattern>, String> {
+        let pattern = self.patterns.compile(source)?;
+        if pattern.is_new_syntax {
+            self.uses("a json_schema with such a pattern");
+        }
+        Ok(pattern)
+    }
+
+    // The types of arguments.
+
+    /// Adds the subschema under `name`, if there is one.
+    fn sibling(
+        &mut self,
+        object: &'d Object,
+        name: &str,
+        resource: ResourceId,
+    ) -> Result<Option<SubschemaId>, String> {
+        object.get(name).map(|json| self.within(name, |this| this.add(json, resource))).transpose()
+    }
+
+    fn list(&mut self, json: &'d Value, resource: ResourceId) -> Result<Vec<SubschemaId>, String> {
+        let schemas = self.array(json)?.iter().enumerate();
+        schemas
+            .map(|(index, json)| self.within(&index.to_string(), |this| this.add(json, resource)))
+            .collect()
+    }
+
+    fn map(
+        &mut self,
+        json: &'d Value,
+        resource: ResourceId,
+    ) -> Result<BTreeMap<String, SubschemaId>, String> {
+        let schemas = json.as_object().ok_or_else(|| self.invalid("an object"))?.iter();
+        schemas
+            .map(|(name, json)| {
+                Ok((name.clone(), self.within(name, |this| this.add(json, resource))?))
+            })
+            .collect()
+    }
+
+    fn array(&self, json: &'d Value) -> Result<&'d [Value], String> {
+        json.as_array().map(Vec::as_slice).ok_or_else(|| self.invalid("an array"))
+    }
+
+    fn string(&self, json: &'d Value) -> Result<&'d str, String> {
+        json.as_str().ok_or_else(|| self.invalid("a string"))
+    }
+
+    fn names(&self, json: &Value) -> Result<Vec<String>, String> {
+        serde_json::from_value(json.clone()).map_err(|_| self.invalid("an array of member names"))
+    }
+
+    fn count(&self, json: &Value) -> Result<u64, String> {
+        let count = json.as_f64().filter(|count| *count >= 0.0 && count.fract() == 0.0);
+        count.map(|count| count as u64).ok_or_else(|| self.invalid("a non-negative integer"))
+    }
+
+    fn type_names(&self, json: &Value) -> Result<Vec<&'static str>, String> {
+        let names = json.as_array().map_or(std::slice::from_ref(json), Vec::as_slice).iter();
+        let names = names.map(|name| TYPE_NAMES.into_iter().find(|known| name == known));
+        let names = names.collect::<Option<Vec<_>>>().filter(|names| !names.is_empty());
+        names.ok_or_else(|| self.invalid(&format!("one of {}", TYPE_NAMES.join(", "))))
+    }
+}
+
+fn enum_rule(values: &[Value]) -> Result<Rule, String> {
+    let values = values.iter().map(|value| instance::parse(value.to_string().as_bytes()));
+    let values: Vec<Value> = values.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    let cost = values.iter().map(comparison_cost).sum();
+    Ok(Rule::Enum(values, cost))
+}

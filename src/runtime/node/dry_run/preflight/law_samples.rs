@@ -1,0 +1,46 @@
+//! Collects realistic values for the law check of a reconciler's new version.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kinfold_causality::random::Rng;
+
+use crate::Node;
+
+/// Time budget for reading stored values, shared by all tables.
+const SAMPLING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of tables to sample, so that each gets a useful share of the time.
+const MAX_TABLES: usize = 4;
+/// Maximum number of values from one table's items, and from its schema.
+const MAX_VALUES_PER_SOURCE: usize = 24;
+/// Maximum size of a value. Larger ones would spend the check's fuel on a few cases.
+const MAX_VALUE_BYTES: usize = 16 << 10;
+
+impl Node {
+    /// Returns stored values of the tables that use the reconciler `name`, and values that match
+    /// their schemas.
+    pub(crate) async fn sample_table_values(&self, name: &str) -> Vec<Vec<u8>> {
+        let tables = self.catalog().resolve().into_values().filter(|table| {
+            table.definition.reconciler.as_deref() == Some(name) && !table.is_data_type()
+        });
+        let tables = Vec::from_iter(tables.take(MAX_TABLES));
+        let mut values = BTreeSet::new();
+        for table in &tables {
+            let time_budget = SAMPLING_TIMEOUT / tables.len() as u32;
+            let sample = self.sample_items(table.id, time_budget, false).await;
+            let sets = sample.conflicts.iter().chain(&sample.non_conflicts);
+            let stored = sets.flat_map(|(_, _, set)| set.siblings());
+            let stored = stored.filter_map(|(_, version)| version.value.as_deref());
+            let stored = stored.filter(|value| value.len() <= MAX_VALUE_BYTES);
+            values.extend(stored.take(MAX_VALUES_PER_SOURCE).map(<[u8]>::to_vec));
+
+            let Some(schema) = &table.definition.json_schema else { continue };
+            let mut rng = Rng(table.id.0);
+            // Not every generated value matches the schema.
+            let generated = (0..4 * MAX_VALUES_PER_SOURCE)
+                .filter_map(|_| schema.sample(&mut |bound| rng.below(bound as u64) as usize));
+            values.extend(generated.take(MAX_VALUES_PER_SOURCE).map(String::into_bytes));
+        }
+        values.into_iter().collect()
+    }
+}

@@ -1,0 +1,44 @@
+//! Runs expensive JSON Schema validations on blocking threads, so that they delay no other request.
+
+use std::sync::Arc;
+use std::thread;
+
+use kinfold_protocol::effect::{ModuleResponse, SchemaCheck};
+use tokio::sync::Semaphore;
+
+use crate::Node;
+
+/// Maximum number of validations that are queued or running: several full batches. A validation
+/// stays queued even if its request times out.
+const MAX_PENDING_CHECKS: usize = 4_096;
+
+/// Limits the validations of a node.
+pub(crate) struct SchemaChecks {
+    pending: Semaphore,
+    running: Arc<Semaphore>,
+}
+
+impl Default for SchemaChecks {
+    /// Leaves half of the cores to other requests.
+    fn default() -> Self {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        SchemaChecks {
+            pending: Semaphore::new(MAX_PENDING_CHECKS),
+            running: Arc::new(Semaphore::new(cores.div_ceil(2))),
+        }
+    }
+}
+
+impl Node {
+    /// Validates a value. Responds with `Done`, `Rejected`, or `Overloaded` if the queue is full.
+    pub async fn check_schema(&self, check: SchemaCheck) -> ModuleResponse {
+        let SchemaChecks { pending, running } = &self.schema_checks;
+        let Ok(_slot) = pending.try_acquire() else { return ModuleResponse::Overloaded };
+        let permit = running.clone().acquire_owned().await;
+        let task = self.runtime.spawn_blocking(move || {
+            let _permit = permit;
+            check.run()
+        });
+        task.await.unwrap_or(ModuleResponse::Overloaded)
+    }
+}
