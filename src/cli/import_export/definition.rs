@@ -7,6 +7,7 @@ use kinfold_attributes::schema::ItemSchema;
 use kinfold_client::Client;
 use serde_json::{Value, json};
 
+use super::rules::{RULES_MEMBER, Rules};
 use super::{call_dynamodb, describe, usage_error};
 use crate::cli::error::CliError;
 use crate::cli::output::array_field;
@@ -26,6 +27,8 @@ pub struct Definition {
     /// The `CreateTable` request.
     pub request: Value,
     pub ttl: TtlSetting,
+    /// The rules of the exported table.
+    pub rules: Rules,
 }
 
 /// A table's TTL setting, as far as the files contain it.
@@ -145,6 +148,7 @@ impl Definition {
             path: path.to_owned(),
             request,
             ttl: ttl_setting(document).unwrap_or(default_ttl),
+            rules: Rules::of(&document[RULES_MEMBER]),
         })
     }
 

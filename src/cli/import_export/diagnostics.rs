@@ -34,10 +34,15 @@ struct Occurrences {
 }
 
 impl Diagnostics {
+    /// Returns the current file and line.
+    pub fn position(&self) -> String {
+        let line = if self.line > 0 { format!(", line {}", self.line) } else { String::new() };
+        format!("{}{line}", self.path.display())
+    }
+
     /// Returns an error at the current position.
     pub fn error(&self, reason: &str) -> CliError {
-        let line = if self.line > 0 { format!(", line {}", self.line) } else { String::new() };
-        usage_error(format_args!("{}{line}: {reason:.MAX_REASON_CHARS$}", self.path.display()))
+        usage_error(format_args!("{}: {reason:.MAX_REASON_CHARS$}", self.position()))
     }
 
     /// Records a warning at the current position. `subject` is the affected attribute, key or table,

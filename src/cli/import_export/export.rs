@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::diagnostics::{Diagnostics, print_warnings};
 use super::read::Record;
+use super::rules::{RULES_MEMBER, Rules};
 use super::{
     Checkpoint, FileFormat, call_dynamodb, csv_cells, describe, file_error, manifest, plain_json,
     progress_bar, retry_with_backoff, table_path, usage_error,
@@ -76,6 +77,7 @@ struct ExportSource<'a> {
     client: Client,
     args: &'a ExportArgs,
     is_dynamodb: bool,
+    rules: Rules,
 }
 
 impl ExportSource<'_> {
@@ -306,6 +308,9 @@ async fn create_export_dir(source: &ExportSource<'_>) -> Result<PathBuf, CliErro
         // The TTL setting goes into the same file, because release 0.3 reads any other file as items.
         let mut ttl = describe(&source.client, "DescribeTimeToLive", &source.args.table).await?;
         table["TimeToLiveDescription"] = ttl["TimeToLiveDescription"].take();
+        if source.rules != Rules::default() {
+            table[RULES_MEMBER] = json!(source.rules);
+        }
         std::fs::write(&description_path, format!("{table:#}\n"))
             .map_err(file_error(&description_path))?;
     }
@@ -362,7 +367,7 @@ pub async fn run(global_args: &GlobalArgs, args: ExportArgs) -> Result<(), CliEr
     let (output, client) = (global_args.output(), global_args.client()?);
     let table: Value = expect_success(client.get(&table_path(&args.table)).await?)?.json()?;
     let (args, is_dynamodb) = (&args, table["api"] == "dynamodb");
-    let source = ExportSource { client, args, is_dynamodb };
+    let source = ExportSource { client, args, is_dynamodb, rules: Rules::of(&table) };
     let format = resolve_format(args, is_dynamodb)?;
     let (checkpoint, mut state) = load_checkpoint(args, &table)?;
     if format == FileFormat::Csv && state.bytes == 0 {
@@ -404,7 +409,15 @@ pub async fn run(global_args: &GlobalArgs, args: ExportArgs) -> Result<(), CliEr
         manifest::write(&args.path, state.items)?;
     }
     checkpoint.remove()?;
-    let warnings = diagnostics.into_warnings();
+    let mut warnings = diagnostics.into_warnings();
+    if !(is_dynamodb && format == FileFormat::Dynamodb)
+        && let Some(rules) = source.rules.missing_from(&Rules::default())
+    {
+        warnings.push(format!(
+            "the table has {rules}, which this format cannot hold; before an import, give the new \
+             table the same rules with `kinfold table set`"
+        ));
+    }
     print_warnings(&args.table, &warnings);
     if output.json {
         output.json(

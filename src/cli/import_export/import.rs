@@ -14,6 +14,7 @@ use super::diagnostics::print_warnings;
 use super::files::{DataFile, InputFiles};
 use super::load::{Load, Progress, task_digest};
 use super::read::{self, ReadOptions};
+use super::rules::Rules;
 use super::source::{ParseArgs, Source};
 use super::target::{DynamoDbTarget, NativeTarget, Target};
 use super::{Checkpoint, find_table, progress_bar, usage_error};
@@ -146,8 +147,9 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
         (Some(table), _) => args.existing_target(table, definition.as_ref())?,
         (None, _) => return Err(args.missing_table_error(&files.data)),
     };
-    let (source, already_imported) =
-        (Source::new(&args.table, target, files.data, args.parse), progress.items);
+    let mut source = Source::new(&args.table, target, files.data, args.parse);
+    source.rules = table.as_ref().map(Rules::of).unwrap_or_default();
+    let already_imported = progress.items;
     let load = Load { source, definition, table_exists, checkpoint, progress };
     let (load, summary) = load.validate(progress_bar(&output, "checking", None)).await?;
     print_warnings(&args.table, &summary.warnings);

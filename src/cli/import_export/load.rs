@@ -16,6 +16,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::definition::{Definition, TtlSetting};
 use super::diagnostics::Diagnostics;
 use super::files::DataFile;
+use super::rules::RULES_MEMBER;
 use super::source::{Source, Summary};
 use super::target::{PreparedItem, Target};
 use super::{Checkpoint, call_dynamodb, retry_with_backoff, retryable_error};
@@ -68,6 +69,7 @@ impl Load {
             let mut summary = self.source.validate(&bar)?;
             bar.finish_and_clear();
             summary.warnings.extend(self.ttl_warning());
+            summary.warnings.extend(self.rules_warning());
             Ok((self, summary))
         });
         task.await.expect("validation does not panic")
@@ -92,6 +94,17 @@ impl Load {
             }
             _ => None,
         }
+    }
+
+    /// Returns a warning if the table lacks validation rules that the exported table had.
+    fn rules_warning(&self) -> Option<String> {
+        let Definition { rules, path, .. } = self.definition.as_ref()?;
+        Some(format!(
+            "the exported table has {}, which is missing from this table; see {RULES_MEMBER} in {}, \
+             and set the rules with `kinfold table set`",
+            rules.missing_from(&self.source.rules)?,
+            path.display()
+        ))
     }
 
     /// Creates the table if needed, and writes the items. `summary` is the result of validation.
@@ -125,13 +138,19 @@ impl Load {
             table: source.table.clone(),
             native_verb,
             run: progress.run,
+            has_validator: source.rules.validator.is_some(),
         };
         // The reader parses ahead of the writes by one queued round.
         let ((sender, mut rounds), start) = (mpsc::channel(1), progress.items);
         let reader = spawn_blocking(move || read_rounds(&source, start, &sender));
+        let mut written = 0;
         while let Some(round) = rounds.recv().await {
             progress.items += round.len() as u64;
-            writer.write_round(round).await?;
+            let outcome = writer.write_round(round).await?;
+            written += outcome.written;
+            if let Some(rejection) = outcome.rejection {
+                return Err(rejection.with_written_count(written));
+            }
             checkpoint.write(json!(progress))?;
             bar.set_position(progress.items);
         }
@@ -145,8 +164,65 @@ impl Load {
     }
 }
 
-/// An item with its position in the source.
-type NumberedItem = (u64, PreparedItem);
+/// An item with its place in the source.
+struct NumberedItem {
+    number: u64,
+    /// The file and line.
+    position: String,
+    item: PreparedItem,
+}
+
+/// The result of writes that the table has either stored or rejected.
+#[derive(Default)]
+struct Outcome {
+    written: u64,
+    /// The first rejected item in the source.
+    rejection: Option<Rejection>,
+}
+
+/// The reason why the table rejected an item.
+struct Rejection {
+    number: u64,
+    /// The item's position and key.
+    item: String,
+    error: CliError,
+}
+
+impl Outcome {
+    fn add(&mut self, other: Outcome) {
+        self.written += other.written;
+        let rejections = self.rejection.take().into_iter().chain(other.rejection);
+        self.rejection = rejections.min_by_key(|rejection| rejection.number);
+    }
+
+    /// Returns the outcome of one write. Fails if the error is temporary.
+    fn of(numbered: &NumberedItem, result: Result<(), CliError>) -> Result<Self, CliError> {
+        match result {
+            Ok(()) => Ok(Outcome { written: 1, rejection: None }),
+            Err(error @ CliError::Rejected { .. }) if error.exit_code() != EXIT_UNAVAILABLE => {
+                let item = format!("{}: the item {}", numbered.position, numbered.item.name());
+                Ok(Outcome {
+                    written: 0,
+                    rejection: Some(Rejection { number: numbered.number, item, error }),
+                })
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Rejection {
+    /// Returns the error of an import that has stored `written` other items.
+    fn with_written_count(self, written: u64) -> CliError {
+        // The node's statement that nothing was written applies only to this item.
+        let mut error = self.error.reworded(&[(", and nothing was written", "")]);
+        if let CliError::Rejected { detail, hint, .. } = &mut error {
+            *detail = format!("{} was rejected: {detail}", self.item);
+            hint.push_str(&format!("; this run stopped after writing {written} other items"));
+        }
+        error
+    }
+}
 
 /// Groups the items after the first `start` into rounds, whose items can be written concurrently.
 fn read_rounds(
@@ -155,10 +231,10 @@ fn read_rounds(
     rounds: &mpsc::Sender<Vec<NumberedItem>>,
 ) -> Result<(), CliError> {
     let send = |round| rounds.blocking_send(round).map_err(|error| error.to_string());
-    let (mut round, mut keys, mut bytes, mut position) = (Vec::new(), BTreeSet::new(), 0, 0);
-    source.for_each_item(&mut Diagnostics::default(), |item, _| {
-        position += 1;
-        if position <= start {
+    let (mut round, mut keys, mut bytes, mut number) = (Vec::new(), BTreeSet::new(), 0, 0);
+    source.for_each_item(&mut Diagnostics::default(), |item, diagnostics| {
+        number += 1;
+        if number <= start {
             return Ok(());
         }
         bytes += item.json.len();
@@ -171,7 +247,7 @@ fn read_rounds(
             (keys, bytes) = (BTreeSet::new(), item.json.len());
         }
         keys.insert(item.key.clone());
-        round.push((position, item));
+        round.push(NumberedItem { number, position: diagnostics.position(), item });
         Ok(())
     })?;
     send(round).map_err(super::usage_error)
@@ -184,28 +260,48 @@ struct Writer {
     /// The kind of native batch request, or `None` for a DynamoDB API table.
     native_verb: Option<&'static str>,
     run: u64,
+    has_validator: bool,
 }
 
 impl Writer {
-    async fn write_round(&self, round: Vec<NumberedItem>) -> Result<(), CliError> {
+    async fn write_round(&self, round: Vec<NumberedItem>) -> Result<Outcome, CliError> {
         let (mut tasks, mut round) = (JoinSet::new(), round.into_iter().peekable());
         while round.peek().is_some() {
             let (writer, items) = (self.clone(), Vec::from_iter(round.by_ref().take(BATCH_SIZE)));
             tasks.spawn(async move {
                 match writer.native_verb {
                     Some(verb) => retry_with_backoff(|| writer.send_native(verb, &items)).await,
-                    None => writer.write_dynamodb(&items).await,
+                    None if writer.has_validator => writer.write_dynamodb_singly(&items).await,
+                    None => writer
+                        .write_dynamodb(&items)
+                        .await
+                        .map(|()| Outcome { written: items.len() as u64, rejection: None }),
                 }
             });
         }
-        tasks.join_all().await.into_iter().collect()
+        let mut outcome = Outcome::default();
+        for batch_outcome in tasks.join_all().await {
+            outcome.add(batch_outcome?);
+        }
+        Ok(outcome)
+    }
+
+    /// Writes one item per request, because a failed batch does not say which items it has written.
+    async fn write_dynamodb_singly(&self, items: &[NumberedItem]) -> Result<Outcome, CliError> {
+        let mut outcome = Outcome::default();
+        for numbered in items {
+            let body = format!(r#"{{"TableName":"{}","Item":{}}}"#, self.table, numbered.item.json);
+            let result = retry_with_backoff(|| call_dynamodb(&self.client, "PutItem", &body)).await;
+            outcome.add(Outcome::of(numbered, result.map(drop))?);
+        }
+        Ok(outcome)
     }
 
     /// Writes a batch, resending only the unprocessed items so that it progresses under a rate limit.
     async fn write_dynamodb(&self, items: &[NumberedItem]) -> Result<(), CliError> {
-        let mut requests = Vec::from_iter(
-            items.iter().map(|(_, item)| format!("{{\"PutRequest\":{{\"Item\":{}}}}}", item.json)),
-        );
+        let mut requests = Vec::from_iter(items.iter().map(|NumberedItem { item, .. }| {
+            format!("{{\"PutRequest\":{{\"Item\":{}}}}}", item.json)
+        }));
         while !requests.is_empty() {
             requests = retry_with_backoff(|| self.send_dynamodb(&requests)).await?;
         }
@@ -227,28 +323,40 @@ impl Writer {
     }
 
     /// Sends a native batch without its expired items. Idempotency keys deduplicate retries.
-    async fn send_native(&self, verb: &str, items: &[NumberedItem]) -> Result<(), CliError> {
+    async fn send_native(&self, verb: &str, items: &[NumberedItem]) -> Result<Outcome, CliError> {
         let (table, run) = (json!(self.table), self.run);
-        let live_items = Vec::from_iter(items.iter().filter(|(_, item)| !item.is_expired()));
+        let live_items =
+            Vec::from_iter(items.iter().filter(|numbered| !numbered.item.is_expired()));
         if live_items.is_empty() {
-            return Ok(());
+            return Ok(Outcome::default());
         }
-        let requests = Vec::from_iter(live_items.iter().map(|(position, PreparedItem { json, .. })| {
-            format!(r#"{{"{verb}":{{"table":{table},{json},"idempotency_key":"{run:x}-{position}"}}}}"#)
+        let requests = Vec::from_iter(live_items.iter().map(|NumberedItem { number, item, .. }| {
+            let json = &item.json;
+            format!(r#"{{"{verb}":{{"table":{table},{json},"idempotency_key":"{run:x}-{number}"}}}}"#)
         }));
         let request =
             Request::post("/v1/batch", format!("{{\"requests\":[{}]}}", requests.join(",")));
         let reply = self.client.send(request.content_type("application/json")?).await?;
-        if reply.status.is_client_error() && live_items.iter().any(|(_, item)| item.is_expired()) {
+        if reply.status.is_client_error()
+            && live_items.iter().any(|numbered| numbered.item.is_expired())
+        {
             return Err(retryable_error("unprocessed", "an item expired in transit".to_owned()));
         }
         if reply.problem().code != "batch_incomplete" {
-            return expect_success(reply).map(drop);
+            expect_success(reply)?;
+            return Ok(Outcome { written: live_items.len() as u64, rejection: None });
         }
         let response: Value = reply.json()?;
-        let failed_response =
-            array_field(&response, "answers").iter().find(|response| response["code"].is_string());
-        Err(CliError::from_problem(failed_response.unwrap_or(&response)))
+        let responses = array_field(&response, "answers");
+        if responses.len() != live_items.len() {
+            return Err(CliError::from_problem(&response));
+        }
+        let mut outcome = Outcome::default();
+        for (numbered, response) in live_items.into_iter().zip(responses) {
+            let error = response["code"].is_string().then(|| CliError::from_problem(response));
+            outcome.add(Outcome::of(numbered, error.map_or(Ok(()), Err))?);
+        }
+        Ok(outcome)
     }
 }
 

@@ -14,6 +14,7 @@ mod load;
 mod manifest;
 mod plain_json;
 mod read;
+mod rules;
 pub mod seed;
 mod source;
 mod target;

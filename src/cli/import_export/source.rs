@@ -12,6 +12,7 @@ use kinfold_attributes::{Attributes, Value};
 use super::diagnostics::Diagnostics;
 use super::files::DataFile;
 use super::read::{self, ReadOptions, Record};
+use super::rules::Rules;
 use super::target::{NativeTarget, PreparedItem, Target};
 use super::{FileFormat, csv_cells, plain_json, usage_error};
 use crate::cli::error::CliError;
@@ -40,6 +41,8 @@ pub struct Source {
     pub table: String,
     pub target: Target,
     pub files: Vec<DataFile>,
+    /// The rules of the table.
+    pub rules: Rules,
     args: ParseArgs,
     /// The table whose batch-write requests are imported.
     batch_table: String,
@@ -72,7 +75,15 @@ impl Source {
     /// Creates a source. Call [`Self::validate`] before reading its items.
     pub fn new(table: &str, target: Target, files: Vec<DataFile>, args: ParseArgs) -> Self {
         let (table, batch_table) = (table.to_owned(), table.to_owned());
-        Source { table, target, files, args, batch_table, text_columns: BTreeSet::new() }
+        Source {
+            table,
+            target,
+            files,
+            rules: Rules::default(),
+            args,
+            batch_table,
+            text_columns: BTreeSet::new(),
+        }
     }
 
     fn read_options(&self) -> ReadOptions<'_> {
@@ -195,6 +206,15 @@ impl Source {
             matches!(self.target, Target::Native(NativeTarget { is_operations: true, .. }));
         self.for_each_item(&mut diagnostics, |item, diagnostics| {
             bar.inc(1);
+            if let Some(schema) = &self.rules.json_schema
+                && let Some(value) = self.target.plain_value(&item).filter(|_| !item.is_expired())
+                && let Err(reason) = schema.check(&value)
+            {
+                return Err(format!(
+                    "the item {} is invalid, so nothing was imported: {reason}",
+                    item.name()
+                ));
+            }
             summary.items += 1;
             summary.expired += u64::from(item.is_expired());
             summary.defers_indexes |= item.violates_index;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use kinfold_api::{expires, index_warnings, item_json};
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, MAX_KEY_BYTES};
 use kinfold_attributes::{Attributes, MAX_ITEM_BYTES, Value, json};
@@ -12,6 +13,7 @@ use super::csv_cells;
 use super::diagnostics::Diagnostics;
 use super::plain_json::{self, Members};
 use super::read::{Entry, Record};
+use crate::cli::output::preview;
 
 /// The fields of the native API's JSON item format that an import copies.
 const ITEM_FIELDS: [&str; 8] = [
@@ -56,6 +58,8 @@ pub struct PreparedItem {
     pub key: Vec<Vec<u8>>,
     /// A DynamoDB item, or the members of a native write request.
     pub json: String,
+    /// The value of a native put.
+    pub value: Option<Bytes>,
     /// The absolute expiry time of a native item.
     pub expires_at_us: Option<u64>,
     /// Whether the item can only be written before the table has its global indexes.
@@ -67,6 +71,11 @@ fn now_us() -> u64 {
 }
 
 impl PreparedItem {
+    /// Returns the key for messages.
+    pub fn name(&self) -> String {
+        preview(&self.key.join(&b'/'))
+    }
+
     /// Returns whether the item has expired, so that a node would reject it.
     pub fn is_expired(&self) -> bool {
         self.expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us())
@@ -102,6 +111,17 @@ impl Target {
         match self {
             Target::DynamoDb(target) => target.schema.expires_by.as_deref(),
             Target::Native(_) => None,
+        }
+    }
+
+    /// Returns an item's value as a JSON Schema sees it, or `None` for an operation.
+    pub fn plain_value(&self, item: &PreparedItem) -> Option<Bytes> {
+        match self {
+            Target::DynamoDb(_) => {
+                let attributes = json::parse_item(item.json.as_bytes()).ok()?;
+                Some(kinfold_attributes::plain_json::format_item(&attributes).into())
+            }
+            Target::Native(_) => item.value.clone(),
         }
     }
 
@@ -192,6 +212,7 @@ impl DynamoDbTarget {
         Ok(PreparedItem {
             key,
             json: json::serialize_item(&item),
+            value: None,
             expires_at_us: None,
             violates_index,
         })
@@ -333,6 +354,7 @@ impl NativeTarget {
             _ => format!("\"{name}\":{json}"),
         });
         item.json = Vec::from_iter(fields).join(",");
+        item.value = (!self.is_operations).then_some(value);
         Ok(item)
     }
 
