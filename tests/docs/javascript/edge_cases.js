@@ -1,7 +1,7 @@
 // Tests the JavaScript SDK. Top-level code runs in QuickJS during the build, so a failed assertion
 // fails the build. prepare.mjs writes the schemas of this file to `./schemas.js`.
 
-import { mergeExports, validateExports } from '../kinfold/exports.mjs';
+import { equalExports, mergeExports, validateExports } from '../kinfold/exports.mjs';
 import { decodeUtf8, encodeUtf8 } from '../kinfold/json.mjs';
 import schemas from './schemas.js';
 
@@ -91,6 +91,7 @@ for (const [invalid, reason] of [
   ['{"constructor":1}', '/constructor: unknown field'],
   ['{"point":[1]}', '/point: expected 2 elements'],
   ['{"state":{"is":"closed"}}', '/state/by: missing field'],
+  ['{"state":{"is":"ajar"}}', '/state/is: expected "open" or "closed"'],
   ['{"state":{"by":1,"is":"closed"}}', '/state/by: expected string'],
   [nested(65), 'nested more than 64'],
   [nested(10_000), 'nested more than 64'],
@@ -108,6 +109,31 @@ expect(write('[]', null), 'invalid stored value');
 const unknown = schemas.merge[0][0].fields.extra;
 const lenient = validateExports({ validate: (_, old) => old.constructor.name }, [unknown, unknown]);
 expect(attempt(() => lenient.validate.check(item, toBytes('hello'), null)), 'Uint8Array');
+
+const ttl = validateExports({ validate: (_new, _old, _item, seconds) => `${seconds} s` }, []);
+expect(attempt(() => ttl.validateTtl.check(item, null, toBytes('1'), 1500n)), '1.5 s');
+expect(attempt(() => ttl.validate.check(item, null, toBytes('1'))), 'undefined s');
+
+// Without selection by tag, this value would take 2^25 steps.
+const tree = [];
+for (const literal of ['list', 'quote']) {
+  const fields = { child: tree, type: [{ kind: 'string', literal }] };
+  tree.push({ kind: 'object', fields, required: ['type'] });
+}
+const quotes = `${'{"child":'.repeat(25)}{"type":"quote"}${',"type":"quote"}'.repeat(25)}`;
+expect(attempt(() => validateExports({ validate }, [tree]).validate.check(item, null, toBytes(quotes))?.toString() ?? 'ok'), 'ok');
+
+const bytes = [[{ kind: 'bytes' }]];
+const longest = { merge: (a, b) => (a.length > b.length ? a : b), equal: (a, b) => a.length === b.length };
+const siblings = [Uint8Array.of(255), Uint8Array.of(0, 254)].map((value) => ({ value }));
+expect(String(mergeExports(longest, bytes, {}).reconcile.fold(item, siblings).val), '0,254');
+expect(String(equalExports(longest, bytes).meaning.equal(Uint8Array.of(1), Uint8Array.of(2))), 'true');
+expect(String(mergeExports({ mutateSamples: false }, bytes, {}).sampling.allowsMutation()), 'false');
+
+expect(new URL('../b?q=ü', 'https://bücher.example/a/').href, 'https://xn--bcher-kva.example/b?q=%C3%BC');
+expect(new TextDecoder().decode(new TextEncoder().encode('zoë😀')), 'zoë😀');
+expect(String([...structuredClone({ tags: new Set([1, 2]) }).tags]), '1,2');
+expect(attempt(() => Buffer.from('')), 'ReferenceError');
 
 expect(attempt(Math.random), 'Error: Math.random() is not available');
 expect(attempt(() => new Date()), 'Error: new Date() is not available');

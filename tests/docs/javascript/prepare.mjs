@@ -14,6 +14,9 @@ for (const template of process.argv.slice(2)) {
   assert.equal(eval(valueSchema)[0].kind, 'object', `${template} declares its value type`);
 }
 
+writeFileSync('src/binary.ts', 'export const merge = (a: Uint8Array, b: Uint8Array) => a, equal = () => true;');
+assert.deepEqual(eval(deriveSchemas('src/binary.ts').equal[0]), [{ kind: 'bytes' }]);
+
 for (const [source, error] of [
   ['export const merge = (a: number, b: number): string => a;', /bad\.ts\(1,\d+\): error TS/],
   ['export const merge = (a: { at: Date }, b: never) => a;', /a\.at has the unsupported type Date/],

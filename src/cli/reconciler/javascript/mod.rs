@@ -21,6 +21,7 @@ pub const SDK: &[VendoredFile] = &[
     ("exports.mjs", include_str!("sdk/exports.mjs")),
     ("globals.d.ts", include_str!("sdk/globals.d.ts")),
     ("json.mjs", include_str!("sdk/json.mjs")),
+    ("polyfills.mjs", include_str!("sdk/polyfills.mjs")),
     ("samples.mjs", include_str!("sdk/samples.mjs")),
     ("types.mjs", include_str!("sdk/types.mjs")),
 ];

@@ -9,15 +9,21 @@ import { componentize } from 'componentize-qjs';
 import * as esbuild from 'esbuild';
 
 import { DEBUG_WIT, implementPrint } from './debug.mjs';
+import { polyfillsFor } from './polyfills.mjs';
 import { deriveSchemas } from './types.mjs';
 
 /** The WIT interfaces that each of a project's functions implements. */
-const INTERFACES = { merge: ['reconcile', 'samples'], validate: ['validate'] };
+const INTERFACES = {
+  merge: ['reconcile', 'samples', 'sampling'],
+  equal: ['meaning'],
+  validate: ['validate', 'validate-ttl'],
+};
+const camelCase = (name) => name.replace(/-(.)/g, (_, letter) => letter.toUpperCase());
 
 /** Bundles the project with the SDK. Returns the code and each line's location in the project. */
 async function bundle(entry, schemas, description) {
   const exports = Object.entries(schemas).map(
-    ([name, parameters]) => `export const { ${INTERFACES[name]} } =
+    ([name, parameters]) => `export const { ${INTERFACES[name].map(camelCase)} } =
       sdk.${name}Exports({ ...project }, [${parameters}], ${JSON.stringify(description)});`,
   );
   const contents = `import * as sdk from './kinfold/exports.mjs';
@@ -25,6 +31,8 @@ async function bundle(entry, schemas, description) {
     ${exports.join('\n')}`;
   const { outputFiles } = await esbuild.build({
     stdin: { contents, resolveDir: '.', sourcefile: 'kinfold/entry.mjs' },
+    // The polyfills come first, because they use APIs that the SDK disables.
+    banner: { js: await polyfillsFor(entry) },
     bundle: true,
     format: 'esm',
     target: 'es2023',

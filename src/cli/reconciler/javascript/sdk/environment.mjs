@@ -12,6 +12,7 @@ const TEXT_MARKER = 0x4b << 24;
 
 // Zero until a call starts, because top-level code runs during the build, where it cannot print.
 let logBytesLeft = 0;
+let isLoading = true;
 
 /** Sends at most `limit` bytes of text to the node, and returns their number. */
 function print(text, limit) {
@@ -48,6 +49,7 @@ function sourceLocation(error) {
 /** Runs one call. An uncaught exception is reported like a Rust panic: a message, then a trap. */
 export function runCall(call) {
   logBytesLeft = MAX_LOG_BYTES;
+  isLoading = false;
   try {
     return call();
   } catch (error) {
@@ -66,7 +68,8 @@ const unavailable = (name) => () => {
 globalThis.console = { log, debug: log, info: log, warn: log, error: log };
 globalThis.performance = { now: unavailable('performance.now()') };
 Math.random = unavailable('Math.random()');
-Date.now = unavailable('Date.now()');
+// Packages such as Yjs note the time at which they were loaded.
+Date.now = () => (isLoading ? 0 : unavailable('Date.now()')());
 globalThis.Date = new Proxy(Date, {
   apply: unavailable('Date()'),
   construct: (target, args, newTarget) =>

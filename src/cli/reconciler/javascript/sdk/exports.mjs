@@ -1,4 +1,4 @@
-// Implements kinfold's WIT interfaces with a project's `merge` and `validate` functions.
+// Implements kinfold's WIT interfaces with a project's `merge`, `equal` and `validate` functions.
 
 import { runCall } from './environment.mjs';
 import { InvalidValue, convert, decode, decodeUtf8, encodeUtf8, stringify } from './json.mjs';
@@ -11,8 +11,12 @@ function runFallible(call) {
   return result;
 }
 
+/** Returns whether values of the schema are the stored bytes, and not JSON. */
+const isBinary = (schema) => schema[0]?.kind === 'bytes';
+
 /** Returns `decode`'s value, or its `InvalidValue` error. */
 function tryDecode(bytes, schema) {
+  if (isBinary(schema)) return bytes;
   try {
     return decode(bytes, schema);
   } catch (error) {
@@ -23,12 +27,19 @@ function tryDecode(bytes, schema) {
 
 /** Normalizes a value from the project's code, where a wrong type is a bug. */
 function normalize(value, schema, origin) {
+  if (isBinary(schema)) {
+    if (value instanceof Uint8Array) return value.slice();
+    throw new TypeError(`${origin} is invalid: expected a Uint8Array`);
+  }
   try {
     return convert(value, schema, true);
   } catch (error) {
     throw error instanceof InvalidValue ? new TypeError(`${origin} is invalid: ${error}`) : error;
   }
 }
+
+/** Encodes the result of `normalize`. */
+const encode = (value, schema) => (isBinary(schema) ? value : encodeUtf8(stringify(value)));
 
 function expectRejection(result, name) {
   if (result === undefined || typeof result === 'string') return result;
@@ -67,11 +78,11 @@ function fold(project, schema, item, siblings) {
   if (values.length === 0) return { tag: 'deleted' };
   // A merge may normalize its result, for example by sorting an array. Merging a single value with
   // a copy gives it the same form, as idempotence requires.
-  if (values.length === 1) values.push(convert(values[0], schema, true));
+  if (values.length === 1) values.push(normalize(values[0], schema, 'the value'));
   const merged = values.reduce((a, b) =>
     normalize(project.merge(a, b, item), schema, 'the result of merge'),
   );
-  return { tag: 'merged', val: encodeUtf8(stringify(merged)) };
+  return { tag: 'merged', val: encode(merged, schema) };
 }
 
 function generateSamples(project, schema, seed, count) {
@@ -80,11 +91,11 @@ function generateSamples(project, schema, seed, count) {
   const first = Number(seed % BigInt(given.length || 1));
   return Array.from({ length: count }, (_, index) => {
     const sample = given.length > 0 ? given[(first + index) % given.length] : generate();
-    return encodeUtf8(stringify(normalize(sample, schema, 'a sample')));
+    return encode(normalize(sample, schema, 'a sample'), schema);
   });
 }
 
-/** Returns the `reconcile` and `samples` interfaces. */
+/** Returns the `reconcile`, `samples` and `sampling` interfaces. */
 export function mergeExports(project, [schema], description) {
   return {
     reconcile: {
@@ -94,13 +105,25 @@ export function mergeExports(project, [schema], description) {
     samples: {
       generate: (seed, count) => runCall(() => generateSamples(project, schema, seed, count)),
     },
+    sampling: { allowsMutation: () => project.mutateSamples !== false },
   };
 }
 
-/** Returns the `validate` interface. A value is parsed only if the function has its parameter. */
+/** Returns the `meaning` interface. An invalid value equals nothing. */
+export function equalExports(project, [schema]) {
+  const equal = (...encoded) =>
+    runCall(() => {
+      const values = encoded.map((bytes) => tryDecode(bytes, schema));
+      const isValid = (value) => !(value instanceof InvalidValue) && project.checkValue?.(value) === undefined;
+      return values.every(isValid) && project.equal(...values) === true;
+    });
+  return { meaning: { equal } };
+}
+
+/** Returns the validation interfaces. A value is parsed only if the function has its parameter. */
 export function validateExports(project, [newSchema, oldSchema]) {
   const read = (bytes, schema) => (bytes && schema ? tryDecode(bytes, schema) : undefined);
-  const check = (item, oldBytes, newBytes) =>
+  const check = (item, oldBytes, newBytes, ttlMs) =>
     runFallible(() => {
       const newValue = read(newBytes, newSchema);
       if (newValue instanceof InvalidValue) return `invalid value: ${newValue}`;
@@ -112,7 +135,9 @@ export function validateExports(project, [newSchema, oldSchema]) {
         // The item may predate the validator. Passing undefined would bypass the rules for deletes.
         oldValue = oldBytes;
       }
-      return expectRejection(project.validate(newValue, oldValue, toItem(item)), 'validate');
+      const ttlSeconds = ttlMs === undefined ? undefined : Number(ttlMs) / 1000;
+      const result = project.validate(newValue, oldValue, toItem(item), ttlSeconds);
+      return expectRejection(result, 'validate');
     });
-  return { validate: { check } };
+  return { validate: { check }, validateTtl: { check } };
 }

@@ -102,7 +102,7 @@ function convertAlternatives(value, schema, isExact) {
     if (!Number.isFinite(value)) throw new InvalidValue(`expected a finite number, found ${value}`);
     value += 0; // Converts -0 to 0.
   }
-  let closestError;
+  let firstError, wrongTag;
   for (let index = 0; index < schema.length; index++) {
     const type = schema[index];
     if (type.kind !== kind) continue;
@@ -110,27 +110,44 @@ function convertAlternatives(value, schema, isExact) {
       if (type.literal === undefined || type.literal === value) return value;
       continue;
     }
+    // Trying every branch of a recursive union would take exponential time.
+    const tag = kind === 'object' && schema.length > 1 ? findWrongTag(value, type) : undefined;
+    if (tag !== undefined) {
+      wrongTag ??= tag;
+      continue;
+    }
     try {
       return (kind === 'array' ? convertArray : convertObject)(value, type, isExact);
     } catch (error) {
       if (!(error instanceof InvalidValue)) throw error;
-      if (!closestError || matchesTag(value, type)) closestError = error;
+      firstError ??= error;
     }
   }
-  if (closestError) throw closestError;
+  if (firstError) throw firstError;
+  if (wrongTag !== undefined) {
+    const tags = schema.flatMap((type) => type.fields?.[wrongTag] ?? []);
+    const reason = value[wrongTag] === undefined ? 'missing field' : `expected ${describe(tags)}`;
+    throw withKey(new InvalidValue(reason), wrongTag);
+  }
   if (Number.isSafeInteger(value) && allows(schema, 'bigint')) return BigInt(value);
   if (kind === 'bigint' && allows(schema, 'number')) {
     throw new InvalidValue('the integer is too large for the type number, which would round it');
   }
-  const expected = new Set(schema.map((type) => JSON.stringify(type.literal) ?? type.kind));
-  throw new InvalidValue(`expected ${[...expected].join(' or ')}, found ${kind}`);
+  throw new InvalidValue(`expected ${describe(schema)}, found ${kind}`);
 }
 
-/** Returns whether `value` has the tag of `type` in a discriminated union. */
-function matchesTag(value, { fields = {} }) {
-  const isTag = (key) => fields[key].length === 1 && fields[key][0].literal !== undefined;
-  const tags = Object.keys(fields).filter(isTag);
-  return tags.length > 0 && tags.every((key) => value[key] === fields[key][0].literal);
+const describe = (schema) =>
+  [...new Set(schema.map((type) => JSON.stringify(type.literal) ?? type.kind))].join(' or ');
+
+/** Returns a required field of `type` that allows only literals, and has another value in `value`. */
+function findWrongTag(value, type) {
+  type.tags ??= type.required
+    .map((key) => [key, type.fields[key].map(({ literal }) => literal)])
+    .filter(([, literals]) => !literals.includes(undefined));
+  for (let index = 0; index < type.tags.length; index++) {
+    const tag = type.tags[index];
+    if (!tag[1].includes(value[tag[0]])) return tag[0];
+  }
 }
 
 const allows = (schema, kind) => schema.some((type) => type.kind === kind);

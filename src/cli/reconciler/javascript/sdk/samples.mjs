@@ -31,6 +31,8 @@ export function sampleGenerator(rootSchema, seed) {
         return pick([0n, 1n, 2n, 2n ** 53n, 2n ** 53n + 1n]);
       case 'string':
         return type.literal ?? pick(WORDS);
+      case 'bytes':
+        return Uint8Array.from(several(() => below(5)));
       case 'array':
         return type.tuple?.map(child) ?? several(() => child(type.element));
       case 'object': {

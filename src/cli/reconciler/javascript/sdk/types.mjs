@@ -37,6 +37,8 @@ class SchemaWriter {
 
   /** Returns an expression that evaluates to the schema of `type`. */
   expression(type, path) {
+    const present = alternatives(type).filter(({ flags }) => !(flags & ABSENT));
+    if (present.length === 1 && present[0].symbol?.name === 'Uint8Array') return "[{ kind: 'bytes' }]";
     const root = this.#schema(type, path);
     const variables = [...this.#names.values()].map((name) => `${name} = []`);
     return `(() => { const ${variables}; ${this.#definitions.join('')} return ${root}; })()`;
@@ -85,7 +87,8 @@ class SchemaWriter {
     if (!isObject || hasMethods || type.getCallSignatures().length > 0) {
       throw new Error(
         `${path} has the unsupported type ${name}; use string, number, bigint, boolean, null, ` +
-          'literals, unions, arrays, fixed-length tuples, Set, Record, plain objects or unknown',
+          'literals, unions, arrays, fixed-length tuples, Set, Record, plain objects or unknown, ' +
+          'or Uint8Array for a whole value',
       );
     }
     const fields = properties.map((property) => {
@@ -107,14 +110,14 @@ class SchemaWriter {
 const hasFlag = (type, flag) => alternatives(type).some(({ flags }) => flags & flag);
 
 /**
- * Returns the schemas of the values that `merge` and `validate` receive, as lists of expressions.
+ * Returns the schemas of the values that each function receives, as lists of expressions.
  * A function that `entry` does not export is undefined. Throws if the project has type errors.
  */
 export function deriveSchemas(entry) {
   const program = typeCheck(entry);
   const checker = program.getTypeChecker();
   const module = checker.getSymbolAtLocation(program.getSourceFile(entry));
-  const [merge, validate] = ['merge', 'validate'].map((name) => {
+  const [merge, equal, validate] = ['merge', 'equal', 'validate'].map((name) => {
     const symbol = module && checker.tryGetMemberInModuleExports(name, module);
     return symbol && checker.getTypeOfSymbol(symbol).getCallSignatures()[0];
   });
@@ -134,6 +137,11 @@ export function deriveSchemas(entry) {
     ensure(merge.getReturnType().symbol?.name !== 'Promise', 'merge cannot be async');
     // A merge would silently drop a field that its type does not declare.
     schemas.merge = [schemaOf(merge.parameters[0], false)];
+  }
+  if (merge && equal) {
+    const returnsBoolean = equal.getReturnType().flags & (TypeFlags.BooleanLike | UNTYPED);
+    ensure(returnsBoolean, 'equal must return a boolean');
+    schemas.equal = schemas.merge;
   }
   if (validate) {
     const resultFlags = TypeFlags.StringLike | TypeFlags.Never | ABSENT | UNTYPED;
