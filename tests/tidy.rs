@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("api/dynamodb", &["api", "jobs", "node"]),
     ("api/http", &["base", "jobs", "net", "node", "reconcile", "replication"]),
+    ("api/yjs", &["api", "base", "node"]),
     ("core/attributes", &[]),
     ("core/causality", &[]),
     ("core/cluster", &["attributes", "causality"]),

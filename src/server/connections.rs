@@ -328,10 +328,10 @@ pub async fn serve_connection<S>(
                 || ctx.api.is_starting()
                 || ctx.api.is_draining();
             // A peer responds to an authentication challenge on the same connection.
-            if should_close && !is_peer_request {
+            if should_close && !is_peer_request && !is_upgrade {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            // An upgraded peer connection is exempt from client backpressure.
+            // A connection that a peer or a WebSocket has upgraded is exempt from client backpressure.
             ctx.state.is_peer.store(is_upgrade, Ordering::Relaxed);
             ctx.state.has_active_request.store(is_upgrade, Ordering::Relaxed);
             Ok::<_, Infallible>(response)

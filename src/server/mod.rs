@@ -37,6 +37,7 @@ use kinfold_node::metrics::{MetricFamily, gauge};
 use kinfold_replication::Replicator;
 use kinfold_store::Store;
 use kinfold_transport::http::TransportStats;
+use kinfold_yjs::YjsApi;
 use tokio::sync::watch;
 
 use self::admission::{AdmissionController, StartupState};
@@ -145,10 +146,14 @@ async fn serve(
         peer_gate.serve_queries(node, admission.admission_status(&startup_state));
         peer_gate.accept_connections(components.transport.clone());
         let secrets = admission.secrets();
-        let (api, _jobs) =
+        let (api, yjs, _jobs) =
             build_api(&config, &components, &peer_gate, secrets, &startup_state, &clock);
         let stop_tx = router.route_to(api);
-        if run_admitted_node(node, &mut admission, &startup_state, &mut shutdown, &reloads).await {
+        let is_stopping =
+            run_admitted_node(node, &mut admission, &startup_state, &mut shutdown, &reloads).await;
+        // The rooms need a running node to store their last edits.
+        yjs.shut_down().await;
+        if is_stopping {
             router.stop_accepting().await;
             listener.shutdown();
             return components.stop(stop_tx).await;
@@ -158,7 +163,7 @@ async fn serve(
     }
 }
 
-/// Builds the HTTP and DynamoDB APIs of a started node, and starts its jobs.
+/// Builds the HTTP, DynamoDB and Yjs APIs of a started node, and starts its jobs.
 fn build_api(
     config: &Config,
     components: &NodeComponents,
@@ -166,19 +171,22 @@ fn build_api(
     secrets: &Arc<NodeSecrets>,
     startup_state: &StartupState,
     clock: &Arc<dyn Clock>,
-) -> (Arc<Api>, Runner) {
+) -> (Arc<Api>, Arc<YjsApi>, Runner) {
     let NodeComponents { node, metrics, transport, .. } = components;
     let access_control = secrets.access_control(startup_state.created_by_v0_1);
     let mut jobs = maintenance::start(node, access_control.secrets.clone());
     let connector = Box::new(replication_source::connect);
     let replicator = Replicator::new(node, access_control.secrets.clone(), connector);
     replicator.start(node, &mut jobs);
+    let yjs = YjsApi::start(node, access_control.secrets.clone());
+    let yjs_metrics = yjs.metrics();
     let metric_sources = (secrets.clone(), clock.clone(), transport.clone(), replicator.clone());
     metrics.register_collector(Box::new(move || {
         let (secrets, clock, transport, replicator) = &metric_sources;
         let mut families = secrets.metric_families(&**clock);
         families.extend(transport_metrics(&transport.stats()));
         families.extend(replicator.metric_families());
+        families.extend(yjs_metrics.families());
         families
     }));
     tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
@@ -186,9 +194,10 @@ fn build_api(
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_gate.handler())
         .with_idle_timeout(config.serving.idle_timeout)
         .with_dynamodb(kinfold_dynamodb::handler(node))
+        .with_yjs(yjs.clone())
         .with_replicator(replicator)
         .with_access_control(access_control);
-    (Arc::new(api), jobs)
+    (Arc::new(api), yjs, jobs)
 }
 
 /// Waits until a running node must stop. Returns true after a shutdown request and the stop delay,

@@ -380,6 +380,19 @@ impl ConformanceRunner<'_> {
                 });
                 json!({"hot": rows.collect::<Vec<_>>()})
             }
+            "yjs" => {
+                let room = text(&args["key"]);
+                if let Some(update) = args.get("base64") {
+                    table.yjs_apply(&room, decode_base64(update)).await?;
+                }
+                json!({"base64": STANDARD.encode(table.yjs_document(&room).await?)})
+            }
+            "yjs_token" => {
+                let (access, expires) = (kinfold_client::YjsAccess::Read, text(&args["expires"]));
+                let token = table.yjs_token(&text(&args["key"]), access, &expires).await?;
+                let request = Request::get(text(&args["path"]) + &token);
+                json!({"status": self.client.send(request).await?.status.as_u16()})
+            }
             "tables" => {
                 let tables = self.client.tables().await?;
                 json!({"reconciler": tables[&text(&args["table"])]["reconciler"]})

@@ -21,6 +21,7 @@ export const DEFAULT_PARTITIONS = 256;
 class Node {
   #command;
   #process;
+  #isStopping = false;
 
   constructor(name, address, directory, command) {
     this.name = name;
@@ -44,9 +45,10 @@ class Node {
     const [program, ...args] = [...this.#command, "serve", "--config", `${this.dataDir}.toml`];
     // Do not let the caller's environment variables configure the node.
     const env = { PATH: process.env.PATH };
+    this.#isStopping = false;
     this.#process = start(program, args, { env, stdio: ["ignore", log, log] });
     this.#process.on("exit", (code, signal) => {
-      if (signal !== "SIGKILL") console.error(`${this.name} exited (${code ?? signal}):\n${this.log()}`);
+      if (!this.#isStopping) console.error(`${this.name} exited (${code ?? signal}):\n${this.log()}`);
     });
     await eventually(`${this.name} is ready`, async () => {
       return !this.isRunning || (await fetch(`${this.url}/readyz`)).ok;
@@ -54,10 +56,11 @@ class Node {
     if (!this.isRunning) throw new Error(`${this.name} failed to start`);
   }
 
-  /** Kills the node with SIGKILL. */
-  async kill() {
+  /** Sends the node a signal, and waits until it has exited. */
+  async kill(signal = "SIGKILL") {
     if (!this.isRunning) return;
-    this.#process.kill("SIGKILL");
+    this.#isStopping = true;
+    this.#process.kill(signal);
     await once(this.#process, "exit");
   }
 
@@ -85,8 +88,9 @@ export class Cluster {
   /**
    * Starts nodes named a, b and so on, and waits until they are ready. `config` is appended to each
    * node's config file. `command` is the binary, optionally after a wrapper such as `taskset`.
+   * With a `Network`, the nodes reach each other only through it.
    */
-  static async start({ count = 3, config = "", partitions = TEST_PARTITIONS, command }) {
+  static async start({ count = 3, config = "", partitions = TEST_PARTITIONS, command, network }) {
     if (!command && !existsSync(KINFOLD)) {
       throw new Error(`${KINFOLD} not found: build it or set KINFOLD_BIN`);
     }
@@ -96,12 +100,13 @@ export class Cluster {
       (address, index) => new Node("abcdefgh"[index], address, directory, command ?? [KINFOLD]),
     );
     await mkdir(MODULE_CACHE, { recursive: true });
-    for (const { name, address, dataDir } of nodes) {
+    const advertised = await Promise.all(nodes.map((node) => network?.add(node) ?? node.address));
+    for (const [index, { name, address, dataDir }] of nodes.entries()) {
       await mkdir(dataDir);
       await symlink(MODULE_CACHE, join(dataDir, "compiled"));
-      const seeds = JSON.stringify(addresses);
+      const seeds = JSON.stringify(advertised);
       const node = `name = "${name}"\nlisten = "${address}"\ndata_dir = "${dataDir}"\nseeds = ${seeds}`;
-      const text = `[cluster]\npartitions = ${partitions}\n[node]\n${node}\n${config}`;
+      const text = `[cluster]\npartitions = ${partitions}\n[node]\n${node}\nadvertise = "${advertised[index]}"\n${config}`;
       await writeFile(`${dataDir}.toml`, text);
     }
     const cluster = new Cluster(nodes, directory);

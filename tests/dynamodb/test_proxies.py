@@ -1,4 +1,4 @@
-"""Runs the proxy configurations of `docs/install.md`, and sends signed requests through them.
+"""Runs the proxy configurations of `docs/install.md`, and sends requests through them.
 
 Only the addresses are replaced. Each launcher adds the process settings that a distribution's main
 configuration would have. `KINFOLD_PROXIES` is a directory with the unpacked Debian packages (see
@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 from cluster import free_ports
+from websockets.sync.client import connect
 
 from authenticated_node import signed_request
-from helpers import client, create_table, expect_error, http, item, wait_until
+from helpers import WAIT_TIMEOUT, client, create_table, expect_error, http, item, wait_until
 
 MANUAL = Path(__file__).parents[2] / "docs/install.md"
 USR = Path(os.environ.get("KINFOLD_PROXIES", "/")) / "usr"
@@ -117,3 +118,22 @@ def test_signatures_and_checksums_stay_valid(proxy, credentials):
     if response_headers.get("Content-Encoding") == "gzip":
         body = gzip.decompress(body)
     assert json.loads(body)["Item"] == large
+
+
+@pytest.fixture(scope="module")
+def yjs_token(server):
+    """A token for the room `a/b` of the table `rooms`."""
+    key, _ = server.key("rooms", "read,write,define,observe:*")
+    table = f"{server.endpoint}/v1/tables/rooms"
+    headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
+    http(table, b'{"reconciler": "yjs", "n": 1}', "PUT", **headers)
+    _, _, body = http(f"{table}/yjs-tokens", b'{"room": "a/b", "access": "read"}', **headers)
+    return json.loads(body)["token"]
+
+
+def test_websockets_are_forwarded(proxy, yjs_token):
+    url = f"ws{proxy.removeprefix('http')}/v1/tables/rooms/yjs/a/b?token={yjs_token}"
+    with connect(url, proxy=None, open_timeout=WAIT_TIMEOUT) as socket:
+        # A sync request with an empty state vector gets the document, which is empty.
+        socket.send(bytes([0, 0, 1, 0]))
+        assert socket.recv(WAIT_TIMEOUT) == bytes([0, 1, 2, 0, 0])

@@ -94,6 +94,17 @@ class CaseRunner:
         ]
         return {"hot": rows}
 
+    async def _yjs(self, params: dict[str, Any]) -> Any:
+        table, room = params["table"], params["key"]
+        if "base64" in params:
+            await self._caller.call(table, "yjs_apply", room, value(params))
+        return {"versions": [await self._caller.call(table, "yjs_document", room)]}
+
+    async def _yjs_token(self, params: dict[str, Any]) -> Any:
+        values = params["table"], "yjs_token", params["key"], "read"
+        token = await self._caller.call(*values, expires=params.get("expires"))
+        return await self._request({"method": "GET", "path": params["path"] + token})
+
     async def _put(self, params: dict[str, Any]) -> Any:
         return await self._call(
             "put_and_get" if "return_item" in params else "put", params, value(params)

@@ -38,6 +38,7 @@ mod table;
 mod transactions;
 mod update;
 mod wall_clock;
+mod yjs;
 
 pub use access::Access;
 pub use batch::{Answer, Ask, fitting};
@@ -68,6 +69,7 @@ pub use request::Request;
 pub use retry_policy::MAX_TRIES;
 pub use table::{Key, Table};
 pub use transactions::{PendingResult, Transaction};
+pub use yjs::YjsAccess;
 
 /// Compiles the example in the README.
 #[cfg(doctest)]

@@ -100,14 +100,14 @@ impl Table {
     }
 
     /// Sets the request's ring position. Skips the hashing if there is only one endpoint.
-    fn route_by_key(&self, key: &Key, request: Request) -> Request {
+    pub(crate) fn route_by_key(&self, key: &Key, request: Request) -> Request {
         match self.client.inner.endpoints.len() {
             1 => request,
             _ => request.route_by_key(&self.name, &key.partition),
         }
     }
 
-    fn path(&self, key: &Key) -> String {
+    pub(crate) fn path(&self, key: &Key) -> String {
         item_path(&self.name, &key.partition, key.sort.as_deref())
     }
 }

@@ -45,3 +45,4 @@ export type {
   TransactionResults,
 } from "./transactions.js";
 export type { Written } from "./written.js";
+export type { YjsAccess, YjsTokenOptions } from "./yjs.js";

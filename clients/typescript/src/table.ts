@@ -27,6 +27,7 @@ import {
   GET,
   type GetOptions,
   OPERATE,
+  type OperateOptions,
   type OptionNames,
   PUT,
   type PutOptions,
@@ -41,6 +42,7 @@ import { type Page, type PageOptions, page } from "./pages.js";
 import { errorFromReply, jsonBody, type Reply, SORT_KEY_HINT } from "./replies.js";
 import { checkNothingRounded, encode, JSON_TYPE, toJson } from "./values.js";
 import { parseWriteResult, type Written } from "./written.js";
+import { createToken, type YjsAccess, type YjsTokenOptions } from "./yjs.js";
 
 /** Maximum read-modify-write attempts in an eventual table. A retry is needed when concurrent
  * writers reach the table's `max_siblings`. */
@@ -115,6 +117,23 @@ export class Table<T = unknown> {
    * limits the wait for each node. */
   hotKeys(options: HotKeysOptions = {}): Promise<HotKeys> {
     return readHotKeys(this.#delivery, this.name, options);
+  }
+
+  /** Returns a token with which `y-websocket` opens one room. */
+  yjsToken(room: string, access: YjsAccess, options: YjsTokenOptions = {}): Promise<string> {
+    return createToken(this.#delivery, this.name, { room, access }, options);
+  }
+
+  /** Returns a Yjs document for `Y.applyUpdate`. It is empty if the item does not exist. */
+  async yjsDocument(room: string, options: ReadOptions = {}): Promise<Uint8Array> {
+    const { value = Uint8Array.of(0, 0) } = await this.get(room, options);
+    if (value instanceof Uint8Array) return value;
+    throw new TypeError("the item is not a Yjs document: the table's reconciler must be yjs");
+  }
+
+  /** Stores a Yjs update, which then reaches the room's clients. */
+  async yjsApply(room: string, update: Uint8Array, options: OperateOptions = {}): Promise<void> {
+    await this.operate(room, update, { ...options, minimal: true });
   }
 
   /** Writes a value and returns the causal context for the next write. Without a `context`, the

@@ -84,6 +84,8 @@ type Verb =
   | "changes"
   | "explain"
   | "hot_keys"
+  | "yjs"
+  | "yjs_token"
   | "query"
   | "history"
   | "send"
@@ -322,6 +324,13 @@ async function run(step: Step, suffix: string): Promise<unknown> {
         key.readsPerSecond > 0,
         key.writesPerSecond > 0,
       ]);
+    case "yjs":
+      if (call.base64) await table.yjsApply(`${call.key}`, Buffer.from(call.base64, "base64"));
+      return table.yjsDocument(`${call.key}`);
+    case "yjs_token": {
+      const token = await table.yjsToken(`${call.key}`, "read", { expires });
+      return (await client.request("GET", call.path + token)).status;
+    }
     case "tables":
       return (await client.tables())[call.table]?.reconciler;
     case "request":

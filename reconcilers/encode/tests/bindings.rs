@@ -20,7 +20,8 @@ fn root() -> PathBuf {
 /// Generates the Rust bindings for one WIT world.
 fn generate(world: &str, export_macro: &str) -> String {
     // wit-bindgen rejects mappings for types that a world does not use.
-    let uses_types = !["strict-exporter", "meaning-exporter", "sampling-exporter"].contains(&world);
+    let uses_types = !["strict-exporter", "meaning-exporter", "sampling-exporter", "sync-exporter"]
+        .contains(&world);
     let mut resolve = Resolve::default();
     let (package, _) = resolve.push_path(root().join("wit")).expect("a WIT");
     let world = resolve.select_world(&[package], Some(world)).expect("the world is there");
@@ -69,6 +70,7 @@ fn committed_bindings_match_wit() {
         ("migration-exporter", "migration.rs", "export_migration"),
         ("validator", "validator.rs", "export_validator"),
         ("validate-ttl-exporter", "validate_ttl.rs", "export_validate_ttl"),
+        ("sync-exporter", "sync.rs", "export_sync"),
         ("sampling-exporter", "sampling.rs", "export_sampling"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);

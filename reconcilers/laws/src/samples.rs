@@ -75,7 +75,8 @@ impl Samples {
         let is_accepted = |value: &Vec<u8>| {
             !subject.is_spent() && subject.fold(&default_item(), &[&only_sibling(value)]).is_ok()
         };
-        let mut samples: BTreeSet<Vec<u8>> = values.iter().cloned().filter(is_accepted).collect();
+        let mut samples: BTreeSet<Vec<u8>> =
+            values.iter().filter(|value| is_accepted(value)).cloned().collect();
         if subject.allows_mutation() {
             let missing = MIN_STORED_SAMPLES.saturating_sub(samples.len());
             let variants = samples.iter().flat_map(|value| variants(value)).filter(is_accepted);

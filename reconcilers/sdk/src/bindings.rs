@@ -17,6 +17,8 @@ pub mod sampling;
 #[rustfmt::skip]
 pub mod strict;
 #[rustfmt::skip]
+pub mod sync;
+#[rustfmt::skip]
 pub mod validate_ttl;
 #[rustfmt::skip]
 pub mod validator;

@@ -179,6 +179,30 @@ macro_rules! export_migration {
     };
 }
 
+/// Adds [synchronization with clients](crate::Syncable) to the exports of a data type.
+#[macro_export]
+macro_rules! export_sync {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn assert_sync<M: $crate::Syncable>() {}
+            assert_sync::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::sync::export_sync!(
+                Exported with_types_in $crate::bindings::sync
+            );
+        };
+    };
+}
+
 /// Exports a [`Validator`](crate::Validator) or [`JsonValidator`](crate::JsonValidator), alone or
 /// in addition to a merge or data type.
 #[macro_export]
@@ -456,6 +480,31 @@ mod validator {
             crate::words::install_panic_hook();
             P::Merge::validate(&item, old.as_deref(), Some(&new))?;
             P::Merge::validate_ttl(&item, &new, Duration::from_millis(ttl_ms))
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod sync {
+    use super::Package;
+    use crate::Syncable;
+    use crate::bindings::sync::exports::kinfold::reconciler::sync;
+
+    impl<P: Package<Merge: Syncable>> sync::Guest for P {
+        fn combine(operations: Vec<Vec<u8>>) -> Result<Vec<u8>, String> {
+            P::Merge::combine(&operations)
+        }
+
+        fn summarize(view: Vec<u8>) -> Result<Vec<u8>, String> {
+            P::Merge::summarize(&view)
+        }
+
+        fn diff(view: Vec<u8>, summary: Vec<u8>) -> Result<Vec<u8>, String> {
+            P::Merge::diff(&view, &summary)
+        }
+
+        fn inspect(view: Vec<u8>) -> Result<Vec<u8>, String> {
+            P::Merge::inspect(&view)
         }
     }
 }

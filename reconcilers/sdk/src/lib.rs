@@ -296,6 +296,22 @@ pub trait Meaning {
     fn equal(one: &[u8], other: &[u8]) -> bool;
 }
 
+/// A [`DataType`] whose clients keep a copy of the view, and exchange operations over a WebSocket.
+/// Also export the type with [`export_sync!`].
+pub trait Syncable: DataType {
+    /// Combines operations into one with the same effect. Fails if one of them is malformed.
+    fn combine(operations: &[Vec<u8>]) -> Result<Vec<u8>, String>;
+
+    /// Returns a short description of what a view contains, such as a state vector.
+    fn summarize(view: &[u8]) -> Result<Vec<u8>, String>;
+
+    /// Returns an operation that adds the rest of `view` to a copy with this summary.
+    fn diff(view: &[u8], summary: &[u8]) -> Result<Vec<u8>, String>;
+
+    /// Converts a view to JSON for people to read.
+    fn inspect(view: &[u8]) -> Result<Vec<u8>, String>;
+}
+
 /// Converts the states that other versions of a data type wrote. Also export the type with
 /// [`export_migration!`].
 pub trait Migration {

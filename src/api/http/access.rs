@@ -361,6 +361,11 @@ impl ReadAuthorization {
     /// Fails if the access key has since expired, been revoked or lost the read permission, or if
     /// the node has been isolated for `stale_after`.
     pub fn check(&self, node: &Node) -> Result<(), Problem> {
+        self.check_action(node, Action::Read)
+    }
+
+    /// Like [`ReadAuthorization::check`], for another action on the same scope.
+    pub fn check_action(&self, node: &Node, action: Action) -> Result<(), Problem> {
         let Some(id) = self.key else {
             return Ok(());
         };
@@ -378,8 +383,8 @@ impl ReadAuthorization {
             Some(key) if key.has_expired(node.cluster_time_us()) => {
                 Err(AuthFailure::Expired.problem())
             }
-            Some(key) if key.allows(Action::Read, scope) => Ok(()),
-            Some(_) => Err(forbidden(&required_grant(Action::Read, scope))),
+            Some(key) if key.allows(action, scope) => Ok(()),
+            Some(_) => Err(forbidden(&required_grant(action, scope))),
         }
     }
 }
@@ -402,6 +407,18 @@ impl Caller<'_> {
             partition_key: partition_key.map(<[u8]>::to_vec),
             stale_after: self.access_control.stale_after,
         }
+    }
+
+    /// Returns the caller that issued a token, whose signature has been verified. `key` is `None` if
+    /// the issuer had no access key.
+    pub fn token_issuer(&self, node: &Node, key: Option<KeyId>) -> Self {
+        let principal = match (&self.catalog, key) {
+            (None, _) => Principal::AuthDisabled,
+            _ if self.keys_not_synced => Principal::Unauthenticated(AuthFailure::KeysNotSynced),
+            (Some(catalog), Some(id)) => principal_for_key(catalog, id, || node.cluster_time_us()),
+            (Some(_), None) => Principal::Unauthenticated(AuthFailure::MissingKey),
+        };
+        Caller { principal, presented_key_id: key, catalog: self.catalog.clone(), ..*self }
     }
 
     /// Returns true if this node rejects all access keys because it has lost peer contact and may

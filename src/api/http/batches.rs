@@ -159,6 +159,7 @@ impl Endpoint {
       "like": "BatchGet", "description": "Applies an operation to an item of a data type.",
       "properties": {
         "body": {"description": "The operation, in the module's format."},
+        "body_base64": {"type": "string", "description": "A binary operation, instead of `body`."},
         "idempotency_key": {"type": "string", "maxLength": 255},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"},
         "expires": {
@@ -167,7 +168,7 @@ impl Endpoint {
           "examples": ["30d"]
         }
       },
-      "required": ["table", "body"]
+      "required": ["table"]
     },
     "BatchIfMatch": {
       "type": "string",

@@ -79,6 +79,9 @@ impl Endpoint {
         if let ["v1", "tables", _, "items", _, ..] = *segments {
             return Some((Self::ITEM, segments.slice(2..segments.len())));
         }
+        if let ["v1", "tables", _, "yjs", _, ..] = *segments {
+            return Some((&Self::YJS_ROOM, segments.slice(2..segments.len())));
+        }
         Self::ALL.iter().find_map(|endpoint| {
             let mut paths = endpoint.paths.iter();
             let param_range =

@@ -83,6 +83,7 @@ pub mod tables;
 mod tests;
 mod transactions;
 pub mod write_checks;
+pub mod yjs;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -133,6 +134,8 @@ impl Endpoint {
         Self::STANDBY_BARRIER,
         Self::VERSION_COUNTER,
         Self::HOT_KEYS,
+        Self::YJS_ROOM,
+        Self::YJS_TOKENS,
         Self::TABLES,
         Self::TABLE,
         Self::DRY_RUN,
@@ -236,6 +239,7 @@ pub struct Api {
     clock: Arc<dyn Clock>,
     peer_handler: PeerHandler,
     dynamodb: Option<Arc<dyn dynamodb::DynamoDbHandler>>,
+    yjs: Option<Arc<dyn yjs::YjsHandler>>,
     replicator: Arc<Replicator>,
     is_starting: bool,
     request_ids: RequestIdGenerator,
@@ -324,6 +328,7 @@ impl Api {
             clock,
             peer_handler,
             dynamodb: None,
+            yjs: None,
             is_starting: false,
             request_ids: RequestIdGenerator::new(id_prefix),
             limiter: Arc::new(ConcurrencyLimiter::new(
@@ -608,7 +613,7 @@ fn overloaded_problem() -> Problem {
 }
 
 /// Builds a response with a JSON body.
-fn json_response(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> {
+pub fn json_response(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> {
     let text = serde_json::to_string(document);
     let mut text = text.expect("all map keys are strings");
     text.push('\n');

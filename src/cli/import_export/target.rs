@@ -349,8 +349,11 @@ impl NativeTarget {
                 Err(problem) => return Err(problem.detail().to_owned()),
             }
         }
-        let fields = fields.iter().map(|(name, json)| match *name {
+        let fields =
+            fields.iter().filter(|(name, _)| !self.is_operations || **name != "content_type");
+        let fields = fields.map(|(name, json)| match *name {
             "value" if self.is_operations => format!("\"body\":{json}"),
+            "value_base64" if self.is_operations => format!("\"body_base64\":{json}"),
             _ => format!("\"{name}\":{json}"),
         });
         item.json = Vec::from_iter(fields).join(",");

@@ -43,6 +43,7 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/bindings/reconciler.rs"
         "src/bindings/sampling.rs"
         "src/bindings/strict.rs"
+        "src/bindings/sync.rs"
         "src/bindings/validate_ttl.rs"
         "src/bindings/validator.rs"
         "src/causal.rs"

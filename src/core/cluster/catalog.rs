@@ -618,11 +618,17 @@ impl Catalog {
         fallbacks
     }
 
-    /// Returns the digests of all module versions that the catalog references and nodes must keep.
+    /// Returns the digests of all module versions that nodes must keep loaded.
     pub fn module_digests(&self) -> Vec<Digest> {
         let mut digests: Vec<Digest> = self
             .reconcilers()
-            .flat_map(|(_, definition)| definition.modules.iter().map(|module| module.digest))
+            .flat_map(|(name, definition)| {
+                definition.modules.iter().map(move |module| (name, module))
+            })
+            .filter(|(name, module)| {
+                !module.is_loaded_on_demand() || self.tables_using(name).next().is_some()
+            })
+            .map(|(_, module)| module.digest)
             .collect();
         digests.sort_unstable();
         digests.dedup();

@@ -470,8 +470,8 @@ impl Membership {
             }
             _ => None,
         };
-        let module_requirement = module_requirement
-            .map(|feature| (feature.into(), crate::catalog::STRICT_TYPES_FORMAT_VERSION));
+        let module_requirement =
+            module_requirement.map(|(feature, version)| (feature.into(), version));
         let requirements = module_requirement.into_iter().chain(change.required_format());
         let Some((feature, min_version)) = requirements.max_by_key(|(_, min_version)| *min_version)
         else {

@@ -26,7 +26,7 @@ pub use self::leaf_index::{
 };
 pub use self::module_calls::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
-    ResourceLimit, SchemaCheck, ValidatedWrite,
+    ResourceLimit, SchemaCheck, SyncCall, ValidatedWrite,
 };
 pub(crate) use self::typed_replies::{LeafBatch, RowBatch, RowOrHash, SessionRead};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
@@ -46,6 +46,7 @@ use crate::cluster::publisher::PublishError;
 use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use crate::format::row::RowDecodeError;
 use crate::message::{ItemRequest, Message, MessageId, Rejection, Response};
+use crate::relay::RelayMessage;
 use crate::replica::{Mutation, MutationOutcome, Row};
 use crate::scan::{self, BucketFilter, KeyRange, StoreScan};
 use crate::strict_tables::StrictItemRequest;
@@ -135,6 +136,8 @@ pub enum Effect {
     RunModule { job: JobId, request: ModuleRequest },
     /// Validates a value on another thread. The result is an [`Input::ModuleResult`].
     CheckSchema { job: JobId, check: SchemaCheck },
+    /// Passes a peer's message about an item to the API that serves the item's live clients.
+    Relayed { from: NodeId, message: RelayMessage },
     /// Responds to a client.
     Respond { request: RequestId, response: Response },
     /// Sends a module's bytes to the peer that requested them, if this node has them.

@@ -279,7 +279,7 @@ impl NodeState {
         self.jobs.insert(id, job);
         self.effects.push(match call {
             CheckCall::Schema(check) => Effect::CheckSchema { job: id, check },
-            CheckCall::Module(request) => Effect::RunModule { job: id, request },
+            CheckCall::Module(request) => Effect::RunModule { job: id, request: *request },
         });
     }
 

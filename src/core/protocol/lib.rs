@@ -109,6 +109,7 @@ pub mod message;
 pub mod module_logs;
 mod pages;
 pub mod put;
+pub mod relay;
 mod repair;
 pub mod replica;
 pub mod replication;

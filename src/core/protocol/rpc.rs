@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::{
-    anti_entropy, changes, format, hot_keys, jobs, module_logs, replication_reports, scan,
+    anti_entropy, changes, format, hot_keys, jobs, module_logs, relay, replication_reports, scan,
 };
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
@@ -173,4 +173,7 @@ peer_rpcs! {
     /// Sent to all members by the node that serves a request for the status of jobs.
     #[serde(serialize_with = "format::only_since::<7, _, _>")]
     Jobs(jobs::JobsRequest) -> Vec<jobs::JobStatus>,
+    /// Sent between nodes whose clients are editing the same item. Has no response.
+    #[serde(serialize_with = "format::only_since::<7, _, _>")]
+    Relay(relay::RelayMessage) -> (),
 }

@@ -350,7 +350,7 @@ impl StrictTables {
         match step {
             CheckStep::Call(checks, call) => {
                 self.validations.insert(job, checks);
-                io.run_check(Job::StrictModuleCall(job), *call);
+                io.run_check(Job::StrictModuleCall(job), call);
                 None
             }
             CheckStep::Finished(result) => Some(Event::ValidationFinished { job, result }),

@@ -93,14 +93,14 @@ enum Rule {
 /// The next step of [`WriteChecks`].
 pub(crate) enum CheckStep {
     /// Run the call, and pass its response to [`WriteChecks::on_response`].
-    Call(Box<WriteChecks>, Box<CheckCall>),
+    Call(Box<WriteChecks>, CheckCall),
     Finished(ValidationResult),
 }
 
 /// A check that runs off the protocol thread.
 pub enum CheckCall {
     Schema(SchemaCheck),
-    Module(ModuleRequest),
+    Module(Box<ModuleRequest>),
 }
 
 impl WriteChecks {
@@ -122,7 +122,7 @@ impl WriteChecks {
     }
 
     fn call(self, call: CheckCall) -> CheckStep {
-        CheckStep::Call(Box::new(self), Box::new(call))
+        CheckStep::Call(Box::new(self), call)
     }
 
     fn call_reconciler(mut self) -> CheckStep {
@@ -139,7 +139,7 @@ impl WriteChecks {
             ..module_request(&self.table, &self.key, module, &SiblingSet::new())
         };
         self.rule = Rule::Reconciler;
-        self.call(CheckCall::Module(request))
+        self.call(CheckCall::Module(Box::new(request)))
     }
 
     fn call_validator(mut self) -> CheckStep {
@@ -157,7 +157,7 @@ impl WriteChecks {
         };
         let request =
             ModuleRequest::validate(validator.digest, name.clone(), self.key.clone(), write);
-        self.call(CheckCall::Module(request))
+        self.call(CheckCall::Module(Box::new(request)))
     }
 
     /// Continues with the response to the pending call.

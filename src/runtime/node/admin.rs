@@ -52,6 +52,9 @@ pub struct UploadOptions {
 /// Free space below which the disk counts as full. The WAL grows in increments of this size.
 const DISK_FULL_THRESHOLD_BYTES: u64 = 1 << 20;
 
+/// The time that peers get to compile a built-in module on its first use, even on a busy machine.
+const FIRST_USE_TIMEOUT_MS: u64 = 60_000;
+
 /// The reason that an administrative operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AdminError {
@@ -226,6 +229,9 @@ impl Node {
         change: CatalogChange,
         timeout_ms: u64,
     ) -> Result<ChangeOutcome, AdminError> {
+        let is_first_use = self.load_on_demand(&change).await?;
+        let timeout_ms =
+            if is_first_use { timeout_ms.max(FIRST_USE_TIMEOUT_MS) } else { timeout_ms };
         let changed_table = match &change {
             CatalogChange::SetTable { name, .. } => {
                 Some((name.clone(), self.tables().get(name).cloned()))

@@ -94,7 +94,11 @@ impl Node {
     }
 
     /// Stores and loads a module that has already passed the upload checks.
-    async fn install_module(&self, digest: Digest, bytes: Bytes) -> Result<(), AdminError> {
+    pub(super) async fn install_module(
+        &self,
+        digest: Digest,
+        bytes: Bytes,
+    ) -> Result<(), AdminError> {
         let modules = self.services.modules.clone();
         let install = tokio::task::spawn_blocking(move || modules.install(digest, &bytes));
         map_join_error(install.await)??;

@@ -32,6 +32,7 @@ mod identity;
 mod indexes;
 mod item_watch;
 mod lifecycle;
+mod live_clients;
 mod local_modules;
 mod machine_lock;
 pub mod metrics;
@@ -68,6 +69,7 @@ pub use history::HistoryEvent;
 pub use hot_keys::{ClusterHotKeys, HotKey, KeyAccess};
 pub use kinfold_reconcile::registry::{UploadCheck, ValidatedUpload};
 pub use lifecycle::NotReadyError;
+pub use live_clients::RelayHandler;
 use machine_lock::MachineLock;
 pub use module_logs::ClusterModuleLog;
 pub use no_modules::NoModules;
@@ -185,6 +187,7 @@ pub struct Node {
     /// requires the node.
     transport: OnceLock<Arc<dyn Transport>>,
     job_source: OnceLock<JobSource>,
+    relay_handler: OnceLock<RelayHandler>,
     inbox: Arc<Inbox>,
     /// Response channels of in-flight item requests on eventually consistent tables.
     pending_item_requests: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
@@ -281,6 +284,7 @@ impl Node {
             hot_key_tracker: Mutex::default(),
             transport: OnceLock::new(),
             job_source: OnceLock::new(),
+            relay_handler: OnceLock::new(),
             inbox: Arc::default(),
             pending_item_requests: Mutex::default(),
             pending_catalog_changes: Mutex::default(),
@@ -522,6 +526,11 @@ impl Node {
                 Effect::RemoteUsage { usage } => {
                     let now_ms = self.services.clock.now().monotonic_ms;
                     lock(&self.rate_limits).apply_usage_report(&usage, now_ms);
+                }
+                Effect::Relayed { from, message } => {
+                    if let Some(handler) = self.relay_handler.get() {
+                        handler(from, message);
+                    }
                 }
                 Effect::CatalogChanged => self.refresh_catalog(),
                 Effect::MembersChanged => self.log_members(),

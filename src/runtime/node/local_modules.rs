@@ -2,11 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_cluster::catalog::{Catalog, Digest};
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 
-use crate::Node;
+use crate::{AdminError, Node};
 
 impl Node {
+    /// Compiles a built-in module that `change` is the first to need. Returns whether there was one.
+    pub(super) async fn load_on_demand(&self, change: &CatalogChange) -> Result<bool, AdminError> {
+        let catalog = self.catalog();
+        let mut modules = catalog.reconcilers().flat_map(|(_, reconciler)| &reconciler.modules);
+        let needed = catalog.validate_change(change).unwrap_or_default();
+        let module =
+            modules.find(|module| module.is_loaded_on_demand() && needed.contains(&module.digest));
+        let unused = module.filter(|module| !catalog.module_digests().contains(&module.digest));
+        let Some((module, bytes)) =
+            unused.and_then(|module| Some((module, self.module_bytes(module.digest)?)))
+        else {
+            return Ok(false);
+        };
+        self.install_module(module.digest, bytes).await.map(|()| true)
+    }
+
     /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or
     /// an upload that missed its quorum.
     pub(super) fn load_local_modules(&self, catalog: &Catalog) {

@@ -113,7 +113,7 @@ impl RequestSummary {
                 ModuleTask::CheckValue => CallKind::CheckValue,
                 ModuleTask::Validate(_) => CallKind::ValidateWrite,
                 _ if operation.is_some() => CallKind::ApplyOperation,
-                ModuleTask::Merge | ModuleTask::Migrate => CallKind::Merge,
+                ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::Sync(_) => CallKind::Merge,
             },
             table: request.table.clone(),
             key: request.key.clone(),
@@ -511,10 +511,13 @@ impl QuarantineRunner {
 
 impl ModuleRunner for QuarantineRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        if request.is_fallback_module || request.task == ModuleTask::Migrate {
+        if request.is_fallback_module
+            || matches!(request.task, ModuleTask::Migrate | ModuleTask::Sync(_))
+        {
             // Bypass the circuit breaker for a fallback module version: failing on a state written
             // by another module version does not make the fallback unhealthy. A migration is
             // throttled and visits each item once, so a quarantine would make it skip valid items.
+            // A failed `sync` call concerns one client, which must not lock out the others.
             return self.inner.submit(request, callback);
         }
         let summary = RequestSummary::from_request(&request);

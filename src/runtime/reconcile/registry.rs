@@ -24,7 +24,7 @@ use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 /// its name here and put its source in `reconcilers/built-in/`.
 macro_rules! embedded {
     ($folder:literal) => {
-        embedded!($folder, "cart-union" "counter" "list" "lww" "lww-map" "or-cart" "or-set" "pn-counter" "text")
+        embedded!($folder, "cart-union" "counter" "list" "lww" "lww-map" "or-cart" "or-set" "pn-counter" "text" "yjs")
     };
     ($folder:literal, $($name:literal)*) => {
         &[$((
@@ -39,6 +39,9 @@ static BUILT_INS: &[(&str, &[u8])] = embedded!("released/");
 
 /// The latest builds of the built-in modules, which run in place of the released binaries.
 pub(super) static LATEST_BUILT_INS: &[(&str, &[u8])] = embedded!("");
+
+/// The name of the only built-in module that is compiled on first use.
+pub const YJS: &str = "yjs";
 
 /// The digests of `BUILT_INS`, in the same order.
 static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
@@ -243,15 +246,29 @@ impl Registry {
         Ok(ValidatedUpload { info: describe_module(&loaded_module, law_check), is_cut_short })
     }
 
-    /// Loads the built-in modules and returns their metadata.
+    /// Returns the metadata of the built-in modules, and loads all except [`YJS`].
     ///
     /// Skips the law check, which kinfold's test suite runs on the same binaries.
     pub fn load_built_ins(&self) -> Result<Vec<(&'static str, ModuleInfo)>, LoadError> {
         let load = |(name, bytes): &(&'static str, &[u8])| {
+            if *name == YJS {
+                return Ok((*name, describe_yjs(bytes)));
+            }
             let module = self.load(Digest::of(bytes))?;
             Ok((*name, describe_module(&module, LawCheckResult::BuiltIn)))
         };
         BUILT_INS.iter().map(load).collect()
+    }
+}
+
+/// Returns the metadata of the module [`YJS`] without compiling it.
+fn describe_yjs(bytes: &[u8]) -> ModuleInfo {
+    ModuleInfo {
+        eager: true,
+        summary: "A Yjs document, which several people edit".into(),
+        law_check: LawCheckResult::BuiltIn,
+        built_in: true,
+        ..ModuleInfo::new(Digest::of(bytes), bytes.len() as u64, ModuleKind::DataType, "0.1.0")
     }
 }
 
@@ -374,6 +391,19 @@ mod tests {
         }
         let unknown_result = registry.load(Digest::of(b"unknown"));
         assert!(matches!(unknown_result, Err(LoadError::NotFound(_))));
+    }
+
+    #[test]
+    #[ignore = "full tier"]
+    fn only_yjs_is_loaded_on_demand_and_its_metadata_is_accurate() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
+        for (name, info) in registry.load_built_ins().expect("built-in modules") {
+            assert_eq!(info.is_loaded_on_demand(), name == YJS);
+            assert_eq!(registry.sandbox().get_module(info.digest).is_none(), name == YJS);
+            let module = registry.load(info.digest).expect("a built-in module");
+            assert_eq!(describe_module(&module, LawCheckResult::BuiltIn), info);
+        }
     }
 
     #[test]

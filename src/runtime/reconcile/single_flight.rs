@@ -183,7 +183,10 @@ impl ModuleRunner for SingleFlightRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
         // Skip coalescing for operations and write validations, which never repeat: each operation
         // has a unique id, and each write is validated once.
-        if request.operation.is_some() || request.task.is_write_check() {
+        if request.operation.is_some()
+            || request.task.is_write_check()
+            || request.siblings.is_empty()
+        {
             return self.inner.submit(request, callback);
         }
         let request_hash = hash_request(&request);

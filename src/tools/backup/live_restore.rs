@@ -10,6 +10,7 @@
 
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use kinfold_api::index_warnings;
 use kinfold_base::logging;
 use kinfold_client::{Found as ItemContent, Item as LiveItem, Key};
@@ -20,11 +21,10 @@ use crate::cluster_client::{ClusterClient, check_endpoints, parse_definition};
 use crate::commit::TableBackup;
 use crate::file::BackupFile;
 use crate::item::{BackupItem, TextOrBytes, parse_time_us};
-use crate::operations::RestoreStrategy;
 use crate::resolver::{ModuleCache, ValueResolver};
 use crate::restore::{CLUSTER_CHECK_TIMEOUT, select_table};
 use crate::verify::{CheckedRow, load_module, read_partition_key};
-use crate::{BackupError, ProgressCallback, expiry, history, standby, versions};
+use crate::{BackupError, ProgressCallback, expiry, history, operations, standby, versions};
 
 /// Options for restoring individual items into a live table.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +59,7 @@ pub enum RestoreAction {
     Unchanged,
     /// The item was restored with ordinary writes. Holds the number of sibling values written.
     Written(usize),
-    /// These CRDT operations, formatted as JSON, were applied.
+    /// These CRDT operations, formatted for people, were applied.
     OperationsApplied(String),
     /// The item has expired since the backup.
     Expired,
@@ -308,21 +308,15 @@ fn restore_with_operations(
     let Some(expiry) = expiry_policy.restored_expiry(item.expires_at.as_deref()) else {
         return Ok(RestoreAction::Expired);
     };
-    let parse_json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();
-    let backup_value =
-        item.value.as_ref().map_or(Value::Null, |value| parse_json(value.as_bytes()));
+    let backup_value = item.value.as_ref().map_or(&[][..], TextOrBytes::as_bytes);
     let current_item = fetch_current_item(plan, cluster_client, item)?;
     let current_value = match &current_item.found {
-        ItemContent::Value(value) => parse_json(&value.bytes),
-        _ => Value::Null,
+        ItemContent::Value(value) => &value.bytes[..],
+        _ => &[],
     };
     let force_write = current_item.found == ItemContent::Absent || !expiry.matches(&current_item);
-    let strategy = RestoreStrategy::detect(&backup_value, |operations| {
-        resolver.value_after_operations(&item.key(), operations)
-    });
-    let operations = strategy.and_then(|strategy| {
-        strategy.restore_operations(&backup_value, &current_value, force_write)
-    });
+    let operations =
+        operations::for_restore(resolver, &item.key(), backup_value, current_value, force_write);
     let operations = operations.ok_or_else(|| {
         BackupError::Unsupported(format!(
             "the data type of {} accepts none of the operations that would restore {}: specify a \
@@ -337,14 +331,16 @@ fn restore_with_operations(
     }
     let table = cluster_client.client().table(&plan.target_table);
     for operation in operations.iter().filter(|_| !plan.dry_run) {
-        let operation = operation.to_string();
         cluster_client.write(|| {
             let operation_request = table.operate(client_key(item), operation.clone());
             operation_request.expires(expiry.as_parameter())
         })?;
     }
-    let operation_strings: Vec<String> = operations.iter().map(Value::to_string).collect();
-    Ok(RestoreAction::OperationsApplied(operation_strings.join(" ")))
+    let describe = |operation: &Bytes| match serde_json::from_slice::<Value>(operation) {
+        Ok(json) => json.to_string(),
+        Err(_) => format!("an operation of {} bytes", operation.len()),
+    };
+    Ok(RestoreAction::OperationsApplied(Vec::from_iter(operations.iter().map(describe)).join(" ")))
 }
 
 /// Expiry time of a restored item, or `None` if the item never expires. Always sent explicitly,

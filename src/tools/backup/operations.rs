@@ -6,10 +6,43 @@
 //! Guarantees: nothing added since the backup is removed. Any data type that accepts the same
 //! operations as a built-in one is supported, regardless of its name.
 
+use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
 use serde_json::{Map, Value, json};
 
+use crate::resolver::ValueResolver;
+
+/// Returns the operations that restore the view `current` to `target`, or `None` if no strategy fits
+/// the data type. Unless `force_write` is set, the list is empty if nothing is missing.
+pub fn for_restore(
+    resolver: &ValueResolver,
+    key: &ItemKey,
+    target: &[u8],
+    current: &[u8],
+    force_write: bool,
+) -> Option<Vec<Bytes>> {
+    let Ok(target_json) = serde_json::from_slice(target) else {
+        // A binary view, such as a Yjs document, can be an operation that merges it.
+        let [target, current] = [target, current].map(Bytes::copy_from_slice);
+        let view_after = |operations: [&Bytes; 2]| {
+            Some(resolver.apply_operations(key, operations.map(Bytes::clone))?.1)
+        };
+        view_after([&target, &target]).filter(|view| *view == target)?;
+        let is_contained = view_after([&current, &target]) == Some(current);
+        return Some(Vec::from_iter((force_write || !is_contained).then_some(target)));
+    };
+    let apply = |operations: &[Value]| resolver.value_after_operations(key, operations);
+    let current = serde_json::from_slice(current).unwrap_or_default();
+    let operations = RestoreStrategy::detect(&target_json, apply)?.restore_operations(
+        &target_json,
+        &current,
+        force_write,
+    )?;
+    Some(operations.iter().map(|operation| operation.to_string().into()).collect())
+}
+
 /// Generates restore operations for one family of CRDTs: cart, map, counter or set.
-pub struct RestoreStrategy {
+struct RestoreStrategy {
     /// Given the target and current values, returns the operations that add what is missing.
     /// Returns `None` if the target has the wrong JSON type.
     diff_operations: fn(&Value, &Value) -> Option<Vec<Value>>,
@@ -85,7 +118,7 @@ fn unused_element(current_array: &Value) -> Value {
 impl RestoreStrategy {
     /// Returns the first strategy that reproduces `target`, if any. `apply` runs operations on an
     /// empty item and returns the resulting value, or `None` if the module rejects them.
-    pub fn detect(
+    fn detect(
         target: &Value,
         apply: impl Fn(&[Value]) -> Option<Value>,
     ) -> Option<&'static RestoreStrategy> {
@@ -98,7 +131,7 @@ impl RestoreStrategy {
     /// Returns the CRDT operations that restore the value `current` to `target`, or `None` if
     /// `target` has the wrong JSON type. If no change is needed, the list is empty unless
     /// `force_write` is set, which adds one no-op.
-    pub fn restore_operations(
+    fn restore_operations(
         &self,
         target: &Value,
         current: &Value,
@@ -114,12 +147,12 @@ impl RestoreStrategy {
 
 #[cfg(test)]
 mod tests {
-    use kinfold_causality::id::{ItemKey, TableId};
+    use kinfold_causality::id::TableId;
     use kinfold_cluster::catalog::TableDefinition;
     use kinfold_reconcile::registry::built_ins;
 
     use super::*;
-    use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
+    use crate::resolver::{ModuleCache, ReconcilerModule};
 
     /// Returns a function that applies operations to an empty item of the built-in data type
     /// `name`.

@@ -165,13 +165,18 @@ impl ValueResolver {
     /// Applies operations to an empty item and returns the resulting JSON value, or `None` if the
     /// data type rejects them.
     pub fn value_after_operations(&self, key: &ItemKey, operations: &[Value]) -> Option<Value> {
-        let (_, rendered_value) = self.apply_operations(key, operations)?;
+        let bodies = operations.iter().map(|operation| operation.to_string().into());
+        let (_, rendered_value) = self.apply_operations(key, bodies)?;
         serde_json::from_slice(&rendered_value).ok()
     }
 
     /// Applies operations to an empty item and returns the resulting state and rendered value, or
     /// `None` if the data type rejects them.
-    pub fn apply_operations(&self, key: &ItemKey, operations: &[Value]) -> Option<(Bytes, Bytes)> {
+    pub fn apply_operations(
+        &self,
+        key: &ItemKey,
+        operations: impl IntoIterator<Item = Bytes>,
+    ) -> Option<(Bytes, Bytes)> {
         let (sandbox, module) = (self.sandbox.as_ref()?, self.table.module.as_ref()?);
         let request = ModuleRequest {
             digest: module.digest,
@@ -185,8 +190,7 @@ impl ValueResolver {
             fallback_digests: Arc::default(),
             is_fallback_module: false,
         };
-        let bodies = operations.iter().map(Value::to_string);
-        match sandbox.apply_operations(&request, bodies.map(Bytes::from)) {
+        match sandbox.apply_operations(&request, operations.into_iter()) {
             ModuleResponse::Done { value: Some(state), view: Some(view) } => {
                 Some((state, view.body))
             }

@@ -183,6 +183,7 @@ impl Simulation {
                 Effect::EvictModule { .. }
                 | Effect::ServeDiagnostics { .. }
                 | Effect::Diagnostics { .. }
+                | Effect::Relayed { .. }
                 | Effect::CatalogChanged
                 | Effect::MembersChanged
                 | Effect::StrictEntriesCommitted { .. }

@@ -25,6 +25,8 @@ from .options import (
 )
 from .pages import ChangePages, IndexPages, ListPages
 from .paging import Page, index_page, page
+from .times import Expiry
+from .yjs import YjsAccess, create_token, read_document
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -72,6 +74,18 @@ class AsyncTable:
     async def hot_keys(self, *, timeout_ms: int | None = None) -> HotKeys:
         """See `Table.hot_keys`."""
         return await self._run(read_hot_keys(self._delivery, self._name, timeout_ms))
+
+    async def yjs_token(self, room: str, access: YjsAccess, *, expires: Expiry | None = None) -> str:
+        """See `Table.yjs_token`."""
+        return await self._run(create_token(self._delivery, self._name, room, access, expires))
+
+    async def yjs_document(self, room: str) -> bytes:
+        """See `Table.yjs_document`."""
+        return await self._run(read_document(self._calls, room))
+
+    async def yjs_apply(self, room: str, update: bytes) -> None:
+        """See `Table.yjs_apply`."""
+        await self._run(self._calls.operate(room, bytes(update), minimal=True))
 
     async def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
         """Writes a value: see `Table.put`."""

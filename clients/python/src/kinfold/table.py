@@ -25,6 +25,8 @@ from .options import (
 )
 from .pages import ChangePages, IndexPages, ListPages
 from .paging import Page, index_page, page
+from .times import Expiry
+from .yjs import YjsAccess, create_token, read_document
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -80,6 +82,18 @@ class Table:
         """Returns the partition keys that got at least 1% of the table's recent requests.
         `timeout_ms` limits the wait for each node."""
         return self._run(read_hot_keys(self._delivery, self._name, timeout_ms))
+
+    def yjs_token(self, room: str, access: YjsAccess, *, expires: Expiry | None = None) -> str:
+        """Returns a token with which `y-websocket` opens one room, by default for an hour."""
+        return self._run(create_token(self._delivery, self._name, room, access, expires))
+
+    def yjs_document(self, room: str) -> bytes:
+        """Returns a Yjs document as one update, which is empty if the item does not exist."""
+        return self._run(read_document(self._calls, room))
+
+    def yjs_apply(self, room: str, update: bytes) -> None:
+        """Stores a Yjs update, which then reaches the room's clients."""
+        self._run(self._calls.operate(room, bytes(update), minimal=True))
 
     def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
         """Writes a string, bytes or a JSON-serializable value. Returns the causal context for the

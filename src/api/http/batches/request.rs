@@ -125,6 +125,8 @@ struct EntryFields<'a> {
     #[serde(borrow, default, deserialize_with = "deserialize_present")]
     body: Option<&'a RawValue>,
     #[serde(borrow)]
+    body_base64: Option<Cow<'a, str>>,
+    #[serde(borrow)]
     idempotency_key: Option<Cow<'a, str>>,
     #[serde(borrow)]
     expires: Option<Cow<'a, str>>,
@@ -412,6 +414,7 @@ impl EntryFields<'_> {
             ("if_match", self.if_match.is_some(), is_write),
             ("if_none_match", self.if_none_match.is_some(), is_write),
             ("body", self.body.is_some(), kind == EntryKind::Operation),
+            ("body_base64", self.body_base64.is_some(), kind == EntryKind::Operation),
             ("idempotency_key", self.idempotency_key.is_some(), is_write),
             (
                 "expires",
@@ -486,10 +489,12 @@ impl EntryFields<'_> {
 
     fn operation(&self, table: &Table) -> Result<Bytes, Problem> {
         write_checks::ensure_accepts_operations(table)?;
-        let body = self.body.ok_or_else(|| {
-            Problem::bad_request("an operation requires a body in its module's format")
-        })?;
-        let operation = Bytes::copy_from_slice(body.get().as_bytes());
+        let text = self.body.map(RawValue::get);
+        let body = item_json::parse_bytes_field("body", text, self.body_base64.as_deref())?
+            .ok_or_else(|| {
+                Problem::bad_request("an operation requires a body in its module's format")
+            })?;
+        let operation = Bytes::copy_from_slice(&body);
         check_size(table, &operation)?;
         Ok(operation)
     }

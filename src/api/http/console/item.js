@@ -65,6 +65,18 @@ async function readItem(name, keys, signal) {
 }
 
 /**
+ * Renders the content of a Yjs document. Returns null if the table has no rooms, which render it.
+ * @param {string} name
+ * @param {string[]} keys
+ * @param {AbortSignal} signal
+ */
+async function renderYjsDocument(name, keys, signal) {
+  const path = `${apiPath(name)}/yjs/${keys.join('/')}?view=json`;
+  const response = await send(path, { signal, allowedStatuses: [400, 404] });
+  return response.ok ? renderTextValue(await response.text(), 'application/json') : null;
+}
+
+/**
  * Renders one sibling as a card.
  * @param {ExplainedSibling} sibling
  * @param {StoredSibling | undefined} stored
@@ -195,15 +207,18 @@ async function showEventualItem(view, definition, keys, container) {
     openEditDialog(name, keys, { value, type, expires, context, siblingCount: siblings.length });
   };
   const problems = h('div');
+  // Its operations are binary, so they cannot be typed.
+  const isYjs = definition.reconciler === 'yjs';
   const buttons = h(
     'div',
     { class: 'buttons' },
     isDataType
-      ? h(
-          'button',
-          { onclick: () => openOperationDialog(name, keys, definition.reconciler ?? '') },
-          'Apply operation…',
-        )
+      ? !isYjs &&
+          h(
+            'button',
+            { onclick: () => openOperationDialog(name, keys, definition.reconciler ?? '') },
+            'Apply operation…',
+          )
       : h('button', { onclick: () => void edit() }, exists ? 'Edit…' : 'Create…'),
     exists &&
       h(
@@ -231,10 +246,10 @@ async function showEventualItem(view, definition, keys, container) {
   };
   const onlySibling =
     outcome === 'value' && siblings.length === 1 ? stored.siblings?.[0] : undefined;
-  const value = await renderExactValue(explanation, onlySibling, () =>
-    readItem(name, keys, signal),
-  );
   const hasValue = ['value', 'folded', 'rendered'].includes(outcome);
+  const value =
+    (isYjs && hasValue && (await renderYjsDocument(name, keys, signal))) ||
+    (await renderExactValue(explanation, onlySibling, () => readItem(name, keys, signal)));
   const expiresAt = stored.siblings?.find((sibling) => sibling.expires)?.expires;
   const resultSection = section(
     'Read result',

@@ -13,6 +13,10 @@ use super::{Catalog, Digest, Register, Table, TableDefinition};
 pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
 /// The format version that introduced [`ModuleInterfaces`] and [`ModuleKind::Validator`].
 const INTERFACES_FORMAT_VERSION: u32 = 6;
+/// The size above which a built-in module is loaded on demand. Those of earlier releases are smaller.
+const MAX_PRELOADED_BYTES: u64 = 256 << 10;
+/// The feature of a module that is loaded on demand, and the format version that introduced it.
+const ON_DEMAND_FEATURE: (&str, u32) = ("this built-in data type", 7);
 
 /// The role that a WASM module declares: merging values, applying operations to a data type, or
 /// validating writes. See `wit/reconciler.wit`.
@@ -123,10 +127,18 @@ impl ModuleInfo {
         }
     }
 
+    /// Returns whether nodes compile this module only while a table uses it, because it is a built-in
+    /// one that would delay every startup.
+    pub fn is_loaded_on_demand(&self) -> bool {
+        self.built_in && self.size_bytes > MAX_PRELOADED_BYTES
+    }
+
     /// Returns the newest feature that the module uses and the format version that introduced it,
     /// or `None` if all releases support the module.
     pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {
-        if self.interfaces.validate {
+        if self.is_loaded_on_demand() {
+            Some(ON_DEMAND_FEATURE)
+        } else if self.interfaces.validate {
             Some(("a module that exports `validate`", INTERFACES_FORMAT_VERSION))
         } else if self.interfaces.migration {
             Some(("a module that exports `migration`", INTERFACES_FORMAT_VERSION))
@@ -207,18 +219,21 @@ impl ReconcilerDefinition {
 }
 
 impl Catalog {
-    /// Returns the name of a module feature that the table's reconciler needs but older releases do
-    /// not support, or `None` if there is no such feature.
-    pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<&'static str> {
+    /// Returns a module feature that the table's reconciler needs but older releases do not support,
+    /// and its format version. Returns `None` if there is no such feature.
+    pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<(&'static str, u32)> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
-        let mut modules = reconciler.value.as_ref()?.modules.iter();
-        modules.find_map(|module| module.kind.gated_feature())
+        let modules = &reconciler.value.as_ref()?.modules;
+        if modules.iter().any(ModuleInfo::is_loaded_on_demand) {
+            return Some(ON_DEMAND_FEATURE);
+        }
+        let feature = modules.iter().find_map(|module| module.kind.gated_feature())?;
+        Some((feature, STRICT_TYPES_FORMAT_VERSION))
     }
 
     /// Raises the minimum format version to the one that `table` and its reconciler require.
     pub(super) fn require_format_version_for(&mut self, table: &TableDefinition) {
-        let module_format_version =
-            self.gated_feature_of(table).map_or(0, |_| STRICT_TYPES_FORMAT_VERSION);
+        let module_format_version = self.gated_feature_of(table).map_or(0, |(_, version)| version);
         self.require_format_version(table.min_format_version().max(module_format_version));
     }
 }

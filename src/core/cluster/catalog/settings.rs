@@ -247,8 +247,8 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "fold_above",
         min_version: FIRST_VERSION,
         kind: SettingType::Number { max: MAX_SIBLINGS },
-        help: "Merge stored siblings when their number would exceed this; defaults to 16, or 1 \
-             when the module is eager",
+        help: "Merge stored siblings when their number would exceed this; defaults to 16, to 1 \
+             when the module is eager, and to never when it failed the law check",
     },
     SettingInfo {
         name: "max_siblings",
@@ -360,7 +360,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: "json_schema",
         min_version: VALIDATION_FORMAT_VERSION,
         kind: SettingType::JsonSchema,
-        help: "A JSON Schema (draft 2020-12) that every written value must match",
+        help: "A JSON Schema that every written value must match",
     },
     SettingInfo {
         name: "validator",

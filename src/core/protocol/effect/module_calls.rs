@@ -48,13 +48,23 @@ pub struct ModuleRequest {
 impl ModuleRequest {
     /// Creates a request to a table's validator; see [`ModuleTask::Validate`].
     pub fn validate(digest: Digest, table: Arc<str>, key: ItemKey, write: ValidatedWrite) -> Self {
+        ModuleRequest::without_siblings(digest, table, key, ModuleTask::Validate(write))
+    }
+
+    /// Creates a request for a task that holds its own inputs.
+    pub fn without_siblings(
+        digest: Digest,
+        table: Arc<str>,
+        key: ItemKey,
+        task: ModuleTask,
+    ) -> Self {
         ModuleRequest {
             digest,
             table,
             key,
             siblings: Vec::new(),
             operation: None,
-            task: ModuleTask::Validate(write),
+            task,
             render: false,
             max_output_bytes: 0,
             fallback_digests: Arc::default(),
@@ -76,6 +86,18 @@ pub enum ModuleTask {
     /// Validates a write. The response is `Done` without a value, or `Rejected` with the module's
     /// message.
     Validate(ValidatedWrite),
+    /// Calls the module's `sync` interface. The response is `Done` with the function's result as its
+    /// value, or `BadOperation` if the module rejects the input or lacks the interface.
+    Sync(SyncCall),
+}
+
+/// A function of the WIT interface `sync`, with its arguments.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum SyncCall {
+    Combine { operations: Vec<Bytes> },
+    Summarize { view: Bytes },
+    Diff { view: Bytes, summary: Bytes },
+    Inspect { view: Bytes },
 }
 
 /// A write as a validator sees it.

@@ -69,7 +69,7 @@ impl ItemCoordinator {
             CheckStep::Call(checks, call) => {
                 let Some(pending_request) = self.requests.get_mut(&id) else { return };
                 pending_request.start_job(RequestStage::Validating { checks, operation });
-                io.run_check(Job::CoordinatorModuleCall(id), *call);
+                io.run_check(Job::CoordinatorModuleCall(id), call);
             }
             CheckStep::Finished(ValidationResult::Accepted) => match operation {
                 Some(operation) => self.store_operation(io, id, *operation),

@@ -58,7 +58,7 @@ fn built_in_modules_satisfy_merge_laws() {
                 Verdict::Violated(counterexample) => panic!("{name}: {counterexample}"),
             }
             // Sequence CRDTs grow with every insertion, so a note about state growth is expected.
-            let is_sequence_crdt = ["list", "text"].contains(name);
+            let is_sequence_crdt = ["list", "text", "yjs"].contains(name);
             let is_expected_note =
                 |note: &String| is_sequence_crdt && note.starts_with("a state grows");
             let notes = &report.notes;

@@ -37,6 +37,9 @@ pub const VALIDATE_TTL_INTERFACE: &str = "kinfold:reconciler/validate-ttl@1.0.0"
 /// The optional WIT interface with which a module configures the law check.
 pub const SAMPLING_INTERFACE: &str = "kinfold:reconciler/sampling@1.0.0";
 
+/// The optional WIT interface that keeps clients' copies of a data type's view up to date.
+pub const SYNC_INTERFACE: &str = "kinfold:reconciler/sync@1.0.0";
+
 /// The optional WIT interface with which a data type converts the states of its other versions.
 pub const MIGRATION_INTERFACE: &str = "kinfold:reconciler/migration@1.0.0";
 
@@ -185,6 +188,8 @@ pub type CheckParams<'a> = (&'a [u8],);
 pub type CheckResult = (Result<(), String>,);
 pub type ValidateParams<'a> = (Item<'a>, Option<&'a [u8]>, Option<&'a [u8]>);
 pub type ValidateTtlParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], u64);
+pub type CombineParams<'a> = (&'a [&'a [u8]],);
+pub type DiffParams<'a> = (&'a [u8], &'a [u8]);
 pub type MigrateParams<'a> = (Item<'a>, &'a [u8]);
 pub type RenderParams<'a> = (&'a [u8],);
 pub type RenderResult = (Result<RenderedView, String>,);

@@ -67,6 +67,16 @@ pub(super) struct DataTypeExports {
     pub edit: Option<ComponentExportIndex>,
     pub migrate: Option<ComponentExportIndex>,
     pub strict: Option<StrictExports>,
+    pub sync: Option<SyncExports>,
+}
+
+/// The functions of the interface `sync`.
+#[derive(Clone, Copy)]
+pub(super) struct SyncExports {
+    pub combine: ComponentExportIndex,
+    pub summarize: ComponentExportIndex,
+    pub diff: ComponentExportIndex,
+    pub inspect: ComponentExportIndex,
 }
 
 /// The functions that a module exports for strict tables.
@@ -239,6 +249,7 @@ pub(super) fn link(
                 "migrate",
             )?,
             strict: find_strict_table_exports(interface)?,
+            sync: find_sync_exports(interface)?,
             apply: interface.typed_func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
             render: interface.typed_func::<abi::RenderParams, abi::RenderResult>("render")?,
             operations: interface
@@ -262,6 +273,22 @@ fn find_strict_table_exports(
     Ok(Some(StrictExports {
         is_strict_only: interface.typed_func::<abi::FlagParams, abi::FlagResult>("is-only")?,
         check: interface.typed_func::<abi::CheckParams<'_>, abi::CheckResult>("check")?,
+    }))
+}
+
+/// Looks up the exports of `sync`. Returns `None` if the component lacks that interface.
+fn find_sync_exports(
+    interface: ExportedInterface<'_>,
+) -> Result<Option<SyncExports>, InvalidModule> {
+    let interface = ExportedInterface { name: abi::SYNC_INTERFACE, ..interface };
+    if !interface.is_exported() {
+        return Ok(None);
+    }
+    Ok(Some(SyncExports {
+        combine: interface.typed_func::<abi::CombineParams<'_>, abi::ApplyResult>("combine")?,
+        summarize: interface.typed_func::<abi::RenderParams<'_>, abi::ApplyResult>("summarize")?,
+        diff: interface.typed_func::<abi::DiffParams<'_>, abi::ApplyResult>("diff")?,
+        inspect: interface.typed_func::<abi::RenderParams<'_>, abi::ApplyResult>("inspect")?,
     }))
 }
 

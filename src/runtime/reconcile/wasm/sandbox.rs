@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Digest;
-use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView, ValidatedWrite};
+use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView, SyncCall, ValidatedWrite};
 use wasmtime::component::{ComponentExportIndex, ComponentNamedList, Lift, Lower};
 use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
 
@@ -415,6 +415,35 @@ impl Sandbox {
             }
         };
         result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))
+    }
+
+    /// Calls a function of the interface `sync`. Fails with [`CallError::Rejected`] if the module
+    /// rejects the input or lacks that interface.
+    pub fn sync(
+        &self,
+        module: &LoadedModule,
+        call: &SyncCall,
+        max_bytes: u64,
+    ) -> Result<Bytes, CallError> {
+        let exports = module.exports.data_type.as_ref().and_then(|exports| exports.sync);
+        let exports = exports
+            .ok_or_else(|| CallError::Rejected("the module does not export `sync`".to_owned()))?;
+        let (result,): abi::ApplyResult = match call {
+            SyncCall::Combine { operations } => {
+                let operations = Vec::from_iter(operations.iter().map(|operation| &operation[..]));
+                self.call(module, exports.combine, (&operations[..],), max_bytes)
+            }
+            SyncCall::Summarize { view } => {
+                self.call(module, exports.summarize, (&view[..],), max_bytes)
+            }
+            SyncCall::Diff { view, summary } => {
+                self.call(module, exports.diff, (&view[..], &summary[..]), max_bytes)
+            }
+            SyncCall::Inspect { view } => {
+                self.call(module, exports.inspect, (&view[..],), max_bytes)
+            }
+        }?;
+        result.map(Bytes::from).map_err(|reason| CallError::Rejected(to_single_line(&reason)))
     }
 
     /// Converts a state to the module's current format, or returns it unchanged if the module does

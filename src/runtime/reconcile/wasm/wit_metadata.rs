@@ -21,7 +21,7 @@ use super::abi;
 const RECONCILER_WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// Each interface's export name prefix and its name in the WIT source.
-const INTERFACES: [(&str, &str); 11] = [
+const INTERFACES: [(&str, &str); 12] = [
     (abi::RECONCILE_INTERFACE, "reconcile"),
     (abi::SAMPLES_INTERFACE, "samples"),
     (abi::DATA_TYPE_INTERFACE, "data-type"),
@@ -33,6 +33,7 @@ const INTERFACES: [(&str, &str); 11] = [
     (abi::VALIDATE_TTL_INTERFACE, "validate-ttl"),
     (abi::MIGRATION_INTERFACE, "migration"),
     (abi::SAMPLING_INTERFACE, "sampling"),
+    (abi::SYNC_INTERFACE, "sync"),
 ];
 
 /// The name prefix of custom sections that hold component type metadata.

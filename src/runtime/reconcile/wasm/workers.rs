@@ -440,6 +440,13 @@ fn execute_request(
         sandbox.validate(module, &call_context, write)?;
         return Ok(ModuleResponse::Done { value: None, view: None });
     }
+    if let ModuleTask::Sync(call) = &request.task {
+        return match sandbox.sync(module, call, limits.call) {
+            Ok(result) => Ok(ModuleResponse::Done { value: Some(result), view: None }),
+            Err(CallError::Rejected(reason)) => Ok(bad_operation_response(reason, true)),
+            Err(failure) => Err(failure),
+        };
+    }
     if request.is_fallback_module && module.kind().takes_operations() {
         for sibling in &request.siblings {
             check_state_round_trips(sandbox, module, &call_context, sibling)?;

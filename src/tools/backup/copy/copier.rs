@@ -331,7 +331,8 @@ impl<'a> ItemCopier<'a> {
             ItemConversion::Number(resolver) => {
                 let number = serde_json::from_slice::<i64>(&value.value);
                 let number = number.map_err(|_| ConversionError::NotAnInteger)?;
-                let state_and_view = resolver.apply_operations(key, &[json!({ "set": number })]);
+                let state_and_view =
+                    resolver.apply_operations(key, [json!({ "set": number }).to_string().into()]);
                 state_and_view.ok_or(ConversionError::ValueRejected)?.0
             }
         };

@@ -109,7 +109,7 @@ enum Closeness {
     /// The value, or one of its tags, is not among the allowed ones. This many other tags match.
     WrongConstant(usize),
     /// Another keyword has failed, at this depth.
-    WrongContent(usize),
+    DeeperFailure(usize),
 }
 
 /// Selects the branch of a failed union that the client has most likely meant.
@@ -126,7 +126,7 @@ impl<'g> BranchFailures<'g> {
         let closeness = match (failure.rule, failure.path.len()) {
             (Rule::Type(_) | Rule::Never, 0) => Closeness::WrongType,
             (Rule::Enum(..) | Rule::Union { .. }, 0) => Closeness::WrongConstant(0),
-            (_, depth) => Closeness::WrongContent(depth),
+            (_, depth) => Closeness::DeeperFailure(depth),
         };
         self.consider((closeness, failure, None));
     }
@@ -149,7 +149,7 @@ impl<'g> BranchFailures<'g> {
     /// Returns the failure to report for `union`, none of whose branches matches `value`.
     pub fn into_closest(self, union: &'g Keyword, value: &Value) -> Failure<'g> {
         let (closeness, failure, tag) = self.closest.expect("a union has a branch");
-        let is_arbitrary = self.is_tied && !matches!(closeness, Closeness::WrongContent(_));
+        let is_arbitrary = self.is_tied && !matches!(closeness, Closeness::DeeperFailure(_));
         let mut failure = if is_arbitrary { Failure::of(union) } else { failure };
         let mut names = value.as_object().into_iter().flat_map(|members| members.keys());
         failure.path.extend(tag.and_then(|tag| names.position(|name| name == tag)));

@@ -56,8 +56,9 @@ impl Patterns {
         }
         let invalid =
             |cause: &dyn std::fmt::Display| format!("invalid pattern {source:?}: {cause}");
-        let parse =
-            |text: &str| ParserBuilder::new().nest_limit(MAX_PATTERN_DEPTH).build().parse(text);
+        let parse = |text: &str| {
+            ParserBuilder::new().nest_limit(MAX_PATTERN_DEPTH).build().parse(text).map_err(Box::new)
+        };
         let translation = ecmascript::translate(source).map_err(|cause| invalid(&cause))?;
         let ast = parse(&translation.regular).map_err(|error| invalid(error.kind()))?;
         let state_count = expanded_size(&ast, &|atom| {

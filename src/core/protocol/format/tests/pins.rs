@@ -99,7 +99,7 @@ fn expiring_row() -> Row {
 }
 
 /// Returns the messages that need format 7, with a job in each state.
-fn job_messages() -> [Message; 2] {
+fn job_messages() -> [Message; 3] {
     use JobState::{Done, Failing, Idle, Running, Waiting};
     let jobs = [Failing, Waiting, Running, Idle, Done].map(|state| JobStatus {
         name: "n".into(),
@@ -111,10 +111,12 @@ fn job_messages() -> [Message; 2] {
         stalled_seconds: 6,
         last_error: Some("e".into()),
     });
+    let relayed = crate::relay::RelayMessage { key: sample_key(), payload: "payload".into() };
     let (id, response) = (MessageId(1), PeerResponse::Jobs(Ok(jobs.into())));
     [
         Message::PeerRequest { id, request: PeerRequest::Jobs(JobsRequest).into() },
         Message::PeerResponse { id, response },
+        Message::PeerRequest { id, request: PeerRequest::Relay(relayed).into() },
     ]
 }
 

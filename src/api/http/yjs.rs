@@ -1,0 +1,137 @@
+//! Routes for Yjs documents. Their handler is injected, because its crate depends on this one.
+
+use std::sync::Arc;
+
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, HandlerFuture};
+use crate::problem::{ErrorCode, Problem};
+use crate::{Api, ApiRequest};
+
+/// Requires `read` on some items of the table. The handlers then check the room.
+const PARTIAL_READ: RequiredPermission =
+    RequiredPermission::Custom(|auth| auth.authorize_partial_read());
+
+/// The implementation of the routes for Yjs documents. `table` and `room` are percent-encoded.
+pub trait YjsHandler: Send + Sync {
+    /// Handles a request for a room, which is usually a WebSocket handshake.
+    fn open_room<'a>(
+        &'a self,
+        table: &'a str,
+        room: &'a str,
+        request: &'a mut ApiRequest<'_>,
+    ) -> HandlerFuture<'a>;
+
+    /// Handles a request for a room token.
+    fn issue_token<'a>(
+        &'a self,
+        table: &'a str,
+        request: &'a mut ApiRequest<'_>,
+    ) -> HandlerFuture<'a>;
+}
+
+impl Endpoint {
+    /// The WebSocket endpoint for the `y-websocket` provider. A token can replace the access key.
+    pub const YJS_ROOM: Self = Endpoint {
+        methods: "GET",
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::None,
+        metric_label: "yjs",
+        handler: Handler::Function(|api, path_params, request| {
+            Box::pin(async move {
+                let parts = request.parts;
+                let mut parameters = parts.uri.query().unwrap_or_default().split('&');
+                if !parameters.any(|parameter| parameter.starts_with("token=")) {
+                    PARTIAL_READ.check(request.caller, &parts.method, path_params)?;
+                }
+                // A room's name may contain any number of slashes.
+                let room = parts.uri.path().splitn(6, '/').last().unwrap_or_default();
+                api.yjs()?.open_room(path_params[0], room, request).await
+            })
+        }),
+        paths: &[(
+            "/v1/tables/{table}/yjs/{partition_key}",
+            r#"{
+  "get": {
+    "tags": ["items"], "operationId": "openYjsRoom",
+    "summary": "Edit a Yjs document over a WebSocket, or show it as JSON",
+    "description": "Speaks the protocol of `y-websocket`. The key may contain unescaped slashes.",
+    "parameters": [
+      {
+        "name": "token", "in": "query", "description": "A room token, instead of an access key.",
+        "schema": {"type": "string"}
+      },
+      {
+        "name": "view", "in": "query", "description": "Return the content instead of upgrading.",
+        "schema": {"enum": ["json"]}
+      }
+    ],
+    "responses": {
+      "101": {"description": "The WebSocket is open."},
+      "200": {
+        "description": "The document's shared types by name.",
+        "content": {"application/json": {"type": "object"}}
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_table`, or `not_found` for a view", "503": "`not_ready`, `overloaded`"
+    }
+  }
+}"#,
+        )],
+    };
+
+    /// Issues a token for one room.
+    pub const YJS_TOKENS: Self = Endpoint {
+        methods: "POST",
+        category: EndpointCategory::Items,
+        permission: PARTIAL_READ,
+        metric_label: "yjs",
+        handler: Handler::Function(|api, path_params, request| {
+            Box::pin(async move { api.yjs()?.issue_token(path_params[0], request).await })
+        }),
+        paths: &[(
+            "/v1/tables/{table}/yjs-tokens",
+            r#"{
+  "post": {
+    "tags": ["items"], "operationId": "createYjsToken",
+    "summary": "Issue a token that opens one Yjs room",
+    "requestBody": {"required": true, "content": {"application/json": "YjsTokenRequest"}},
+    "responses": {
+      "200": {"description": "The signed token.", "content": {"application/json": "YjsToken"}},
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_table`", "503": "`not_ready`"
+    }
+  },
+  "schemas": {
+    "YjsTokenRequest": {
+      "type": "object",
+      "properties": {
+        "room": {"type": "string"}, "access": {"enum": ["read", "write"]},
+        "expires": {"type": "string", "default": "1h", "description": "A duration or a time."}
+      },
+      "required": ["room", "access"]
+    },
+    "YjsToken": {
+      "type": "object",
+      "properties": {
+        "token": {"type": "string"}, "expires": {"type": "string", "format": "date-time"}
+      },
+      "required": ["token", "expires"]
+    }
+  }
+}"#,
+        )],
+    };
+}
+
+impl Api {
+    /// Installs the handler for Yjs documents.
+    pub fn with_yjs(mut self, yjs: Arc<dyn YjsHandler>) -> Self {
+        self.yjs = Some(yjs);
+        self
+    }
+
+    fn yjs(&self) -> Result<&dyn YjsHandler, Problem> {
+        let handler = self.yjs.as_deref();
+        handler.ok_or_else(|| Problem::new(ErrorCode::NoSuchPath, "this node serves no Yjs rooms"))
+    }
+}

@@ -1,0 +1,67 @@
+//! Carries messages between the nodes whose clients are editing the same item.
+//!
+//! The API layer encodes the messages. They get no response, and may be lost or reordered.
+
+use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::effect::Effect;
+use crate::machine::{Machine, io};
+use crate::message::{Message, MessageId, Rejection};
+use crate::rpc::{PeerRequest, PeerRpc};
+
+/// The format version that introduced [`RelayMessage`].
+const RELAY_FORMAT_VERSION: u32 = 7;
+
+/// A message about one item.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RelayMessage {
+    pub key: ItemKey,
+    pub payload: Bytes,
+}
+
+impl PeerRpc for RelayMessage {
+    type Response = ();
+    type Caller = ();
+
+    fn is_well_formed(&self) -> bool {
+        true
+    }
+
+    fn is_response_well_formed(_: &()) -> bool {
+        true
+    }
+
+    fn handle(self, machine: &mut Machine, (from, _): (NodeId, MessageId)) {
+        if machine.membership().member(from).is_some() {
+            machine.node_state.effects.push(Effect::Relayed { from, message: self });
+        }
+    }
+
+    fn on_response(_: &mut Machine, (): (), _: (NodeId, MessageId), _: Result<(), Rejection>) {}
+
+    fn on_lost(_: &mut Machine, (): (), _: (NodeId, MessageId)) {}
+}
+
+impl Machine {
+    /// Sends a message to the live peers that support it and satisfy `is_recipient`.
+    pub fn relay(
+        &mut self,
+        message: &RelayMessage,
+        is_recipient: impl Fn(NodeId) -> bool,
+    ) -> Vec<Effect> {
+        let members = self.membership().members();
+        let peers: Vec<NodeId> = members
+            .filter(|member| member.wire_version >= RELAY_FORMAT_VERSION)
+            .map(|member| member.node)
+            .filter(|node| *node != self.node_state.me && is_recipient(*node) && self.is_up(*node))
+            .collect();
+        for peer in peers {
+            let id = MessageId(self.node_state.next_id());
+            let request = PeerRequest::Relay(message.clone()).into();
+            io!(self).send(peer, Message::PeerRequest { id, request });
+        }
+        std::mem::take(&mut self.node_state.effects)
+    }
+}

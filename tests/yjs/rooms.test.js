@@ -1,0 +1,213 @@
+// Rooms on a healthy cluster: edits, presence, and clients that misbehave.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { after, before, test } from "node:test";
+import * as decoding from "lib0/decoding";
+import * as Y from "yjs";
+import { Cluster } from "../common/cluster.mjs";
+import { Network } from "../common/network.mjs";
+import { until } from "../common/processes.mjs";
+import {
+  closeCodeAfter,
+  Editor,
+  expectStored,
+  insertion,
+  metric,
+  openSocket,
+  request,
+  seededRandom,
+  send,
+  setTable,
+  syncMessage,
+} from "./clients.js";
+
+let cluster;
+let a;
+let b;
+let c;
+
+before(async () => {
+  cluster = await Cluster.start({ network: new Network(10) });
+  [a, b, c] = cluster.nodes;
+  await cluster.waitUntilHealthy();
+  await setTable(a, "docs");
+});
+after(() => cluster?.stop());
+
+test("clients see each other's edits and presence across nodes", async () => {
+  const room = "team/über%20view";
+  const editors = await Promise.all([a, a, b, c].map((node) => Editor.open(node, room)));
+  const expectNames = (names) =>
+    until(`${names} are present`, () => editors.every((editor) => `${editor.names}` === names));
+  let text = "";
+  for (const [index, editor] of editors.entries()) {
+    editor.provider.awareness.setLocalState({ name: `u${index}` });
+    editor.append(`${index}`);
+    text += index;
+    for (const other of editors) await other.expectText(text);
+  }
+  await expectNames("u0,u1,u2,u3");
+  await expectStored("0123", b, "team/über view");
+  assert.deepEqual([await metric(a, "kinfold_yjs_rooms"), await metric(a, "kinfold_yjs_sockets")], [1, 2]);
+  assert.equal(await metric(a, "kinfold_yjs_updates_total"), 2);
+
+  // The client says no goodbye, and others would wait 30 seconds before they remove it themselves.
+  const { provider } = editors.pop();
+  const timedOut = [];
+  editors[0].provider.awareness.on("change", (_, origin) => origin === "timeout" && timedOut.push(origin));
+  provider.shouldConnect = false;
+  provider.ws.terminate();
+  await expectNames("u0,u1,u2");
+  assert.deepEqual(timedOut, []);
+
+  const late = await Editor.open(c, room);
+  assert.equal(late.text.toString(), "0123");
+  await until("the newcomer sees everyone", () => `${late.names}` === "u0,u1,u2");
+  for (const editor of [...editors, late]) editor.destroy();
+  await until("the room closes", async () => (await metric(a, "kinfold_yjs_rooms")) === 0);
+});
+
+test("an edit over HTTP reaches the clients, including a deletion", async () => {
+  const editor = await Editor.open(a, "http");
+  const doc = new Y.Doc();
+  const post = () => send(b, "POST", "tables/docs/items/http/operations", Y.encodeStateAsUpdate(doc));
+  doc.getText("text").insert(0, "posted");
+  await post();
+  await editor.expectText("posted");
+  doc.getText("text").delete(4, 2);
+  await post();
+  await editor.expectText("post");
+});
+
+test("edits are stored in batches, even if their client leaves at once", async () => {
+  const [socket, doc] = [await openSocket(a, "brief"), new Y.Doc()];
+  doc.on("update", (update) => socket.send(syncMessage(2, update)));
+  for (let index = 0; index < 200; index += 1) doc.getText("text").insert(index, "x");
+  socket.close();
+  await expectStored("x".repeat(200), b, "brief");
+  const { siblings } = await (await send(a, "GET", "tables/docs/items/brief?siblings=true")).json();
+  assert.ok(Number(siblings[0].dot.match(/\d+$/)) < 100, siblings[0].dot);
+});
+
+test("offline edits are stored on reconnection", async () => {
+  const [ann, bob] = [await Editor.open(a, "offline"), await Editor.open(b, "offline")];
+  ann.append("one two");
+  await bob.expectText("one two");
+  bob.provider.disconnect();
+  bob.text.delete(0, 4);
+  ann.append(" three");
+  bob.provider.connect();
+  for (const editor of [ann, bob]) await editor.expectText("two three");
+  await expectStored("two three", c, "offline");
+});
+
+test("a malformed or oversized message closes only its socket", async () => {
+  const [ann, bob] = [await Editor.open(a, "shared"), await Editor.open(b, "shared")];
+  for (const [message, code] of [
+    ["text", 1007],
+    [Uint8Array.of(9), 1007],
+    [syncMessage(2, insertion("cut off").slice(0, -4)), 1007],
+    [syncMessage(0, Uint8Array.of(200, 200, 200, 1)), 1007],
+    [Uint8Array.of(1, 5, 1, 7, 1, 1, "{".charCodeAt(0)), 1007],
+    [syncMessage(2, insertion("x".repeat(9 << 20))), 1009],
+  ]) {
+    assert.equal(await closeCodeAfter(await openSocket(a, "shared"), message), code);
+  }
+  ann.append("unharmed");
+  await bob.expectText("unharmed");
+  await expectStored("unharmed", c, "shared");
+  assert.deepEqual([...ann.closes, ...bob.closes], []);
+});
+
+test("mutated updates are rejected, or leave a document that new clients can load", async () => {
+  const random = seededRandom();
+  const doc = Object.assign(new Y.Doc(), { clientID: 5 });
+  doc.getText("text").insert(0, "a🍎b", { bold: true });
+  doc.getText("text").delete(0, 1);
+  doc.getMap("map").set("k", Y.Array.from([1, { a: "b" }, Uint8Array.of(1)]));
+  const message = syncMessage(2, Y.encodeStateAsUpdate(doc));
+  let accepted = 0;
+  for (let round = 0; round < 150; round += 1) {
+    const mutated = message.slice();
+    mutated[random(mutated.length)] = random(2) ? random(12) : random(256);
+    const socket = await openSocket(a, `fuzz-${round}`);
+    socket.send(mutated);
+    socket.send(syncMessage(0, Uint8Array.of(0)));
+    const [reply] = await Promise.race([once(socket, "message"), once(socket, "close")]);
+    socket.close();
+    if (reply === 1007) continue;
+    accepted += 1;
+    const decoder = decoding.createDecoder(reply.subarray(2));
+    const label = Buffer.from(mutated).toString("hex");
+    assert.doesNotThrow(() => Y.applyUpdate(new Y.Doc(), decoding.readVarUint8Array(decoder)), label);
+  }
+  assert.ok(accepted > 10 && accepted < 140, `${accepted} accepted`);
+});
+
+test("a client that stops reading is disconnected, and delays nobody", async () => {
+  const [writer, reader] = [await Editor.open(a, "slow"), await Editor.open(a, "slow")];
+  (await openSocket(a, "slow")).pause();
+  const { awareness } = writer.provider;
+  const slowCount = () => metric(a, 'kinfold_yjs_closed_sockets_total{cause="too_slow"}');
+  await until("the client is disconnected", async () => {
+    for (let index = 0; index < 16; index += 1) {
+      const name = `${reader.names}+`.slice(-50) + index;
+      awareness.setLocalState({ name, padding: "x".repeat(60_000) });
+      await until("the others keep up", () => `${reader.names}` === name);
+    }
+    return (await slowCount()) === 1;
+  });
+  assert.deepEqual([...writer.closes, ...reader.closes], []);
+});
+
+test("an edit that cannot be stored closes its socket, and reaches nobody", async () => {
+  await setTable(a, "small", { max_value_bytes: "100KiB" });
+  const open = (node) => Editor.open(node, "note", { table: "small" });
+  const [ann, bob] = [await open(a), await open(b)];
+  const text = "x".repeat(60_000);
+  ann.append(text);
+  await expectStored(text, a, "note", "small");
+  ann.append(text);
+  await ann.expectClose(1009, /limit/);
+  ann.destroy();
+  await bob.expectText(text);
+
+  await setTable(a, "small", { max_value_bytes: "100KiB", read_only: true });
+  bob.append("!");
+  await bob.expectClose(1008, /read.only/);
+  assert.equal((await open(c)).text.toString(), text);
+});
+
+test("deleting the item or the table closes the sockets", async () => {
+  await setTable(a, "doomed");
+  const open = (node) => Editor.open(node, "note", { table: "doomed" });
+  const editors = [await open(a), await open(b)];
+  editors[0].append("draft");
+  await expectStored("draft", c, "note", "doomed");
+  await editors[1].expectText("draft");
+  await send(c, "DELETE", "tables/doomed/items/note");
+  for (const editor of editors) await editor.expectClose(4404, /deleted/);
+  assert.equal((await request(c, "GET", "tables/doomed/items/note")).status, 404);
+
+  const fresh = await open(b);
+  assert.equal(fresh.text.toString(), "");
+  await send(c, "DELETE", "tables/doomed?confirm=doomed");
+  await fresh.expectClose(4404, /no_such_table/);
+});
+
+test("the handshake says what is wrong", async () => {
+  await send(a, "PUT", "tables/texts", { reconciler: "text" });
+  await setTable(a, "checked", { json_schema: { type: "object" } });
+  for (const [options, status, detail] of [
+    [{ table: "missing" }, 404, /table/],
+    [{ table: "texts" }, 400, /not yjs/],
+    [{ table: "checked" }, 400, /validation rules/],
+    [{ headers: { origin: "https://example.com" } }, 403, /origin/],
+  ]) {
+    const response = await openSocket(a, "room", options);
+    assert.equal(response.status, status);
+    assert.match(response.detail, detail);
+  }
+  assert.match((await (await request(a, "GET", "tables/docs/yjs/room")).json()).detail, /Upgrade/);
+});
