@@ -175,6 +175,7 @@ fn build_api(
     let NodeComponents { node, metrics, transport, .. } = components;
     let access_control = secrets.access_control(startup_state.created_by_v0_1);
     let mut jobs = maintenance::start(node, access_control.secrets.clone());
+    kinfold_dynamodb::start_jobs(node, &mut jobs);
     let connector = Box::new(replication_source::connect);
     let replicator = Replicator::new(node, access_control.secrets.clone(), connector);
     replicator.start(node, &mut jobs);

@@ -145,6 +145,19 @@ fn partiql_statements_insert_update_select_and_delete() {
 }
 
 #[test]
+fn removing_a_nested_path_needs_its_parent_only_if_the_item_exists() {
+    let table = TestTable::create("removals", json!({}));
+    table.put(key("a", 1));
+    for path in ["address.street", "visits[0]"] {
+        let update =
+            |sk| json!({"Key": key("a", sk), "UpdateExpression": format!("REMOVE {path}")});
+        table.assert_rejected("UpdateItem", update(1), "ValidationException");
+        table.call("UpdateItem", update(2));
+        assert!(table.get(key("a", 2)).is_null());
+    }
+}
+
+#[test]
 fn the_most_deeply_nested_conditions_are_evaluated() {
     let table = TestTable::create("nested", json!({}));
     table.put(key("a", 1));

@@ -6,6 +6,7 @@
 mod hot_keys;
 mod items;
 mod multi_attribute_keys;
+mod partiql;
 mod queries;
 mod rate_limits;
 mod recovery;

@@ -1,5 +1,6 @@
 //! Tests DynamoDB Streams, including the records of TTL deletions.
 
+use hyper::Method;
 use kinfold_base::clock::{Clock, SystemClock};
 use serde_json::{Value, json};
 
@@ -133,6 +134,36 @@ fn disabled_streams_stay_readable_and_end() {
     assert_eq!(table.call("ListStreams", json!({"Limit": 1}))["LastEvaluatedStreamArn"], second);
     let rest = table.call("ListStreams", json!({"ExclusiveStartStreamArn": second}));
     assert_eq!(rest["Streams"][0]["StreamArn"], first);
+}
+
+#[test]
+fn shards_split_when_the_setting_is_raised() {
+    let table = create_table_with_stream("split_stream");
+    let arn = table.describe()["LatestStreamArn"].take();
+    let describe = |params| {
+        let request = merge_objects(json!({"StreamArn": arn}), params);
+        call("DescribeStream", request)["StreamDescription"].take()
+    };
+    assert_eq!(shards(&arn).len(), 1);
+    (0..10).for_each(|n| table.put(key(&n.to_string(), n)));
+    let last_record = records(&table, "TRIM_HORIZON").pop().expect("a record");
+
+    let patch =
+        Request::new(Method::PATCH, "/v1/tables/split_stream").body(r#"{"stream_shards": 2}"#);
+    let response = SERVER.runtime.block_on(SERVER.client.send(patch)).expect("a response");
+    assert!(response.status.is_success(), "{response:?}");
+    let page = describe(json!({"Limit": 1}));
+    let (parent, id) = (&page["Shards"][0], &page["LastEvaluatedShardId"]);
+    let last_number = &last_record["dynamodb"]["SequenceNumber"];
+    assert_eq!(&parent["SequenceNumberRange"]["EndingSequenceNumber"], last_number);
+    let children = describe(json!({"ShardFilter": {"Type": "CHILD_SHARDS", "ShardId": id}}));
+    assert_eq!(children, describe(json!({"ExclusiveStartShardId": id})));
+    let children = children["Shards"].as_array().expect("shards");
+    assert_eq!(Vec::from_iter(children.iter().map(|child| &child["ParentShardId"])), [id, id]);
+    assert_eq!(describe(json!({"ExclusiveStartShardId": "z".repeat(40)}))["Shards"], json!([]));
+
+    (10..20).for_each(|n| table.put(key(&n.to_string(), n)));
+    assert_eq!(records(&table, "TRIM_HORIZON").len(), 20);
 }
 
 #[test]

@@ -219,3 +219,25 @@ fn large_table_is_estimated_from_some_of_its_partitions() {
     wait_until("the table is counted", || count() > 0);
     assert!((1..ITEMS / 30).contains(&count().abs_diff(ITEMS)), "{} items", count());
 }
+
+#[test]
+fn create_table_that_races_with_delete_table_succeeds_or_finds_the_table() {
+    let is_done = std::sync::atomic::AtomicBool::new(false);
+    let responses = std::thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                while !is_done.load(std::sync::atomic::Ordering::Relaxed) {
+                    crate::send("DeleteTable", &json!({"TableName": "raced"}), &[]);
+                }
+            });
+        }
+        let create = |_| crate::send("CreateTable", &table_definition("raced"), &[]);
+        let responses = Vec::from_iter((0..40).map(create));
+        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
+        responses
+    });
+    for (status, response) in responses {
+        let is_in_use = response["__type"].to_string().contains("ResourceInUseException");
+        assert!(status == 200 || is_in_use, "{response}");
+    }
+}

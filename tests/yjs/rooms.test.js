@@ -126,10 +126,13 @@ test("mutated updates are rejected, or leave a document that new clients can loa
   doc.getText("text").insert(0, "a🍎b", { bold: true });
   doc.getText("text").delete(0, 1);
   doc.getMap("map").set("k", Y.Array.from([1, { a: "b" }, Uint8Array.of(1)]));
-  const message = syncMessage(2, Y.encodeStateAsUpdate(doc));
+  const messages = [syncMessage(2, Y.encodeStateAsUpdate(doc))];
+  doc.on("update", (update) => messages.push(syncMessage(2, update)));
+  doc.getText("text").insert(2, "é");
+  doc.getText("text").delete(2, 1);
   let accepted = 0;
   for (let round = 0; round < 150; round += 1) {
-    const mutated = message.slice();
+    const mutated = messages[round % messages.length].slice();
     mutated[random(mutated.length)] = random(2) ? random(12) : random(256);
     const socket = await openSocket(a, `fuzz-${round}`);
     socket.send(mutated);
@@ -138,8 +141,9 @@ test("mutated updates are rejected, or leave a document that new clients can loa
     socket.close();
     if (reply === 1007) continue;
     accepted += 1;
-    const decoder = decoding.createDecoder(reply.subarray(2));
     const label = Buffer.from(mutated).toString("hex");
+    assert.ok(reply instanceof Uint8Array, `${label}: closed with ${reply}`);
+    const decoder = decoding.createDecoder(reply.subarray(2));
     assert.doesNotThrow(() => Y.applyUpdate(new Y.Doc(), decoding.readVarUint8Array(decoder)), label);
   }
   assert.ok(accepted > 10 && accepted < 140, `${accepted} accepted`);

@@ -320,6 +320,7 @@ errors! {
     duplicate_key_condition() Validation "KeyConditionExpressions must only contain one condition per key";
     key_condition_missing(name) Validation "Query condition missed key schema element: {name}";
     key_condition_unsupported() Validation "Query key condition not supported";
+    key_needs_equality(key_type, name) Validation "Query key condition not supported: the {key_type} key attribute {name} must have an equality condition";
     key_condition_type() Validation "One or more parameter values were invalid: Condition parameter type does not match schema type";
     key_in_filter(name) Validation "Filter Expression can only contain non-primary key attributes: Primary key attribute: {name}";
     no_index(name) Validation "The table does not have the specified index: {name}";
@@ -402,6 +403,7 @@ errors! {
     bad_timestamp() Validation "Invalid Timestamp: AT_TIMESTAMP needs one that is not in the future, and the other types take none";
     bad_iterator() Validation "Invalid ShardIterator";
     iterator_expired() ExpiredIterator "Iterator expired. It was created more than 15 minutes ago; get another one with GetShardIterator";
+    stream_busy() Internal "Other nodes keep changing the stream; try again";
     trimmed() TrimmedData "The operation attempted to read past the oldest stream record in a shard";
 
     // PartiQL errors.
@@ -411,6 +413,7 @@ errors! {
     where_missing_key() Validation "Where clause does not contain a mandatory equality on all key attributes";
     bad_order() Validation "ORDER BY takes the sort key, in a statement whose WHERE clause names the partition key";
     too_many_partition_keys(limit) Validation "The WHERE clause has more than {limit} partition key values; split it into several statements";
+    returning_in_transaction() Validation "RETURNING clause is not supported in ExecuteTransaction";
     bad_next_token() Validation "NextToken does not match request";
     reads_and_writes() Validation "Read and write requests together in the same call are not supported";
     exists_outside_transaction() Validation "EXISTS can only be used in ExecuteTransaction write requests.";

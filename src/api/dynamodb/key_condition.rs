@@ -4,14 +4,15 @@
 //! key attributes, from left to right and without gaps. Only the last restricted attribute can use
 //! an operator other than `=`.
 
+use std::cmp::Ordering;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
-use kinfold_attributes::Value;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::schema::{
     Index, KeyAttribute, MAX_KEY_BYTES, encode_partition_key, encode_sort_key,
 };
+use kinfold_attributes::{Attributes, Value};
 use kinfold_causality::range::SortKeyBounds;
 use kinfold_strict::derived::field::IndexedValue;
 use kinfold_strict::derived::index::IndexLookup;
@@ -91,6 +92,52 @@ impl<'v> KeyPredicate<'v> {
         }
     }
 
+    /// Returns whether a valid key value satisfies the predicate, whose operands must have its type.
+    fn matches(self, value: &Value) -> bool {
+        let [prefix, start, end] = self.sort_key_bounds();
+        let key = encode_sort_key(value);
+        key.starts_with(&prefix.unwrap_or_default())
+            && start.is_none_or(|start| start <= key)
+            && end.is_none_or(|end| key < end)
+    }
+
+    fn sort_key_bounds(self) -> [Option<Vec<u8>>; 3] {
+        self.bounds(encode_sort_key, |key| [key, vec![0]].concat())
+    }
+
+    /// Returns a predicate that holds for all values in both ranges, and for few others. Returns
+    /// `self` if either is no range, or if they are disjoint.
+    pub fn narrow(self, other: Self) -> Self {
+        let (Self::Range(lower, upper), Self::Range(other_lower, other_upper)) = (self, other)
+        else {
+            return self;
+        };
+        let tighter = |own: Bound<&'v Value>, other: Bound<&'v Value>, order| match (own, other) {
+            (Unbounded, _) => other,
+            (Included(left) | Excluded(left), Included(right) | Excluded(right))
+                if right.compare(left) == Some(order) =>
+            {
+                other
+            }
+            _ => own,
+        };
+        match (
+            tighter(lower, other_lower, Ordering::Greater),
+            tighter(upper, other_upper, Ordering::Less),
+        ) {
+            (Included(low) | Excluded(low), Included(high) | Excluded(high))
+                if low.compare(high) != Some(Ordering::Less) =>
+            {
+                if low == high {
+                    Self::Equal(low)
+                } else {
+                    self
+                }
+            }
+            (lower, upper) => Self::Range(lower, upper),
+        }
+    }
+
     /// Checks the type and length of each operand, and returns the size of the largest.
     fn validate(self, key: &KeyAttribute, is_sort_key: bool) -> Result<usize> {
         let operands = match self {
@@ -155,15 +202,34 @@ impl<'v> KeyCondition<'v> {
         let partition = take_predicates(&keys.partition, false)?;
         let mut sort = take_predicates(&keys.sort, true)?;
         let last_predicate = sort.pop().unwrap_or(KeyPredicate::Range(Unbounded, Unbounded));
-        let equal_values = |predicates: Vec<KeyPredicate<'v>>| {
-            predicates.into_iter().map(KeyPredicate::equal_value).collect::<Option<Vec<_>>>()
-        };
-        match (equal_values(partition), equal_values(sort)) {
-            (Some(partition_key), Some(leading_sort_values)) if predicates.is_empty() => {
-                Ok(KeyCondition { partition_key, leading_sort_values, last_predicate })
-            }
-            _ => Err(error::key_condition_unsupported()),
+        let equal_values =
+            |predicates: Vec<KeyPredicate<'v>>, attributes: &[KeyAttribute], key_type| {
+                let values = predicates.into_iter().zip(attributes).map(|(predicate, key)| {
+                    predicate.equal_value().ok_or_else(|| {
+                        if keys.is_multi_attribute() {
+                            error::key_needs_equality(key_type, &key.name)
+                        } else {
+                            error::key_condition_unsupported()
+                        }
+                    })
+                });
+                values.collect::<Result<Vec<_>>>()
+            };
+        let partition_key = equal_values(partition, &keys.partition, "HASH")?;
+        let leading_sort_values = equal_values(sort, &keys.sort, "RANGE")?;
+        if !predicates.is_empty() {
+            return Err(error::key_condition_unsupported());
         }
+        Ok(KeyCondition { partition_key, leading_sort_values, last_predicate })
+    }
+
+    /// Returns whether an item of the condition's partition has a matching sort key.
+    pub fn matches_sort_key(&self, item: &Attributes, keys: &IndexKeySchema) -> bool {
+        let leading = self.leading_sort_values.iter().map(|value| KeyPredicate::Equal(value));
+        let mut predicates = leading.chain([self.last_predicate]).zip(&keys.sort);
+        predicates.all(|(predicate, key)| {
+            key.value_in(item).is_some_and(|value| predicate.matches(value))
+        })
     }
 
     /// Returns the stored partition key, for a query on a table or a local index.
@@ -173,8 +239,7 @@ impl<'v> KeyCondition<'v> {
 
     /// Returns the range of stored sort keys, for a query on a table.
     pub fn sort_key_bounds(&self) -> SortKeyBounds {
-        let [prefix, start, end] =
-            self.last_predicate.bounds(encode_sort_key, |key| [key, vec![0]].concat());
+        let [prefix, start, end] = self.last_predicate.sort_key_bounds();
         SortKeyBounds { prefix: prefix.unwrap_or_default(), start, end }
     }
 

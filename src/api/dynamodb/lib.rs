@@ -88,6 +88,11 @@ pub fn handler(node: &Arc<Node>) -> Arc<dyn DynamoDbHandler> {
     })
 }
 
+/// Starts the node's background job for streams.
+pub fn start_jobs(node: &Arc<Node>, runner: &mut kinfold_jobs::Runner) {
+    runner.add(streams::job::StreamLogJob(node.clone()));
+}
+
 /// Returns the DynamoDB error message for an invalid attribute value.
 pub fn error_message(attribute_error: kinfold_attributes::AttributeError) -> String {
     error::Error::from(attribute_error).message
@@ -101,7 +106,7 @@ pub fn error_message(attribute_error: kinfold_attributes::AttributeError) -> Str
 pub fn validate_create_table(
     body: &[u8],
 ) -> Result<kinfold_attributes::schema::ItemSchema, String> {
-    let parsed =
-        params::Params::parse(body).and_then(|request| tables::create::parse_request(&request, 0));
+    let parsed = params::Params::parse(body)
+        .and_then(|request| tables::create::parse_request(&request, 0, false));
     parsed.map(|(_, schema)| schema.shape).map_err(|error| error.message)
 }

@@ -38,7 +38,7 @@ pub struct PresenceEntry {
 }
 
 /// Removes an integer that JavaScript represents exactly from the front of `input`.
-fn take_number(input: &mut Bytes) -> Option<u64> {
+pub fn take_number(input: &mut Bytes) -> Option<u64> {
     let len = 1 + input.iter().take(8).position(|byte| *byte < 0x80)?;
     let bytes = input.split_to(len);
     let number = bytes.iter().rfold(0, |number, byte| number << 7 | u64::from(byte & 0x7f));

@@ -9,11 +9,13 @@
 //! - `rooms`, `room`, `presence`: a room's clients and peers;
 //! - `storage`, `document`: the loop that stores edits, and its access to the table.
 //!
-//! Only the table's module interprets updates. `model` checks the protocol.
+//! The table's module interprets updates; `keystroke` recognizes the most frequent ones without it.
+//! `model` checks the protocol.
 
 mod document;
 mod frames;
 mod handshake;
+mod keystroke;
 mod metrics;
 #[cfg(test)]
 mod model;

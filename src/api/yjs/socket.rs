@@ -17,6 +17,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::document::EMPTY_UPDATE;
 use crate::frames::{self, ClientMessage, SyncKind};
+use crate::keystroke::is_keystroke;
 use crate::outbox::{Close, CloseCause, Outbox};
 use crate::presence::Source;
 use crate::rooms::Membership;
@@ -137,20 +138,26 @@ async fn handle_message(membership: &Membership, message: &[u8]) -> Result<(), C
         }
         Some(ClientMessage::Sync(..)) if client.grant.access == Access::Read => {}
         // The box keeps idle sockets small.
-        Some(ClientMessage::Sync(_, update)) => Box::pin(handle_update(membership, update)).await?,
+        Some(ClientMessage::Sync(kind, update)) => {
+            Box::pin(handle_update(membership, kind, update)).await?
+        }
     }
     Ok(())
 }
 
 async fn handle_update(
     Membership { room, client }: &Membership,
+    kind: SyncKind,
     update: Bytes,
 ) -> Result<(), Close> {
     let document = &room.document;
-    let normalized = document.call(SyncCall::Combine { operations: vec![update.clone()] }).await;
-    let normalized = normalized.map_err(|problem| Close::for_message(&problem))?;
-    if normalized == EMPTY_UPDATE || normalized == room.state().known_update {
-        return Ok(());
+    if kind == SyncKind::Response || !is_keystroke(&update) {
+        let normalized =
+            document.call(SyncCall::Combine { operations: vec![update.clone()] }).await;
+        let normalized = normalized.map_err(|problem| Close::for_message(&problem))?;
+        if normalized == EMPTY_UPDATE || normalized == room.state().known_update {
+            return Ok(());
+        }
     }
     let table = document.writable_table()?;
     client.grant.rate_limits.admit(&document.node, usage::for_write(update.len()))?;

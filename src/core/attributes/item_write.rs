@@ -145,6 +145,7 @@ impl ItemWrite {
         let updated_item;
         let new_item = match &self.action {
             WriteAction::Put(item) => Some(item),
+            WriteAction::Update(_, update) if old_item.is_none() && !update.creates_item() => None,
             WriteAction::Update(key, update) => {
                 updated_item = update.apply(old_item.unwrap_or(key))?;
                 self.schema.validate_index_keys(&updated_item, old_item)?;
@@ -155,7 +156,7 @@ impl ItemWrite {
                 {
                     return Err(AttributeError::GrewTooLarge);
                 }
-                (old_item.is_some() || update.creates_item()).then_some(&updated_item)
+                Some(&updated_item)
             }
             WriteAction::Delete => None,
             WriteAction::ConditionCheck | WriteAction::RecomputeExpiry => old_item,

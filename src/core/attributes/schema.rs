@@ -103,6 +103,10 @@ pub struct StreamSettings {
     /// or was disabled by kinfold 0.3, which discards the records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_us: Option<u64>,
+    /// Whether a log orders the records into shards that close. Otherwise, as up to release 0.4, each
+    /// partition is a shard.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_log: bool,
 }
 
 impl StreamSettings {

@@ -55,7 +55,7 @@ mod tests;
 mod upgrades;
 mod validation;
 
-pub use api::{STREAM_RETENTION_MS, TableApi};
+pub use api::{MAX_STREAM_SHARDS, STREAM_LOG_FORMAT_VERSION, STREAM_RETENTION_MS, TableApi};
 pub use change::{CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome};
 pub use consistency::Consistency;
 pub use digest::{Digest, DigestError};
@@ -195,6 +195,22 @@ pub struct Table {
 }
 
 impl Table {
+    /// Creates a table that is not in a catalog, and has no modules.
+    pub fn detached(name: &str, definition: TableDefinition) -> Self {
+        Table {
+            id: TableId(0),
+            name: name.into(),
+            replicas: ReplicaCounts::stable(definition.n),
+            definition,
+            module: None,
+            validator: None,
+            fallback_modules: Arc::default(),
+            operation_fallbacks: Arc::default(),
+            reconciler_deleted: false,
+            creation_versions: None,
+        }
+    }
+
     /// Returns the sibling limits for writes. If the module violates the merge laws (such as
     /// commutativity), stored siblings are replaced by their merge only if the table sets `fold_above`.
     pub fn limits(&self) -> SiblingLimits {

@@ -265,6 +265,19 @@ pub struct ChangeQuery {
     pub limit: u32,
     /// The batch ends once it reaches this size in bytes, but always includes the first change.
     pub max_bytes: u32,
+    /// The last version to return. Only a history read uses it, and release 0.4 ignores it.
+    #[serde(
+        skip_serializing_if = "format::before::<7, _>",
+        deserialize_with = "format::since::<7, _, _>"
+    )]
+    pub until: Option<Version>,
+}
+
+impl ChangeQuery {
+    /// Returns `version`, or the query's last version if that is lower.
+    pub(crate) fn limit_version(&self, version: Version) -> Version {
+        self.until.map_or(version, |until| until.min(version))
+    }
 }
 
 /// The position at which a change feed read starts.

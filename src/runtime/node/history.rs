@@ -3,6 +3,7 @@
 
 mod backup;
 mod retention;
+pub(crate) mod tail;
 
 use kinfold_cluster::catalog::Table;
 use kinfold_protocol::changes::{ChangeFeedCursor, ChangeFeedRequest};

@@ -66,6 +66,7 @@ pub use config_modules::ConfigModule;
 pub use config_tables::ConfigTables;
 pub use diagnostics::{JobSource, MissingNodes};
 pub use history::HistoryEvent;
+pub use history::tail::HistoryTail;
 pub use hot_keys::{ClusterHotKeys, HotKey, KeyAccess};
 pub use kinfold_reconcile::registry::{UploadCheck, ValidatedUpload};
 pub use lifecycle::NotReadyError;
@@ -202,6 +203,7 @@ pub struct Node {
     pending_strict_requests: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
     item_watchers: item_watch::ItemWatchers,
     feed_subscribers: change_feed::FeedSubscribers,
+    history_tails: history::tail::HistoryTails,
     complete_indexes: indexes::CompleteIndexes,
     /// Limits the node to one dry run at a time.
     dry_run_permits: Arc<tokio::sync::Semaphore>,
@@ -295,6 +297,7 @@ impl Node {
             pending_strict_requests: Mutex::default(),
             item_watchers: item_watch::ItemWatchers::default(),
             feed_subscribers: change_feed::FeedSubscribers::default(),
+            history_tails: history::tail::HistoryTails::default(),
             complete_indexes: indexes::CompleteIndexes::default(),
             dry_run_permits: Arc::new(tokio::sync::Semaphore::new(1)),
             preflight_lock: tokio::sync::Mutex::default(),
@@ -547,6 +550,7 @@ impl Node {
                     send_response(&self.pending_catalog_changes, request, outcome)
                 }
                 Effect::StrictEntriesCommitted { group, entries } => {
+                    self.history_tails.on_committed(group, &entries);
                     self.item_watchers.on_committed(&entries);
                     self.feed_subscribers.on_committed(group, &entries);
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_api::item_json;
 use kinfold_api::siblings::{format_expiry, rfc3339};
-use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::catalog::{ModuleInfo, Table, TableDefinition};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
@@ -79,21 +79,7 @@ impl ValueResolver {
         let prepared_module =
             module.map(|module| module_cache.get_or_compile(module)).transpose()?;
         let (sandbox, module) = prepared_module.unzip();
-        Ok(ValueResolver {
-            table: Table {
-                id: TableId(0),
-                name: Arc::from(name),
-                replicas: kinfold_cluster::catalog::ReplicaCounts::stable(definition.n),
-                definition,
-                module,
-                fallback_modules: Arc::default(),
-                operation_fallbacks: Arc::default(),
-                reconciler_deleted: false,
-                validator: None,
-                creation_versions: None,
-            },
-            sandbox,
-        })
+        Ok(ValueResolver { table: Table { module, ..Table::detached(name, definition) }, sandbox })
     }
 
     /// Builds the backup row for an item's sibling set.

@@ -137,10 +137,14 @@ fn invalid_queries_are_rejected() {
     };
     for (condition, length, reason) in [
         ("S3 = :v", 1, "missed key schema element: S2"),
-        ("S2 > :v", 1, "not supported"),
+        ("S2 > :v", 1, "HASH key attribute S2 must have an equality condition"),
         ("S2 BETWEEN :v AND :v", 1, "not supported"),
         ("S2 = :v AND S4 = :v", 1, "missed key schema element: S3"),
-        ("S2 = :v AND S3 > :v AND S4 = :v", 1, "not supported"),
+        (
+            "S2 = :v AND S3 > :v AND S4 = :v",
+            1,
+            "RANGE key attribute S3 must have an equality condition",
+        ),
         ("S2 = :v AND begins_with(S3, :v) AND S4 < :v", 1, "not supported"),
         ("S2 = :v AND S3 > :v AND S3 < :v", 1, "one condition per key"),
         ("S2 = :v AND S3 = :v AND S4 = :v AND N5 = :v", 1, "does not match schema type"),

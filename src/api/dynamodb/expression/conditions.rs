@@ -53,6 +53,17 @@ fn is_predicate_operator(token: &str) -> bool {
         || ["BETWEEN", "IN", "IS", "NOT"].iter().any(|word| word.eq_ignore_ascii_case(token))
 }
 
+/// Returns the conditions under which an operand is true and false.
+fn boolean_cases(operand: Operand) -> [Condition; 2] {
+    [true, false].map(|value| {
+        Condition::Compare(
+            operand.clone(),
+            Comparison::Equal,
+            Operand::Value(Value::Boolean(value)),
+        )
+    })
+}
+
 /// Counts the predicates and logical operators in a condition.
 fn count_operators(condition: &Condition) -> usize {
     match condition {
@@ -107,12 +118,27 @@ impl Parser<'_> {
                 Condition::All(Vec::new())
             }));
         }
+        if self.is_at_boolean_operand() {
+            let first = self.parse_boolean_operand()?;
+            let is_equal = self.eat("=");
+            if !is_equal && !self.eat("<>") {
+                self.expect("!=")?;
+            }
+            return self.parse_boolean_comparison(first, is_equal);
+        }
         let first = self.parse_operand()?;
         if let Some((operator, comparison)) =
             COMPARISON_OPERATORS.into_iter().find(|(operator, _)| self.eat(operator))
         {
+            let is_equality = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
+            if is_equality && self.is_at_boolean_operand() {
+                return self.parse_boolean_comparison(
+                    boolean_cases(first),
+                    comparison == Comparison::Equal,
+                );
+            }
             let second = self.parse_operand()?;
-            if !matches!(comparison, Comparison::Equal | Comparison::NotEqual) {
+            if !is_equality {
                 self.require_types(operator, [&first, &second], &ORDERED_TYPES);
             }
             return Ok(self.build_comparison(operator, first, comparison, second));
@@ -132,6 +158,38 @@ impl Parser<'_> {
             first => self.parse_between_or_in(first)?,
         };
         Ok(if is_negated { condition.negated() } else { condition })
+    }
+
+    /// Returns whether a condition in parentheses follows. PartiQL can compare its result.
+    fn is_at_boolean_operand(&self) -> bool {
+        self.is_partiql()
+            && self.peek().text == "("
+            && self.peek_parenthesized().iter().any(|token| is_predicate_operator(token.text))
+    }
+
+    /// Parses an operand, and returns the conditions under which it is true and false.
+    fn parse_boolean_operand(&mut self) -> Result<[Condition; 2]> {
+        if !self.is_at_boolean_operand() {
+            return self.parse_operand().map(boolean_cases);
+        }
+        let condition = self.parse_parenthesized(Self::parse_condition)?;
+        // Each level of nesting doubles the condition.
+        if count_operators(&condition) > MAX_OPERATORS {
+            return Err(error::too_many_operators());
+        }
+        Ok([condition.clone(), condition.negated()])
+    }
+
+    /// Parses the second operand of `=` or `<>`, and expands the comparison into its two cases.
+    fn parse_boolean_comparison(
+        &mut self,
+        first: [Condition; 2],
+        is_equal: bool,
+    ) -> Result<Condition> {
+        let cases = first.into_iter().zip(self.parse_boolean_operand()?);
+        let equality =
+            Condition::Any(cases.map(|(left, right)| Condition::All(vec![left, right])).collect());
+        Ok(if is_equal { equality } else { equality.negated() })
     }
 
     /// Parses the `BETWEEN` or `IN` clause that follows the operand `first`.

@@ -200,15 +200,20 @@ impl<'t> Parser<'t> {
         self.expect(")").map(|()| parsed)
     }
 
-    /// Returns the token that follows the parenthesized group at the current position, or the end
-    /// of input if the group is not closed.
-    pub(super) fn peek_after_parentheses(&self) -> Token<'t> {
-        let mut depth = 0;
-        let length = self.tokens.iter().skip(self.position).position(|token| {
+    /// Returns the tokens of the parenthesized group at the current position, up to the end of input
+    /// if it is not closed.
+    pub(super) fn peek_parenthesized(&self) -> &[Token<'t>] {
+        let (rest, mut depth) = (self.tokens.get(self.position..).unwrap_or_default(), 0);
+        let last = rest.iter().position(|token| {
             depth += i32::from(token.text == "(") - i32::from(token.text == ")");
             depth == 0
         });
-        self.token_at(length.map_or(usize::MAX, |length| self.position + length + 1))
+        last.map_or(rest, |last| &rest[..=last])
+    }
+
+    /// Returns the token that follows that group.
+    pub(super) fn peek_after_parentheses(&self) -> Token<'t> {
+        self.token_at(self.position + self.peek_parenthesized().len())
     }
 
     /// Parses one or more elements separated by `separator`.

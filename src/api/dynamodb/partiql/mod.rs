@@ -14,7 +14,7 @@ use kinfold_attributes::path::Path;
 use kinfold_attributes::{Attributes, json};
 use kinfold_cluster::access::Action;
 
-use self::select::{possible_values, project_selection};
+use self::select::{PageTokens, possible_values, project_selection};
 use self::statements::{Statement, StatementKind};
 use crate::context::RequestContext;
 use crate::cost::ConsumedCapacity;
@@ -79,6 +79,14 @@ impl StatementRequest {
 
     fn is_insert(&self) -> bool {
         matches!(self.statement.kind, StatementKind::Insert(_))
+    }
+
+    fn returns_item(&self) -> bool {
+        matches!(
+            self.statement.kind,
+            StatementKind::Update(_, returned) | StatementKind::Delete(returned)
+                if returned != ReturnValues::Nothing
+        )
     }
 
     /// Extracts the primary key from the `WHERE` clause. Fails unless the clause identifies exactly
@@ -231,12 +239,14 @@ pub async fn execute_statement(
         let item_json = statement_request.execute(context, &mut capacity).await?;
         return Ok(capacity.add_to_response(JsonObject::default().with_list("Items", item_json)));
     };
+    let text = request.string("Statement")?.unwrap_or_default();
+    let tokens = PageTokens::new(&text, request.values("Parameters")?);
     let scan_params = ScanParams {
         table,
         index,
         select: None,
         limit,
-        exclusive_start_key: next_token.as_deref().map(select::decode_next_token).transpose()?,
+        exclusive_start_key: next_token.map(|token| tokens.decode(&token)).transpose()?,
         filter: condition,
         read_options: ReadOptions {
             projection: paths,
@@ -244,7 +254,7 @@ pub async fn execute_statement(
         },
         capacity,
     };
-    select::select(context, scan_params, &order).await
+    select::select(context, scan_params, &order, &tokens).await
 }
 
 pub async fn batch_execute_statement(
@@ -323,6 +333,9 @@ pub async fn execute_transaction(
         .iter()
         .map(|entry| StatementRequest::from_request(entry, ParamValidator::default()));
     let requests = requests.collect::<Result<Vec<StatementRequest>>>()?;
+    if requests.iter().any(StatementRequest::returns_item) {
+        return Err(error::returning_in_transaction());
+    }
     let is_read = is_read_only(requests.iter())?;
     let mut capacity = capacity.for_transaction(!is_read);
     if is_read {

@@ -10,7 +10,7 @@ use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::path::{Path, PathSegment};
 use kinfold_attributes::{Attributes, Value, json};
 
-use crate::context::RequestContext;
+use crate::context::{RequestContext, hash_parts};
 use crate::error::{self, Result};
 use crate::key_condition::{KeyCondition, KeyPredicate};
 use crate::pages::{MAX_PAGE_BYTES, Page};
@@ -20,8 +20,13 @@ use crate::reply::JsonObject;
 /// Maximum number of partition keys that one statement queries; with more, it scans. `IN` lists on
 /// the attributes of a multi-attribute key multiply, so the statement's length is not a bound.
 const MAX_QUERIES: usize = 4_096;
+/// Maximum number of queries that the sort keys of a statement add. Planning each takes time in
+/// proportion to the statement.
+const MAX_NARROWED_QUERIES: usize = 512;
 /// Maximum length of an `IN` list on a partition key attribute. Matches the AWS limit.
 const MAX_PARTITION_KEY_VALUES: usize = 50;
+/// The first format version whose nodes accept a `NextToken` that names its statement.
+const TOKEN_SUFFIX_FORMAT_VERSION: u32 = 7;
 
 /// Applies a `SELECT` list to an item and returns its JSON. Each path becomes a top-level
 /// attribute, named after the path's last map key and any list indexes that follow it.
@@ -44,16 +49,32 @@ pub fn project_selection(paths: Option<&[Path]>, item: &Attributes) -> String {
 /// Returns the values that `attribute` can have if `condition` holds, or `None` if the condition
 /// does not limit the attribute to a finite set.
 pub fn possible_values<'c>(condition: &'c Condition, attribute: &str) -> Option<Vec<&'c Value>> {
+    possible_values_given(condition, attribute, &[])
+}
+
+/// Like [`possible_values`], for the items that satisfy the equalities in `known`.
+fn possible_values_given<'c>(
+    condition: &'c Condition,
+    attribute: &str,
+    known: &[(&str, KeyPredicate<'_>)],
+) -> Option<Vec<&'c Value>> {
+    let may_hold = |child: &&Condition| {
+        known.iter().all(|(name, predicate)| {
+            let values = possible_values(child, name).zip(predicate.equal_value());
+            values.is_none_or(|(values, value)| values.contains(&value))
+        })
+    };
     let value = |operand: &'c Operand| match operand {
         Operand::Value(value) => Some(value),
         _ => None,
     };
     match condition {
         Condition::All(children) => {
-            children.iter().find_map(|child| possible_values(child, attribute))
+            children.iter().find_map(|child| possible_values_given(child, attribute, known))
         }
         Condition::Any(children) => {
-            let children = children.iter().map(|child| possible_values(child, attribute));
+            let children = children.iter().filter(may_hold);
+            let children = children.map(|child| possible_values_given(child, attribute, known));
             Some(children.collect::<Option<Vec<_>>>()?.concat())
         }
         Condition::In(Operand::Path(path), children) if *path == Path::top_level(attribute) => {
@@ -122,6 +143,51 @@ fn plan_queries<'c>(
     Ok(Some(queries))
 }
 
+/// Splits the query of one partition key into at most `max_queries` narrower ones, in sort key order.
+/// Uses the `IN` lists, alternatives and pairs of bounds that a single key condition cannot express.
+fn narrow_query<'c>(
+    query: &KeyCondition<'c>,
+    condition: &'c Condition,
+    keys: &IndexKeySchema,
+    max_queries: usize,
+) -> Vec<KeyCondition<'c>> {
+    if max_queries == 0 {
+        return vec![query.clone()];
+    }
+    let partition = keys.partition.iter().zip(&query.partition_key);
+    let partition = partition.map(|(key, value)| (key.name.as_str(), KeyPredicate::Equal(value)));
+    let mut pending = vec![Vec::from_iter(partition)];
+    let mut queries = Vec::new();
+    while let Some(mut predicates) = pending.pop() {
+        if let Some(key) = keys.sort.get(predicates.len() - keys.partition.len()) {
+            let name = key.name.as_str();
+            if let Some(mut values) = possible_values_given(condition, name, &predicates) {
+                values.retain(|value| value.type_name() == key.type_name);
+                values.sort_by(|left, right| {
+                    right.compare(left).expect("keys of one type are ordered")
+                });
+                values.dedup();
+                if queries.len() + pending.len() + values.len() > max_queries {
+                    return vec![query.clone()];
+                }
+                let with_value =
+                    |value| [&predicates[..], &[(name, KeyPredicate::Equal(value))]].concat();
+                pending.extend(values.into_iter().map(with_value));
+                continue;
+            }
+            let parts =
+                condition.conjuncts().into_iter().filter_map(|part| KeyPredicate::parse(part).ok());
+            let on_key = parts.filter(|(other, _)| *other == name).map(|(_, predicate)| predicate);
+            predicates
+                .extend(on_key.reduce(KeyPredicate::narrow).map(|predicate| (name, predicate)));
+        }
+        // An operand that is no valid key is left to the filter.
+        let Ok(narrower) = KeyCondition::new(predicates, keys) else { return vec![query.clone()] };
+        queries.push(narrower);
+    }
+    queries
+}
+
 /// Sorts queries by the partition key attribute at `position`. The sort is stable.
 fn sort_queries(queries: &mut [KeyCondition<'_>], position: usize, is_descending: bool) {
     queries.sort_by(|left, right| {
@@ -152,10 +218,30 @@ fn is_reverse_order(
     if follows_key { Ok(is_reverse) } else { Err(error::bad_sort_key_order()) }
 }
 
-/// Decodes a `NextToken` into the exclusive start key of the next page.
-pub fn decode_next_token(token: &str) -> Result<Attributes> {
-    let key = STANDARD.decode(token).ok().and_then(|bytes| json::parse_item(&bytes).ok());
-    key.ok_or_else(error::bad_next_token)
+/// Converts between a `NextToken` and the exclusive start key of the next page.
+pub struct PageTokens {
+    /// Ends a token, and identifies its statement. The tokens of release 0.4 have no suffix.
+    suffix: String,
+}
+
+impl PageTokens {
+    pub fn new(text: &str, parameters: Vec<Value>) -> Self {
+        let parameters =
+            json::serialize_item(&[(String::new(), Value::List(parameters))].into_iter().collect());
+        let hash = hash_parts(&[text.as_bytes(), parameters.as_bytes()]);
+        PageTokens { suffix: format!(".{}", STANDARD.encode(&hash[..9])) }
+    }
+
+    fn encode(&self, context: &RequestContext<'_>, key: &Attributes) -> String {
+        let has_suffix = context.node.all_members_support(TOKEN_SUFFIX_FORMAT_VERSION);
+        STANDARD.encode(json::serialize_item(key)) + if has_suffix { &self.suffix } else { "" }
+    }
+
+    /// Fails if the token is malformed, or belongs to another statement.
+    pub fn decode(&self, token: &str) -> Result<Attributes> {
+        let bytes = STANDARD.decode(token.strip_suffix(&self.suffix).unwrap_or(token)).ok();
+        bytes.and_then(|bytes| json::parse_item(&bytes).ok()).ok_or_else(error::bad_next_token)
+    }
 }
 
 /// Reads one page of a `SELECT`. `scan_params.filter` holds the statement's `WHERE` clause.
@@ -163,6 +249,7 @@ pub async fn select(
     context: &RequestContext<'_>,
     mut scan_params: ScanParams,
     order: &[(String, bool)],
+    tokens: &PageTokens,
 ) -> Result<JsonObject> {
     let scan_target = scan_params.resolve_target(context).await?;
     let keys = scan_target.keys();
@@ -188,14 +275,26 @@ pub async fn select(
                     sort_queries(&mut queries, position, *is_descending);
                 }
             }
-            if let Some(start) = &scan_params.exclusive_start_key {
+            let max_queries = MAX_NARROWED_QUERIES / queries.len().max(1);
+            let mut start = scan_params.exclusive_start_key.clone();
+            if let Some(start) = &start {
                 let start_key: Vec<&Value> =
                     keys.partition.iter().filter_map(|key| key.value_in(start)).collect();
                 let start_index =
                     queries.iter().position(|condition| condition.partition_key == start_key);
                 queries.drain(..start_index.ok_or_else(error::bad_next_token)?);
             }
-            for selector in &queries {
+            let narrowed = queries.iter().flat_map(|query| {
+                let mut parts = narrow_query(query, filter, keys, max_queries);
+                if is_reverse {
+                    parts.reverse();
+                }
+                let Some(start) = start.take() else { return parts };
+                // A token of release 0.4 can point between the parts.
+                let position = parts.iter().position(|part| part.matches_sort_key(&start, keys));
+                position.map_or_else(|| vec![query.clone()], |position| parts.split_off(position))
+            });
+            for selector in &Vec::from_iter(narrowed) {
                 combined_page.has_more |= combined_page.bytes >= MAX_PAGE_BYTES;
                 if combined_page.has_more {
                     break;
@@ -217,10 +316,8 @@ pub async fn select(
     let items =
         scan_params.filtered_items(&combined_page).map(|item| project_selection(paths, item));
     let last_key = combined_page.last_key.as_ref().filter(|_| combined_page.has_more);
-    let reply = JsonObject::from_field(
-        "NextToken",
-        last_key.map(|key| STANDARD.encode(json::serialize_item(key))),
-    );
+    let reply =
+        JsonObject::from_field("NextToken", last_key.map(|key| tokens.encode(context, key)));
     Ok(scan_params
         .capacity
         .add_to_response(reply.with_list("Items", items).with_item("LastEvaluatedKey", last_key)))

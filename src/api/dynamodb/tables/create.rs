@@ -8,23 +8,24 @@ use std::sync::Arc;
 
 use kinfold_attributes::schema::{ItemSchema, Schema};
 use kinfold_cluster::access::Action;
-use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
+use kinfold_cluster::catalog::{CatalogChange, Table, TableDefinition};
 
 use super::describe::{key_attributes, table_description};
 use super::informational::{self, CapacitySettings, Resource};
 use super::schema_params::{self, IndexSpec};
 use super::tags;
-use crate::context::RequestContext;
+use crate::context::{DynamoTable, RequestContext};
 use crate::error::{self, Result};
 use crate::params::{ParamValidator, Params, parse_table_arn};
 use crate::reply::JsonObject;
+use crate::streams::lifecycle;
 
 /// The request parameters that define secondary indexes, each paired with whether its indexes are
 /// local.
 const INDEX_PARAMS: [(&str, bool); 2] =
     [("LocalSecondaryIndexes", true), ("GlobalSecondaryIndexes", false)];
 
-fn parse_schema(request: &Params<'_>, now_us: u64) -> Result<Schema> {
+fn parse_schema(request: &Params<'_>, now_us: u64, has_log: bool) -> Result<Schema> {
     schema_params::reject_unsupported_params(request)?;
     let mut validator = ParamValidator::default();
     validator.require(request, "AttributeDefinitions");
@@ -59,7 +60,7 @@ fn parse_schema(request: &Params<'_>, now_us: u64) -> Result<Schema> {
         throughput,
         is_protected: request.get("DeletionProtectionEnabled")?.unwrap_or(false),
         tags: BTreeMap::new(),
-        stream: stream.map(|view| schema_params::new_stream(view, now_us, false)),
+        stream: stream.map(|view| schema_params::new_stream(view, now_us, false, has_log)),
         closed_streams: Vec::new(),
         expiry_changed_us: 0,
         shown: BTreeMap::new(),
@@ -86,21 +87,23 @@ fn parse_schema(request: &Params<'_>, now_us: u64) -> Result<Schema> {
     Ok(schema)
 }
 
-/// Returns the name and the schema of the table that a request creates.
-pub fn parse_request(request: &Params<'_>, now_us: u64) -> Result<(String, Schema)> {
+/// Returns the name and the schema of the table that a request creates. `has_log` applies to its
+/// stream.
+pub fn parse_request(request: &Params<'_>, now_us: u64, has_log: bool) -> Result<(String, Schema)> {
     let name = request.string("TableName")?.ok_or_else(|| error::required("TableName"))?;
     let name = parse_table_arn(&name).unwrap_or(&name);
     let mut validator = ParamValidator::default();
     validator.check_name("tableName", name);
     validator.finish()?;
-    Ok((name.to_owned(), parse_schema(request, now_us)?))
+    Ok((name.to_owned(), parse_schema(request, now_us, has_log)?))
 }
 
 pub async fn create_table(
     context: &RequestContext<'_>,
     request: &Params<'_>,
 ) -> Result<JsonObject> {
-    let (name, schema) = parse_request(request, context.node.cluster_time_us())?;
+    let has_log = lifecycle::supports_logs(context.node);
+    let (name, schema) = parse_request(request, context.node.cluster_time_us(), has_log)?;
     let (name, schema) = (name.as_str(), Arc::new(schema));
     context.authorize_table(Action::Define, name)?;
     // The table name counts as available if no table has the name, or if this same request created
@@ -118,14 +121,14 @@ pub async fn create_table(
         _ => Ok(()),
     };
     check_name_available()?;
-    let change = CatalogChange::SetTable {
-        name: name.into(),
-        definition: TableDefinition::default().with_schema(schema.clone()),
-        base: None,
-    };
+    let definition = TableDefinition::default().with_schema(schema.clone());
+    let change =
+        CatalogChange::SetTable { name: name.into(), definition: definition.clone(), base: None };
     let publish_result = context.publish(change).await;
     check_name_available().and(publish_result)?;
-    let table = context.find_table(name).ok_or_else(|| error::table_not_found(name))?;
+    // Another client may already have deleted the table.
+    let deleted = || DynamoTable { table: Arc::new(Table::detached(name, definition)), schema };
+    let table = context.find_table(name).unwrap_or_else(deleted);
     let description = table_description(context, &table, "CREATING", &|_| "CREATING");
     Ok(JsonObject::default().with_object("TableDescription", description))
 }

@@ -124,16 +124,20 @@ fn check_indexes_provisioned(old: &Schema, new: &Schema) -> Result<()> {
 fn update_stream(
     schema: &mut Schema,
     table: &DynamoTable,
-    view: Option<&str>,
-    now_us: u64,
+    (view, now_us): (Option<&str>, u64),
+    has_log: bool,
 ) -> Result<()> {
     match (schema.stream.as_mut().filter(|stream| stream.is_on), view) {
         (Some(_), Some(_)) => return Err(error::stream_unchanged("an enabled")),
         (None, None) => return Err(error::stream_unchanged("no")),
         (Some(stream), None) => (stream.is_on, stream.ended_us) = (false, Some(now_us)),
         (None, Some(view)) => {
-            let stream =
-                schema_params::new_stream(view, now_us, table.definition.history.is_some());
+            let stream = schema_params::new_stream(
+                view,
+                now_us,
+                table.definition.history.is_some(),
+                has_log,
+            );
             lifecycle::replace_stream(schema, stream);
         }
     }
@@ -203,7 +207,8 @@ pub async fn update_table(
             _ => {}
         }
         schema.is_protected = is_protected.unwrap_or(schema.is_protected);
-        stream_change.map_or(Ok(()), |(view, at_us)| update_stream(schema, table, view, at_us))?;
+        let has_log = lifecycle::supports_logs(context.node);
+        stream_change.map_or(Ok(()), |change| update_stream(schema, table, change, has_log))?;
         changes.into_iter().try_for_each(|change| change.apply(schema, &definitions))?;
         check_indexes_provisioned(&table.schema, schema)?;
         informational::record_capacity_changes(&table.schema, schema, now_us);

@@ -18,6 +18,7 @@ use crate::format::release_name;
 
 /// A catalog change requested by an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(clippy::large_enum_variant, reason = "changes are rare, and are not collected")]
 pub enum CatalogChange {
     /// Creates or updates a table.
     SetTable {
@@ -175,10 +176,10 @@ impl CatalogChange {
         match self {
             CatalogChange::SetTable { definition, .. } => {
                 let (setting, min_version) = definition.required_format()?;
-                let feature = definition
-                    .gated_json_schema_feature()
-                    .or_else(|| definition.gated_schema_feature());
-                feature
+                [definition.gated_json_schema_feature(), definition.gated_schema_feature()]
+                    .into_iter()
+                    .flatten()
+                    .max_by_key(|(_, version)| *version)
                     .filter(|(_, version)| *version > min_version)
                     .or_else(|| Some((format!("the setting {setting:?}").into(), min_version)))
             }

@@ -120,6 +120,8 @@ impl TableDefinition {
                 validator: self.validator,
                 read_only: self.read_only,
                 standby: self.standby,
+                stream_shards: self.stream_shards,
+                stream_rollover: self.stream_rollover,
                 ..TableDefinition::default()
             },
         }

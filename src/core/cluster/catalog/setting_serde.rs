@@ -215,6 +215,20 @@ pub(super) mod history {
     }
 }
 
+/// Serde adapter for the lifetime of a stream's shards: a string with a unit, held as milliseconds.
+pub(super) mod stream_rollover {
+    pub use super::duration::serialize;
+    use super::*;
+    use crate::catalog::STREAM_RETENTION_MS;
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
+        let advice = "a shard stays open from 1s to 1d, like \"4h\"";
+        duration::deserialize_in_range(deserializer, &(1_000..=STREAM_RETENTION_MS), advice)
+    }
+}
+
 /// Serde adapter for a module digest as a string.
 pub(super) mod digest {
     use super::*;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use kinfold_attributes::schema::Schema;
 use serde::{Deserialize, Serialize};
 
+use super::api::{MAX_STREAM_SHARDS, STREAM_LOG_FORMAT_VERSION};
 use super::consistency::{self, Consistency};
 use super::validation::VALIDATION_FORMAT_VERSION;
 use super::{Digest, Indexes, JsonSchema, QuorumSize, TableApi, setting_serde, table_spec};
@@ -118,6 +119,12 @@ pub struct TableDefinition {
     /// Name of the replication that fills this strict table from another cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub standby: Option<Arc<str>>,
+    /// The minimum number of open shards of a DynamoDB stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream_shards: Option<u32>,
+    /// How long a shard of a DynamoDB stream stays open, in milliseconds.
+    #[serde(with = "setting_serde::stream_rollover", skip_serializing_if = "Option::is_none")]
+    pub stream_rollover: Option<u64>,
     /// A placeholder setting that simulates the next release in tests.
     #[cfg(feature = "next-release")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -154,6 +161,8 @@ impl Default for TableDefinition {
             validator: None,
             read_only: false,
             standby: None,
+            stream_shards: None,
+            stream_rollover: None,
             #[cfg(feature = "next-release")]
             next_release: None,
         }
@@ -379,6 +388,19 @@ pub const SETTINGS: &[SettingInfo] = &[
         min_version: 6,
         kind: SettingType::Text,
         help: "Name of the replication that keeps this table as a standby; set automatically",
+    },
+    SettingInfo {
+        name: "stream_shards",
+        min_version: STREAM_LOG_FORMAT_VERSION,
+        kind: SettingType::Number { max: MAX_STREAM_SHARDS as u64 },
+        help: "Open shards of a DynamoDB stream, rounded up to a power of two; defaults to 1. A \
+             stream's shards split, but never merge",
+    },
+    SettingInfo {
+        name: "stream_rollover",
+        min_version: STREAM_LOG_FORMAT_VERSION,
+        kind: SettingType::Duration("1s", "1d"),
+        help: "How long a shard of a DynamoDB stream stays open; defaults to 4h",
     },
     #[cfg(feature = "next-release")]
     SettingInfo {

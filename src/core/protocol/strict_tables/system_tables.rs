@@ -21,17 +21,20 @@ pub enum SystemTable {
     /// The position of each unfinished job, by `job/table`. Losing one only repeats work. It shares
     /// the id of `Migrations`, because 0.4 leaders accept no writes to a new system table.
     JobPositions,
+    /// The logs of DynamoDB streams. Requires format version 7 on all nodes.
+    StreamLogs,
 }
 
 impl SystemTable {
     /// All system tables. Raft leaders accept no writes to one that is missing here.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::TableNames,
         Self::TransactionTokens,
         Self::TtlBackfills,
         Self::Migrations,
         Self::Replications,
         Self::JobPositions,
+        Self::StreamLogs,
     ];
 
     /// Returns the name and the generation. No user table can have one of these names.
@@ -42,6 +45,7 @@ impl SystemTable {
             SystemTable::TtlBackfills => ("", 3),
             SystemTable::Migrations | SystemTable::JobPositions => ("/migrations", 1),
             SystemTable::Replications => ("/replications", 1),
+            SystemTable::StreamLogs => ("/streams", 1),
         }
     }
 

@@ -58,7 +58,8 @@ impl<'g> PageBuilder<'g> {
         // Double the share after an empty round, to get past a run of skipped changes.
         let limit =
             (capacity.div_ceil(self.groups.len()) << self.empty_rounds).min(capacity) as u32;
-        let query = |start| ChangeQuery { start, limit, max_bytes: MAX_GROUP_RESPONSE_BYTES };
+        let query =
+            |start| ChangeQuery { start, limit, max_bytes: MAX_GROUP_RESPONSE_BYTES, until: None };
         Some(self.groups.iter().map(|group| (group.partition, query(group.position))).collect())
     }
 

@@ -29,8 +29,12 @@ const MAX_INTENT_POLLS: usize = 100;
 const INTENT_POLL_DELAYS: Backoff = Backoff::from_millis(25, 100);
 
 fn history_request(prefix: KeyPrefix, start: ChangeQueryStart) -> RequestKind {
-    let feed_request =
-        ChangeQuery { start, limit: SCAN_PAGE_SIZE as u32, max_bytes: MAX_GROUP_RESPONSE_BYTES };
+    let feed_request = ChangeQuery {
+        start,
+        limit: SCAN_PAGE_SIZE as u32,
+        max_bytes: MAX_GROUP_RESPONSE_BYTES,
+        until: None,
+    };
     RequestKind::ReadHistory(prefix, feed_request)
 }
 

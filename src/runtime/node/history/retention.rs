@@ -77,7 +77,12 @@ impl StrictClient<'_> {
         let states = self.history_trim_states(table, &groups).await?;
         let mut oldest_record_us = u64::MAX;
         if states.iter().any(|state| state.has_untracked_past) {
-            let query = ChangeQuery { start: ChangeQueryStart::Oldest, limit: 1, max_bytes: 1 };
+            let query = ChangeQuery {
+                start: ChangeQueryStart::Oldest,
+                limit: 1,
+                max_bytes: 1,
+                until: None,
+            };
             let kind = RequestKind::ReadHistory(history.key_prefix, query);
             let first_time_us = |response| match response {
                 Response::Changes(batch) => {

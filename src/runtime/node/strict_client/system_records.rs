@@ -15,6 +15,7 @@ pub struct SystemRecord<'a> {
     client: StrictClient<'a>,
     table: SystemTable,
     timeout_ms: u64,
+    expiry: ExpiryPolicy,
     pub partition: Partition,
     pub key: ItemKey,
 }
@@ -23,7 +24,8 @@ impl<'a> StrictClient<'a> {
     /// Locates a record, which need not exist. `key` must not be empty.
     pub fn record(self, table: SystemTable, key: impl AsRef<[u8]>) -> SystemRecord<'a> {
         let (partition, key) = table.locate(key.as_ref(), |name, key| self.0.partition(name, key));
-        SystemRecord { client: self, table, timeout_ms: BACKGROUND_TIMEOUT_MS, partition, key }
+        let (timeout_ms, expiry) = (BACKGROUND_TIMEOUT_MS, ExpiryPolicy::Never);
+        SystemRecord { client: self, table, timeout_ms, expiry, partition, key }
     }
 }
 
@@ -31,6 +33,11 @@ impl SystemRecord<'_> {
     /// Sets the timeout of each request.
     pub fn with_timeout_ms(self, timeout_ms: u64) -> Self {
         SystemRecord { timeout_ms, ..self }
+    }
+
+    /// Makes the record expire this long after each write.
+    pub fn with_ttl_us(self, ttl_us: u64) -> Self {
+        SystemRecord { expiry: ExpiryPolicy::After(ttl_us), ..self }
     }
 
     /// Builds a request for the record, to send in a batch.
@@ -72,7 +79,7 @@ impl SystemRecord<'_> {
 
     fn put_request(&self, value: Bytes, condition: Condition) -> RequestKind {
         let content_type = self.table.content_type().into();
-        RequestKind::Put { value, content_type, expiry: ExpiryPolicy::Never, condition }
+        RequestKind::Put { value, content_type, expiry: self.expiry, condition }
     }
 
     async fn write(&self, kind: RequestKind) -> Result<Option<Version>, Rejection> {

@@ -103,7 +103,8 @@ async fn history_pages(
     starts: Vec<(Partition, ChangeQueryStart)>,
 ) -> Result<Vec<ChangeBatch>, Rejection> {
     let requests = starts.into_iter().map(|(group, start)| {
-        let query = ChangeQuery { start, limit: MAX_PAGE_ROWS, max_bytes: MAX_PAGE_BYTES };
+        let query =
+            ChangeQuery { start, limit: MAX_PAGE_ROWS, max_bytes: MAX_PAGE_BYTES, until: None };
         table_request(table, group, RequestKind::ReadHistory(prefix, query))
     });
     let page = |response| match response {

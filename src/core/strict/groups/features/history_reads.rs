@@ -40,7 +40,7 @@ pub(crate) fn start(proposer: Proposer<'_>, ctx: &mut GroupContext, pending: Pen
             let response = Response::Changes(ChangeBatch::empty_at(current_version));
             core.respond_when_confirmed(ctx, pending.sender, core.last_proposed_index, response);
         }
-        ChangeQueryStart::After(cursor) if cursor >= current_version => {
+        ChangeQueryStart::After(cursor) if cursor >= query.limit_version(current_version) => {
             ctx.respond(pending.sender, Response::Changes(ChangeBatch::empty_at(cursor)));
         }
         ChangeQueryStart::After(_) | ChangeQueryStart::Oldest => {
@@ -78,7 +78,11 @@ pub(crate) fn on_store_reply(
     if Version(0) < cursor && cursor < last_trimmed {
         return reject(ctx, &pending, Rejection::CursorExpired);
     }
-    let scan = scan_records(table, prefix, cursor, (query.limit, query.max_bytes));
+    let mut scan = scan_records(table, prefix, cursor, (query.limit, query.max_bytes));
+    if let Some(Version(until)) = query.until {
+        let end = prefix.history_key(table, Version(until.saturating_add(1)));
+        scan.range = scan.range.advance_past(&end, true);
+    }
     let Some(page) = page else {
         let read = StrictStoreRequest::Scan { group: core.id, scan };
         trimmer.on_row_read(&mut proposer, ctx, &state_key, state_row.as_ref());
@@ -96,10 +100,10 @@ pub(crate) fn on_store_reply(
     let batch = ChangeBatch {
         changes: items.into_iter().map(to_change).collect(),
         is_caught_up: resume_after.is_none(),
-        cursor: match resume_after {
+        cursor: query.limit_version(match resume_after {
             Some(key) => row_version(&key).max(last_trimmed),
             None => core.overlay.version(core.commit_index),
-        },
+        }),
     };
     ctx.respond(pending.sender, Response::Changes(batch));
 }

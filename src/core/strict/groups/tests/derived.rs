@@ -134,7 +134,7 @@ fn replay_history(
 ) -> Result<BTreeMap<ItemKey, Item>, String> {
     let (mut items, mut start) = (BTreeMap::new(), ChangeQueryStart::Oldest);
     loop {
-        let query = ChangeQuery { start, limit: 7, max_bytes: 10_000 };
+        let query = ChangeQuery { start, limit: 7, max_bytes: 10_000, until: None };
         let page = match call_partition(
             cluster,
             partition,

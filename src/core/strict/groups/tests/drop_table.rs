@@ -49,6 +49,7 @@ fn populated_cluster() -> TestCluster {
         start: ChangeQueryStart::Now,
         limit: 1,
         max_bytes: 1,
+        until: None,
     });
     assert!(matches!(call_for_item(&mut cluster, 0, (1, 0), &read_changes), Response::Changes(_)));
     for number in 0..ITEM_COUNT {

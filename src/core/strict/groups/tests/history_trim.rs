@@ -60,6 +60,7 @@ impl History {
             start: ChangeQueryStart::After(cursor),
             limit: 1_000,
             max_bytes: 1 << 20,
+            until: None,
         };
         match call_partition(&mut self.0, GROUP, RequestKind::ReadHistory(HISTORY_PREFIX, query)) {
             Response::Changes(batch) => Some(batch.changes.iter().map(|row| row.version).collect()),

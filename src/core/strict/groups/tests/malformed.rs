@@ -152,7 +152,8 @@ fn random_part(rng: &mut Rng, item: u32, is_read: bool) -> TransactionPart {
 fn random_request(rng: &mut Rng) -> Request {
     let (item, is_read) = (rng.below(4) as u32, rng.chance(200));
     let first_part = random_part(rng, item, is_read);
-    let query = ChangeQuery { start: ChangeQueryStart::Oldest, limit: 3, max_bytes: 1_000 };
+    let query =
+        ChangeQuery { start: ChangeQueryStart::Oldest, limit: 3, max_bytes: 1_000, until: None };
     let (mut key, partition) = (first_part.key.clone(), first_part.partition);
     let kind = match rng.below(20) {
         0 => RequestKind::GetStale,

@@ -175,6 +175,7 @@ impl ChangeFeedReader {
                     .map_or(ChangeQueryStart::Now, |cursor| ChangeQueryStart::After(*cursor)),
                 limit: 2,
                 max_bytes: 1_000,
+                until: None,
             });
             let request =
                 send(cluster, partition, &key(0), query, (StrictRequestId([0; 16]), true));

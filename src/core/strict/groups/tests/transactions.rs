@@ -383,7 +383,7 @@ impl Bank {
     fn read_history(&mut self, partition: Partition) -> Vec<(u64, HistoryRecord)> {
         let (mut records, mut start) = (Vec::new(), ChangeQueryStart::Oldest);
         loop {
-            let feed_request = ChangeQuery { start, limit: 100, max_bytes: 100_000 };
+            let feed_request = ChangeQuery { start, limit: 100, max_bytes: 100_000, until: None };
             let kind = RequestKind::ReadHistory(HISTORY_PREFIX, feed_request);
             let pending_request = self.new_request(
                 BankOperation::ReadAccounts(Vec::new()),

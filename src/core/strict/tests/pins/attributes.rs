@@ -135,6 +135,7 @@ pub(super) fn schema() -> Schema {
             is_on: true,
             is_late: false,
             ended_us: None,
+            has_log: false,
         }),
         closed_streams: Vec::new(),
         expiry_changed_us: 5,

@@ -8,7 +8,9 @@ use serde::de::DeserializeOwned;
 
 use super::{encode, item, key, page};
 use crate::derived::history::{HistoryRecord, RecordTrailer};
-use crate::request::{ChangedItem, ItemAfterChange, StrictRequestId, Version};
+use crate::request::{
+    ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, StrictRequestId, Version,
+};
 use crate::standby::batch::{GroupBatch, ItemChange, Origin, decode_changes, encode_changes};
 use crate::storage::ChangeRecord;
 
@@ -30,6 +32,12 @@ fn source_version_follows_a_deletion() {
     };
     assert_appends(&change, &[1, 3]);
     assert_appends(&ChangeRecord { source_version, ..page().change_records.remove(0) }, &[1, 3]);
+}
+
+#[test]
+fn last_version_follows_a_change_query() {
+    let (start, until) = (ChangeQueryStart::Oldest, Some(Version(9)));
+    assert_appends(&ChangeQuery { start, limit: 1, max_bytes: 2, until }, &[1, 9]);
 }
 
 #[test]

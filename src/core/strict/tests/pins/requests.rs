@@ -65,8 +65,12 @@ fn transaction_steps() -> Vec<TransactionStep> {
 }
 
 fn request_kinds() -> Vec<RequestKind> {
-    let query =
-        || ChangeQuery { start: ChangeQueryStart::After(Version(9)), limit: 10, max_bytes: 1_000 };
+    let query = || ChangeQuery {
+        start: ChangeQueryStart::After(Version(9)),
+        limit: 10,
+        max_bytes: 1_000,
+        until: None,
+    };
     let scan = |reverse| RangeScan {
         range: KeyRange::for_table(TABLE),
         reverse,

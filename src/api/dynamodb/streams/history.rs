@@ -1,38 +1,42 @@
-//! Reads one shard: the part of a partition's history between the start and the end of a stream.
+//! Reads the part of a partition's history between the start and the end of a stream.
 
-use kinfold_attributes::schema::StreamSettings;
 use kinfold_causality::id::Partition;
-use kinfold_node::Node;
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, Rejection, RequestKind, Response,
     Version,
 };
 
-use crate::context::{DynamoTable, response_error};
+use super::Stream;
+use crate::context::response_error;
 use crate::error::{self, Result};
 
-const MAX_PAGE_BYTES: u32 = 1 << 20;
+/// The size of a `GetRecords` response in DynamoDB.
+pub const MAX_PAGE_BYTES: u32 = 1 << 20;
 /// How often a read skips trimmed rows that were not stream records. Another attempt is needed only
 /// if the history is trimmed again between two requests.
 const MAX_READ_ATTEMPTS: usize = 8;
 
-/// One shard of a stream.
-pub(super) struct Shard<'a> {
-    pub node: &'a Node,
-    pub table: DynamoTable,
-    pub stream: StreamSettings,
+/// The history of one partition.
+#[derive(Clone, Copy)]
+pub struct PartitionHistory<'a> {
+    pub stream: &'a Stream<'a>,
     pub partition: u32,
 }
 
-impl Shard<'_> {
+/// Returns a query for up to `limit` rows.
+pub fn query(start: ChangeQueryStart, limit: u32) -> ChangeQuery {
+    ChangeQuery { start, limit, max_bytes: MAX_PAGE_BYTES, until: None }
+}
+
+impl PartitionHistory<'_> {
     /// Returns the time before which history rows do not belong to the stream.
     fn start_us(&self) -> u64 {
-        if self.stream.is_late { self.stream.begun_us } else { 0 }
+        if self.stream.settings.is_late { self.stream.settings.begun_us } else { 0 }
     }
 
     fn is_after_end(&self, row: &ChangedItem) -> bool {
-        self.stream.ended_us.is_some_and(|ended_us| row.changed_at_us > ended_us)
+        self.stream.settings.ended_us.is_some_and(|ended_us| row.changed_at_us > ended_us)
     }
 
     /// Returns true if the row was written while the stream was enabled.
@@ -40,35 +44,41 @@ impl Shard<'_> {
         row.changed_at_us >= self.start_us() && !self.is_after_end(row)
     }
 
-    /// Returns true if the shard is closed and has no records after this page.
+    /// Returns true if the stream is disabled and has no records after this page.
     pub fn ends_with(&self, page: &ChangeBatch) -> bool {
-        !self.stream.is_on
+        !self.stream.settings.is_on
             && (page.is_caught_up || page.changes.last().is_some_and(|row| self.is_after_end(row)))
     }
 
-    /// Reads history rows. Returns `None` if a row after `start` was trimmed.
-    async fn try_read(&self, start: ChangeQueryStart, limit: u32) -> Result<Option<ChangeBatch>> {
-        let history = derivations::history_definition(&self.table).ok_or_else(error::trimmed)?;
-        let query = ChangeQuery { start, limit, max_bytes: MAX_PAGE_BYTES };
+    /// Reads history rows. Returns `None` if a row after the start was trimmed.
+    async fn try_read(&self, query: ChangeQuery) -> Result<Option<ChangeBatch>> {
+        let history =
+            derivations::history_definition(&self.stream.table).ok_or_else(error::trimmed)?;
         let kind = RequestKind::ReadHistory(history.key_prefix, query);
-        match self.node.execute_strict(self.table.partition_request(self.partition, kind)).await {
+        match self
+            .stream
+            .node
+            .execute_strict(self.stream.table.partition_request(self.partition, kind))
+            .await
+        {
             Response::Changes(page) => Ok(Some(page)),
             Response::Rejected(Rejection::CursorExpired) => Ok(None),
             other => Err(response_error(other)),
         }
     }
 
-    /// Reads history rows. Fails if a stream record after `start` was trimmed.
-    pub async fn read(&self, mut start: ChangeQueryStart, limit: u32) -> Result<ChangeBatch> {
+    /// Reads history rows. Fails if a stream record after the start was trimmed.
+    pub async fn read(&self, mut query: ChangeQuery) -> Result<ChangeBatch> {
         for _ in 0..MAX_READ_ATTEMPTS {
-            if let Some(page) = self.try_read(start, limit).await? {
+            if let Some(page) = self.try_read(query).await? {
                 return Ok(page);
             }
-            let ChangeQueryStart::After(cursor) = start else { break };
+            let ChangeQueryStart::After(cursor) = query.start else { break };
             let states = self
+                .stream
                 .node
                 .strict()
-                .history_trim_states(&self.table, &[Partition(self.partition)])
+                .history_trim_states(&self.stream.table, &[Partition(self.partition)])
                 .await;
             let state = states.map_err(error::internal)?[0];
             let has_lost_records =
@@ -76,24 +86,28 @@ impl Shard<'_> {
             if has_lost_records || state.last_trimmed <= cursor {
                 break;
             }
-            start = ChangeQueryStart::After(state.last_trimmed);
+            query.start = ChangeQueryStart::After(state.last_trimmed);
         }
         Err(error::trimmed())
     }
 
     /// Returns the position after the newest row.
     pub async fn latest(&self) -> Result<Version> {
-        Ok(self.read(ChangeQueryStart::Now, 1).await?.cursor)
+        Ok(self.read(query(ChangeQueryStart::Now, 1)).await?.cursor)
     }
 
     /// Fails if a stream record after `position` was trimmed. `written_us` is the time of the
     /// record at that position.
     pub async fn check_retained(&self, position: Version, written_us: u64) -> Result<()> {
-        let expires_at_us = written_us + self.table.definition.history.unwrap_or_default() * 1_000;
-        self.read(ChangeQueryStart::After(position), 1).await?;
+        let expires_at_us =
+            written_us + self.stream.table.definition.history.unwrap_or_default() * 1_000;
+        self.read(query(ChangeQueryStart::After(position), 1)).await?;
         let groups = [Partition(self.partition)];
-        let may_have_gap =
-            self.node.strict().may_have_untracked_gap(&self.table, &groups, expires_at_us);
+        let may_have_gap = self.stream.node.strict().may_have_untracked_gap(
+            &self.stream.table,
+            &groups,
+            expires_at_us,
+        );
         if may_have_gap.await.map_err(error::internal)? { Err(error::trimmed()) } else { Ok(()) }
     }
 
@@ -101,7 +115,7 @@ impl Shard<'_> {
     /// `time_us`. Uses a binary search, because the history may be weeks older than the stream.
     pub async fn seek(&self, time_us: u64) -> Result<Version> {
         let time_us = time_us.max(self.start_us());
-        let oldest = self.read(ChangeQueryStart::Oldest, 1).await?;
+        let oldest = self.read(query(ChangeQueryStart::Oldest, 1)).await?;
         if let Some(row) = oldest.changes.first().filter(|row| row.changed_at_us >= time_us) {
             return Ok(Version(row.version.0.saturating_sub(1)));
         }
@@ -111,7 +125,7 @@ impl Shard<'_> {
         let (mut low, mut high) = (oldest.cursor.0, self.latest().await?.0);
         while low < high {
             let middle = low.midpoint(high);
-            let page = self.try_read(ChangeQueryStart::After(Version(middle)), 1).await?;
+            let page = self.try_read(query(ChangeQueryStart::After(Version(middle)), 1)).await?;
             match page.as_ref().map(|page| page.changes.first()) {
                 None => low = middle + 1,
                 Some(Some(row)) if row.changed_at_us < time_us => low = row.version.0,

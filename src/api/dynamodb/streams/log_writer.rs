@@ -1,0 +1,239 @@
+//! Stores a stream's [log](super::log), and extends it.
+//!
+//! There is no leader. Any node appends the history rows that its replicas have committed, and a reader
+//! at the end of the log does so first.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kinfold_causality::id::Partition;
+use kinfold_cluster::catalog::STREAM_RETENTION_MS;
+use kinfold_node::HistoryTail;
+use kinfold_node::strict_client::{SystemRecord, SystemTable};
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, Version};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::Stream;
+use super::history::{PartitionHistory, query};
+use super::log::{Head, ShardPolicy, Span};
+use super::log_shards;
+use crate::error::{self, ErrorKind, Result};
+
+/// Number of spans in a page. Each append rewrites up to this many.
+const PAGE_LEN: u64 = 128;
+/// How long a shard stays open by default, as in DynamoDB.
+const DEFAULT_ROLLOVER_MS: u64 = 4 * 3_600_000;
+/// How long a page outlives its shard, to allow for a late rollover.
+const PAGE_GRACE_MS: u64 = 3_600_000;
+/// The TTL of a head, which outlasts the longest history. It removes the head of a deleted stream.
+const HEAD_TTL_US: u64 = 40 * 86_400 * 1_000_000;
+/// Maximum number of Raft groups that are read at once. Each can return a large row.
+pub const MAX_CONCURRENT_READS: usize = 32;
+/// How often a writer retries after another one has replaced the head.
+const MAX_ATTEMPTS: usize = 16;
+
+/// A committed head.
+pub struct StoredHead {
+    pub head: Head,
+    version: Version,
+}
+
+/// The log of one stream.
+pub struct Log<'a> {
+    pub stream: &'a Stream<'a>,
+    /// The rows that this node knows to be missing from the log.
+    pub tail: Arc<HistoryTail>,
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    postcard::from_bytes(bytes)
+        .map_err(|_| error::internal("the log of the stream cannot be decoded"))
+}
+
+fn encode(value: &impl Serialize) -> bytes::Bytes {
+    postcard::to_stdvec(value).expect("a log encodes into memory").into()
+}
+
+impl<'a> Log<'a> {
+    pub fn new(stream: &'a Stream<'a>) -> Result<Self> {
+        let prefix =
+            derivations::history_definition(&stream.table).ok_or_else(error::trimmed)?.key_prefix;
+        Ok(Log {
+            stream,
+            tail: stream.node.history_tail(stream.table.id, prefix, stream.settings.begun_us),
+        })
+    }
+
+    pub fn policy(&self) -> ShardPolicy {
+        let definition = &self.stream.table.definition;
+        let max_shards = 1 << self.stream.node.partition_count().max(1).ilog2();
+        ShardPolicy {
+            shard_count: definition.stream_shards.unwrap_or(1).next_power_of_two().min(max_shards),
+            rollover_ms: definition.stream_rollover.unwrap_or(DEFAULT_ROLLOVER_MS),
+            retention_ms: definition.history.unwrap_or(STREAM_RETENTION_MS),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.stream.node.cluster_time_us() / 1_000
+    }
+
+    /// Returns the record of a page, or of the head.
+    fn record(&self, page: Option<u64>) -> SystemRecord<'_> {
+        let Stream { node, table, settings } = self.stream;
+        let name = page.map_or_else(|| "head".to_owned(), |page| page.to_string());
+        let key = format!("{:016x}/{}/{name}", table.id.0, settings.begun_us);
+        let ShardPolicy { rollover_ms, retention_ms, .. } = self.policy();
+        let ttl_us =
+            page.map_or(HEAD_TTL_US, |_| (retention_ms + rollover_ms + PAGE_GRACE_MS) * 1_000);
+        node.strict().record(SystemTable::StreamLogs, key).with_ttl_us(ttl_us)
+    }
+
+    /// Reads a page. Returns `None` if it has expired.
+    pub async fn read_page(&self, page: u64) -> Result<Option<Vec<Span>>> {
+        self.record(Some(page)).get().await?.map(|item| decode(&item.value)).transpose()
+    }
+
+    /// Reads the head. Creates it if the stream is new.
+    pub async fn read_head(&self) -> Result<StoredHead> {
+        for _ in 0..MAX_ATTEMPTS {
+            if let Some(item) = self.record(None).get().await? {
+                return Ok(self.on_committed(decode(&item.value)?, item.version));
+            }
+            let head = Head::new(PAGE_LEN, self.policy().shard_count, self.now_ms());
+            if let Some(stored) = self.commit(None, head).await? {
+                return Ok(stored);
+            }
+        }
+        Err(error::stream_busy())
+    }
+
+    /// Replaces the head. Returns `None` if its version is no longer `expected`.
+    async fn commit(&self, expected: Option<Version>, head: Head) -> Result<Option<StoredHead>> {
+        let version = self.record(None).compare_and_set(expected, encode(&head)).await?;
+        Ok(version.map(|version| self.on_committed(head, version)))
+    }
+
+    fn on_committed(&self, head: Head, version: Version) -> StoredHead {
+        self.tail
+            .acknowledge(|group, version| head.is_closed() || version <= head.covered(group.0));
+        StoredHead { head, version }
+    }
+
+    /// Asks every Raft group for rows that the log lacks, and adds them to the tail. Unlike the local
+    /// replicas, they know every acknowledged write. After an error, the other groups have been asked.
+    pub async fn poll_groups(&self, head: &Head) -> Result<()> {
+        let poll = |partition| async move {
+            let history = PartitionHistory { stream: self.stream, partition };
+            let (covered, latest) = (head.covered(partition), history.latest().await?);
+            if latest <= covered {
+                return Ok(());
+            }
+            // The group's version also counts the writes to other tables.
+            let probe =
+                ChangeQuery { until: Some(latest), ..query(ChangeQueryStart::After(covered), 1) };
+            match history.read(probe).await {
+                Ok(page) if page.changes.is_empty() && page.cursor == latest => {}
+                Err(error) if error.kind != ErrorKind::TrimmedData => return Err(error),
+                _ => self.tail.observe(Partition(partition), latest),
+            }
+            Ok(())
+        };
+        let polls = stream::iter(0..self.stream.node.partition_count()).map(poll);
+        let results: Vec<Result<()>> = polls.buffer_unordered(MAX_CONCURRENT_READS).collect().await;
+        results.into_iter().collect()
+    }
+
+    /// Returns the successor of a committed head that includes the tail.
+    async fn with_tail(&self, mut head: Head) -> Result<Head> {
+        for (page, spans) in head.take_full_pages() {
+            self.record(Some(page)).put(encode(&spans)).await?;
+        }
+        let range = |(Partition(partition), until): (Partition, Version)| {
+            let has_older_rows =
+                self.stream.settings.is_late && head.covered(partition) == Version(0);
+            let history = PartitionHistory { stream: self.stream, partition };
+            async move {
+                let skipped = if has_older_rows { history.seek(0).await? } else { Version(0) };
+                Result::Ok((partition, (skipped, until)))
+            }
+        };
+        let ranges = stream::iter(self.tail.pending()).map(range).buffered(MAX_CONCURRENT_READS);
+        let ranges: Vec<_> = ranges.try_collect().await?;
+        let now_us = self.stream.node.cluster_time_us();
+        ranges.into_iter().for_each(|(partition, range)| head.append(partition, range, now_us));
+        Ok(head)
+    }
+
+    /// Appends the tail as of this call, unless another writer does.
+    pub async fn flush(&self, mut stored: StoredHead) -> Result<StoredHead> {
+        let required = self.tail.pending();
+        for _ in 0..MAX_ATTEMPTS {
+            let StoredHead { head, version } = &stored;
+            if head.is_closed()
+                || required.iter().all(|(group, until)| *until <= head.covered(group.0))
+            {
+                return Ok(stored);
+            }
+            stored = match self.commit(Some(*version), self.with_tail(stored.head).await?).await? {
+                Some(stored) => stored,
+                None => self.read_head().await?,
+            };
+        }
+        Err(error::stream_busy())
+    }
+
+    fn must_end_epoch(&self, head: &Head) -> bool {
+        if self.stream.settings.is_on {
+            head.is_rollover_due(self.policy(), self.now_ms())
+        } else {
+            !head.is_closed()
+        }
+    }
+
+    /// Returns whether [`Log::update_shards`] has work.
+    pub fn has_outdated_shards(&self, head: &Head) -> bool {
+        self.must_end_epoch(head) || head.epochs.iter().any(|epoch| epoch.needs_last_records())
+    }
+
+    /// Closes the shards if they are due or the stream is disabled, and finds their last records.
+    pub async fn update_shards(&self, mut stored: StoredHead) -> Result<StoredHead> {
+        let is_on = self.stream.settings.is_on;
+        if self.must_end_epoch(&stored.head) {
+            // At a rollover, the children take the rows of a group that does not respond.
+            self.poll_groups(&stored.head)
+                .await
+                .or_else(|error| if is_on { Ok(()) } else { Err(error) })?;
+            stored = self.read_head().await?;
+        }
+        let mut last_records = None;
+        for _ in 0..MAX_ATTEMPTS {
+            let StoredHead { mut head, version } = stored;
+            if let Some(index) = head.epochs.iter().position(|epoch| epoch.needs_last_records()) {
+                let epoch = &head.epochs[index];
+                let records = match last_records.take().filter(|(id, _)| *id == epoch.id) {
+                    Some((_, records)) => records,
+                    None => log_shards::find_last_records(self, &head, epoch).await?,
+                };
+                last_records = Some((epoch.id, records.clone()));
+                head.epochs[index].last_records = records;
+            } else if last_records.is_none() && self.must_end_epoch(&head) {
+                head = self.with_tail(head).await?;
+                if is_on {
+                    head.roll_over(self.policy(), self.now_ms())
+                } else {
+                    head.close(self.now_ms())
+                }
+            } else {
+                return Ok(StoredHead { head, version });
+            }
+            stored = match self.commit(Some(version), head).await? {
+                Some(stored) => stored,
+                None => self.read_head().await?,
+            };
+        }
+        Err(error::stream_busy())
+    }
+}
