@@ -7,6 +7,7 @@
 //   scripts/compare.mjs dynamodb target/release/kinfold "dynalite --host 127.0.0.1 --port" "moto_server --port"
 //   scripts/compare.mjs strict target/release/kinfold
 //   scripts/compare.mjs schema target/release/kinfold
+//   scripts/compare.mjs streams target/release/kinfold
 //
 // The binaries default to target/release/kinfold and the etcd on the PATH. An emulator is a command that takes its
 // port last. Values have about 900 bytes. `writes` includes etcd and Redis if they are on the PATH. `writes` and
@@ -22,6 +23,7 @@ import { eventually, freeAddresses, start } from "../tests/common/processes.mjs"
 import { DUMMY_CREDENTIALS, TABLE, item, requestId, signedSender } from "./compare/dynamodb.mjs";
 import { prepared, send, sender } from "./compare/http.mjs";
 import { VALUE, compare } from "./compare/measure.mjs";
+import { compareStreams } from "./compare/streams.mjs";
 import { startEtcd, startKinfold } from "./compare/systems.mjs";
 import { compareWrites } from "./compare/writes.mjs";
 
@@ -170,9 +172,11 @@ if (comparison === "writes") {
   await compareStrict(binary);
 } else if (comparison === "schema") {
   await compareSchema(binary);
+} else if (comparison === "streams") {
+  await compareStreams(binary);
 } else {
   console.error(
-    "usage: compare.mjs writes|strict|schema [KINFOLD] | etcd [KINFOLD [ETCD]] | dynamodb [KINFOLD [EMULATOR...]]",
+    "usage: compare.mjs writes|strict|schema|streams [KINFOLD] | etcd [KINFOLD [ETCD]] | dynamodb [KINFOLD [EMULATOR...]]",
   );
   process.exit(2);
 }

@@ -6,6 +6,7 @@ import { sender } from "./http.mjs";
 
 const ATTRIBUTES = Object.fromEntries([..."abcdefghi"].map((name) => [name, { S: name.repeat(85) }]));
 export const item = (key) => ({ ...ATTRIBUTES, pk: { S: key } });
+const STREAM_OPERATIONS = ["DescribeStream", "GetShardIterator", "GetRecords"];
 export const DUMMY_CREDENTIALS = { aws_access_key_id: "any", aws_secret_access_key: "any" };
 
 /** Signs a request with SigV4, and returns a function that sends it. The signature is valid for 15 minutes. */
@@ -16,7 +17,7 @@ export function signedSender(url, key, operation, request) {
     "content-type": "application/x-amz-json-1.0",
     host: url.slice("http://".length),
     "x-amz-date": time,
-    "x-amz-target": `DynamoDB_20120810.${operation}`,
+    "x-amz-target": `DynamoDB${STREAM_OPERATIONS.includes(operation) ? "Streams" : ""}_20120810.${operation}`,
   };
   const hash = (text) => createHash("sha256").update(text).digest("hex");
   const [names, scope] = [Object.keys(fields).join(";"), `${time.slice(0, 8)}/us-east-1/dynamodb/aws4_request`];

@@ -146,7 +146,7 @@ fn partiql_statements_insert_update_select_and_delete() {
 
 #[test]
 fn removing_a_nested_path_needs_its_parent_only_if_the_item_exists() {
-    let table = TestTable::create("removals", json!({}));
+    let table = TestTable::create("missing_parents", json!({}));
     table.put(key("a", 1));
     for path in ["address.street", "visits[0]"] {
         let update =

@@ -52,10 +52,10 @@ fn conditions_on_the_sort_key_read_only_their_items() {
 
 #[test]
 fn next_token_belongs_to_its_statement() {
-    let table = TestTable::create("tokens", json!({}));
+    let table = TestTable::create("page_tokens", json!({}));
     (0..6).for_each(|sk| table.put(key("a", sk)));
     let request = |condition: &str, number: &str, token: &Value| {
-        let statement = format!("SELECT * FROM tokens WHERE pk = 'a' AND {condition}");
+        let statement = format!("SELECT * FROM page_tokens WHERE pk = 'a' AND {condition}");
         json!({"Statement": statement, "Parameters": [{"N": number}], "Limit": 2, "NextToken": token})
     };
     let token = call("ExecuteStatement", request("sk > ?", "0", &Value::Null))["NextToken"].take();
