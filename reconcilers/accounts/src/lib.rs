@@ -3,7 +3,7 @@
 //! An account's state is `{"balance":5}` in format 1 and `{"cents":500}` in format 2.
 
 use kinfold_reconciler::json::{canonical, parse};
-use kinfold_reconciler::{Dice, Event, Item, JsonStrictType, JsonValidator, Migration};
+use kinfold_reconciler::{Event, Item, JsonStrictType, JsonValidator, Migration, SampleRng};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -98,7 +98,7 @@ impl<F: Format> JsonStrictType for Account<F> {
         AccountView { balance: self.0.balance(), format: F::NUMBER }
     }
 
-    fn sample(rng: &mut Dice) -> Operation {
+    fn sample(rng: &mut SampleRng) -> Operation {
         let amount = rng.pick(&[1, 5, 20, 500]);
         match rng.below(2) {
             0 => Operation::Deposit(amount),

@@ -13,7 +13,7 @@ use std::marker::PhantomData;
 use kinfold_reconciler::testing::{
     Replica, check_siblings, conclude, event, item, join, report_data_type, sibling,
 };
-use kinfold_reconciler::{DataType, Dice, Outcome, Sibling};
+use kinfold_reconciler::{DataType, Outcome, SampleRng, Sibling};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -328,9 +328,9 @@ pub fn passes_law_check<D: DataType>() {
 /// Applies 10,000 generated operations to five replicas that sync occasionally. Returns the
 /// replicas and the peak state size in bytes.
 pub fn run_workload<D: DataType>(
-    mut generate: impl FnMut(&mut Dice, u64) -> String,
+    mut generate: impl FnMut(&mut SampleRng, u64) -> String,
 ) -> (Vec<Replica<D>>, usize) {
-    let mut rng = Dice::new(8);
+    let mut rng = SampleRng::new(8);
     let mut replicas: Vec<Replica<D>> = (1..=5).map(Replica::new).collect();
     let mut largest = 0;
     for round in 0..10_000 {

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::dice::Dice;
+use crate::dice::SampleRng;
 use crate::mutate::{grow, grow_collection, mutate, vary};
 use crate::subject::{Dot, Item, Kind, Sibling};
 
@@ -116,7 +116,7 @@ pub(crate) fn default_item() -> Item {
     Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None }
 }
 
-fn random_item(rng: &mut Dice) -> Item {
+fn random_item(rng: &mut SampleRng) -> Item {
     let keys: [&[u8]; 4] = [b"k", b"alice", b"\x00\xff", b"{\"a\":1}"];
     Item {
         table: (*rng.pick(&["t", "carts"])).to_owned(),
@@ -127,7 +127,7 @@ fn random_item(rng: &mut Dice) -> Item {
 
 /// Generates three timestamps that are equal, close or realistically large, to expose modules that
 /// truncate them to seconds or 32 bits.
-fn random_timestamps(rng: &mut Dice) -> [u64; 3] {
+fn random_timestamps(rng: &mut SampleRng) -> [u64; 3] {
     const NOW_US: u64 = 1_790_000_000_000_000;
     match rng.below(6) {
         0 => [1, 1, 1],
@@ -176,7 +176,7 @@ impl Case {
 
 impl CaseGenerator {
     /// Retains a merge result as an input for later cases.
-    pub fn add_merge_result(&mut self, rng: &mut Dice, value: Vec<u8>) {
+    pub fn add_merge_result(&mut self, rng: &mut SampleRng, value: Vec<u8>) {
         if self.merge_results.len() < MAX_MERGE_RESULTS {
             self.merge_results.push(value);
         } else {
@@ -186,7 +186,7 @@ impl CaseGenerator {
     }
 
     /// Generates test case `number`.
-    pub fn case(&self, rng: &mut Dice, number: u64) -> Case {
+    pub fn case(&self, rng: &mut SampleRng, number: u64) -> Case {
         if self.kind.takes_operations() {
             return Case::History(self.history(rng));
         }
@@ -201,7 +201,7 @@ impl CaseGenerator {
 
     /// Generates the cases with large collections that follow case `number`, if any. They expose
     /// merges that truncate a collection, which small samples never fill.
-    pub fn collection_cases(&self, rng: &mut Dice, number: u64) -> Vec<Case> {
+    pub fn collection_cases(&self, rng: &mut SampleRng, number: u64) -> Vec<Case> {
         let is_due = EARLY_COLLECTION_CASES.contains(&number)
             || (number + 1).is_multiple_of(COLLECTION_INTERVAL);
         if !is_due || !self.allows_mutation {
@@ -227,7 +227,7 @@ impl CaseGenerator {
     }
 
     /// Generates a history that starts with many variants of one operation on one replica.
-    fn filling_history(&self, rng: &mut Dice) -> History {
+    fn filling_history(&self, rng: &mut SampleRng) -> History {
         let operation = rng.pick(&self.pool);
         let mut history = self.history(rng);
         let fill = (0..FILL_OPERATIONS).map(|_| Step {
@@ -257,7 +257,7 @@ impl CaseGenerator {
 
     /// Returns a fixed, simple case: pairs, timestamp ties, duplicates, tombstones in each
     /// position, or triples.
-    fn basic_case(&self, rng: &mut Dice, number: u64) -> SiblingSet {
+    fn basic_case(&self, rng: &mut SampleRng, number: u64) -> SiblingSet {
         let [x, y, z] = [(), (), ()].map(|()| Some(rng.pick(&self.pool).clone()));
         let values = match number {
             0 => vec![(x, 1)],
@@ -276,7 +276,7 @@ impl CaseGenerator {
         SiblingSet { item: default_item(), siblings: Self::to_siblings(values), is_large: false }
     }
 
-    fn value(&self, rng: &mut Dice, siblings: &[Sibling]) -> Option<Vec<u8>> {
+    fn value(&self, rng: &mut SampleRng, siblings: &[Sibling]) -> Option<Vec<u8>> {
         match rng.below(16) {
             0 | 1 => None,
             2 | 3 if !siblings.is_empty() => rng.pick(siblings).value.clone(),
@@ -293,7 +293,7 @@ impl CaseGenerator {
         }
     }
 
-    fn siblings(&self, rng: &mut Dice) -> SiblingSet {
+    fn siblings(&self, rng: &mut SampleRng) -> SiblingSet {
         const TYPES: &[&str] = &[
             "",
             "application/json",
@@ -334,7 +334,7 @@ impl CaseGenerator {
         SiblingSet { item: random_item(rng), siblings, is_large: false }
     }
 
-    fn large_case(&self, rng: &mut Dice) -> SiblingSet {
+    fn large_case(&self, rng: &mut SampleRng) -> SiblingSet {
         let bytes = *rng.pick(LARGE_VALUE_SIZES);
         let count = 2 + rng.below(2);
         let values = (0..count)
@@ -346,7 +346,7 @@ impl CaseGenerator {
         SiblingSet { item: random_item(rng), siblings: Self::to_siblings(values), is_large: true }
     }
 
-    fn history(&self, rng: &mut Dice) -> History {
+    fn history(&self, rng: &mut SampleRng) -> History {
         // A strict table applies operations serially to a single state.
         let is_strict = self.kind == Kind::Strict;
         let replicas = match is_strict {
@@ -358,7 +358,7 @@ impl CaseGenerator {
         let count = 2 + rng.below(steps_per_replica * replicas);
         // Some histories use few operations, so that they collide.
         let operation_count = 1 + rng.below(self.pool.len());
-        let step = |rng: &mut Dice| {
+        let step = |rng: &mut SampleRng| {
             let replica = rng.below(replicas);
             let other = match is_strict {
                 true => replica,

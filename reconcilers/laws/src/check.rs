@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use crate::case::{Case, CaseGenerator, SAMPLE_COUNT, SiblingSet, default_item, dot, only_sibling};
-use crate::dice::Dice;
+use crate::dice::SampleRng;
 use crate::finding::{Law, Side, Violation};
 use crate::mutate::mutate;
 use crate::play::run_history;
@@ -185,7 +185,7 @@ pub fn check(
     let counted = CountingSubject { subject, calls: Cell::new(0), max_output_bytes: Cell::new(0) };
     let mut search = LawCheck {
         subject: &counted,
-        rng: Dice::new(settings.seed),
+        rng: SampleRng::new(settings.seed),
         notes: Vec::new(),
         tried: 0,
         unresolved: 0,
@@ -227,7 +227,7 @@ pub fn check_siblings(
 
 struct LawCheck<'a> {
     subject: &'a dyn Subject,
-    rng: Dice,
+    rng: SampleRng,
     notes: Vec<String>,
     tried: u64,
     unresolved: u64,
@@ -264,7 +264,7 @@ impl LawCheck<'_> {
         };
         let (mut resolved, mut reason) = (0, None);
         // A separate generator, so that the regular cases of a seed do not depend on these.
-        let mut collection_rng = Dice::new(!settings.seed);
+        let mut collection_rng = SampleRng::new(!settings.seed);
         for number in 0..settings.cases {
             if self.subject.is_spent() {
                 self.notes.push(format!(
@@ -378,7 +378,7 @@ impl LawCheck<'_> {
             max_siblings: 3,
             allows_mutation: false,
         };
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut cases = (0..UNMUTATED_CASES).take_while(|_| !self.subject.is_spent());
         cases.any(|number| try_case(self.subject, &generator.case(&mut rng, number)).is_err())
     }

@@ -5,12 +5,12 @@
 
 /// A deterministic pseudorandom number generator.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct SampleRng(u64);
 
-impl Dice {
+impl SampleRng {
     /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
-        Dice(seed)
+        SampleRng(seed)
     }
 
     /// Returns the next 64 random bits.
@@ -46,7 +46,7 @@ mod tests {
     /// The published test vector of SplitMix64 for seed 1234567.
     #[test]
     fn is_splitmix64() {
-        let mut rng = Dice::new(1_234_567);
+        let mut rng = SampleRng::new(1_234_567);
         assert_eq!(
             [rng.roll(), rng.roll(), rng.roll()],
             [6457827717110365317, 3203168211198807973, 9817491932198370423]

@@ -6,7 +6,7 @@
 use serde_json::Value as Json;
 
 use crate::case::{SiblingSet, dot, infer_content_type};
-use crate::dice::Dice;
+use crate::dice::SampleRng;
 use crate::finding::{Law, Violation};
 use crate::mutate::grow;
 use crate::probe::check_merge_laws;
@@ -363,7 +363,7 @@ fn detect_truncation(
     if left.len() != right.len() || left.len() < MIN_TRUNCATED_BYTES {
         return None;
     }
-    let mut rng = Dice::new(1);
+    let mut rng = SampleRng::new(1);
     let longer: Vec<Vec<u8>> = [4, 8]
         .into_iter()
         .zip(values.iter().cycle())

@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value as Json};
 
-use crate::dice::Dice;
+use crate::dice::SampleRng;
 
 /// The number of variants of a string or number. Generated entries are mostly distinct, and
 /// numbers still fit into a byte.
@@ -14,7 +14,7 @@ const VARIANT_COUNT: usize = 256;
 const MAX_ADDED_BYTES: usize = 8 << 10;
 
 /// Returns a small mutation of `value`. JSON usually remains valid.
-pub(crate) fn mutate(rng: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> {
+pub(crate) fn mutate(rng: &mut SampleRng, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> {
     if let Ok(mut json) = serde_json::from_slice::<Json>(value)
         && !rng.once_in(8)
     {
@@ -58,7 +58,7 @@ fn collect_integers<'j>(json: &'j mut Json, integers: &mut Vec<&'j mut Json>) {
 
 /// Changes two integers by equal or opposite amounts, which preserves totals. Returns false if
 /// there are fewer than two.
-fn shift_two_integers(rng: &mut Dice, json: &mut Json) -> bool {
+fn shift_two_integers(rng: &mut SampleRng, json: &mut Json) -> bool {
     let mut numbers = Vec::new();
     collect_integers(json, &mut numbers);
     if numbers.len() < 2 {
@@ -77,7 +77,7 @@ fn shift_two_integers(rng: &mut Dice, json: &mut Json) -> bool {
 
 /// Replaces a field with the same field of another sample. Returns false if no shared field
 /// differs.
-fn crossover_field(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
+fn crossover_field(rng: &mut SampleRng, json: &mut Json, pool: &[Vec<u8>]) -> bool {
     let other = serde_json::from_slice(rng.pick::<Vec<u8>>(pool));
     let (Json::Object(fields), Ok(Json::Object(other))) = (json, other) else {
         return false;
@@ -102,7 +102,7 @@ fn crossover_field(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
 }
 
 /// Mutates a JSON document by changing a value, adding or removing a key, or changing a type.
-fn mutate_json(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
+fn mutate_json(rng: &mut SampleRng, json: &mut Json, pool: &[Vec<u8>]) {
     match json {
         Json::Object(fields) if !fields.is_empty() && !rng.once_in(8) => {
             let names: Vec<String> = fields.keys().cloned().collect();
@@ -174,7 +174,7 @@ fn mutate_json(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
 }
 
 /// Enlarges `value` to about `bytes` by adding keys, elements or lines.
-pub(crate) fn grow(rng: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
+pub(crate) fn grow(rng: &mut SampleRng, value: &[u8], bytes: usize) -> Vec<u8> {
     match serde_json::from_slice::<Json>(value) {
         Ok(Json::Object(fields)) if !fields.is_empty() => {
             let first: Vec<(String, Json)> = fields.clone().into_iter().collect();
@@ -225,7 +225,7 @@ pub(crate) fn grow(rng: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
 /// Adds up to `entries` distinct entries to one array or object of `value`, at any depth. `selector`
 /// chooses the collection. Values without one are enlarged with [`grow`].
 pub(crate) fn grow_collection(
-    rng: &mut Dice,
+    rng: &mut SampleRng,
     value: &[u8],
     selector: usize,
     entries: usize,
@@ -288,7 +288,7 @@ fn children(json: &mut Json) -> Vec<&mut Json> {
 }
 
 /// Returns a value with the structure of `value`, but with other strings and numbers.
-pub(crate) fn vary(rng: &mut Dice, value: &[u8]) -> Vec<u8> {
+pub(crate) fn vary(rng: &mut SampleRng, value: &[u8]) -> Vec<u8> {
     let variant = rng.below(VARIANT_COUNT);
     let Ok(mut json) = serde_json::from_slice(value) else {
         return [value, variant.to_string().as_bytes()].concat();

@@ -186,14 +186,14 @@ impl Counterexample {
     }
 
     /// Formats the counterexample as text, ending with the `command` and options that reproduce it.
-    pub fn tell(&self, command: &str) -> String {
+    pub fn report(&self, command: &str) -> String {
         let options = self.replay_options();
-        format!("{}\n  reproduce: {command} {options}", self.tell_case())
+        format!("{}\n  reproduce: {command} {options}", self.report_case())
     }
 
     /// Formats the counterexample without a replay command, for siblings that were not generated
     /// from a seed.
-    pub fn tell_case(&self) -> String {
+    pub fn report_case(&self) -> String {
         let mut lines =
             vec![format!("not {}: {}", self.law.name(), self.law.statement()), String::new()];
         lines.extend(self.history.iter().map(|step| format!("  {step}")));
@@ -207,6 +207,16 @@ impl Counterexample {
         lines.extend(self.hint.map(|hint| format!("  likely cause: {hint}")));
         lines.extend(self.is_mutated.then(|| format!("  note: {MUTATION_NOTE}")));
         lines.join("\n")
+    }
+
+    /// An alias of [`Self::report`], which had this name up to release 0.4.
+    pub fn tell(&self, command: &str) -> String {
+        self.report(command)
+    }
+
+    /// An alias of [`Self::report_case`], which had this name up to release 0.4.
+    pub fn tell_case(&self) -> String {
+        self.report_case()
     }
 
     fn write_siblings(&self, lines: &mut Vec<String>) {
@@ -271,6 +281,6 @@ impl Counterexample {
 
 impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.tell("kinfold reconciler check FILE"))
+        f.write_str(&self.report("kinfold reconciler check FILE"))
     }
 }

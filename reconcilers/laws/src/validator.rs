@@ -1,7 +1,7 @@
 //! The law check for validators, which must accept or reject each write.
 
 use crate::check::{Progress, Report, Settings, Verdict};
-use crate::dice::Dice;
+use crate::dice::SampleRng;
 use crate::finding::{Law, Side};
 use crate::mutate::mutate;
 use crate::samples::{GENERIC_SAMPLES, Samples};
@@ -26,7 +26,7 @@ pub fn check_validator(
         Samples::Given(samples) if !samples.is_empty() => (samples.clone(), true),
         _ => (GENERIC_SAMPLES.iter().map(|sample| sample.to_vec()).collect(), false),
     };
-    let mut rng = Dice::new(settings.seed);
+    let mut rng = SampleRng::new(settings.seed);
     let mut report = Report {
         verdict: Verdict::Unchecked {
             reason: "the validator failed on every write; provide values in its format".to_owned(),

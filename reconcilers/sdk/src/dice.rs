@@ -5,11 +5,14 @@
 
 /// A deterministic pseudorandom number generator.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct SampleRng(u64);
 
-impl Dice {
+/// An alias of [`SampleRng`], which had this name up to release 0.4.
+pub use SampleRng as Dice;
+
+impl SampleRng {
     pub fn new(seed: u64) -> Self {
-        Dice(seed)
+        SampleRng(seed)
     }
 
     /// Returns the next 64 random bits.
@@ -40,7 +43,7 @@ mod tests {
     /// The published test vector of SplitMix64 for seed 1234567.
     #[test]
     fn is_splitmix64() {
-        let mut rng = Dice::new(1_234_567);
+        let mut rng = SampleRng::new(1_234_567);
         assert_eq!(
             [rng.roll(), rng.roll(), rng.roll()],
             [6457827717110365317, 3203168211198807973, 9817491932198370423]

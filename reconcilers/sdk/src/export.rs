@@ -56,7 +56,7 @@ macro_rules! export_data_type {
     };
 }
 
-/// Exports [deduplication of retries](crate::CountsOnce). Use together with
+/// Exports [deduplication of retries](crate::Deduplicating). Use together with
 /// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_once {
@@ -70,7 +70,7 @@ macro_rules! export_once {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn counts_once<M: $crate::CountsOnce>() {}
+            const fn counts_once<M: $crate::Deduplicating>() {}
             counts_once::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
@@ -131,7 +131,7 @@ macro_rules! export_editing {
     };
 }
 
-/// Adds a [semantic equality](crate::Meaning) function to the module's exports.
+/// Adds a [semantic equality](crate::SemanticEq) function to the module's exports.
 #[macro_export]
 macro_rules! export_meaning {
     ($merge:ty) => {
@@ -144,7 +144,7 @@ macro_rules! export_meaning {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn assert_meaning<M: $crate::Meaning>() {}
+            const fn assert_meaning<M: $crate::SemanticEq>() {}
             assert_meaning::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
@@ -363,9 +363,9 @@ mod data_type {
 mod once {
     use super::Package;
     use crate::bindings::once::exports::kinfold::reconciler::once;
-    use crate::{CountsOnce, Event, Item};
+    use crate::{Deduplicating, Event, Item};
 
-    impl<P: Package<Merge: CountsOnce>> once::Guest for P {
+    impl<P: Package<Merge: Deduplicating>> once::Guest for P {
         fn apply_once(
             item: Item,
             state: Option<Vec<u8>>,
@@ -427,10 +427,10 @@ mod editing {
 #[cfg(target_arch = "wasm32")]
 mod meaning {
     use super::Package;
-    use crate::Meaning;
+    use crate::SemanticEq;
     use crate::bindings::meaning::exports::kinfold::reconciler::meaning;
 
-    impl<P: Package<Merge: Meaning>> meaning::Guest for P {
+    impl<P: Package<Merge: SemanticEq>> meaning::Guest for P {
         fn equal(one: Vec<u8>, other: Vec<u8>) -> bool {
             P::Merge::equal(&one, &other)
         }

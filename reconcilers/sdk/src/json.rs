@@ -18,7 +18,7 @@ pub mod text;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{DataType, Dice, Event, Item, Outcome, Reconciler, Sibling, View, fold_values};
+use crate::{DataType, Event, Item, Outcome, Reconciler, SampleRng, Sibling, View, fold_values};
 
 /// A JSON value with a pairwise merge. Every implementor is a [`Reconciler`].
 pub trait JsonMerge: Serialize + DeserializeOwned {
@@ -37,7 +37,7 @@ pub trait JsonMerge: Serialize + DeserializeOwned {
 
     /// Generates a value for the law check. Good samples collide: use few keys, small numbers and
     /// some empty values.
-    fn sample(rng: &mut Dice) -> Self;
+    fn sample(rng: &mut SampleRng) -> Self;
 }
 
 /// A CRDT whose state and operations are JSON. Every implementor is a [`DataType`].
@@ -67,7 +67,7 @@ pub trait JsonDataType: Serialize + DeserializeOwned + Default {
     fn view(&self) -> Self::View;
 
     /// Generates an operation for the law check. Good samples conflict with each other.
-    fn sample(rng: &mut Dice) -> Self::Operation;
+    fn sample(rng: &mut SampleRng) -> Self::Operation;
 }
 
 impl<M: JsonMerge> Reconciler for M {
@@ -145,9 +145,9 @@ pub(crate) fn parse_state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String
 pub(crate) fn samples<T: Serialize>(
     seed: u64,
     count: u32,
-    mut sample: impl FnMut(&mut Dice) -> T,
+    mut sample: impl FnMut(&mut SampleRng) -> T,
 ) -> Vec<Vec<u8>> {
-    let mut rng = Dice::new(seed);
+    let mut rng = SampleRng::new(seed);
     let generated = (0..count).map(|_| sample(&mut rng));
     // Skip samples that fail to serialize. The law check reports if it has no usable samples.
     generated.filter_map(|value| canonical(&value).ok()).collect()
@@ -177,7 +177,7 @@ mod tests {
             self
         }
 
-        fn sample(rng: &mut Dice) -> Self {
+        fn sample(rng: &mut SampleRng) -> Self {
             let names = (0..rng.below(4)).map(|_| rng.pick(&["ann", "bob", "eve"]));
             let names: Vec<_> = names.collect();
             HighScores(
@@ -285,7 +285,7 @@ mod tests {
             self.0.values().cloned().collect()
         }
 
-        fn sample(rng: &mut Dice) -> Note {
+        fn sample(rng: &mut SampleRng) -> Note {
             Note { note: rng.pick(&["milk", "eggs"]).to_owned() }
         }
     }

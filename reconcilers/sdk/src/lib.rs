@@ -13,7 +13,7 @@
 //! | [`Reconciler`] | values are bytes, or the merge needs timestamps and dots |
 //! | [`DataType`] | clients send operations to a CRDT with a binary state (see [`varint`]) |
 //!
-//! A module can also implement [`Editable`] for collaborative editing, [`Meaning`] for semantic
+//! A module can also implement [`Editable`] for collaborative editing, [`SemanticEq`] for semantic
 //! equality and [`Migration`] to change its state format. A [`JsonValidator`] or [`Validator`]
 //! accepts or rejects writes, and needs no merge.
 //!
@@ -21,7 +21,7 @@
 //! operations, and [`json::text`] canonicalizes JSON.
 //!
 //! ```
-//! use kinfold_reconciler::{Dice, JsonMerge};
+//! use kinfold_reconciler::{SampleRng, JsonMerge};
 //! use serde::{Deserialize, Serialize};
 //! use std::collections::BTreeSet;
 //!
@@ -36,7 +36,7 @@
 //!         Tags(self.0.union(&other.0).cloned().collect())
 //!     }
 //!
-//!     fn sample(rng: &mut Dice) -> Self {
+//!     fn sample(rng: &mut SampleRng) -> Self {
 //!         let tags = (0..rng.below(4)).map(|_| rng.pick(&["red", "green", "blue"]));
 //!         Tags(tags.map(str::to_owned).collect())
 //!     }
@@ -69,7 +69,7 @@ pub mod varint;
 
 use std::fmt;
 
-pub use dice::Dice;
+pub use dice::{Dice, SampleRng};
 #[doc(hidden)]
 pub use export::{Package, Sampling};
 pub use json::{JsonDataType, JsonMerge};
@@ -221,7 +221,7 @@ pub trait DataType {
 ///
 /// The default method suffices for idempotent operations, such as adding to a set. For operations
 /// that accumulate, the state must record their ids; see [`names`].
-pub trait CountsOnce: DataType {
+pub trait Deduplicating: DataType {
     /// Like [`DataType::apply`], with deduplication. `name` is the operation's unique id, shared by
     /// all its retries. A state that has already recorded the id must not change.
     fn apply_once(
@@ -235,6 +235,9 @@ pub trait CountsOnce: DataType {
         Self::apply(item, state, operation, event)
     }
 }
+
+/// An alias of [`Deduplicating`], which had this name up to release 0.4.
+pub use Deduplicating as CountsOnce;
 
 /// Support for using a [`DataType`] in strict tables, where an item has a single state and
 /// operations are applied serially. Also export the type with [`export_strict!`].
@@ -291,10 +294,13 @@ pub trait Editable: DataType {
 /// Semantic equality for a [`Reconciler`] or [`DataType`] whose equivalent merge results can differ
 /// in their bytes. Also export the type with [`export_meaning!`], and test it with
 /// [`testing::check_by_meaning`] ([`testing::check_data_type_by_meaning`]).
-pub trait Meaning {
+pub trait SemanticEq {
     /// Returns whether two values or states are equivalent, and false if either cannot be parsed.
     fn equal(one: &[u8], other: &[u8]) -> bool;
 }
+
+/// An alias of [`SemanticEq`], which had this name up to release 0.4.
+pub use SemanticEq as Meaning;
 
 /// A [`DataType`] whose clients keep a copy of the view, and exchange operations over a WebSocket.
 /// Also export the type with [`export_sync!`].

@@ -54,13 +54,19 @@ impl Named {
 }
 
 /// Operations applied by more than one actor, keyed by operation id and sorted by actor.
-pub type Twins<'a> = BTreeMap<u64, Vec<(&'a [u8], Named)>>;
+pub type Duplicates<'a> = BTreeMap<u64, Vec<(&'a [u8], Named)>>;
+
+/// An alias of [`Duplicates`], which had this name up to release 0.4.
+pub use Duplicates as Twins;
 
 /// The deduplication records of all actors. No actor has an empty list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Names<'a>(BTreeMap<&'a [u8], Vec<Named>>);
+pub struct DedupRecords<'a>(BTreeMap<&'a [u8], Vec<Named>>);
 
-impl<'a> Names<'a> {
+/// An alias of [`DedupRecords`], which had this name up to release 0.4.
+pub use DedupRecords as Names;
+
+impl<'a> DedupRecords<'a> {
     /// Returns whether any actor has applied the operation with this id.
     pub fn contains(&self, name: u64) -> bool {
         let mut records = self.0.values().flatten();
@@ -78,27 +84,32 @@ impl<'a> Names<'a> {
     }
 
     /// Returns the operations that more than one actor applied.
-    pub fn twins(&self) -> Twins<'a> {
-        let mut twins = Twins::new();
+    pub fn duplicates(&self) -> Duplicates<'a> {
+        let mut duplicates = Duplicates::new();
         if self.0.len() < 2 {
-            return twins;
+            return duplicates;
         }
         let mut seen_ids = BTreeSet::new();
         for record in self.0.values().flatten() {
             if !seen_ids.insert(record.name) {
-                twins.insert(record.name, Vec::new());
+                duplicates.insert(record.name, Vec::new());
             }
         }
-        if !twins.is_empty() {
+        if !duplicates.is_empty() {
             for (actor, list) in &self.0 {
                 for record in list {
-                    if let Some(group) = twins.get_mut(&record.name) {
+                    if let Some(group) = duplicates.get_mut(&record.name) {
                         group.push((*actor, *record));
                     }
                 }
             }
         }
-        twins
+        duplicates
+    }
+
+    /// An alias of [`Self::duplicates`], which had this name up to release 0.4.
+    pub fn twins(&self) -> Duplicates<'a> {
+        self.duplicates()
     }
 
     /// Removes and returns `actor`'s records of operations that an actor with a lower id also
@@ -107,7 +118,7 @@ impl<'a> Names<'a> {
     pub fn yielded(
         &mut self,
         actor: &'a [u8],
-        duplicates: &Twins<'a>,
+        duplicates: &Duplicates<'a>,
         written_at: Option<u64>,
     ) -> Vec<Named> {
         let mut yielded = Vec::new();
@@ -139,7 +150,7 @@ impl<'a> Names<'a> {
         actor: &'a [u8],
         (name, counter, amount): (u64, u64, i64),
         written_at: u64,
-        duplicates: &Twins<'a>,
+        duplicates: &Duplicates<'a>,
     ) {
         let is_expired = |record: &Named| record.is_expired(written_at);
         // Keep the record of an amount that two actors counted, until one of them reverts it.
@@ -173,7 +184,7 @@ impl<'a> Names<'a> {
 
     /// Joins with another state's records. `newest` returns an actor's newest counter in this state
     /// and in the other.
-    pub fn join(&mut self, mut other: Names<'a>, newest: impl Fn(&[u8]) -> (u64, u64)) {
+    pub fn join(&mut self, mut other: DedupRecords<'a>, newest: impl Fn(&[u8]) -> (u64, u64)) {
         for (actor, list) in mem::take(&mut self.0) {
             let theirs = other.0.remove(actor).unwrap_or_default();
             self.insert_newer(actor, list, theirs, newest(actor));
@@ -225,8 +236,8 @@ impl<'a> Names<'a> {
         actor_indexes
     }
 
-    /// Decodes the list written by [`Names::put_actors`]. Pseudo-actors keep their index and get
-    /// the counter 0.
+    /// Decodes the list written by [`DedupRecords::put_actors`]. Pseudo-actors keep their index and
+    /// get the counter 0.
     pub fn read_actors(&mut self, reader: &mut Reader<'a>) -> Result<Vec<(&'a [u8], u64)>, Fault> {
         let mut actors = Vec::new();
         let (mut previous, mut last) = (None, None);

@@ -5,7 +5,7 @@
 //! no merge is needed.
 //!
 //! ```
-//! use kinfold_reconciler::{Dice, Event, JsonStrictType};
+//! use kinfold_reconciler::{SampleRng, Event, JsonStrictType};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Default, Serialize, Deserialize)]
@@ -34,7 +34,7 @@
 //!         self.0
 //!     }
 //!
-//!     fn sample(rng: &mut Dice) -> Change {
+//!     fn sample(rng: &mut SampleRng) -> Change {
 //!         match rng.below(2) {
 //!             0 => Change::Free(rng.below(3) as u32),
 //!             _ => Change::Book(rng.below(3) as u32),
@@ -51,7 +51,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::json::{canonical, parse, parse_state, samples};
-use crate::{DataType, Dice, Event, Item, Outcome, Sibling, Strict, View};
+use crate::{DataType, Event, Item, Outcome, SampleRng, Sibling, Strict, View};
 
 /// A data type for strict tables only, whose state and operations are JSON.
 pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
@@ -78,7 +78,7 @@ pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
     fn view(&self) -> Self::View;
 
     /// Generates an operation for the law check. Good samples are rejected in some states.
-    fn sample(rng: &mut Dice) -> Self::Operation;
+    fn sample(rng: &mut SampleRng) -> Self::Operation;
 }
 
 /// Adapts a [`JsonStrictType`] to [`DataType`].

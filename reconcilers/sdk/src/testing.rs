@@ -27,7 +27,7 @@ use kinfold_laws::{self as laws, Kind, Samples, Settings, Subject, Verdict};
 
 use crate::strict::Only;
 use crate::{
-    DataType, Dot, Event, Item, JsonStrictType, Meaning, Outcome, Reconciler, Sibling, Validator,
+    DataType, Dot, Event, Item, JsonStrictType, Outcome, Reconciler, SemanticEq, Sibling, Validator,
 };
 
 pub use replica::{Replica, join, meet, view};
@@ -61,16 +61,16 @@ pub fn check_strict_type<S: JsonStrictType>() {
     conclude(&report_strict_type::<S>(seed(), cases()));
 }
 
-/// Like [`check`], but compares merge results with [`Meaning`].
+/// Like [`check`], but compares merge results with [`SemanticEq`].
 #[track_caller]
-pub fn check_by_meaning<M: Reconciler + Meaning>() {
+pub fn check_by_meaning<M: Reconciler + SemanticEq>() {
     let subject = ReconcilerSubject::<M>(Some(M::equal), PhantomData);
     conclude(&run_law_check(&subject, seed(), cases()));
 }
 
 /// Like [`check_by_meaning`], for a data type. Equivalent states must render the same view.
 #[track_caller]
-pub fn check_data_type_by_meaning<D: DataType + Meaning>() {
+pub fn check_data_type_by_meaning<D: DataType + SemanticEq>() {
     let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), PhantomData);
     conclude(&run_law_check(&subject, seed(), cases()));
 }
@@ -213,7 +213,7 @@ pub fn conclude(report: &Report) -> u64 {
         }
         Verdict::Violated(counterexample) => panic!(
             "{}\n  or natively:  KINFOLD_SEED={} KINFOLD_CASES={} cargo test\n",
-            counterexample.tell("kinfold reconciler check FILE"),
+            counterexample.report("kinfold reconciler check FILE"),
             counterexample.seed,
             counterexample.case + 1,
         ),

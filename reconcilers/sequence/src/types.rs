@@ -3,7 +3,7 @@
 //! Item tombstones are ignored unless all siblings are tombstones.
 
 use kinfold_reconciler::{
-    Change, DataType, Dice, Editable, Event, Item, Outcome, Sibling, Strict, View,
+    Change, DataType, Editable, Event, Item, Outcome, SampleRng, Sibling, Strict, View,
 };
 
 use crate::draft::Draft;
@@ -71,7 +71,7 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
 
     /// Generates operations near the start of the sequence, so that they conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut operation = || {
             let (at, to, word) = (rng.below(3), rng.below(3), rng.pick(&["a", "bc", "ñ"]));
             match rng.below(6) {

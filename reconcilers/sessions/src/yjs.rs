@@ -1,7 +1,9 @@
 //! Tests semantic equality with Yrs, the Rust port of Yjs, whose equivalent merge results differ in
 //! their bytes.
 
-use kinfold_reconciler::{DataType, Dice, Event, Item, Meaning, Outcome, Sibling, View, testing};
+use kinfold_reconciler::{
+    DataType, Event, Item, Outcome, SampleRng, SemanticEq, Sibling, View, testing,
+};
 use yrs::{GetString, ReadTxn, Text, Transact};
 
 use crate::crdts::{Crdt, Yrs};
@@ -47,12 +49,12 @@ impl DataType for YjsText {
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         (0..count).map(|_| rng.pick(&["", "a", "bc"]).into()).collect()
     }
 }
 
-impl Meaning for YjsText {
+impl SemanticEq for YjsText {
     /// Returns whether both states contain the same insertions and deletions.
     fn equal(one: &[u8], other: &[u8]) -> bool {
         let snapshot = |state| Yrs::load(0, &[state]).transact().snapshot();

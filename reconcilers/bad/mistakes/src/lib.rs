@@ -3,7 +3,7 @@
 //! Each file in `examples/` is a module with exactly one mistake, described in its header. The
 //! files also compile as native Rust.
 
-use kinfold_reconciler::Dice;
+use kinfold_reconciler::SampleRng;
 pub use kinfold_reconciler::{Item, Outcome, Reconciler, Sibling};
 
 /// Exports the calling file's `merge` module as a reconciler.
@@ -39,7 +39,7 @@ pub fn values(siblings: &[Sibling]) -> impl Iterator<Item = &[u8]> {
 
 /// Picks `count` random samples from `choices`.
 pub fn pick_samples(seed: u64, count: u32, choices: &[&str]) -> Vec<Vec<u8>> {
-    let mut rng = Dice::new(seed);
+    let mut rng = SampleRng::new(seed);
     (0..count).map(|_| rng.pick(choices).as_bytes().to_vec()).collect()
 }
 

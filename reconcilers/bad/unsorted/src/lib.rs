@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_reconciler::{Dice, Item, Meaning, Outcome, Reconciler, Sibling};
+use kinfold_reconciler::{Item, Outcome, Reconciler, SampleRng, SemanticEq, Sibling};
 
 /// A reconciler for space-separated sets of words.
 pub struct WordSet;
@@ -28,13 +28,13 @@ impl Reconciler for WordSet {
     }
 
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut sample = || [(); 2].map(|()| rng.pick(&["red", "green", "blue", "grey"])).join(" ");
         (0..count).map(|_| sample().into_bytes()).collect()
     }
 }
 
-impl Meaning for WordSet {
+impl SemanticEq for WordSet {
     fn equal(one: &[u8], other: &[u8]) -> bool {
         words(one).collect::<BTreeSet<_>>() == words(other).collect()
     }
@@ -64,7 +64,7 @@ mod tests {
         }
     }
 
-    impl<const ALL: bool> Meaning for BadEquality<ALL> {
+    impl<const ALL: bool> SemanticEq for BadEquality<ALL> {
         fn equal(one: &[u8], other: &[u8]) -> bool {
             ALL || words(one).next() == words(other).next()
         }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
 
-use kinfold_reconciler::{Dice, Item, Outcome, Reconciler, Sibling, fold_values};
+use kinfold_reconciler::{Item, Outcome, Reconciler, SampleRng, Sibling, fold_values};
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 
 /// Maps each item to its quantity.
@@ -113,7 +113,7 @@ impl Reconciler for CartUnion {
             r#"{"apple":18446744073709551615}"#,
             "{}",
         ];
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut sample = || {
             if rng.below(8) == 0 {
                 return rng.pick(EDGE_CASES).as_bytes().to_vec();

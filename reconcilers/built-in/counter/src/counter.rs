@@ -11,7 +11,7 @@
 //! The view is the value after the operation. An operation that would violate the bound or overflow
 //! 64 bits is rejected with an error that includes the current value.
 
-use kinfold_reconciler::{Dice, Event, JsonStrictType};
+use kinfold_reconciler::{Event, JsonStrictType, SampleRng};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The state of the built-in `counter`: a value and an optional lower bound.
@@ -94,8 +94,8 @@ impl JsonStrictType for Counter {
 
     /// Generates small deltas and bounds, so that bounds are hit, and occasionally an extreme
     /// delta.
-    fn sample(rng: &mut Dice) -> Operation {
-        let small = |rng: &mut Dice| rng.below(7) as i64 - 3;
+    fn sample(rng: &mut SampleRng) -> Operation {
+        let small = |rng: &mut SampleRng| rng.below(7) as i64 - 3;
         let extremes = [i64::MAX, i64::MIN];
         let mut operation = Operation::default();
         match rng.below(16) {

@@ -45,7 +45,7 @@ use kinfold_reconciler::json::text;
 use kinfold_reconciler::operation::Operation;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 use kinfold_reconciler::{
-    CountsOnce, DataType, Dice, Event, Item, Outcome, Sibling, Strict, View, fold_values,
+    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View, fold_values,
 };
 
 /// The prefix of error messages for invalid operations.
@@ -137,7 +137,7 @@ impl DataType for LwwMap {
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const FIELDS: &[&str] = &[r#""name""#, r#""age""#, r#""""#, r#""\u00e9\n""#];
         const VALUES: &[&str] = &["1", "1.0", r#""Ada""#, "null", r#"{"b":[],"a":0.5}"#];
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut operation = || {
             let first_field = rng.below(FIELDS.len() as u64) as usize;
             let other =
@@ -158,7 +158,7 @@ impl DataType for LwwMap {
 impl Strict for LwwMap {}
 
 /// Operations are idempotent, so retries need no deduplication records.
-impl CountsOnce for LwwMap {}
+impl Deduplicating for LwwMap {}
 
 /// Parses an operation into fields and their new values. `None` unsets the field.
 fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {

@@ -10,7 +10,7 @@
 //! and a merge result inherits the winner's pair. Taking the two maxima separately would break
 //! associativity; see the test `separate_maxima_break_associativity`.
 
-use kinfold_reconciler::{Dice, Item, Outcome, Reconciler, Sibling};
+use kinfold_reconciler::{Item, Outcome, Reconciler, SampleRng, Sibling};
 
 /// The built-in `lww` reconciler.
 pub struct Lww;
@@ -36,7 +36,7 @@ impl Reconciler for Lww {
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const VALUES: &[&[u8]] =
             &[b"", b"a", b"b", b"apple", b"pear", b"\x00\xff", b"{}", b"{\"a\":1}"];
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         (0..count).map(|_| rng.pick(VALUES).to_vec()).collect()
     }
 }

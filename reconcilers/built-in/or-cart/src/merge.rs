@@ -29,8 +29,8 @@
 //! upwards in it. The siblings' own timestamps and dots are not used.
 
 use kinfold_reconciler::{
-    CountsOnce, DataType, Dice, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, Sibling, Strict,
-    View, fold_values,
+    DataType, Deduplicating, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, SampleRng, Sibling,
+    Strict, View, fold_values,
 };
 use serde::Deserialize;
 
@@ -68,7 +68,7 @@ impl DataType for OrCart {
     /// Generates operations on few distinct items, so that they conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const ITEMS: &[&str] = &[r#""apple""#, r#""pear""#, r#""fig""#, r#""""#, r#""\u00e9\n""#];
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut operation = || {
             let item = rng.pick(ITEMS);
             match rng.below(8) {
@@ -84,7 +84,7 @@ impl DataType for OrCart {
 
 impl Strict for OrCart {}
 
-impl CountsOnce for OrCart {
+impl Deduplicating for OrCart {
     fn apply_once(
         _: &Item,
         state: Option<&[u8]>,

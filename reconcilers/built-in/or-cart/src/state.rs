@@ -62,7 +62,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use kinfold_reconciler::Event;
-use kinfold_reconciler::names::Names;
+use kinfold_reconciler::names::DedupRecords;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
 /// The number of additions per actor and item that are stored separately, at about three bytes
@@ -78,7 +78,7 @@ pub struct State<'a> {
     seen: BTreeMap<&'a [u8], u64>,
     /// The live quantities by item and actor. Every item has at least one entry.
     items: BTreeMap<&'a str, Entries<'a>>,
-    dedup_log: Names<'a>,
+    dedup_log: DedupRecords<'a>,
 }
 
 type Entries<'a> = BTreeMap<&'a [u8], Entry>;
@@ -128,7 +128,7 @@ impl<'a> State<'a> {
         }
         let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
         self.record_dot(actor, counter)?;
-        let duplicates = self.dedup_log.twins();
+        let duplicates = self.dedup_log.duplicates();
         // Subtract an addition that another actor also applied only when its deduplication record
         // is evicted. Until then, the record lets a removal of one duplicate find the other.
         for record in self.dedup_log.yielded(actor, &duplicates, Some(event.written_at)) {
@@ -219,7 +219,7 @@ impl<'a> State<'a> {
     /// Returns, per dot, the amount that another actor has also counted.
     fn duplicated_amounts(&self) -> BTreeMap<(&'a [u8], u64), u64> {
         let mut duplicated = BTreeMap::new();
-        let duplicates = self.dedup_log.twins();
+        let duplicates = self.dedup_log.duplicates();
         if duplicates.is_empty() {
             return duplicated;
         }
@@ -247,7 +247,7 @@ impl<'a> State<'a> {
     /// Removes the remaining duplicates of a retried operation if one of them was removed or
     /// replaced. A duplicate that compaction has summed with another addition is kept.
     fn drop_removed_duplicates(&mut self) {
-        let duplicates = self.dedup_log.twins();
+        let duplicates = self.dedup_log.duplicates();
         if duplicates.is_empty() {
             return;
         }

@@ -36,7 +36,7 @@ use kinfold_reconciler::causal::Causal;
 use kinfold_reconciler::json::text::{self, Ordered};
 use kinfold_reconciler::operation::Operation;
 use kinfold_reconciler::{
-    CountsOnce, DataType, Dice, Event, Item, Outcome, Sibling, Strict, View, fold_values,
+    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View, fold_values,
 };
 
 /// The prefix of error messages for invalid operations.
@@ -119,7 +119,7 @@ impl DataType for OrSet {
             r#"{"b":[],"a":1e0}"#,
             r#"["pear"]"#,
         ];
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut operation = || {
             let (one, other) = (rng.pick(VALUES), rng.pick(VALUES));
             match rng.below(8) {
@@ -136,7 +136,7 @@ impl DataType for OrSet {
 impl Strict for OrSet {}
 
 /// Operations are idempotent, so retries need no deduplication records.
-impl CountsOnce for OrSet {}
+impl Deduplicating for OrSet {}
 
 /// Parses the non-empty array argument of `add_all` or `remove_all`.
 fn elements<'a>(name: &str, value: &'a str) -> Result<impl Iterator<Item = &'a str>, String> {

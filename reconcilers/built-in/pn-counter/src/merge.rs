@@ -44,10 +44,10 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_reconciler::names::Names;
+use kinfold_reconciler::names::DedupRecords;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 use kinfold_reconciler::{
-    CountsOnce, DataType, Dice, Event, Item, Outcome, Sibling, Strict, View, fold_values,
+    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View, fold_values,
 };
 use serde::Deserialize;
 
@@ -84,7 +84,7 @@ impl DataType for PnCounter {
 
     /// Generates mostly small deltas, so that sums collide, and occasionally very large ones.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut operation = || {
             let delta = match rng.below(16) {
                 0 => i64::from(i32::MAX),
@@ -99,7 +99,7 @@ impl DataType for PnCounter {
 
 impl Strict for PnCounter {}
 
-impl CountsOnce for PnCounter {
+impl Deduplicating for PnCounter {
     fn apply_once(
         _: &Item,
         state: Option<&[u8]>,
@@ -125,7 +125,7 @@ fn add(
         return Ok(state.encode());
     }
     let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
-    let duplicates = state.dedup_log.twins();
+    let duplicates = state.dedup_log.duplicates();
     let reverted = state.dedup_log.yielded(actor, &duplicates, None);
     let reverted: i128 = reverted.iter().map(|record| i128::from(record.amount)).sum();
     let actor_sum = state.sums.entry(actor).or_default();
@@ -169,7 +169,7 @@ fn parse(json: &[u8]) -> Result<i64, String> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State<'a> {
     sums: BTreeMap<&'a [u8], ActorSum>,
-    dedup_log: Names<'a>,
+    dedup_log: DedupRecords<'a>,
 }
 
 /// One actor's sum, versioned by its dot counter. Nodes never write two sums with the same counter,
@@ -184,7 +184,7 @@ impl<'a> State<'a> {
     /// Returns the sum over all actors, minus duplicated operations.
     fn total(&self) -> i128 {
         let sums = self.sums.values().map(|actor_sum| i128::from(actor_sum.sum));
-        let duplicates = self.dedup_log.twins();
+        let duplicates = self.dedup_log.duplicates();
         let duplicated = duplicates.values().flat_map(|group| &group[1..]);
         sums.sum::<i128>() - duplicated.map(|(_, record)| i128::from(record.amount)).sum::<i128>()
     }

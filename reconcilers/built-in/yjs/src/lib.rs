@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::error::Error;
 
 use kinfold_reconciler::{
-    CountsOnce, DataType, Event, Item, Outcome, Sibling, Strict, Syncable, View,
+    DataType, Deduplicating, Event, Item, Outcome, Sibling, Strict, Syncable, View,
 };
 use yrs::types::ToJson;
 use yrs::updates::decoder::Decode;
@@ -155,7 +155,7 @@ fn root_to_json(root: Out, transaction: &impl ReadTxn) -> Any {
 }
 
 /// Applying an update twice has no effect.
-impl CountsOnce for Yjs {}
+impl Deduplicating for Yjs {}
 impl Strict for Yjs {}
 
 kinfold_reconciler::export_data_type!(Yjs);

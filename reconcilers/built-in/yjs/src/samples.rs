@@ -1,6 +1,6 @@
 //! Generates the updates of an editing session, for the law check.
 
-use kinfold_reconciler::Dice;
+use kinfold_reconciler::SampleRng;
 use yrs::updates::decoder::Decode;
 use yrs::{ArrayPrelim, Map, ReadTxn, Text, Transact, Update};
 
@@ -8,7 +8,7 @@ use crate::new_document;
 
 /// Returns the updates of three clients, which edit a text and a map and sometimes synchronize.
 pub fn session(seed: u64, count: u32) -> Vec<Vec<u8>> {
-    let (mut rng, clients) = (Dice::new(seed), [1, 2, 3].map(new_document));
+    let (mut rng, clients) = (SampleRng::new(seed), [1, 2, 3].map(new_document));
     let mut edit = || {
         let [client, other] = [(); 2].map(|()| &clients[rng.below(3) as usize]);
         if rng.below(4) == 0 {

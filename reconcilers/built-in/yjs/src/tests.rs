@@ -1,6 +1,6 @@
 //! Tests the merge laws and hostile input. `tests/yjs` tests the module with the real Yjs.
 
-use kinfold_reconciler::Dice;
+use kinfold_reconciler::SampleRng;
 use kinfold_reconciler::testing::{conclude, report_data_type};
 use proptest::prelude::*;
 
@@ -16,7 +16,7 @@ fn passes_law_check() {
 proptest! {
     #[test]
     fn updates_apply_in_any_order_and_more_than_once(seed: u64) {
-        let (mut rng, mut updates) = (Dice::new(seed), samples::session(seed, 30));
+        let (mut rng, mut updates) = (SampleRng::new(seed), samples::session(seed, 30));
         let apply = |state: Vec<u8>, update: &Vec<u8>| merge(&[&state, update]).expect("valid");
         let expected = updates.iter().fold(Update::EMPTY_V1.to_vec(), apply);
         updates.extend_from_within(..10);
@@ -27,7 +27,7 @@ proptest! {
 
     #[test]
     fn corrupt_updates_are_rejected_or_leave_a_valid_state(seed: u64) {
-        let (mut rng, updates) = (Dice::new(seed), samples::session(seed, 12));
+        let (mut rng, updates) = (SampleRng::new(seed), samples::session(seed, 12));
         let state = merge(&Vec::from_iter(updates[..8].iter().map(Vec::as_slice))).expect("valid");
         for mut update in updates.iter().cycle().take(60).chain([&state; 20]).cloned() {
             let index = rng.below(update.len() as u64) as usize;

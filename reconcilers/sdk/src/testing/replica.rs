@@ -5,7 +5,7 @@
 use std::marker::PhantomData;
 
 use super::{ACTOR_BYTES, item, sibling};
-use crate::{CountsOnce, DataType, Dot, Event, Sibling};
+use crate::{DataType, Deduplicating, Dot, Event, Sibling};
 
 /// A simulated replica of a single item of data type `D`.
 pub struct Replica<D> {
@@ -97,7 +97,7 @@ impl<D: DataType> Replica<D> {
     }
 }
 
-impl<D: CountsOnce> Replica<D> {
+impl<D: Deduplicating> Replica<D> {
     /// Like [`Replica::does`], for a retryable operation whose id is `name`.
     #[track_caller]
     pub fn does_once(&mut self, operation: &str, name: u64) -> &mut Self {

@@ -83,7 +83,7 @@ fn call_fold(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws
     })
 }
 
-/// The signature of [`Meaning::equal`](crate::Meaning::equal).
+/// The signature of [`SemanticEq::equal`](crate::SemanticEq::equal).
 pub type Equal = fn(&[u8], &[u8]) -> bool;
 
 fn call_equal(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {

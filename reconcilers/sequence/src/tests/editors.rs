@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kinfold_reconciler::testing::{check_siblings, join, sibling};
-use kinfold_reconciler::{DataType, Dice};
+use kinfold_reconciler::{DataType, SampleRng};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ fn body(elements: &[String], is_list: bool) -> String {
 
 impl Editor {
     /// Makes a random local edit, usually one keystroke at the caret so that runs form.
-    fn step(&mut self, rng: &mut Dice, elements: [&str; 6]) -> Step {
+    fn step(&mut self, rng: &mut SampleRng, elements: [&str; 6]) -> Step {
         let mut below = |end: usize| rng.below(end as u64) as usize;
         let len = self.document.len();
         let caret = if below(4) == 0 { below(len + 1) } else { self.caret.min(len) };
@@ -78,7 +78,7 @@ fn operation(steps: &[Step], is_list: bool) -> String {
 fn run_history<const IS_LIST: bool>(seed: u64, edits: Edits) {
     let send_documents = edits == Edits::Documents;
     let elements = if edits == Edits::Modelled { SYMBOLS } else { ELEMENTS };
-    let mut rng = Dice::new(seed);
+    let mut rng = SampleRng::new(seed);
     let mut nodes = [1, 2, 3].map(|actor| (Node::<IS_LIST>::new(actor), RgaModel::default()));
     let mut editors = vec![Editor::default(); 4];
     let mut states = Vec::new();

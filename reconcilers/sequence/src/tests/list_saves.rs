@@ -1,6 +1,6 @@
 //! Tests that list entries keep their identity across concurrent saves.
 
-use kinfold_reconciler::Dice;
+use kinfold_reconciler::SampleRng;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -58,7 +58,7 @@ proptest! {
     /// Three users move entries and set their own fields, without ever reading again.
     #[test]
     fn each_id_appears_once_with_every_field(seed: u64, len in 1..12_u64, rounds in 2..12) {
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let mut expected: Vec<Value> = (0..len).map(|id| json!({"id": id})).collect();
         let (start, mut copies) = (json!(expected).to_string(), vec![expected.clone(); 3]);
         let mut saves = Vec::new();

@@ -8,7 +8,7 @@ mod text_saves;
 use std::collections::BTreeSet;
 
 use kinfold_reconciler::testing::{event, item, join, sibling, view};
-use kinfold_reconciler::{Change, DataType, Dice, Editable, Span};
+use kinfold_reconciler::{Change, DataType, Editable, SampleRng, Span};
 use proptest::prelude::*;
 
 use self::model::WriteId;
@@ -212,7 +212,7 @@ fn stale_save_restores_deleted_text_only_after_purge() {
 /// jumps. `kinfold-sessions` replays real traces.
 #[test]
 fn state_is_at_most_three_times_text_size() {
-    let (mut rng, mut state) = (Dice::new(1), None::<Vec<u8>>);
+    let (mut rng, mut state) = (SampleRng::new(1), None::<Vec<u8>>);
     let (mut len, mut caret, mut keystrokes) = (0, 0, 0);
     while keystrokes < 10_000 {
         if rng.below(4) == 0 {

@@ -1,6 +1,6 @@
 //! Tests concurrent saves of whole texts, over mixed scripts, line endings and sizes.
 
-use kinfold_reconciler::Dice;
+use kinfold_reconciler::SampleRng;
 use proptest::prelude::*;
 
 use super::{Node, merge_concurrent, save_in_turn};
@@ -16,7 +16,7 @@ const SCRIPTS: [(&[&str], &str); 7] = [
     (&["a", "c", "g", "t"], ""),
 ];
 
-fn random_line(rng: &mut Dice) -> String {
+fn random_line(rng: &mut SampleRng) -> String {
     let (letters, separator) = SCRIPTS[rng.below(SCRIPTS.len() as u64) as usize];
     let words = (0..1 + rng.below(8)).map(|_| {
         (0..1 + rng.below(6)).map(|_| letters[rng.below(letters.len() as u64) as usize]).collect()
@@ -155,7 +155,7 @@ proptest! {
     /// Each user changes one line, and both make the same change to a third.
     #[test]
     fn line_edits_merge_across_line_endings(seed: u64, count in line_count(), crlf: [bool; 3]) {
-        let mut rng = Dice::new(seed);
+        let mut rng = SampleRng::new(seed);
         let lines: Vec<_> = (0..count).map(|n| format!("{n}. {}\n", random_line(&mut rng))).collect();
         let first = rng.below(count as u64) as usize;
         let edits = [0, 1, 2].map(|edit| {
@@ -187,7 +187,7 @@ proptest! {
     /// The users take turns to insert a letter into every 40th position of one long line.
     #[test]
     fn edits_merge_without_spaces(seed: u64, count in line_count(), script in 0..SCRIPTS.len(), repeats: bool) {
-        let (mut rng, letters) = (Dice::new(seed), SCRIPTS[script].0);
+        let (mut rng, letters) = (SampleRng::new(seed), SCRIPTS[script].0);
         let mut part = || (0..40).map(|_| letters[rng.below(4) as usize]).collect::<String>();
         let parts = if repeats { vec![part(); count] } else { (0..count).map(|_| part()).collect() };
         let version = |marks: [&str; 2]| {

@@ -21,7 +21,7 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_reconciler::{Dice, Event, JsonDataType};
+use kinfold_reconciler::{Event, JsonDataType, SampleRng};
 // `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
@@ -73,17 +73,13 @@ impl JsonDataType for Tally {
     fn view(&self) -> BTreeMap<String, u64> {
         let total = |counts: &BTreeMap<String, u64>| counts.values().sum();
         let choices = self.0.iter();
-        choices
-            .map(|(choice, counts)| (choice.clone(), total(counts)))
-            .collect()
+        choices.map(|(choice, counts)| (choice.clone(), total(counts))).collect()
     }
 
     /// Generates a random operation for the CRDT property tests. Uses few choices, so that
     /// operations conflict often.
-    fn sample(rng: &mut Dice) -> Vote {
-        Vote {
-            vote: rng.pick(&["fig", "nut", "pear"]).to_owned(),
-        }
+    fn sample(rng: &mut SampleRng) -> Vote {
+        Vote { vote: rng.pick(&["fig", "nut", "pear"]).to_owned() }
     }
 }
 

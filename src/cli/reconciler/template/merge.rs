@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_reconciler::{Dice, JsonMerge};
+use kinfold_reconciler::{JsonMerge, SampleRng};
 // `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
@@ -46,12 +46,11 @@ impl JsonMerge for GiftList {
 
     /// Generates a random value for the merge property tests. Uses few names, so that values
     /// overlap often.
-    fn sample(rng: &mut Dice) -> Self {
+    fn sample(rng: &mut SampleRng) -> Self {
         let mut gifts = BTreeMap::new();
         for _ in 0..rng.below(4) {
-            let names: &mut BTreeSet<String> = gifts
-                .entry(rng.pick(&["fig", "nut", "pear"]).to_owned())
-                .or_default();
+            let names: &mut BTreeSet<String> =
+                gifts.entry(rng.pick(&["fig", "nut", "pear"]).to_owned()).or_default();
             names.insert(rng.pick(&["ann", "bob", "eve"]).to_owned());
         }
         GiftList(gifts)

@@ -14,7 +14,7 @@
 // `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
-use kinfold_reconciler::{Dice, Event, JsonStrictType};
+use kinfold_reconciler::{Event, JsonStrictType, SampleRng};
 use serde::{Deserialize, Serialize};
 
 /// The stored state. A new item starts from the `Default` value.
@@ -58,7 +58,7 @@ impl JsonStrictType for Purse {
 
     /// Generates a random operation for the property tests. Some generated withdrawals exceed the
     /// balance, so that rejections are tested too.
-    fn sample(rng: &mut Dice) -> Operation {
+    fn sample(rng: &mut SampleRng) -> Operation {
         let coins = rng.below(5) as u32;
         match rng.below(2) {
             0 => Operation::Deposit(coins),
@@ -80,10 +80,7 @@ mod tests {
         let mut purse = Purse { coins: 10 };
         let mut apply = |operation| purse.apply(operation, &testing::event(1, 1));
         assert_eq!(apply(Operation::Withdraw(7)), Ok(()));
-        assert_eq!(
-            apply(Operation::Withdraw(7)),
-            Err("the purse holds 3 coins".to_owned())
-        );
+        assert_eq!(apply(Operation::Withdraw(7)), Err("the purse holds 3 coins".to_owned()));
         assert_eq!(purse.view(), 3);
     }
 
