@@ -13,7 +13,7 @@ import pytest
 from callers import Caller
 from cluster import REPOSITORY, Cluster
 
-from kinfold import Check, Delete, Get, Item, Operate, PreconditionFailed, Put, Refused, Written
+from kinfold import Check, Delete, Get, Item, Operate, PreconditionFailed, Put, Rejected, Written
 from kinfold.keys import part
 from kinfold.times import parse_timestamp
 
@@ -55,10 +55,10 @@ class CaseRunner:
                 for element in await asyncio.gather(*calls, return_exceptions=True)
                 if element
             ]
-            codes = [element.code for element in failed if isinstance(element, Refused)]
+            codes = [element.code for element in failed if isinstance(element, Rejected)]
             assert codes == [step["fails"]] * (len(calls) - step["done"]), failed
         elif "fails" in step:
-            with pytest.raises(Refused) as error:
+            with pytest.raises(Rejected) as error:
                 await action(params)
             assert error.value.code == step["fails"]
             if expected:
@@ -179,7 +179,7 @@ class CaseRunner:
         puts = [Put(params["table"], str(n), n) for n in range(params.get("puts", 0))]
         gets = [Get(params["table"], element) for element in params.get("gets", [])]
         responses = await self._caller.batch([*puts, *gets])
-        assert [response for response in responses if isinstance(response, Refused)] == []
+        assert [response for response in responses if isinstance(response, Rejected)] == []
         values = [response.value for response in responses[len(puts) :]]
         return {"written": len(puts), "values": values}
 
@@ -286,11 +286,11 @@ def differences(expected: dict[str, Any], result: Any) -> str:
     return ""
 
 
-def summarize(result: Item | Written | Refused) -> Any:
+def summarize(result: Item | Written | Rejected) -> Any:
     """Converts the result of one request to an element of `results`."""
     if isinstance(result, Written):
         return result.warning.split(":")[0] or "written"
-    return result.code if isinstance(result, Refused) else result.value
+    return result.code if isinstance(result, Rejected) else result.value
 
 
 def key(params: dict[str, Any]) -> Any:

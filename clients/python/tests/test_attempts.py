@@ -23,7 +23,7 @@ from simulation import (
     response,
 )
 
-from kinfold import OutcomeForgotten, OutcomeUnknown, PreconditionFailed, Refused, Unavailable
+from kinfold import DeduplicationExpired, OutcomeUnknown, PreconditionFailed, Rejected, Unavailable
 from kinfold.calls import TableCalls
 from kinfold.messages import Request, RequestKind
 from kinfold.raw import send_raw
@@ -159,13 +159,13 @@ FORGOTTEN = response(409, b'{"code":"outcome_forgotten","stored":"no"}')
 @pytest.mark.parametrize(
     ("script", "kind", "is_unknown"),
     [
-        (forever(MAYBE_STORED), Refused, True),
+        (forever(MAYBE_STORED), Rejected, True),
         (forever(HUNG), Unavailable, True),
-        ([BROKEN, *[BUSY] * 9], Refused, True),
-        (forever(BUSY), Refused, False),
+        ([BROKEN, *[BUSY] * 9], Rejected, True),
+        (forever(BUSY), Rejected, False),
         (forever(REFUSED), Unavailable, False),
         ([BROKEN, PRECONDITION_FAILED], PreconditionFailed, False),
-        ([BROKEN, FORGOTTEN], OutcomeForgotten, False),
+        ([BROKEN, FORGOTTEN], DeduplicationExpired, False),
     ],
 )
 def test_errors_report_whether_outcome_is_unknown(
@@ -177,7 +177,7 @@ def test_errors_report_whether_outcome_is_unknown(
     assert isinstance(error.value, OutcomeUnknown) is is_unknown
     if isinstance(error.value, OutcomeUnknown):
         assert len(error.value.idempotency_key) == 36
-    assert error.value.may_be_stored is (is_unknown or kind is OutcomeForgotten)
+    assert error.value.may_be_stored is (is_unknown or kind is DeduplicationExpired)
 
 
 @pytest.mark.parametrize("caller", [SyncCaller, AsyncCaller], ids=["Client", "AsyncClient"])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from simulation import Simulation
 
-from kinfold import Delete, Get, Operate, Put, Refused
+from kinfold import Delete, Get, Operate, Put, Rejected
 from kinfold.batch import MAX_BYTES, MAX_REQUESTS, batch, batch_size, encode_request
 from kinfold.delivery import MAX_ATTEMPTS
 from kinfold.messages import Outcome, Reply
@@ -40,7 +40,7 @@ def test_only_transient_failures_are_retried() -> None:
         [batch_reply(BUSY, INVALID, MAYBE_STORED), batch_reply(BUSY, DONE), batch_reply(DONE)]
     )
     assert [responses[0], responses[2]] == ["c", "c"]
-    assert isinstance(responses[1], Refused)
+    assert isinstance(responses[1], Rejected)
     assert responses[1].code == "invalid_context"
     assert len(pauses) == 2
 
@@ -53,7 +53,7 @@ def test_exhausted_retries_report_may_be_stored() -> None:
 
 
 def test_rejected_batch_raises() -> None:
-    with pytest.raises(Refused, match="no table"):
+    with pytest.raises(Rejected, match="no table"):
         run_batch([Reply(400, {}, b'{"code": "bad_request", "detail": "no table"}')])
 
 
@@ -73,7 +73,7 @@ def test_batch_error_uses_callers_request_index(fields: bytes, expected: str) ->
     rejection = Reply(400, {}, b'{"request": 1, %b}' % fields)
     individual_reply = Reply(404, {}, b'{"code": "no_such_table"}')
     done = batch_reply(*[DONE] * MAX_REQUESTS)
-    with pytest.raises(Refused, match=f"^request {MAX_REQUESTS + 1}: {expected}") as error:
+    with pytest.raises(Rejected, match=f"^request {MAX_REQUESTS + 1}: {expected}") as error:
         simulation.run(batch(simulation.delivery, puts), iter([done, rejection, individual_reply]))
     assert error.value.may_be_stored
 

@@ -8,7 +8,7 @@ import pytest
 from cluster import Cluster
 from simulation import Simulation
 
-from kinfold import AsyncClient, Client, Refused
+from kinfold import AsyncClient, Client, Rejected
 from kinfold.definitions import MAX_CREATE_ATTEMPTS, ensure_table
 from kinfold.messages import Reply
 
@@ -26,7 +26,7 @@ def test_ensure_table_keeps_what_make_table_resets(
         assert table["history"]
         assert not table.get("changes")
         assert set(table["indexes"]) == {"a", "b"}
-        with pytest.raises(Refused, match="invalid_table"):
+        with pytest.raises(Rejected, match="invalid_table"):
             client.ensure_table("ledger", consistency="eventual")
         assert not caplog.text
 
@@ -52,7 +52,7 @@ def test_services_can_start_at_once(cluster: Cluster) -> None:
 def test_failed_creation_starts_over_a_limited_number_of_times(status: int) -> None:
     simulation = Simulation("a")
     replies = iter([MISSING, Reply(status, {}, b"{}")] * MAX_CREATE_ATTEMPTS)
-    with pytest.raises(Refused) as error:
+    with pytest.raises(Rejected) as error:
         simulation.run(ensure_table(simulation.delivery, "t", {}), replies)
     assert error.value.status == status
     assert not list(replies)

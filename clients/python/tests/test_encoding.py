@@ -16,7 +16,7 @@ from cluster import free_ports
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kinfold import AsyncClient, Client, Item, Put, Refused, Unavailable
+from kinfold import AsyncClient, Client, Item, Put, Rejected, Unavailable
 from kinfold.batch import encode_request
 from kinfold.endpoints import bearer, endpoints, tls_context
 from kinfold.errors import json_body
@@ -285,8 +285,8 @@ def test_package_includes_py_typed_marker() -> None:
     assert (Path(kinfold.__file__).parent / "py.typed").is_file()
 
 
-@pytest.mark.parametrize("error", [Refused(404, "no", "why", "t", True), Unavailable("why", True)])
-def test_errors_can_be_pickled(error: Refused | Unavailable) -> None:
+@pytest.mark.parametrize("error", [Rejected(404, "no", "why", "t", True), Unavailable("why", True)])
+def test_errors_can_be_pickled(error: Rejected | Unavailable) -> None:
     copy = pickle.loads(pickle.dumps(error))
     assert (str(copy), copy.may_be_stored) == (str(error), True)
 

@@ -19,7 +19,7 @@ from callers import AsyncCaller, Caller, SyncCaller
 from cluster import BINARY, Cluster, free_ports
 from simulation import Simulation
 
-from kinfold import Client, Conflict, Get, Put, Refused, Unavailable
+from kinfold import Client, Conflict, Get, Put, Rejected, Unavailable
 from kinfold.batch import batch
 from kinfold.calls import TableCalls
 from kinfold.messages import Reply
@@ -135,10 +135,10 @@ def test_sort_key_misuse_errors_include_hint(cluster: Cluster) -> None:
             lambda: orders.operate("ada", {"add": 1}),
             lambda: client.batch([Put("orders", "ada", 1)]),
         ):
-            with pytest.raises(Refused, match=r'like \("ada", "0001"\)') as error:
+            with pytest.raises(Rejected, match=r'like \("ada", "0001"\)') as error:
                 call_without_sort_key()
             assert "{" not in error.value.detail
-        with pytest.raises(Refused, match="in tables with sort keys only"):
+        with pytest.raises(Rejected, match="in tables with sort keys only"):
             next(client.table("lists").list("ada"))
         with pytest.raises(TypeError, match="need a partition key"):
             next(client.table("orders").list(prefix="2026"))
@@ -176,7 +176,7 @@ def test_gets_exceeding_batch_response_limit_are_sent_individually(cluster: Clus
         text = "ü" * 500_000
         keys = [f"large{n}" for n in range(20)]
         responses = client.batch([Put("profiles", key, text) for key in keys])
-        assert not [response for response in responses if isinstance(response, Refused)]
+        assert not [response for response in responses if isinstance(response, Rejected)]
         result = client.batch([Get("profiles", key) for key in keys])
         assert [getattr(response, "value", response) for response in result] == [text] * len(keys)
 
@@ -198,7 +198,7 @@ def test_oversized_value_does_not_fail_batch(cluster: Cluster) -> None:
         assert len(client.table("roomy").get("huge").value) == 13 << 20
         client.drop_table("roomy")
         client.drop_table("roomy")
-        with pytest.raises(Refused, match="no_such_table"):
+        with pytest.raises(Rejected, match="no_such_table"):
             client.table("roomy").get("huge")
 
 
@@ -300,7 +300,7 @@ def test_non_kinfold_server_is_detected(page: bytes) -> None:
         ChangePages(simulation.delivery, "t").next(),
         batch(simulation.delivery, [Get("t", "a")]),
     ):
-        with pytest.raises(Refused, match="not from a kinfold node: check the endpoint"):
+        with pytest.raises(Rejected, match="not from a kinfold node: check the endpoint"):
             simulation.run(steps, iter([Reply(200, {}, page)]))
 
 
@@ -327,7 +327,7 @@ def test_secure_cluster_requires_access_key_and_tls(secure_cluster: dict[str, An
     key, ca = Path(secure_cluster["key_file"]).read_text(), secure_cluster["ca"]
     with Client(endpoints, key=key, ca=ca) as client:
         assert client.counter("counters").add("visits") == 1
-    with Client(endpoints, ca=ca) as client, pytest.raises(Refused, match="unauthenticated"):
+    with Client(endpoints, ca=ca) as client, pytest.raises(Rejected, match="unauthenticated"):
         client.counter("counters").add("visits")
     with (
         Client(endpoints, key=key) as client,
@@ -335,5 +335,5 @@ def test_secure_cluster_requires_access_key_and_tls(secure_cluster: dict[str, An
     ):
         client.counter("counters").add("visits")
     plain = endpoints[0].replace("https", "http")
-    with Client(plain, key=key) as client, pytest.raises(Refused, match="https://"):
+    with Client(plain, key=key) as client, pytest.raises(Rejected, match="https://"):
         client.counter("counters").add("visits")

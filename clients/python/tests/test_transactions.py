@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from simulation import Simulation
 
-from kinfold import OperationRefused, PreconditionFailed, Refused, Transaction
+from kinfold import OperationRefused, PreconditionFailed, Rejected, Transaction
 from kinfold.messages import Outcome, Reply
 from kinfold.transactions import MAX_RUNS, commit
 
@@ -93,7 +93,7 @@ def test_permanent_failure_is_not_retried() -> None:
     with pytest.raises(PreconditionFailed) as caught:
         simulation.run(commit(simulation.delivery, transaction, 1), iter([aborted_reply(CHANGED)]))
     assert (caught.value.table, caught.value.etag) == ("t", '"8"')
-    with pytest.raises(Refused, match="strict"):
+    with pytest.raises(Rejected, match="strict"):
         try_commit(Reply(400, {}, b'{"code": "not_strict", "detail": "strict tables only"}'), 1)
 
 

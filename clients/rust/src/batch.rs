@@ -21,7 +21,7 @@ use crate::item_json::ItemJson;
 use crate::{Call, Client, ClientError, Context, Item, Key, MAX_TRIES, Problem, Reply, Request};
 
 /// A batch entry that has no final result yet: its index, the request and its JSON encoding.
-type PendingRequest<'a> = (usize, &'a Ask, String);
+type PendingRequest<'a> = (usize, &'a BatchRequest, String);
 
 /// Delay before failed batch entries are retried. Matches the `Retry-After` that nodes send.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// One request in a batch or transaction.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct BatchRequest {
     pub(crate) verb: &'static str,
     pub(crate) fields: RequestFields,
     /// The unencoded item key, kept in case the request has to be sent on its own instead of in a
@@ -75,7 +75,7 @@ pub(crate) struct RequestFields {
 
 /// The result of one request in a batch.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum BatchResult {
     /// The item that a get read, or the item after an operation.
     Item(Item),
     /// A put or delete succeeded. Pass the causal context to the next write of the item.
@@ -83,10 +83,10 @@ pub enum Answer {
     Failed(Problem),
 }
 
-impl Ask {
+impl BatchRequest {
     pub(crate) fn new(verb: &'static str, table: impl Into<String>, key: impl Into<Key>) -> Self {
         let key = key.into();
-        Ask {
+        BatchRequest {
             verb,
             fields: RequestFields {
                 table: table.into(),
@@ -139,7 +139,7 @@ impl Ask {
     }
 
     /// Checks a condition without writing the item. Valid only in a transaction. Set the condition
-    /// with [`Ask::if_match`] or [`Ask::if_absent`].
+    /// with [`BatchRequest::if_match`] or [`BatchRequest::if_absent`].
     pub fn check(table: impl Into<String>, key: impl Into<Key>) -> Self {
         Self::new("check", table, key)
     }
@@ -229,10 +229,11 @@ impl Client {
     /// Sends any number of requests for distinct items, in batches of up to 1,000. Batches are not
     /// atomic: each request has its own result. An error means that an entire batch was rejected or
     /// that no node responded. Earlier batches may have been applied.
-    pub async fn batch(&self, requests: &[Ask]) -> Result<Vec<Answer>, ClientError> {
-        let no_op_response =
-            |request: &Ask| request.is_no_op.then(|| Answer::Written(Context::default()));
-        let mut responses: Vec<Option<Answer>> = requests.iter().map(no_op_response).collect();
+    pub async fn batch(&self, requests: &[BatchRequest]) -> Result<Vec<BatchResult>, ClientError> {
+        let no_op_response = |request: &BatchRequest| {
+            request.is_no_op.then(|| BatchResult::Written(Context::default()))
+        };
+        let mut responses: Vec<Option<BatchResult>> = requests.iter().map(no_op_response).collect();
         let pending_requests = requests.iter().enumerate().filter(|(_, request)| !request.is_no_op);
         let mut pending_requests: Vec<PendingRequest<'_>> =
             pending_requests.map(|(index, request)| (index, request, request.to_json())).collect();
@@ -245,14 +246,16 @@ impl Client {
                     unsent_requests.remove(0);
                     continue;
                 }
-                let count = fitting(unsent_requests.iter().map(|(_, _, text)| text.len()));
+                let count = batch_len(unsent_requests.iter().map(|(_, _, text)| text.len()));
                 let later_requests = unsent_requests.split_off(count);
                 let chunk = std::mem::replace(&mut unsent_requests, later_requests);
                 match self.send_batch(&chunk).await? {
                     Ok(chunk_results) => {
                         for ((index, request, _), response) in chunk.iter().zip(chunk_results) {
                             responses[*index] = Some(match response {
-                                Answer::Failed(problem) if problem.code == "answer_too_large" => {
+                                BatchResult::Failed(problem)
+                                    if problem.code == "answer_too_large" =>
+                                {
                                     self.send_individually(request).await?
                                 }
                                 response => response,
@@ -276,8 +279,9 @@ impl Client {
                     }
                 }
             }
-            pending_requests.retain(|(index, ..)| {
-                matches!(&responses[*index], Some(Answer::Failed(problem)) if problem.may_pass())
+            pending_requests.retain(|(index, ..)| match &responses[*index] {
+                Some(BatchResult::Failed(problem)) => problem.is_retryable(),
+                _ => false,
             });
             if pending_requests.is_empty() {
                 break;
@@ -294,7 +298,7 @@ impl Client {
     async fn send_batch(
         &self,
         chunk: &[&PendingRequest<'_>],
-    ) -> Result<Result<Vec<Answer>, Reply>, ClientError> {
+    ) -> Result<Result<Vec<BatchResult>, Reply>, ClientError> {
         let texts: Vec<&str> = chunk.iter().map(|(_, _, text)| &**text).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let request = Request::post("/v1/batch", body).content_type("application/json")?;
@@ -308,22 +312,22 @@ impl Client {
     }
 
     /// Sends one batch entry as an ordinary single-item request.
-    async fn send_individually(&self, request: &Ask) -> Result<Answer, ClientError> {
+    async fn send_individually(&self, request: &BatchRequest) -> Result<BatchResult, ClientError> {
         let (fields, key) = (&request.fields, request.key.clone());
         let table = self.table(&fields.table);
         let media_type = fields.content_type.as_deref().unwrap_or_default();
         let body = request.body.clone();
         let response = match request.verb {
-            "get" => request.configure(table.get(key)).await.map(Answer::Item),
+            "get" => request.configure(table.get(key)).await.map(BatchResult::Item),
             "put" => {
                 let put = table.put(key, body).content_type(media_type);
-                request.configure(put).await.map(Answer::Written)
+                request.configure(put).await.map(BatchResult::Written)
             }
-            "delete" => request.configure(table.delete(key)).await.map(Answer::Written),
-            _ => request.configure(table.operate(key, body)).await.map(Answer::Item),
+            "delete" => request.configure(table.delete(key)).await.map(BatchResult::Written),
+            _ => request.configure(table.operate(key, body)).await.map(BatchResult::Item),
         };
         match response {
-            Err(ClientError::Refused(problem)) => Ok(Answer::Failed(problem)),
+            Err(ClientError::Refused(problem)) => Ok(BatchResult::Failed(problem)),
             response => response,
         }
     }
@@ -335,7 +339,7 @@ impl Client {
         &self,
         rejection: &Reply,
         chunk: &[&PendingRequest<'_>],
-    ) -> Result<Vec<(usize, Answer)>, ClientError> {
+    ) -> Result<Vec<(usize, BatchResult)>, ClientError> {
         #[derive(Default, Deserialize)]
         struct ErrorLocation {
             request: Option<usize>,
@@ -347,7 +351,8 @@ impl Client {
         else {
             return Ok(Vec::new());
         };
-        let is_same_table = |request: &Ask| request.fields.table == rejected_put.fields.table;
+        let is_same_table =
+            |request: &BatchRequest| request.fields.table == rejected_put.fields.table;
         // Give up if the batch has two requests for this item: the node may have rejected the batch
         // for that duplicate, and sending them individually would wrongly apply both.
         let is_same_item = |entry: &&&PendingRequest<'_>| {
@@ -357,7 +362,7 @@ impl Client {
             return Ok(Vec::new());
         }
         let response = self.send_individually(rejected_put).await?;
-        if matches!(&response, Answer::Failed(problem) if problem.code != "too_large") {
+        if matches!(&response, BatchResult::Failed(problem) if problem.code != "too_large") {
             return Ok(Vec::new());
         }
         let mut responses = vec![(*rejected_index, response)];
@@ -396,7 +401,7 @@ fn renumber_problem(rejection: &Reply, chunk: &[&PendingRequest<'_>]) -> Problem
 
 /// Returns how many leading requests fit into one batch, given their sizes in bytes. The result is
 /// at least 1.
-pub fn fitting(lengths: impl IntoIterator<Item = usize>) -> usize {
+pub fn batch_len(lengths: impl IntoIterator<Item = usize>) -> usize {
     let mut bytes = 0;
     let lengths = lengths.into_iter().take(MAX_BATCH_REQUESTS);
     let fits = lengths.take_while(|length| {
@@ -409,8 +414,8 @@ pub fn fitting(lengths: impl IntoIterator<Item = usize>) -> usize {
 /// Parses the per-request results in the response to a batch or transaction.
 pub(crate) fn parse_responses<'a>(
     reply: &Reply,
-    requests: impl ExactSizeIterator<Item = &'a Ask>,
-) -> Result<Vec<Answer>, ClientError> {
+    requests: impl ExactSizeIterator<Item = &'a BatchRequest>,
+) -> Result<Vec<BatchResult>, ClientError> {
     #[derive(Deserialize)]
     struct BatchResponse {
         answers: Vec<Box<RawValue>>,
@@ -428,25 +433,25 @@ pub(crate) fn parse_responses<'a>(
         .collect()
 }
 
-impl Ask {
+impl BatchRequest {
     /// Parses this request's entry in a batch response.
-    fn parse_response(&self, response: &RawValue) -> Result<Answer, ClientError> {
+    fn parse_response(&self, response: &RawValue) -> Result<BatchResult, ClientError> {
         let not_json = |source| ClientError::NotJson { source };
         let parsed: ItemJson = serde_json::from_str(response.get()).map_err(not_json)?;
         let problem: Problem = serde_json::from_str(response.get()).map_err(not_json)?;
         if problem.code == "precondition_failed" {
-            return Ok(Answer::Failed(Problem::precondition_failed(
+            return Ok(BatchResult::Failed(Problem::precondition_failed(
                 problem.detail,
                 parsed.context(),
             )));
         }
         let is_absent = parsed.status == 404 && problem.code == "not_found";
         if !is_absent && !(200..=300).contains(&parsed.status) {
-            return Ok(Answer::Failed(problem));
+            return Ok(BatchResult::Failed(problem));
         }
         Ok(match self.verb {
-            "get" | "operation" => Answer::Item(parsed.item()?),
-            _ => Answer::Written(parsed.context()),
+            "get" | "operation" => BatchResult::Item(parsed.item()?),
+            _ => BatchResult::Written(parsed.context()),
         })
     }
 }
@@ -457,7 +462,7 @@ mod tests {
 
     #[test]
     fn batch_error_uses_callers_request_index() {
-        let request = Ask::get("t", "a");
+        let request = BatchRequest::get("t", "a");
         let chunk = [1_000, 1_001].map(|index| (index, &request, String::new()));
         let chunk: Vec<&PendingRequest<'_>> = chunk.iter().collect();
         for (body, expected) in [
@@ -474,9 +479,9 @@ mod tests {
 
     #[test]
     fn batches_respect_count_and_size_limits() {
-        assert_eq!(fitting(vec![1; 2 * MAX_BATCH_REQUESTS]), MAX_BATCH_REQUESTS);
-        assert_eq!(fitting([MAX_BATCH_BYTES + 1, 1]), 1);
-        assert_eq!(fitting([1, MAX_BATCH_BYTES]), 1);
-        assert_eq!(fitting([1, MAX_BATCH_BYTES - 1, 1]), 2);
+        assert_eq!(batch_len(vec![1; 2 * MAX_BATCH_REQUESTS]), MAX_BATCH_REQUESTS);
+        assert_eq!(batch_len([MAX_BATCH_BYTES + 1, 1]), 1);
+        assert_eq!(batch_len([1, MAX_BATCH_BYTES]), 1);
+        assert_eq!(batch_len([1, MAX_BATCH_BYTES - 1, 1]), 2);
     }
 }

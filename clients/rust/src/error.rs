@@ -74,14 +74,21 @@ pub enum ErrorKind {
     PreconditionFailed,
     /// The data type rejected the operation in the item's current state, and nothing was changed.
     OperationRefused,
-    /// The write was first sent too long ago to be deduplicated, so this attempt was not applied.
-    /// Read the item to learn whether an earlier attempt was.
+    /// The same value as [`ErrorKind::DeduplicationExpired`].
     OutcomeForgotten,
     /// The write may or may not have been applied. To find out, retry with the same idempotency
     /// key: the retry is deduplicated. For a read, this only means that there was no response.
     OutcomeUnknown,
     /// Any other error.
     Other,
+}
+
+impl ErrorKind {
+    /// The write was first sent too long ago to be deduplicated, so this attempt was not applied.
+    /// Read the item to learn whether an earlier attempt was.
+    // The variant keeps its released name, because `use` can import a variant but not a constant.
+    #[expect(non_upper_case_globals, reason = "used like a variant, also in patterns")]
+    pub const DeduplicationExpired: ErrorKind = ErrorKind::OutcomeForgotten;
 }
 
 impl ClientError {
@@ -91,7 +98,7 @@ impl ClientError {
             ClientError::Refused(problem) => match &*problem.code {
                 "precondition_failed" => ErrorKind::PreconditionFailed,
                 "operation_refused" => ErrorKind::OperationRefused,
-                "outcome_forgotten" => ErrorKind::OutcomeForgotten,
+                "outcome_forgotten" => ErrorKind::DeduplicationExpired,
                 _ if problem.status >= 429 && problem.is_outcome_unknown() => {
                     ErrorKind::OutcomeUnknown
                 }
@@ -111,7 +118,7 @@ impl ClientError {
             | ClientError::Untrusted { .. }
             | ClientError::TimedOut { .. }
             | ClientError::Broken { .. } => true,
-            ClientError::Refused(problem) => problem.may_pass(),
+            ClientError::Refused(problem) => problem.is_retryable(),
             _ => false,
         }
     }

@@ -41,7 +41,13 @@ mod wall_clock;
 mod yjs;
 
 pub use access::Access;
-pub use batch::{Answer, Ask, fitting};
+/// An alias of [`BatchRequest`], which had this name up to release 0.4.
+pub use batch::BatchRequest as Ask;
+/// An alias of [`BatchResult`], which had this name up to release 0.4.
+pub use batch::BatchResult as Answer;
+/// An alias of [`batch_len()`], which had this name up to release 0.4.
+pub use batch::batch_len as fitting;
+pub use batch::{BatchRequest, BatchResult, batch_len};
 pub use call::Call;
 pub use changes::{Change, Changes, HistoryRecord};
 pub use client::{

@@ -66,8 +66,13 @@ impl Problem {
     }
 
     /// Returns true if the error is transient, so that a retry may succeed.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self.status, 429 | 502..=504)
+    }
+
+    /// An alias of [`Self::is_retryable`], which had this name up to release 0.4.
+    pub fn may_pass(&self) -> bool {
+        self.is_retryable()
     }
 
     /// For `precondition_failed`, returns the item's current causal context, with its ETag and

@@ -12,7 +12,9 @@ use tokio::time::sleep;
 
 use crate::batch::parse_responses;
 use crate::retry::random;
-use crate::{Answer, Ask, Call, Client, ClientError, Found, Item, Key, Problem, Reply, Request};
+use crate::{
+    BatchRequest, BatchResult, Call, Client, ClientError, Found, Item, Key, Problem, Reply, Request,
+};
 
 /// Maximum number of times that a transaction's closure runs.
 const MAX_TRANSACTION_ATTEMPTS: u32 = 5;
@@ -25,16 +27,16 @@ const FAILED_DEPENDENCY: u16 = 424;
 pub struct Transaction {
     client: Client,
     read_set: Vec<(String, Key, Item)>,
-    writes: Vec<(Ask, PendingResult)>,
+    writes: Vec<(BatchRequest, PendingResult)>,
 }
 
 /// The result of a write in a transaction, which is available after the commit.
 #[derive(Clone, Debug, Default)]
-pub struct PendingResult(Arc<OnceLock<Answer>>);
+pub struct PendingResult(Arc<OnceLock<BatchResult>>);
 
 impl PendingResult {
     /// Returns the result, or `None` if this run of the transaction has not committed.
-    pub fn result(&self) -> Option<&Answer> {
+    pub fn result(&self) -> Option<&BatchResult> {
         self.0.get()
     }
 }
@@ -64,7 +66,7 @@ impl Transaction {
         value: impl Into<Bytes>,
         media_type: &str,
     ) {
-        self.write(Ask::put(table, key, value, media_type));
+        self.write(BatchRequest::put(table, key, value, media_type));
     }
 
     /// Buffers a write of a new item. If the item exists, the transaction fails with
@@ -76,12 +78,12 @@ impl Transaction {
         value: impl Into<Bytes>,
         media_type: &str,
     ) {
-        self.write(Ask::put(table, key, value, media_type).if_absent());
+        self.write(BatchRequest::put(table, key, value, media_type).if_absent());
     }
 
     /// Buffers a delete until the commit.
     pub fn delete(&mut self, table: impl Into<String>, key: impl Into<Key>) {
-        self.write(Ask::delete(table, key));
+        self.write(BatchRequest::delete(table, key));
     }
 
     /// Buffers a JSON operation on an item with a data type. If the data type rejects it, the
@@ -92,13 +94,13 @@ impl Transaction {
         key: impl Into<Key>,
         operation: impl Into<String>,
     ) -> Result<(), ClientError> {
-        self.write(Ask::operate(table, key, operation)?);
+        self.write(BatchRequest::operate(table, key, operation)?);
         Ok(())
     }
 
     /// Buffers a put, delete, operation or check, with its conditions and TTL. Return the
     /// [`PendingResult`] from the closure to read the result after the commit.
-    pub fn write(&mut self, request: Ask) -> PendingResult {
+    pub fn write(&mut self, request: BatchRequest) -> PendingResult {
         let result = PendingResult::default();
         self.writes.push((request, result.clone()));
         result
@@ -114,25 +116,25 @@ impl Transaction {
     }
 
     /// Builds the entries of the commit request: `writes`, plus a precondition for every item read.
-    fn commit_entries(&self, writes: &[(Ask, PendingResult)]) -> Vec<Ask> {
+    fn commit_entries(&self, writes: &[(BatchRequest, PendingResult)]) -> Vec<BatchRequest> {
         let is_written = |(table, key, _): &&(String, Key, Item)| {
             writes.iter().any(|(request, _)| request.fields.table == *table && request.key == *key)
         };
         let checks = self.read_set.iter().filter(|entry| !is_written(entry));
-        let checks = checks.map(|(table, key, _)| Ask::check(table, key.clone()));
+        let checks = checks.map(|(table, key, _)| BatchRequest::check(table, key.clone()));
         let entries = writes.iter().map(|(request, _)| request.clone()).chain(checks);
-        let with_precondition = |entry: Ask| match self.cached_read(&entry.fields.table, &entry.key)
-        {
-            Some(item) if item.found == Found::Absent => entry.if_absent(),
-            Some(item) => entry.if_match(item.etag()),
-            None => entry,
-        };
+        let with_precondition =
+            |entry: BatchRequest| match self.cached_read(&entry.fields.table, &entry.key) {
+                Some(item) if item.found == Found::Absent => entry.if_absent(),
+                Some(item) => entry.if_match(item.etag()),
+                None => entry,
+            };
         entries.map(with_precondition).collect()
     }
 
     /// Returns the error for a write whose condition is false for the item that was read, if any.
     fn unmet_condition(&self) -> Option<Problem> {
-        self.writes.iter().find_map(|(Ask { fields, key, .. }, _)| {
+        self.writes.iter().find_map(|(BatchRequest { fields, key, .. }, _)| {
             let item = self.cached_read(&fields.table, key)?;
             let is_met = match item.found {
                 Found::Absent => fields.if_match.is_none(),
@@ -155,7 +157,8 @@ impl Transaction {
         // An unmet condition is final only if the reads are still current, so validate them alone.
         let unmet_condition = self.unmet_condition();
         let writes = if unmet_condition.is_some() { &[][..] } else { &self.writes[..] };
-        let was_read = |entry: &Ask| self.cached_read(&entry.fields.table, &entry.key).is_some();
+        let was_read =
+            |entry: &BatchRequest| self.cached_read(&entry.fields.table, &entry.key).is_some();
         let results = self.client.commit(&self.commit_entries(writes), None, was_read).await?;
         if let Some(problem) = unmet_condition {
             return Err(CommitFailure::permanent(ClientError::Refused(problem)));
@@ -190,7 +193,7 @@ fn parse_commit_reply(reply: Reply) -> Result<Reply, ClientError> {
 }
 
 /// Builds the HTTP request for a transaction.
-fn commit_request(entries: &[Ask]) -> Result<Request, ClientError> {
+fn commit_request(entries: &[BatchRequest]) -> Result<Request, ClientError> {
     if entries.iter().any(|entry| entry.is_no_op) {
         let detail = "a delete in a transaction has an empty context; pass the context of a read";
         return Err(ClientError::Refused(Problem::bad_request(detail)));
@@ -212,19 +215,19 @@ impl Client {
     /// `idempotency_key` defaults to a random key, and replaces the keys of the requests.
     pub async fn atomic_batch(
         &self,
-        requests: &[Ask],
+        requests: &[BatchRequest],
         idempotency_key: Option<&str>,
-    ) -> Result<Vec<Answer>, ClientError> {
+    ) -> Result<Vec<BatchResult>, ClientError> {
         self.commit(requests, idempotency_key, |_| false).await.map_err(|failure| failure.error)
     }
 
     /// Sends a transaction. `was_read` identifies the entries whose preconditions validate a read.
     async fn commit(
         &self,
-        entries: &[Ask],
+        entries: &[BatchRequest],
         idempotency_key: Option<&str>,
-        was_read: impl Fn(&Ask) -> bool,
-    ) -> Result<Vec<Answer>, CommitFailure> {
+        was_read: impl Fn(&BatchRequest) -> bool,
+    ) -> Result<Vec<BatchResult>, CommitFailure> {
         if entries.is_empty() {
             return Ok(Vec::new());
         }
@@ -240,7 +243,7 @@ impl Client {
         }
         let rejections =
             results.into_iter().zip(entries).filter_map(|(result, entry)| match result {
-                Answer::Failed(problem)
+                BatchResult::Failed(problem)
                     if ![FAILED_DEPENDENCY, 404, 503].contains(&problem.status) =>
                 {
                     Some((problem.code == "precondition_failed" && was_read(entry), problem))

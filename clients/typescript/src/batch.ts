@@ -5,7 +5,7 @@
 
 import { toBase64, toBytes, toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
-import { PreconditionFailed, Refused } from "./errors.js";
+import { PreconditionFailed, Rejected } from "./errors.js";
 import { Item, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
 import { type Key, partitionKey, query, sortKey } from "./keys.js";
@@ -69,42 +69,44 @@ const FIELDS = {
 } as const;
 
 /** One request of a batch. */
-export type Ask =
+export type BatchRequest =
   | { get: ItemAddress & Options<ReadOptions> }
   | { put: ItemAddress & { value: unknown } & Options<PutOptions> & Conditions }
   | { delete: ItemAddress & Options<DeleteOptions> & Omit<Conditions, "ifAbsent"> }
   | { operate: ItemAddress & { operation: unknown } & Options<OperateOptions> & Preconditions };
 
 /** One request of a transaction. A check tests a condition without writing the item. */
-export type TransactionRequest = Ask | { check: ItemAddress & Preconditions };
+export type TransactionRequest = BatchRequest | { check: ItemAddress & Preconditions };
 
 /** The result of a batch request: an item for get and operate, a causal context for put and delete,
  * or the error. With `version: true`, a put or delete returns a `Written`. */
-export type Answer<A extends Ask = Ask> =
-  | Refused
+export type BatchResult<A extends BatchRequest = BatchRequest> =
+  | Rejected
   | (A extends { get: ItemAddress } | { operate: ItemAddress }
       ? Item<unknown>
       : A extends { put: { version: true } } | { delete: { version: true } }
         ? Written
         : string);
 
-export type Answers<A extends readonly Ask[]> = { -readonly [At in keyof A]: Answer<A[At]> };
+export type BatchResults<A extends readonly BatchRequest[]> = {
+  -readonly [At in keyof A]: BatchResult<A[At]>;
+};
 
 /** The parsed result of one request in a batch or transaction. */
-export type RequestResult = Item<unknown> | Written | Refused;
+export type RequestResult = Item<unknown> | Written | Rejected;
 
 interface PendingRequest {
   index: number;
-  request: Ask;
+  request: BatchRequest;
   text: string;
   isUncertain: boolean;
 }
 
 export async function batch(
   delivery: Delivery,
-  requests: readonly Ask[],
+  requests: readonly BatchRequest[],
   { signal, timeoutMs }: BatchOptions,
-): Promise<(Answer | Written)[]> {
+): Promise<(BatchResult | Written)[]> {
   // A delete with an empty context is a no-op whose result is the empty context.
   const results: RequestResult[] = requests.map(() => ({
     context: "",
@@ -154,8 +156,8 @@ export async function batch(
     if (pending.length > 0) await pause(RETRY_DELAY_MS, signal);
   }
   return results.map((result, index) => {
-    if (result instanceof Refused || result instanceof Item) return result;
-    return argumentsOf(requests[index] as Ask).version ? result : result.context;
+    if (result instanceof Rejected || result instanceof Item) return result;
+    return argumentsOf(requests[index] as BatchRequest).version ? result : result.context;
   });
 }
 
@@ -196,11 +198,11 @@ function send(
 
 /** Builds the error for a rejected batch. Translates the server's index within the chunk to the
  * index in the caller's list. */
-function batchError(reply: Reply, chunk: readonly PendingRequest[]): Refused {
+function batchError(reply: Reply, chunk: readonly PendingRequest[]): Rejected {
   const indexes = chunk.map(({ index }) => index);
   const { status, code, detail, mayBeStored } = errorFromReply(reply, undefined, indexes);
   // Earlier chunks may already have been applied.
-  return new Refused(status, code, detail, mayBeStored || (chunk[0]?.index ?? 0) > 0);
+  return new Rejected(status, code, detail, mayBeStored || (chunk[0]?.index ?? 0) > 0);
 }
 
 /** Parses a request's entry in the response to a batch or transaction. */
@@ -215,7 +217,7 @@ export function parseResult(
   const status = item.number("status") ?? 0;
   const code = item.text("code") ?? "";
   if (status > 300 && !isAbsent(status, { code })) {
-    const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Refused, isUncertain];
+    const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Rejected, isUncertain];
     const detail = item.text("detail") ?? "";
     const error = new ErrorType(status, code, detail, mayBeStored, argumentsOf(request).table);
     return error instanceof PreconditionFailed ? Object.assign(error, { etag, version }) : error;
@@ -233,7 +235,7 @@ export function argumentsOf(
 }
 
 /** Serializes one request of a batch as JSON. */
-function encodeRequest(request: Ask): string {
+function encodeRequest(request: BatchRequest): string {
   const { verb, fields } = requestFields(request);
   if (verb !== "get") fields.idempotency_key ??= newIdempotencyKey();
   return toJson({ [verb]: fields });

@@ -1,9 +1,9 @@
 // The client's entry point.
 
 import {
-  type Answers,
-  type Ask,
   type BatchOptions,
+  type BatchRequest,
+  type BatchResults,
   batch,
   type TransactionRequest,
 } from "./batch.js";
@@ -93,7 +93,7 @@ export class Client {
    *
    * Example settings: `{ reconciler: "lww", sort_keys: true }`. See docs/config.md for the full
    * list. `null` resets a setting. With `json_schema: { required: ["id"] }` or `validator: "name"`,
-   * an invalid write throws `Refused` with the code `value_refused`. `confirm` accepts a change
+   * an invalid write throws `Rejected` with the code `value_refused`. `confirm` accepts a change
    * that would fail with `needs_confirm`. The server's warnings go to `console.warn`. */
   ensureTable(
     name: string,
@@ -115,18 +115,21 @@ export class Client {
   }
 
   /** Drops a table and all its items. Succeeds if the table does not exist.
-   * @throws Refused with the code `deletion_protected` if the table has `deletion_protection`. */
+   * @throws Rejected with the code `deletion_protected` if the table has `deletion_protection`. */
   dropTable(name: string): Promise<void> {
     return dropTable(this.#delivery, name);
   }
 
   /** Sends any number of requests for distinct items, split into batches within the server's
-   * limits. A batch is not atomic: the result of a failed request is a `Refused`.
-   * @throws Refused if the server rejects the batch itself. Earlier chunks may have been
+   * limits. A batch is not atomic: the result of a failed request is a `Rejected`.
+   * @throws Rejected if the server rejects the batch itself. Earlier chunks may have been
    * applied. */
-  batch<const A extends readonly Ask[]>(asks: A, options: BatchOptions = {}): Promise<Answers<A>> {
+  batch<const A extends readonly BatchRequest[]>(
+    asks: A,
+    options: BatchOptions = {},
+  ): Promise<BatchResults<A>> {
     // The cast is safe because results are in request order.
-    return batch(this.#delivery, asks, options) as Promise<Answers<A>>;
+    return batch(this.#delivery, asks, options) as Promise<BatchResults<A>>;
   }
 
   /** Runs `work` as an atomic transaction on strict tables and returns its result.
@@ -145,7 +148,7 @@ export class Client {
 
   /** Executes up to 100 requests on strict tables as one transaction, and returns their results in
    * order. Either all requests are gets, which read a consistent snapshot, or none is.
-   * @throws Refused with the error of a rejected request. Nothing is applied in that case. */
+   * @throws Rejected with the error of a rejected request. Nothing is applied in that case. */
   atomicBatch<const R extends readonly TransactionRequest[]>(
     requests: R,
     options: AtomicBatchOptions = {},

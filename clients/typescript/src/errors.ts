@@ -36,7 +36,8 @@ export class Unavailable extends KinfoldError {
 }
 
 /** The server rejected the request. */
-export class Refused extends KinfoldError {
+export class Rejected extends KinfoldError {
+  // Applications compare `name`, so it keeps its released value.
   override name = "Refused";
 
   constructor(
@@ -59,7 +60,7 @@ export class Refused extends KinfoldError {
 }
 
 /** The precondition of a write to a strict table failed. Nothing was changed. */
-export class PreconditionFailed extends Refused {
+export class PreconditionFailed extends Rejected {
   override name = "PreconditionFailed";
   /** The item's current ETag, or empty if the item does not exist. */
   etag = "";
@@ -70,26 +71,27 @@ export class PreconditionFailed extends Refused {
 }
 
 /** The item's current state does not allow the operation. Nothing was changed. */
-export class OperationRefused extends Refused {
+export class OperationRefused extends Rejected {
   override name = "OperationRefused";
 }
 
 /** The retry arrived after the deduplication window and was not applied. Read the item to learn
  * whether the original write succeeded. */
-export class OutcomeForgotten extends Refused {
+export class DeduplicationExpired extends Rejected {
+  // Applications compare `name`, so it keeps its released value.
   override name = "OutcomeForgotten";
 }
 
 /** The write may or may not have been applied: no node responded, or none reached a quorum. To
  * learn the outcome, repeat the call with this `idempotencyKey`. The retry is deduplicated.
  *
- * Use this class with `instanceof`. The actual error is a `Refused` if there was a response, and an
- * `Unavailable` otherwise. */
+ * Use this class with `instanceof`. The actual error is a `Rejected` if there was a response, and
+ * an `Unavailable` otherwise. */
 export abstract class OutcomeUnknown extends KinfoldError {
   abstract readonly idempotencyKey?: string;
 
   static override [Symbol.hasInstance](error: unknown): boolean {
-    const isRetryable = error instanceof Refused && error.status >= 429;
+    const isRetryable = error instanceof Rejected && error.status >= 429;
     return (isRetryable || error instanceof Unavailable) && error.mayBeStored;
   }
 }

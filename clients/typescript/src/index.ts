@@ -1,17 +1,23 @@
 // The kinfold client for Node.js, browsers and Deno.
 
-export type { Answer, Answers, Ask, BatchOptions, TransactionRequest } from "./batch.js";
+export type {
+  BatchOptions,
+  BatchRequest,
+  BatchResult,
+  BatchResults,
+  TransactionRequest,
+} from "./batch.js";
 export type { ChangesOptions } from "./changes.js";
 export { Client, type ClientOptions } from "./client.js";
 export type { Cart, Counter, LwwMap, OrSet } from "./datatypes.js";
 export {
   Conflict,
+  DeduplicationExpired,
   KinfoldError,
   OperationRefused,
-  OutcomeForgotten,
   OutcomeUnknown,
   PreconditionFailed,
-  Refused,
+  Rejected,
   Unavailable,
 } from "./errors.js";
 export type { HotKey, HotKeys, HotKeysOptions } from "./hotkeys.js";
@@ -46,3 +52,12 @@ export type {
 } from "./transactions.js";
 export type { Written } from "./written.js";
 export type { YjsAccess, YjsTokenOptions } from "./yjs.js";
+
+// Aliases for the names up to release 0.4.
+
+export type {
+  BatchRequest as Ask,
+  BatchResult as Answer,
+  BatchResults as Answers,
+} from "./batch.js";
+export { DeduplicationExpired as OutcomeForgotten, Rejected as Refused } from "./errors.js";

@@ -1,7 +1,7 @@
 // Result types of reads, scans and the change feed, and their parsers.
 
 import { fromBase64, toText } from "./bytes.js";
-import { Conflict, PreconditionFailed, type Refused } from "./errors.js";
+import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
 import { errorFromReply, indexWarning, isAbsent, jsonBody, type Reply } from "./replies.js";
@@ -242,7 +242,7 @@ export function parseItem<T>(reply: Reply, table: string, unmerged = false): Ite
 }
 
 /** Builds the error for a response, with the current item if a precondition failed. */
-export function itemError(reply: Reply, table: string): Refused {
+export function itemError(reply: Reply, table: string): Rejected {
   const error = errorFromReply(reply, table);
   if (!(error instanceof PreconditionFailed)) return error;
   const context = reply.headers.get("kinfold-context") ?? "";

@@ -2,7 +2,7 @@
 
 import { toText } from "./bytes.js";
 import type { Delivery, Request } from "./delivery.js";
-import { Refused } from "./errors.js";
+import { Rejected } from "./errors.js";
 import { Entry, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
 import { itemPath, type KeyPart, query, tablePath } from "./keys.js";
@@ -70,7 +70,7 @@ export async function listPage<T>(
   const reply = await delivery.send(request);
   if (partition !== undefined && isItemRead(reply)) {
     const detail = `"${table}" has no sort keys: use get() for one item, or list() to scan the table`;
-    throw new Refused(400, "bad_request", detail, false, table);
+    throw new Rejected(400, "bad_request", detail, false, table);
   }
   const result = parsePage(reply, table);
   return {

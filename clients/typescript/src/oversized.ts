@@ -1,9 +1,9 @@
 // Sends oversized requests individually, outside their batch.
 
-import type { Ask, RequestResult } from "./batch.js";
+import type { BatchRequest, RequestResult } from "./batch.js";
 import { toBytes } from "./bytes.js";
 import type { Delivery } from "./delivery.js";
-import { Refused } from "./errors.js";
+import { Rejected } from "./errors.js";
 import { type Key, partitionKey, sortKey } from "./keys.js";
 import type { Problem } from "./replies.js";
 import { Table } from "./table.js";
@@ -11,7 +11,7 @@ import { Table } from "./table.js";
 /** Sends a request outside the batch, and returns its result or rejection. */
 export async function sendIndividually(
   delivery: Delivery,
-  request: Ask,
+  request: BatchRequest,
   signal: AbortSignal | undefined,
 ): Promise<RequestResult> {
   try {
@@ -34,13 +34,13 @@ export async function sendIndividually(
     const { table, key, operation, ...options } = request.operate;
     return await new Table(delivery, table).operate(key, operation, { ...options, signal });
   } catch (error) {
-    if (error instanceof Refused) return error;
+    if (error instanceof Rejected) return error;
     throw error;
   }
 }
 
 interface EncodedRequest {
-  request: Ask;
+  request: BatchRequest;
   text: string;
 }
 
@@ -59,7 +59,7 @@ export async function isolateOversized<S extends EncodedRequest>(
   // Duplicate keys are invalid in a batch, but would succeed individually.
   if (chunk.filter(({ request }) => addressesItem(request, table, key)).length > 1) return results;
   const result = await sendIndividually(delivery, rejected.request, signal);
-  if (result instanceof Refused && result.code !== "too_large") return results;
+  if (result instanceof Rejected && result.code !== "too_large") return results;
   results.set(rejected, result);
   // Any put that is at least as large would cause the batch to be rejected again.
   for (const other of chunk) {
@@ -70,7 +70,7 @@ export async function isolateOversized<S extends EncodedRequest>(
   return results;
 }
 
-function addressesItem(request: Ask, table: string, key: Key): boolean {
+function addressesItem(request: BatchRequest, table: string, key: Key): boolean {
   const [address] = Object.values(request) as { table: string; key: Key }[];
   return address?.table === table && keyId(address.key) === keyId(key);
 }

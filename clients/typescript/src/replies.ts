@@ -1,7 +1,7 @@
 // HTTP responses from nodes or proxies, and their conversion to errors.
 
 import { toText } from "./bytes.js";
-import { OperationRefused, OutcomeForgotten, PreconditionFailed, Refused } from "./errors.js";
+import { DeduplicationExpired, OperationRefused, PreconditionFailed, Rejected } from "./errors.js";
 
 export interface Reply {
   status: number;
@@ -56,10 +56,10 @@ export const SORT_KEY_HINT =
 
 /** Maps an error code to its class and `mayBeStored` value, which holds regardless of earlier
  * attempts. */
-export const ERRORS_BY_CODE: ReadonlyMap<string, readonly [typeof Refused, boolean]> = new Map([
+export const ERRORS_BY_CODE: ReadonlyMap<string, readonly [typeof Rejected, boolean]> = new Map([
   ["precondition_failed", [PreconditionFailed, false]],
   ["operation_refused", [OperationRefused, false]],
-  ["outcome_forgotten", [OutcomeForgotten, true]],
+  ["outcome_forgotten", [DeduplicationExpired, true]],
 ] as const);
 
 /** Builds the error for a rejection or a response from a non-kinfold server. For a chunk of a batch,
@@ -68,12 +68,12 @@ export function errorFromReply(
   reply: Reply,
   table?: string,
   requestIndexes: readonly number[] = [],
-): Refused {
+): Rejected {
   const body = reply.status >= 400 ? jsonBody(reply) : {};
   const { code = "" } = body;
   const message =
     body.detail === undefined ? fallbackDetail(reply) : errorDetail(body, requestIndexes);
-  const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Refused, reply.mayBeStored];
+  const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Rejected, reply.mayBeStored];
   return new ErrorType(reply.status, code, message, mayBeStored, table, reply.idempotencyKey);
 }
 

@@ -2,7 +2,7 @@
 
 import { type ChangesOptions, changes, durationMs, readCursor } from "./changes.js";
 import { type Delivery, pause, type Request } from "./delivery.js";
-import { Refused } from "./errors.js";
+import { Rejected } from "./errors.js";
 import { type HotKeys, type HotKeysOptions, readHotKeys } from "./hotkeys.js";
 import {
   type IndexValue,
@@ -234,7 +234,7 @@ export class Table<T = unknown> {
         await this.put(key, value, { ...putOptions, expires, context: item.context });
         return value;
       } catch (error) {
-        const code = error instanceof Refused ? error.code : "";
+        const code = error instanceof Rejected ? error.code : "";
         const isRetryable =
           code === "too_many_siblings" ||
           (code === "bad_request" && putOptions.expires === undefined && mayHaveExpired(item));
@@ -338,7 +338,7 @@ export class Table<T = unknown> {
       if (!("cursor" in jsonBody(reply))) throw errorFromReply(reply, this.name);
       // Without a sort key, the server treated the request as a range query.
       const detail = `${SORT_KEY_HINT}; use list() to read all items of a partition key`;
-      throw new Refused(400, "bad_request", detail, false, this.name);
+      throw new Rejected(400, "bad_request", detail, false, this.name);
     }
     return reply;
   }

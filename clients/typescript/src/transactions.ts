@@ -16,7 +16,7 @@ import {
 } from "./batch.js";
 import { toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
-import { PreconditionFailed, Refused } from "./errors.js";
+import { PreconditionFailed, Rejected } from "./errors.js";
 import type { Item } from "./items.js";
 import { elements, members } from "./json.js";
 import { type Key, query } from "./keys.js";
@@ -96,7 +96,7 @@ export class Transaction {
       const item = await new Table(this.#delivery, table).get(key, { signal: this.#signal });
       if (item.exists && item.version === undefined) {
         const detail = "this is an eventual table: transactions require strict tables";
-        throw new Refused(400, "not_strict", detail, false, table);
+        throw new Rejected(400, "not_strict", detail, false, table);
       }
       access.read = item;
     }
@@ -200,7 +200,7 @@ async function send(
   delivery: Delivery,
   entries: readonly CommitEntry[],
   options: AtomicBatchOptions,
-): Promise<{ reply: Reply; errors: (Refused | undefined)[] }> {
+): Promise<{ reply: Reply; errors: (Rejected | undefined)[] }> {
   const reply = await delivery.send({
     method: "POST",
     path: `/v1/transaction${query({ timeout_ms: options.timeoutMs })}`,
@@ -215,7 +215,7 @@ async function send(
     const result = parseResult(entry.request, texts[index] ?? "{}");
     if (reply.status === 200) entry.result = result;
     const isCause =
-      result instanceof Refused && ![FAILED_DEPENDENCY, 404, 503].includes(result.status);
+      result instanceof Rejected && ![FAILED_DEPENDENCY, 404, 503].includes(result.status);
     return isCause ? result : undefined;
   });
   return { reply, errors };

@@ -57,7 +57,10 @@ function* numbersIn(json: string): Generator<string> {
 
 /** Returns the digits of a JSON number without its leading and trailing zeros. */
 const significantDigits = (number: string) =>
-  number.replace(/e.*|\D/gi, "").replace(/^0+/, "").match(/^.*[1-9]/)?.[0] ?? "";
+  number
+    .replace(/e.*|\D/gi, "")
+    .replace(/^0+/, "")
+    .match(/^.*[1-9]/)?.[0] ?? "";
 
 /** Throws if `value` has a number that was rounded when one of the JSON `texts` was parsed. */
 export function checkNothingRounded(texts: readonly string[], value: unknown): void {

@@ -8,13 +8,13 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 
 import {
-  type Ask,
+  type BatchRequest,
   Client,
   type Item,
   type Key,
   type KeyPart,
   PreconditionFailed,
-  Refused,
+  Rejected,
   type Written,
 } from "../src/index.js";
 import { type Cluster, eventually, startCluster, tables } from "./cluster.js";
@@ -151,7 +151,7 @@ for (const { name, steps } of cases) {
         );
         assert.equal(errors.length, times - (step.done ?? 0), label);
         for (const error of errors) {
-          assert.ok(error instanceof Refused && error.code === step.fails, `${label}: ${error}`);
+          assert.ok(error instanceof Rejected && error.code === step.fails, `${label}: ${error}`);
           if (step.gives) checkCurrentItem(error, step.gives, label);
         }
         continue;
@@ -191,7 +191,7 @@ test("an oversized value does not fail the batch", async () => {
     put("roomy", "huge", 13),
     put("profiles", "after", 0),
   ]);
-  const codes = responses.map((response) => (response instanceof Refused ? response.code : ""));
+  const codes = responses.map((response) => (response instanceof Rejected ? response.code : ""));
   assert.deepEqual(codes, ["", "too_large", "too_large", "", ""]);
   assert.ok((await client.table("profiles").get("after")).exists);
   assert.equal((await client.table<Uint8Array>("roomy").get("huge")).value?.length, 13 << 20);
@@ -231,7 +231,7 @@ test("pagination works in both directions", async () => {
 });
 
 /** Checks the current item that a failed precondition reports. */
-function checkCurrentItem(error: Refused, gives: Expectation, label: string): void {
+function checkCurrentItem(error: Rejected, gives: Expectation, label: string): void {
   assert.ok(error instanceof PreconditionFailed, label);
   checkVersion(error, gives);
   const { is, after, ...rest } = gives;
@@ -374,14 +374,14 @@ async function batch({ table, puts, gets = [] }: Call): Promise<unknown> {
   if (puts === undefined) {
     const responses = await client.batch(gets.map((key) => ({ get: { table, key } })));
     return responses.map((response) =>
-      response instanceof Refused ? response : (response.value ?? null),
+      response instanceof Rejected ? response : (response.value ?? null),
     );
   }
   const requests = Array.from({ length: puts }, (_, index) => ({
     put: { table, key: `${index}`, value: index },
   }));
   const responses = await client.batch(requests);
-  return responses.filter((response) => !(response instanceof Refused)).length;
+  return responses.filter((response) => !(response instanceof Rejected)).length;
 }
 
 /** Returns an action's options in camel case, with the saved results that they name. */
@@ -408,7 +408,7 @@ async function send({ via, reads = [], requests = [], idempotency_key }: Call) {
       ...(verb === "put" && { value: valueIn(call), version: true }),
       ...(verb === "operate" && { operation: call.operation }),
     },
-  })) as Exclude<Ask, { get: object }>[];
+  })) as Exclude<BatchRequest, { get: object }>[];
   if (via === "batch") return client.batch(parsed);
   if (via === "atomic_batch")
     return client.atomicBatch(parsed, { idempotencyKey: idempotency_key });
@@ -420,9 +420,9 @@ async function send({ via, reads = [], requests = [], idempotency_key }: Call) {
 }
 
 /** Converts the result of one request to an element of `results`. */
-function summarize(result: string | Item<unknown> | Written | Refused): unknown {
+function summarize(result: string | Item<unknown> | Written | Rejected): unknown {
   if (typeof result === "string") return "written";
-  if (result instanceof Refused) return result.code;
+  if (result instanceof Rejected) return result.code;
   return "value" in result ? (result.value ?? null) : (result.warning?.split(":")[0] ?? "written");
 }
 

@@ -9,10 +9,10 @@ import { test } from "node:test";
 import {
   Client,
   type ClientOptions,
-  OutcomeForgotten,
+  DeduplicationExpired,
   OutcomeUnknown,
   PreconditionFailed,
-  Refused,
+  Rejected,
   Unavailable,
 } from "../src/index.js";
 
@@ -123,7 +123,7 @@ test("a final response is not retried", async () => {
 test("retries are bounded and the last error is reported", async () => {
   const { table, sent } = mockClient(() => problem(503, "quorum_unmet", { stored: "no" }));
   const error = await table.put("k", 1).catch((error: unknown) => error);
-  assert.ok(error instanceof Refused);
+  assert.ok(error instanceof Rejected);
   assert.deepEqual([error.status, error.code, error.mayBeStored], [503, "quorum_unmet", false]);
   assert.equal(sent.length, 5);
 });
@@ -338,7 +338,7 @@ test("a batch retries only transient failures", async () => {
   const requests = ["a", "b", "c"].map((key) => ({ put: { table: "t", key, value: key } }));
   const [a, b, c] = await client.batch(requests);
   assert.deepEqual([a, b, sent.length], ["c0", "c0", 2]);
-  assert.ok(c instanceof Refused && c.code === "value_refused" && !c.mayBeStored);
+  assert.ok(c instanceof Rejected && c.code === "value_refused" && !c.mayBeStored);
   const idempotencyKeys = sent.map(({ body }) => String(body).match(/"idempotency_key":"[^"]+"/g));
   assert.deepEqual(idempotencyKeys[1], [idempotencyKeys[0]?.[1]]);
 });
@@ -450,19 +450,19 @@ test("write errors report whether the outcome is unknown", async () => {
     return call.then(assert.fail, (error: unknown) => error);
   };
   for (const [responses, kind, isUnknown] of [
-    [[maybe], Refused, true],
+    [[maybe], Rejected, true],
     [[connectionReset], Unavailable, true],
-    [[connectionReset, () => problem(503, "overloaded", { stored: "no" })], Refused, true],
+    [[connectionReset, () => problem(503, "overloaded", { stored: "no" })], Rejected, true],
     [[connectionRefused], Unavailable, false],
     [[connectionReset, unmet], PreconditionFailed, false],
-    [[connectionReset, forgotten], OutcomeForgotten, false],
+    [[connectionReset, forgotten], DeduplicationExpired, false],
   ] as const) {
     const result = await error(...responses);
     assert.ok(result instanceof kind, `${result}`);
     assert.equal(result instanceof OutcomeUnknown, isUnknown, `${result}`);
     if (result instanceof OutcomeUnknown)
       assert.match(result.idempotencyKey ?? "", /^[0-9a-f-]{36}$/);
-    assert.equal((result as Refused).mayBeStored, isUnknown || kind === OutcomeForgotten);
+    assert.equal((result as Rejected).mayBeStored, isUnknown || kind === DeduplicationExpired);
   }
   const item = { value: 7, content_type: "application/json", etag: '"a"', version: 5 };
   const headers = { etag: '"a"', "kinfold-version": "5" };

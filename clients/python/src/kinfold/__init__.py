@@ -3,17 +3,19 @@
 from .async_client import AsyncClient
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
-from .batch import Answer, Ask, Check, Delete, Get, Operate, Put
+from .batch import Answer, Ask, BatchRequest, BatchResult, Check, Delete, Get, Operate, Put
 from .client import Client
 from .datatypes import Cart, Counter, Map, Set
 from .errors import (
     Conflict,
+    DeduplicationExpired,
     KinfoldError,
     OperationRefused,
     OutcomeForgotten,
     OutcomeUnknown,
     PreconditionFailed,
     Refused,
+    Rejected,
     Unavailable,
 )
 from .hot_keys import HotKey, HotKeys
@@ -34,12 +36,15 @@ __all__ = [
     "AsyncSet",
     "AsyncTable",
     "AsyncTransaction",
+    "BatchRequest",
+    "BatchResult",
     "Cart",
     "Change",
     "Check",
     "Client",
     "Conflict",
     "Counter",
+    "DeduplicationExpired",
     "Delete",
     "Entry",
     "Get",
@@ -59,6 +64,7 @@ __all__ = [
     "PreconditionFailed",
     "Put",
     "Refused",
+    "Rejected",
     "Response",
     "Set",
     "Table",

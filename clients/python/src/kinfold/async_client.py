@@ -9,7 +9,7 @@ from typing import Any
 
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
-from .batch import Answer, Ask, Check, batch
+from .batch import BatchRequest, BatchResult, Check, batch
 from .definitions import drop_table, ensure_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
@@ -80,7 +80,9 @@ class AsyncClient:
         """See `Client.drop_table`."""
         await self._run(drop_table(self._delivery, name))
 
-    async def batch(self, asks: Iterable[Ask], *, timeout_ms: int | None = None) -> list[Answer]:
+    async def batch(
+        self, asks: Iterable[BatchRequest], *, timeout_ms: int | None = None
+    ) -> list[BatchResult]:
         """See `Client.batch`."""
         return await self._run(batch(self._delivery, asks, timeout_ms))
 
@@ -95,7 +97,7 @@ class AsyncClient:
 
     async def atomic_batch(
         self,
-        requests: Iterable[Ask | Check],
+        requests: Iterable[BatchRequest | Check],
         *,
         idempotency_key: str | None = None,
         timeout_ms: int | None = None,

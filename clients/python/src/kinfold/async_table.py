@@ -75,7 +75,9 @@ class AsyncTable:
         """See `Table.hot_keys`."""
         return await self._run(read_hot_keys(self._delivery, self._name, timeout_ms))
 
-    async def yjs_token(self, room: str, access: YjsAccess, *, expires: Expiry | None = None) -> str:
+    async def yjs_token(
+        self, room: str, access: YjsAccess, *, expires: Expiry | None = None
+    ) -> str:
         """See `Table.yjs_token`."""
         return await self._run(create_token(self._delivery, self._name, room, access, expires))
 

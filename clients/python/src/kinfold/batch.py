@@ -17,7 +17,7 @@ from .delivery import MAX_ATTEMPTS, RETRYABLE_STATUSES, Delivery
 from .errors import (
     ERRORS_BY_CODE,
     PreconditionFailed,
-    Refused,
+    Rejected,
     error_from_reply,
     is_absent,
     json_body,
@@ -104,19 +104,25 @@ class Check:
     if_absent: bool = False
 
 
-Ask = Get | Put | Delete | Operate
-Answer = Item | str | Refused
+BatchRequest = Get | Put | Delete | Operate
+"""One request of a batch."""
+BatchResult = Item | str | Rejected
+"""The result of a batch request: an item, a causal context or the error."""
+
+# Aliases for the names up to release 0.4.
+Ask = BatchRequest
+Answer = BatchResult
 
 
 def batch(
-    delivery: Delivery, requests: Iterable[Ask], timeout_ms: int | None = None
-) -> Steps[list[Answer]]:
+    delivery: Delivery, requests: Iterable[BatchRequest], timeout_ms: int | None = None
+) -> Steps[list[BatchResult]]:
     """Sends any number of requests, split into batches within the server's limits."""
     if not isinstance(requests, Iterable):
         raise TypeError(f"batch() expects a list of requests, such as [{requests!r}]")
     requests = list(requests)
     encoded = [encode_request(request) for request in requests]
-    responses: dict[int, Answer] = {}
+    responses: dict[int, BatchResult] = {}
     uncertain: set[int] = set()
     pending = [index for index, request in enumerate(requests) if not is_noop(request)]
     for tries in range(MAX_ATTEMPTS):
@@ -161,14 +167,14 @@ def batch(
     return [_simplify(responses.get(index, "")) for index in range(len(requests))]
 
 
-def _simplify(result: Answer) -> Answer:
+def _simplify(result: BatchResult) -> BatchResult:
     """Converts a `Written` that holds only a context to a plain string, for compatibility."""
     if isinstance(result, Written) and result.version is None and not result.warning:
         return str(result)
     return result
 
 
-def _send_individually(delivery: Delivery, request: Ask) -> Steps[Answer]:
+def _send_individually(delivery: Delivery, request: BatchRequest) -> Steps[BatchResult]:
     """Sends a request outside the batch, and returns its result or rejection."""
     calls = TableCalls(delivery, request.table)
     # The fields of a request are named like the parameters of its single-item call.
@@ -182,7 +188,7 @@ def _send_individually(delivery: Delivery, request: Ask) -> Steps[Answer]:
         if isinstance(request, Operate):
             return (yield from calls.operate(**arguments))
         return (yield from calls.put(**arguments))
-    except Refused as error:
+    except Rejected as error:
         return error
 
 
@@ -190,9 +196,9 @@ def _isolate_oversized(
     delivery: Delivery,
     reply: Reply,
     chunk: Sequence[int],
-    requests: Sequence[Ask],
+    requests: Sequence[BatchRequest],
     encoded: list[bytes],
-) -> Steps[dict[int, Answer]]:
+) -> Steps[dict[int, BatchResult]]:
     """Sends oversized puts individually after one of them caused the whole batch to be rejected.
     Returns their results, which are empty if the rejection had another cause."""
     failed_index = json_body(reply).get("request")
@@ -212,7 +218,7 @@ def _isolate_oversized(
     ):
         return {}  # Duplicate keys are invalid in a batch, but would succeed individually.
     response = yield from _send_individually(delivery, rejected)
-    if isinstance(response, Refused) and response.code != "too_large":
+    if isinstance(response, Rejected) and response.code != "too_large":
         return {}
     responses = {chunk[failed_index]: response}
     # Any put that is at least as large would cause the batch to be rejected again.
@@ -241,7 +247,7 @@ def batch_size(lengths: Sequence[int]) -> int:
     return min(len(lengths), MAX_REQUESTS)
 
 
-def encode_request(request: Ask) -> bytes:
+def encode_request(request: BatchRequest) -> bytes:
     """Serializes one request of a batch as JSON."""
     if not isinstance(request, (Get, Put, Delete, Operate)):
         raise TypeError(
@@ -253,7 +259,7 @@ def encode_request(request: Ask) -> bytes:
     return to_json({verb: fields})
 
 
-def request_fields(request: Ask | Check) -> tuple[str, dict[str, Any]]:
+def request_fields(request: BatchRequest | Check) -> tuple[str, dict[str, Any]]:
     """Returns the verb and the JSON fields of a request in a batch or transaction."""
     partition, sort = parts(request.key)
     fields: dict[str, Any] = {"table": request.table, "partition_key_base64": to_base64(partition)}
@@ -295,7 +301,7 @@ def to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def is_noop(request: Ask | Check) -> bool:
+def is_noop(request: BatchRequest | Check) -> bool:
     """Returns whether the request is a delete with an empty context. See `TableCalls.delete`."""
     return isinstance(request, Delete) and context_token(request.context) == ""
 
@@ -309,22 +315,22 @@ def _send(delivery: Delivery, encoded: list[bytes], timeout_ms: int | None) -> S
     )
 
 
-def _batch_error(reply: Reply, indexes: Sequence[int]) -> Refused:
+def _batch_error(reply: Reply, indexes: Sequence[int]) -> Rejected:
     """Builds the error for a rejected batch. Translates the server's index within the chunk to the
     index in the caller's list."""
     error = error_from_reply(reply, indexes)
     # Earlier chunks may already have been applied.
     may_be_stored = error.may_be_stored or indexes[0] > 0
-    return Refused(error.status, error.code, error.detail, error.table, may_be_stored)
+    return Rejected(error.status, error.code, error.detail, error.table, may_be_stored)
 
 
 def parse_result(
-    request: Ask | Check, result: dict[str, Any], uncertain: bool = False
-) -> Item | Written | Refused:
+    request: BatchRequest | Check, result: dict[str, Any], uncertain: bool = False
+) -> Item | Written | Rejected:
     """Parses a request's entry in the response to a batch or transaction."""
     status, code = result["status"], result.get("code", "")
     if status > 300 and not is_absent(status, code):
-        error_type, may_be_stored = ERRORS_BY_CODE.get(code, (Refused, uncertain))
+        error_type, may_be_stored = ERRORS_BY_CODE.get(code, (Rejected, uncertain))
         error = error_type(status, code, result.get("detail", ""), request.table, may_be_stored)
         if isinstance(error, PreconditionFailed):
             error.etag, error.version = result.get("etag", ""), result.get("version")

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from .delivery import Delivery
-from .errors import SORT_KEY_HINT, PreconditionFailed, Refused, error_from_reply, json_body
+from .errors import SORT_KEY_HINT, PreconditionFailed, Rejected, error_from_reply, json_body
 from .items import Item, Written, parse_item, parse_write_result
 from .keys import Key, item_path, parts, with_query
 from .messages import Pause, Reply, Request, RequestKind, Steps, check_headers
@@ -226,7 +226,7 @@ class TableCalls:
                     key, value, context=item.context, expires=expiry, w=w, content_type=content_type
                 )
                 return value
-            except Refused as error:
+            except Rejected as error:
                 tries += 1
                 is_retryable = error.code == "too_many_siblings" or (
                     error.code == "bad_request" and expires is None and may_have_expired(item)
@@ -270,7 +270,7 @@ class TableCalls:
                 raise error_from_reply(reply)
             # Without a sort key, the server treated the request as a range query.
             detail = f"{SORT_KEY_HINT}; use list() to read all items of a partition key"
-            raise Refused(400, "bad_request", detail, self._table)
+            raise Rejected(400, "bad_request", detail, self._table)
         return reply
 
 

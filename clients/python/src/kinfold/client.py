@@ -10,7 +10,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
-from .batch import Answer, Ask, Check, batch
+from .batch import BatchRequest, BatchResult, Check, batch
 from .datatypes import Cart, Counter, Map, Set
 from .definitions import drop_table, ensure_table, make_table, read_tables
 from .delivery import Delivery
@@ -87,7 +87,7 @@ class Client:
         that would fail with `needs_confirm`. The server's warnings go to the logger `kinfold`.
 
         With `json_schema={"required": ["id"]}` or `validator="name"`, an invalid write raises
-        `Refused` with the code `value_refused`.
+        `Rejected` with the code `value_refused`.
         """
         self._run(ensure_table(self._delivery, name, settings, confirm))
 
@@ -102,15 +102,17 @@ class Client:
     def drop_table(self, name: str) -> None:
         """Drops a table and all its items. Succeeds if the table does not exist.
 
-        Raises `Refused` with the code `deletion_protected` if the table has `deletion_protection`.
+        Raises `Rejected` with the code `deletion_protected` if the table has `deletion_protection`.
         """
         self._run(drop_table(self._delivery, name))
 
-    def batch(self, asks: Iterable[Ask], *, timeout_ms: int | None = None) -> list[Answer]:
+    def batch(
+        self, asks: Iterable[BatchRequest], *, timeout_ms: int | None = None
+    ) -> list[BatchResult]:
         """Sends any number of requests for distinct items and returns their results in order.
 
-        A batch is not atomic: the result of a failed request is a `Refused`. If the server rejects
-        the batch itself, `Refused` is raised, and earlier chunks may have been applied.
+        A batch is not atomic: the result of a failed request is a `Rejected`. If the server rejects
+        the batch itself, `Rejected` is raised, and earlier chunks may have been applied.
         """
         return self._run(batch(self._delivery, asks, timeout_ms))
 
@@ -134,7 +136,7 @@ class Client:
 
     def atomic_batch(
         self,
-        requests: Iterable[Ask | Check],
+        requests: Iterable[BatchRequest | Check],
         *,
         idempotency_key: str | None = None,
         timeout_ms: int | None = None,

@@ -42,7 +42,7 @@ class Unavailable(KinfoldError):
         return str(self.args[0])
 
 
-class Refused(KinfoldError):
+class Rejected(KinfoldError):
     """The server rejected the request."""
 
     def __init__(
@@ -66,7 +66,7 @@ class Refused(KinfoldError):
         return f"{self.detail} ({details})" if details else self.detail
 
 
-class PreconditionFailed(Refused):
+class PreconditionFailed(Rejected):
     """The precondition of a write to a strict table failed. Nothing was changed."""
 
     etag: str = ""
@@ -77,18 +77,18 @@ class PreconditionFailed(Refused):
     """The current item, if the response included it. Otherwise use `get`."""
 
 
-class OperationRefused(Refused):
+class OperationRefused(Rejected):
     """The item's current state does not allow the operation. Nothing was changed."""
 
 
-class OutcomeForgotten(Refused):
+class DeduplicationExpired(Rejected):
     """The retry arrived after the deduplication window and was not applied. Read the item to learn
     whether the original write succeeded."""
 
 
 class OutcomeUnknown(KinfoldError):
     """The write may or may not have been applied: no node responded, or none reached a quorum. The
-    exception is also a `Refused` if there was a response, and an `Unavailable` otherwise.
+    exception is also a `Rejected` if there was a response, and an `Unavailable` otherwise.
 
     To learn the outcome, repeat the call with this `idempotency_key`. The retry is deduplicated.
     """
@@ -96,7 +96,7 @@ class OutcomeUnknown(KinfoldError):
     idempotency_key: str = ""
 
 
-class UnknownRefused(Refused, OutcomeUnknown):
+class UnknownRefused(Rejected, OutcomeUnknown):
     """The outcome of a write is unknown after an error response."""
 
 
@@ -104,10 +104,17 @@ class UnknownUnavailable(Unavailable, OutcomeUnknown):
     """The outcome of a write is unknown because no node responded."""
 
 
-ERRORS_BY_CODE: Mapping[str, tuple[type[Refused], bool]] = {
+# Aliases for the names up to release 0.4. `__name__` keeps those names too, because applications
+# and retry policies compare it. Tracebacks and pickles use `__qualname__`.
+Refused = Rejected
+OutcomeForgotten = DeduplicationExpired
+Rejected.__name__ = "Refused"
+DeduplicationExpired.__name__ = "OutcomeForgotten"
+
+ERRORS_BY_CODE: Mapping[str, tuple[type[Rejected], bool]] = {
     "precondition_failed": (PreconditionFailed, False),
     "operation_refused": (OperationRefused, False),
-    "outcome_forgotten": (OutcomeForgotten, True),
+    "outcome_forgotten": (DeduplicationExpired, True),
 }
 """Maps an error code to its exception class and `may_be_stored` value, which holds regardless of
 earlier attempts."""
@@ -146,7 +153,7 @@ def _error_detail(body: Mapping[str, Any], request_indexes: Sequence[int]) -> st
     return f"request {index}: {detail}"
 
 
-def error_from_reply(reply: Reply, request_indexes: Sequence[int] = ()) -> Refused:
+def error_from_reply(reply: Reply, request_indexes: Sequence[int] = ()) -> Rejected:
     """Builds the exception for an error response or a response from a non-kinfold server. For a
     chunk of a batch, `request_indexes` has each request's index in the caller's list."""
     body = json_body(reply) if reply.status >= 400 else {}
@@ -156,7 +163,7 @@ def error_from_reply(reply: Reply, request_indexes: Sequence[int] = ()) -> Refus
     )
     code = str(body.get("code", ""))
     is_unknown = reply.may_be_stored and reply.status >= 429
-    default = UnknownRefused if is_unknown else Refused, reply.may_be_stored
+    default = UnknownRefused if is_unknown else Rejected, reply.may_be_stored
     error_type, may_be_stored = ERRORS_BY_CODE.get(code, default)
     error = error_type(reply.status, code, detail, reply.table, may_be_stored)
     if isinstance(error, OutcomeUnknown):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from .errors import Conflict, PreconditionFailed, Refused, error_from_reply, is_absent, json_body
+from .errors import Conflict, PreconditionFailed, Rejected, error_from_reply, is_absent, json_body
 from .keys import Key, Part
 from .messages import Reply, index_warning
 from .times import parse_timestamp
@@ -158,7 +158,7 @@ def parse_write_result(reply: Reply) -> Written:
     raise _item_error(reply)
 
 
-def _item_error(reply: Reply) -> Refused:
+def _item_error(reply: Reply) -> Rejected:
     """Builds the exception for a response, with the current item if a precondition failed."""
     error, fields, headers = error_from_reply(reply), json_body(reply), reply.headers
     if isinstance(error, PreconditionFailed):

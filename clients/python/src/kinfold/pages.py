@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from .delivery import Delivery
-from .errors import Refused, error_from_reply, json_body
+from .errors import Rejected, error_from_reply, json_body
 from .items import Change, Entry, HistoryRecord, Item, entry_fields, item_fields
 from .keys import Part, part, table_path, with_query
 from .keys import segment as path_segment
@@ -71,7 +71,7 @@ class ListPages:
         request = Request("GET", path, table=self._table, partition_key=self._key)
         try:
             body = yield from _fetch_page(self._delivery, request)
-        except Refused as error:
+        except Rejected as error:
             if self._key is not None and error.code == "bad_request":
                 error.detail += "; range queries are supported in tables with sort keys only"
             raise

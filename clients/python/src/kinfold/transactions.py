@@ -10,10 +10,10 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, overload
 
-from .batch import Ask, Check, Delete, Operate, Put, is_noop, parse_result, request_fields
+from .batch import BatchRequest, Check, Delete, Operate, Put, is_noop, parse_result, request_fields
 from .calls import TableCalls, write_headers
 from .delivery import Delivery
-from .errors import PreconditionFailed, Refused, error_from_reply, json_body
+from .errors import PreconditionFailed, Rejected, error_from_reply, json_body
 from .items import Item, Written
 from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps, T, check_headers
@@ -60,7 +60,7 @@ class PendingResult(Generic[T]):
 class _Entry:
     """One request of a transaction, with its JSON fields and its result."""
 
-    def __init__(self, request: Ask | Check) -> None:
+    def __init__(self, request: BatchRequest | Check) -> None:
         if is_noop(request):
             raise ValueError("a delete in a transaction has an empty context: pass that of a read")
         self.request = request
@@ -136,7 +136,7 @@ class TransactionBuffer:
     def _record_read(self, table: str, key: Key, item: Item) -> Item:
         if item.exists and item.version is None:
             detail = f"{table!r} is an eventual table: transactions require strict tables"
-            raise Refused(400, "not_strict", detail, table)
+            raise Rejected(400, "not_strict", detail, table)
         self._reads[to_item_id(table, key)] = item
         return item
 
@@ -226,7 +226,7 @@ def commit(delivery: Delivery, buffer: TransactionBuffer, runs: int) -> Steps[bo
 
 def atomic_batch(
     delivery: Delivery,
-    requests: Iterable[Ask | Check],
+    requests: Iterable[BatchRequest | Check],
     idempotency_key: str | None,
     timeout_ms: int | None,
 ) -> Steps[list[Item | Written]]:
@@ -244,7 +244,7 @@ def _send(
     entries: Sequence[_Entry],
     idempotency_key: str | None = None,
     timeout_ms: int | None = None,
-) -> Steps[tuple[Reply, dict[ItemId, Refused]]]:
+) -> Steps[tuple[Reply, dict[ItemId, Rejected]]]:
     """Sends a transaction, and stores the results in `entries` if it commits. Returns the response
     and the rejections that aborted the transaction. A transient abort has none."""
     body = to_json({"requests": [{entry.verb: entry.fields} for entry in entries]})
@@ -261,6 +261,6 @@ def _send(
         result = parse_result(entry.request, fields)
         if reply.status == 200:
             entry.pending._result = result
-        elif isinstance(result, Refused) and result.status not in (FAILED_DEPENDENCY, 404, 503):
+        elif isinstance(result, Rejected) and result.status not in (FAILED_DEPENDENCY, 404, 503):
             errors[entry.item_id] = result
     return reply, errors

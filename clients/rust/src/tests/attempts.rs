@@ -129,7 +129,7 @@ async fn error_kind_reflects_outcome_of_all_attempts() {
         (vec![overloaded_response], ErrorKind::Other, false),
         (vec![outcome_unknown, precondition_failed], ErrorKind::PreconditionFailed, false),
         (vec![outcome_unknown, operation_rejected], ErrorKind::OperationRefused, false),
-        (vec![outcome_unknown, outcome_forgotten], ErrorKind::OutcomeForgotten, true),
+        (vec![outcome_unknown, outcome_forgotten], ErrorKind::DeduplicationExpired, true),
     ] {
         let (actual_kind, problem) = failed_put(responses).await;
         assert_eq!((actual_kind, problem.may_be_stored()), (kind, may_be_stored), "{problem}");

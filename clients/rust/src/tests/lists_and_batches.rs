@@ -1,7 +1,7 @@
 //! Tests request encoding and response parsing of range queries and batches.
 
 use super::*;
-use crate::{Answer, Ask, Client, ClientError, Context, Found, Key};
+use crate::{BatchRequest, BatchResult, Client, ClientError, Context, Found, Key};
 
 #[tokio::test]
 async fn range_query_resumes_from_cursor() {
@@ -51,16 +51,20 @@ async fn batch_returns_one_result_per_request() {
     let (client, server) = client_with_response(409, &[], response_body);
     let read_context = Context::from("seen".to_owned());
     let requests = [
-        Ask::get("t", "a"),
-        Ask::put("t", "b", r#"{"n": 1.10}"#, "application/json")
+        BatchRequest::get("t", "a"),
+        BatchRequest::put("t", "b", r#"{"n": 1.10}"#, "application/json")
             .context(&read_context)
             .idempotency_key("k"),
-        Ask::delete("t", Key::sorted("c", "d")),
-        Ask::operate("t", "e", r#"{"take":1}"#).expect("JSON"),
+        BatchRequest::delete("t", Key::sorted("c", "d")),
+        BatchRequest::operate("t", "e", r#"{"take":1}"#).expect("JSON"),
     ];
     let results = client.batch(&requests).await.expect("answers");
-    let [Answer::Item(item), Answer::Written(context), Answer::Written(_), Answer::Failed(problem)] =
-        &results[..]
+    let [
+        BatchResult::Item(item),
+        BatchResult::Written(context),
+        BatchResult::Written(_),
+        BatchResult::Failed(problem),
+    ] = &results[..]
     else {
         panic!("{results:?}");
     };
@@ -74,7 +78,7 @@ async fn batch_returns_one_result_per_request() {
     let sent_body: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let put = &sent_body["requests"][1]["put"];
     assert_eq!((&put["context"], &put["idempotency_key"]), (&"seen".into(), &"k".into()));
-    assert!(Ask::operate("t", "e", "{").is_err());
+    assert!(BatchRequest::operate("t", "e", "{").is_err());
 }
 
 #[tokio::test]
@@ -92,10 +96,10 @@ async fn only_failed_batch_entries_are_retried() {
         }
     });
     let client = Client::new(&server.url).expect("an endpoint");
-    let requests = ["a", "b"].map(|key| Ask::put("t", key, "x", "text/plain"));
+    let requests = ["a", "b"].map(|key| BatchRequest::put("t", key, "x", "text/plain"));
     let results = client.batch(&requests).await.expect("answers");
     let contexts = results.iter().map(|response| match response {
-        Answer::Written(context) => context.as_str(),
+        BatchResult::Written(context) => context.as_str(),
         other => panic!("{other:?}"),
     });
     assert_eq!(contexts.collect::<Vec<_>>(), ["a", "b"]);
@@ -111,7 +115,7 @@ async fn only_failed_batch_entries_are_retried() {
 #[tokio::test]
 async fn rejected_batch_is_an_error() {
     let (client, _server) = client_with_response(400, &[], r#"{"code":"bad_request","request":0}"#);
-    let result = client.batch(&[Ask::get("none", "a")]).await;
+    let result = client.batch(&[BatchRequest::get("none", "a")]).await;
     assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
     assert!(client.batch(&[]).await.expect("nothing to do").is_empty());
 }
@@ -120,11 +124,11 @@ async fn rejected_batch_is_an_error() {
 async fn batch_delete_with_empty_context_is_not_sent() {
     let (client, server) =
         client_with_response(200, &[], r#"{"answers":[{"status":404,"code":"not_found"}]}"#);
-    let no_op_delete = Ask::delete("t", "a").context(&Context::default());
-    let results = client.batch(&[no_op_delete, Ask::get("t", "b")]).await;
+    let no_op_delete = BatchRequest::delete("t", "a").context(&Context::default());
+    let results = client.batch(&[no_op_delete, BatchRequest::get("t", "b")]).await;
     let results = results.expect("answers");
-    assert!(matches!(&results[0], Answer::Written(context) if context.is_empty()));
-    assert!(matches!(&results[1], Answer::Item(_)));
+    assert!(matches!(&results[0], BatchResult::Written(context) if context.is_empty()));
+    assert!(matches!(&results[1], BatchResult::Item(_)));
     let received: serde_json::Value =
         serde_json::from_slice(&server.requests()[0].body).expect("JSON");
     assert_eq!(received["requests"].as_array().map(Vec::len), Some(1));
