@@ -29,6 +29,7 @@ class Scenario:
         for node in NODES:
             self.add_node(node)
         self.add("kinfold_backup_finished_seconds", lambda minute: minute // 1440 * 86400, file="all.backup")
+        self.add("kinfold_offsite_finished_seconds", 0)
         # Routine events that must not alert: a node restart and a one-off read of old changes.
         self.stop("c", 100, 103)
         self.set("kinfold_changes_behind_seconds", 90_000, 200, 211, instance="b")
@@ -361,6 +362,30 @@ def backup_overdue(scenario):
 @case(130, "BackupMissing")
 def backup_metric_missing(scenario):
     scenario.set("kinfold_backup_finished_seconds", None)
+
+
+@case(80, "OffsiteBackupOld")
+def offsite_backup_overdue(scenario: Scenario) -> None:
+    scenario.set("kinfold_offsite_finished_seconds", -30 * 3600)
+
+
+@case(130, "OffsiteBackupMissing")
+def offsite_backup_metric_missing(scenario: Scenario) -> None:
+    scenario.set("kinfold_offsite_finished_seconds", None)
+    scenario.add("kube_cronjob_status_last_successful_time", 0, cronjob="unrelated")
+
+
+@case(130)
+def offsite_cronjob_succeeds(scenario: Scenario) -> None:
+    scenario.set("kinfold_offsite_finished_seconds", None, since=0)
+    scenario.add("kube_cronjob_status_last_successful_time", 0, cronjob="kinfold-offsite")
+    scenario.add("kube_cronjob_status_last_successful_time", -30 * 3600, cronjob="unrelated")
+
+
+@case(80, "OffsiteBackupOld")
+def offsite_cronjob_overdue(scenario: Scenario) -> None:
+    offsite_cronjob_succeeds(scenario)
+    scenario.set("kube_cronjob_status_last_successful_time", -30 * 3600, cronjob="kinfold-offsite")
 
 
 def as_test(name, fault, minute, expected):

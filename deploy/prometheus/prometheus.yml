@@ -18,3 +18,5 @@ scrape_configs:
 rule_files:
   - kinfold.rules.yml
   - kinfold-backup.rules.yml
+  # With off-site backups (docs/backups.md), uncomment:
+  # - kinfold-offsite.rules.yml
