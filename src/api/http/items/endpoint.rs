@@ -72,7 +72,9 @@ impl Endpoint {
       "description": [
         "The raw value, stored with the request's Content-Type."
       ],
-      "content": {"application/octet-stream": "binary", "*/*": "binary"}
+      "content": {
+        "application/json": "JsonValue", "application/octet-stream": "binary", "*/*": "binary"
+      }
     },
     "responses": {
       "200": {
@@ -127,6 +129,11 @@ impl Endpoint {
     }
   },
   "schemas": {
+    "JsonValue": {
+      "description": "Any JSON value.",
+      "$comment": "Equivalent to the empty schema, for which openapi-python-client emits broken code.",
+      "allOf": [{}]
+    },
     "Siblings": {
       "type": "object",
       "properties": {
@@ -273,7 +280,9 @@ impl Endpoint {
       "description": [
         "An operation of the table's data type: a JSON object for built-in types."
       ],
-      "content": {"application/json": {}, "application/octet-stream": "binary", "*/*": "binary"}
+      "content": {
+        "application/json": "JsonValue", "application/octet-stream": "binary", "*/*": "binary"
+      }
     },
     "responses": {
       "200": {

@@ -90,9 +90,14 @@ async fn value_schemas_allow_any_content_type() {
     {
         let path = &format!("/v1/tables/raw/items/{index}");
         server.put(path, &[("content-type", content_type)], value).await.assert_status(204);
-        // The request body is declared as binary, so that generated clients do not re-encode it.
         let bytes = json!({"type": "string", "format": "binary"});
-        assert_eq!(*body_schema(&item["put"]["requestBody"], content_type), bytes);
+        let request_schema = body_schema(&item["put"]["requestBody"], content_type);
+        if content_type == "application/json" {
+            assert_eq!(request_schema["$ref"], "#/components/schemas/JsonValue");
+        } else {
+            // Other types are declared as binary, so that generated clients do not re-encode them.
+            assert_eq!(*request_schema, bytes);
+        }
 
         let reply = server.get(path).await;
         assert_eq!((reply.header("content-type"), &*reply.body), (content_type, value.as_bytes()));
@@ -106,6 +111,30 @@ async fn value_schemas_allow_any_content_type() {
             _ => assert_eq!(*response_schema, bytes),
         }
     }
+}
+
+#[test]
+fn json_request_bodies_accept_any_json() {
+    let mut schema = document()["components"]["schemas"]["JsonValue"].take();
+    let keywords = schema.as_object_mut().expect("a schema");
+    keywords.retain(|keyword, _| keyword != "description" && keyword != "$comment");
+    assert_eq!(schema, json!({"allOf": [{}]}));
+}
+
+/// Generated clients send every default, and a node rejects the parameters that do not apply to the
+/// table, so only those that apply to all tables may have one.
+#[test]
+fn item_reads_declare_defaults_only_for_universal_parameters() {
+    let document = document();
+    let parameters = document["paths"][ITEM_PATH]["get"]["parameters"].as_array();
+    let names: Vec<&str> = parameters
+        .expect("parameters")
+        .iter()
+        .filter_map(|parameter| document.pointer(parameter["$ref"].as_str()?.strip_prefix('#')?))
+        .filter(|parameter| !parameter["schema"]["default"].is_null())
+        .filter_map(|parameter| parameter["name"].as_str())
+        .collect();
+    assert_eq!(names, ["timeout_ms", "siblings"]);
 }
 
 #[test]
