@@ -21,7 +21,7 @@
 //! operations, and [`json::text`] canonicalizes JSON.
 //!
 //! ```
-//! use kinfold_reconciler::{SampleRng, JsonMerge};
+//! use kinfold_reconciler::{JsonMerge, SampleRng};
 //! use serde::{Deserialize, Serialize};
 //! use std::collections::BTreeSet;
 //!
@@ -69,7 +69,9 @@ pub mod varint;
 
 use std::fmt;
 
-pub use dice::{Dice, SampleRng};
+pub use dice::SampleRng;
+/// An alias of [`SampleRng`], which had this name up to release 0.4.
+pub use dice::SampleRng as Dice;
 #[doc(hidden)]
 pub use export::{Package, Sampling};
 pub use json::{JsonDataType, JsonMerge};

@@ -5,7 +5,7 @@
 //! no merge is needed.
 //!
 //! ```
-//! use kinfold_reconciler::{SampleRng, Event, JsonStrictType};
+//! use kinfold_reconciler::{Event, JsonStrictType, SampleRng};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Default, Serialize, Deserialize)]

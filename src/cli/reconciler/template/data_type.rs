@@ -73,13 +73,17 @@ impl JsonDataType for Tally {
     fn view(&self) -> BTreeMap<String, u64> {
         let total = |counts: &BTreeMap<String, u64>| counts.values().sum();
         let choices = self.0.iter();
-        choices.map(|(choice, counts)| (choice.clone(), total(counts))).collect()
+        choices
+            .map(|(choice, counts)| (choice.clone(), total(counts)))
+            .collect()
     }
 
     /// Generates a random operation for the CRDT property tests. Uses few choices, so that
     /// operations conflict often.
     fn sample(rng: &mut SampleRng) -> Vote {
-        Vote { vote: rng.pick(&["fig", "nut", "pear"]).to_owned() }
+        Vote {
+            vote: rng.pick(&["fig", "nut", "pear"]).to_owned(),
+        }
     }
 }
 

@@ -49,8 +49,9 @@ impl JsonMerge for GiftList {
     fn sample(rng: &mut SampleRng) -> Self {
         let mut gifts = BTreeMap::new();
         for _ in 0..rng.below(4) {
-            let names: &mut BTreeSet<String> =
-                gifts.entry(rng.pick(&["fig", "nut", "pear"]).to_owned()).or_default();
+            let names: &mut BTreeSet<String> = gifts
+                .entry(rng.pick(&["fig", "nut", "pear"]).to_owned())
+                .or_default();
             names.insert(rng.pick(&["ann", "bob", "eve"]).to_owned());
         }
         GiftList(gifts)

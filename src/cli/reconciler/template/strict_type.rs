@@ -80,7 +80,10 @@ mod tests {
         let mut purse = Purse { coins: 10 };
         let mut apply = |operation| purse.apply(operation, &testing::event(1, 1));
         assert_eq!(apply(Operation::Withdraw(7)), Ok(()));
-        assert_eq!(apply(Operation::Withdraw(7)), Err("the purse holds 3 coins".to_owned()));
+        assert_eq!(
+            apply(Operation::Withdraw(7)),
+            Err("the purse holds 3 coins".to_owned())
+        );
         assert_eq!(purse.view(), 3);
     }
 
