@@ -6,11 +6,14 @@ import ast
 import importlib
 import importlib.util
 import inspect
+import pickle
 import re
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 import kinfold
 
@@ -71,6 +74,25 @@ def test_released_names_still_exist() -> None:
     assert released
     missing = sorted(released - public_names())
     assert not missing, f"restore these released names as aliases: {missing}"
+
+
+@pytest.mark.parametrize(
+    ("released", "current"), [("Refused", "Rejected"), ("OutcomeForgotten", "DeduplicationExpired")]
+)
+def test_renamed_errors_work_under_their_released_names(released: str, current: str) -> None:
+    error = getattr(kinfold, current)(409, "code", "detail")
+    with pytest.raises(getattr(kinfold, released)):
+        raise error
+    assert type(error).__name__ == released
+    assert type(pickle.loads(pickle.dumps(error))) is type(error)
+    # A pickle from an earlier release refers to the class by its module and released name.
+    assert getattr(kinfold.errors, released) is getattr(kinfold, released) is type(error)
+
+
+def test_renamed_batch_types_work_under_their_released_names() -> None:
+    assert kinfold.Ask is kinfold.BatchRequest
+    assert kinfold.Answer is kinfold.BatchResult
+    assert isinstance(kinfold.Get("table", "key"), kinfold.Ask)
 
 
 if __name__ == "__main__":

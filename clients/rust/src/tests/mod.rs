@@ -6,6 +6,7 @@ mod definitions;
 mod hedging;
 mod lists_and_batches;
 mod raw;
+mod released_names;
 mod retries;
 mod transactions;
 mod typed;
