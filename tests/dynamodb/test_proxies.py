@@ -1,4 +1,4 @@
-"""Runs the proxy configurations of `docs/install.md`, and sends requests through them.
+"""Runs the proxy configurations in `deploy/proxies/`, and sends requests through them.
 
 Only the addresses are replaced. Each launcher adds the process settings that a distribution's main
 configuration would have. `KINFOLD_PROXIES` is a directory with the unpacked Debian packages (see
@@ -20,7 +20,7 @@ from websockets.sync.client import connect
 from authenticated_node import signed_request
 from helpers import WAIT_TIMEOUT, client, create_table, expect_error, http, item, wait_until
 
-MANUAL = Path(__file__).parents[2] / "docs/install.md"
+RECIPES = Path(__file__).parents[2] / "deploy/proxies"
 USR = Path(os.environ.get("KINFOLD_PROXIES", "/")) / "usr"
 
 
@@ -58,20 +58,20 @@ def varnish(recipe, port):
     return recipe, f"sbin/varnishd -F -j none -T none -l 1m -a 127.0.0.1:{port} {paths}"
 
 
-# Each launcher returns a configuration file and a command. The key is the code block's language.
+# Each launcher returns a configuration file and a command. The key is the recipe's file name.
 LAUNCHERS = {
-    "nginx": nginx,
-    "haproxy": haproxy,
-    "apache": apache,
-    "caddyfile": caddy,
-    "vcl": varnish,
+    "nginx.conf": nginx,
+    "haproxy.cfg": haproxy,
+    "apache.conf": apache,
+    "Caddyfile": caddy,
+    "varnish.vcl": varnish,
 }
 
 
 @pytest.fixture(params=LAUNCHERS)
 def proxy(request, server, tmp_path):
     """The endpoint of a running proxy in front of `server`."""
-    [recipe] = re.findall(rf"(?s)```{request.param}\n(.*?)```", MANUAL.read_text())
+    recipe = (RECIPES / request.param).read_text()
     recipe = re.sub(r"10\.0\.0\.\d:8101", server.endpoint.removeprefix("http://"), recipe)
     [port] = free_ports(1)
     config, command = LAUNCHERS[request.param](recipe, port)
@@ -98,6 +98,10 @@ def proxy(request, server, tmp_path):
             yield endpoint
         finally:
             process.terminate()
+
+
+def test_every_recipe_has_a_launcher():
+    assert {path.name for path in RECIPES.iterdir()} == LAUNCHERS.keys()
 
 
 def test_signatures_and_checksums_stay_valid(proxy, credentials):
