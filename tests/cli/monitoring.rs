@@ -67,11 +67,11 @@ fn referenced_metrics_are_exported_and_documented() {
             "{file}: {missing_metrics:?}"
         );
     }
-    let page = read_repo_file("docs/monitoring.md");
-    let documented_metrics = metric_names(&page);
+    let page = read_repo_file("docs/reference/alerts.md");
+    let documented_metrics = metric_names(&read_repo_file("docs/reference/metrics.md"));
     let undocumented_metrics: Vec<&String> =
         exported_metrics.difference(&documented_metrics).collect();
-    assert!(undocumented_metrics.is_empty(), "docs/monitoring.md lacks {undocumented_metrics:?}");
+    assert!(undocumented_metrics.is_empty(), "metrics.md lacks {undocumented_metrics:?}");
     for file in ["kinfold.rules.yml", "kinfold-backup.rules.yml"] {
         for line in read_repo_file(&format!("deploy/prometheus/{file}")).lines() {
             if let Some((_, alert)) = line.split_once("alert: ") {

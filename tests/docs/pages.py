@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from dataclasses import dataclass
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
@@ -41,7 +42,8 @@ def links(markdown: str) -> list[str]:
     ]
 
 
-def anchors(markdown: str) -> set[str]:
+@cache
+def anchors(markdown: str) -> frozenset[str]:
     """Returns the anchors that GitHub generates for the headings."""
     found = set()
     seen: Counter[str] = Counter()
@@ -51,4 +53,4 @@ def anchors(markdown: str) -> set[str]:
             slug = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
             found.add(f"{slug}-{seen[slug]}" if seen[slug] else slug)
             seen[slug] += 1
-    return found
+    return frozenset(found)

@@ -16,7 +16,7 @@ Files = Mapping[str, str]
 GENERATED_FILE = "/template/src/lib.rs"
 """The crate template's README links to this file, which exists only in a generated crate."""
 
-PAGE_REFERENCE = re.compile(r"(?<![\w-])(docs/[\w-]+\.md)(?:#([\w-]+))?")
+PAGE_REFERENCE = re.compile(r"(?<![\w-])(docs/(?:reference/)?[\w-]+\.md)(?:#([\w-]+))?")
 
 
 @pytest.fixture(scope="module")

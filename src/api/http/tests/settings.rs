@@ -1,4 +1,4 @@
-//! Checks that the table settings documented in `docs/config.md` match [`SETTINGS`].
+//! Checks that `docs/reference/table-settings.md` matches [`SETTINGS`].
 
 use std::fs;
 use std::path::Path;
@@ -38,7 +38,7 @@ fn format_size(bytes: u64) -> String {
     }
 }
 
-/// Formats a setting as a row of the Markdown table in `docs/config.md`.
+/// Formats a setting as a row of the Markdown table.
 fn markdown_row(setting: &SettingInfo) -> String {
     let SettingInfo { name, help, .. } = setting;
     let default = match (setting.kind, setting_default(setting)) {
@@ -60,9 +60,9 @@ fn markdown_row(setting: &SettingInfo) -> String {
         SettingType::Text => "a name".to_owned(),
         SettingType::Duration(min, max) => format!("`\"{min}\"` to `\"{max}\"`"),
         SettingType::Digest => "`\"sha256:…\"`".to_owned(),
-        SettingType::Indexes => "[up to 20](queries.md)".to_owned(),
-        SettingType::JsonSchema => "[up to 64 KiB](validation.md)".to_owned(),
-        SettingType::Schema => "[a DynamoDB schema](dynamodb.md)".to_owned(),
+        SettingType::Indexes => "[up to 20](../queries.md)".to_owned(),
+        SettingType::JsonSchema => "[up to 64 KiB](../validation.md)".to_owned(),
+        SettingType::Schema => "[a DynamoDB schema](../dynamodb.md)".to_owned(),
         SettingType::Limits => {
             "`{reads_per_second, writes_per_second, bytes_per_second}`".to_owned()
         }
@@ -74,5 +74,5 @@ fn markdown_row(setting: &SettingInfo) -> String {
 fn manual_lists_every_table_setting() {
     let lines: String = SETTINGS.iter().map(markdown_row).collect();
     let after = "\n| setting | default | values | what it does |\n| --- | --- | --- | --- |";
-    assert_file_section("docs/config.md", after, "\n\n", &lines);
+    assert_file_section("docs/reference/table-settings.md", after, "\n\n", &lines);
 }

@@ -3,7 +3,7 @@
 //! A setting consists of a field of [`TableDefinition`], its default, and an entry in [`SETTINGS`].
 //! These determine the keys of the config file and `/v1/tables` with their validation and errors,
 //! the flags of `kinfold table set`, the text of `/openapi.json`, and the stored and wire
-//! encodings. A test checks `docs/config.md` against them.
+//! encodings. A test checks `docs/reference/table-settings.md` against them.
 //!
 //! To add a setting:
 //!
