@@ -12,7 +12,7 @@
 # Packages are built from the binary archives in dist/. To include a binary from another host, such
 # as macOS, copy its archive there first. Parts that cannot be built are reported as skipped.
 # Requires the Rust toolchain, a C compiler, python3 with venv, and binutils. The npm packages also
-# need node; the Debian packages and the image need Debian or Ubuntu. See docs/architecture.md.
+# need node; the Debian packages and the image need Debian or Ubuntu. See CONTRIBUTING.md.
 set -euo pipefail
 
 # Zig links against an older glibc than the build host's.

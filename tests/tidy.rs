@@ -149,13 +149,15 @@ fn every_file_has_a_module_comment() {
 }
 
 #[test]
-fn paths_in_the_architecture_page_exist() {
+fn paths_in_the_contributor_docs_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let map = fs::read_to_string(root.join("docs/architecture.md")).expect("docs/architecture.md");
-    let paths =
-        map.split('`').filter(|text| text.starts_with("src/") || text.starts_with("tests/"));
-    let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
-    assert!(missing.is_empty(), "docs/architecture.md names {missing:?}");
+    for page in ["docs/architecture.md", "CONTRIBUTING.md"] {
+        let map = fs::read_to_string(root.join(page)).expect(page);
+        let paths =
+            map.split('`').filter(|text| text.starts_with("src/") || text.starts_with("tests/"));
+        let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
+        assert!(missing.is_empty(), "{page} names {missing:?}");
+    }
 }
 
 #[test]
