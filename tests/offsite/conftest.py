@@ -61,6 +61,10 @@ def s3_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             yield f"http://127.0.0.1:{ports['s3.port']}"
         finally:
             server.kill()
+            # SeaweedFS also listens on Unix sockets, outside its data directory.
+            for port in ports.values():
+                for path in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+                    path.unlink()
 
 
 @pytest.fixture
