@@ -1,4 +1,4 @@
-/** Tests the pages for tables, items, indexes and change feeds. */
+/** Tests the pages for tables, items, indexes, change feeds and histories. */
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 import { accessibilityViolations, launch, open, tabTo } from './browser.js';
@@ -24,6 +24,17 @@ before(async () => {
     stock: { consistency: 'strict', reconciler: 'counter', deletion_protection: true },
     users: { consistency: 'strict', indexes: { by_city: '/city', by_email: '/email' } },
     locks: { consistency: 'strict', json_schema: { maxProperties: 9 } },
+    prices: { consistency: 'strict', history: '1h' },
+    sales: {
+      consistency: 'strict',
+      sort_keys: true,
+      indexes: {
+        by_city: '/city',
+        by_day: ['/city', '/day'],
+        by_total: { keys: ['/total'], within: true },
+        by_city_total: { keys: ['/city', '/total'], within: true },
+      },
+    },
   };
   for (const [name, table] of Object.entries(tables)) {
     await send(a, 'PUT', `v1/tables/${name}`, table);
@@ -43,6 +54,18 @@ after(async () => {
 
 const itemPath = (table, key) => `v1/tables/${table}/items/${encodeURIComponent(key)}`;
 
+/** Returns the text of a table's body, as one array of cells for each row. */
+const cellTexts = (table) =>
+  table
+    .locator('tbody tr')
+    .evaluateAll((rows) => rows.map((row) => [...row.cells].map((cell) => cell.textContent)));
+
+/** Asserts that the page is accessible and has created no element from `MARKUP`. */
+async function assertAccessibleAndEscaped(page) {
+  assert.deepEqual(await accessibilityViolations(page), []);
+  assert.equal(await page.locator('img').count(), 0);
+}
+
 test('the table list shows the type, reconciler and indexes of each table', async () => {
   const { page, check } = await open(browser, a, '#/tables');
   await page.getByRole('table', { name: 'Tables' }).waitFor();
@@ -52,6 +75,7 @@ test('the table list shows the type, reconciler and indexes of each table', asyn
     stock: ['strict', 'counter', 'Raft', '–', 'deletion protection'],
     users: ['strict', 'none', 'Raft', 'by_city, by_email', '–'],
     locks: ['strict', 'none', 'Raft', '–', 'JSON Schema'],
+    prices: ['strict', 'none', 'Raft', '–', 'history 1h'],
   };
   for (const [name, cells] of Object.entries(expected)) {
     const row = page.getByRole('row').filter({ has: page.getByRole('rowheader', { name }) });
@@ -69,6 +93,41 @@ test('the settings show the JSON Schema', async () => {
   const { page, check } = await open(browser, a, '#/tables/locks/settings');
   const schema = await page.getByRole('table', { name: 'Settings' }).locator('pre').textContent();
   assert.deepEqual(JSON.parse(schema), { maxProperties: 9 });
+  await check();
+});
+
+test('the settings format code in descriptions and keep each name on one line', async () => {
+  const { page, check } = await open(browser, a, '#/tables/sales/settings');
+  const table = page.getByRole('table', { name: 'Settings' });
+  await table.waitFor();
+  assert.doesNotMatch(await table.textContent(), /`/u);
+  const description = table.getByRole('row', { name: /^reconciler none/u }).locator('td code');
+  assert.deepEqual(await description.allTextContents(), ['none']);
+  for (const width of [1400, 800, 400]) {
+    await page.setViewportSize({ width, height: 900 });
+    const wrapped = await table
+      .locator('th code')
+      .evaluateAll((names) =>
+        names.filter((name) => name.getClientRects().length > 1).map((name) => name.textContent),
+      );
+    assert.deepEqual(wrapped, [], `at ${width} pixels`);
+  }
+  await check();
+});
+
+test('a strict table has no Siblings column, and an item shows each replica’s role', async () => {
+  await send(a, 'PUT', itemPath('users', 'ada'), { city: 'London' });
+  const { page, check } = await open(browser, a, '#/tables/users');
+  const items = page.getByRole('table', { name: 'Items in users' });
+  await items.waitFor();
+  const titles = await items.getByRole('columnheader').allTextContents();
+  assert.deepEqual(titles, ['Key', 'Value', 'Last modified']);
+  assert.equal(await items.getByRole('cell').count(), 2);
+  await items.getByRole('link', { name: 'ada' }).click();
+  const group = page.getByRole('table', { name: 'Raft group' });
+  await group.waitFor();
+  const roles = await group.getByRole('cell').allTextContents();
+  assert.deepEqual(roles.sort(), ['follower', 'follower', 'leader']);
   await check();
 });
 
@@ -338,6 +397,233 @@ test('the change feed can be enabled from the console', async () => {
   await check();
 });
 
+test('the history shows the old and the new value of each change', async () => {
+  const path = itemPath('prices', MARKUP);
+  const note = `${MARKUP} ${'long '.repeat(50)}end`;
+  await send(a, 'PUT', path, '12345678901234567890');
+  await send(a, 'PUT', itemPath('prices', 'tea'), '3');
+  const put = { table: 'prices', partition_key: MARKUP, value: note };
+  await send(a, 'POST', 'v1/transaction', { requests: [{ put }] });
+  await send(a, 'DELETE', path);
+  const history = 'v1/tables/prices/changes?every=true&cursor=start';
+  const records = await until('the history has all changes', async () => {
+    const { items } = await (await send(b, 'GET', history)).json();
+    return items.length === 4 && items;
+  });
+
+  const { page, check } = await open(
+    browser,
+    b,
+    `#/tables/prices/items/${encodeURIComponent(MARKUP)}`,
+  );
+  await page.getByRole('link', { name: 'Show history' }).click();
+  const table = page.getByRole('table', { name: 'History of prices' });
+  await table.waitFor();
+  await page.locator('main').getByText(`3 changes with partition key ${MARKUP}, of 4`).waitFor();
+  const shortNote = `"${note.slice(0, 159)}…`;
+  assert.deepEqual(
+    (await cellTexts(table)).map(([key, , ...change]) => [key, ...change]),
+    [
+      [MARKUP, 'created', '–', '12345678901234567890'],
+      [MARKUP, 'updated', '12345678901234567890', shortNote],
+      [MARKUP, 'deleted', shortNote, '–'],
+    ],
+  );
+  await assertAccessibleAndEscaped(page);
+
+  await table.getByRole('button', { name: 'updated' }).click();
+  const dialog = page.getByRole('dialog', { name: 'Item updated' });
+  const values = await dialog.locator('pre').allTextContents();
+  assert.deepEqual(values, ['12345678901234567890', JSON.stringify(note)]);
+  await dialog.getByText(records.find(({ transaction }) => transaction).transaction).waitFor();
+  await assertAccessibleAndEscaped(page);
+  await dialog.getByRole('button', { name: 'Close' }).click();
+
+  await page.getByLabel('Partition key').fill('');
+  await page.getByRole('button', { name: 'Filter' }).click();
+  await table.getByRole('link', { name: 'tea' }).waitFor();
+
+  // Rows are sorted by time, but an item's changes keep their order if a clock has moved backwards.
+  const skewed = records.map((record) => {
+    if (record.partition_key === 'tea') return { ...record, written_at: '2001-01-01T00:00:00Z' };
+    return record.deleted ? { ...record, written_at: '2000-01-01T00:00:00Z' } : record;
+  });
+  skewed.sort((left, right) => (left.partition_key === 'tea') - (right.partition_key === 'tea'));
+  await page.route('**/changes?*', (route) => {
+    const items = route.request().url().includes('cursor=start') ? skewed : [];
+    return route.fulfill({ json: { items, cursor: 'end' } });
+  });
+  await page.reload();
+  await table.waitFor();
+  assert.deepEqual(
+    (await cellTexts(table)).map(([key, , kind]) => `${key} ${kind}`),
+    ['tea created', `${MARKUP} created`, `${MARKUP} updated`, `${MARKUP} deleted`],
+  );
+  await check();
+});
+
+test('the Changes tab follows the history of a table without a change feed', async () => {
+  const { page, check } = await open(browser, b, '#/tables/prices/changes');
+  await page.getByText('No changes yet').waitFor();
+  await send(a, 'PUT', itemPath('prices', 'figs'), '5');
+  const list = page.getByRole('list', { name: 'Changes, newest first' });
+  await list.getByRole('link', { name: 'figs' }).waitFor();
+  await check();
+});
+
+test('the history can be enabled for a strict table, and is paginated', async () => {
+  const { page, check } = await open(browser, a, '#/tables/raw/history');
+  await page.getByText('Only strict tables can keep one.').waitFor();
+  await page.goto(`${a.page}/console#/tables/stock/history`);
+  await page.getByRole('button', { name: 'Enable history…' }).click();
+  await page.getByLabel('Retention').fill('2h');
+  await page.getByRole('dialog').getByRole('button', { name: 'Enable' }).click();
+  await page.locator('main').getByText('0 changes.').waitFor();
+  for (const node of cluster.nodes) {
+    await until('all nodes know the retention', async () => {
+      return (await (await send(node, 'GET', 'v1/tables/stock')).json()).history === '2h';
+    });
+  }
+
+  const keys = Array.from({ length: 60 }, (_, index) => `part-${index}`);
+  await Promise.all(
+    keys.map((key) => send(a, 'POST', `${itemPath('stock', key)}/operations`, { add: 1 })),
+  );
+  await until('the history has all changes', async () => {
+    const response = await send(a, 'GET', 'v1/tables/stock/changes?every=true&cursor=start');
+    return (await response.json()).items.length === keys.length;
+  });
+  await page.reload();
+  const shownKeys = page.getByRole('table', { name: 'History of stock' }).getByRole('rowheader');
+  await page.locator('main').getByText('50 changes (more may follow).').waitFor();
+  const firstPage = await shownKeys.allTextContents();
+  await page.getByRole('link', { name: 'Next page' }).click();
+  await page.locator('main').getByText('10 changes (last page).').waitFor();
+  assert.deepEqual([...firstPage, ...(await shownKeys.allTextContents())].sort(), keys.sort());
+
+  await page.goto(`${a.page}/console#/tables/stock/history?cursor=nonsense`);
+  await page.getByRole('alert').getByText('Start again from the first page.').waitFor();
+  await page.getByRole('link', { name: 'First page' }).click();
+  await shownKeys.first().waitFor();
+  await check();
+});
+
+test('a table can be created, and an existing table is never changed', async () => {
+  const definition = async (name) => (await send(a, 'GET', `v1/tables/${name}`)).json();
+  const baskets = await definition('baskets');
+  const { page, check } = await open(browser, a, '#/tables');
+  await page.getByRole('button', { name: 'Create table…' }).click();
+  const dialog = page.getByRole('dialog', { name: 'Create table' });
+  const create = async (name) => {
+    await dialog.getByLabel('Name', { exact: true }).fill(name);
+    await dialog.getByRole('button', { name: 'Create' }).click();
+  };
+  const errors = {
+    '': 'Enter a table name.',
+    '..': 'Browsers cannot use this name',
+    [MARKUP]: "a table's name has",
+    baskets: 'The table baskets already exists.',
+  };
+  for (const [name, error] of Object.entries(errors)) {
+    await create(name);
+    await dialog.getByRole('alert').getByText(error).waitFor();
+  }
+  assert.deepEqual(await definition('baskets'), baskets);
+
+  await dialog.getByLabel('Type').selectOption('strict');
+  await dialog.getByLabel('Items have sort keys').check();
+  await dialog.getByLabel('History retention').fill('3d');
+  await dialog.getByRole('button', { name: 'Add index' }).click();
+  await dialog.getByLabel('Index name').fill('by_day');
+  await create('trips');
+  await dialog.getByText('Give each index a name and a lookup field.').waitFor();
+  await dialog.getByLabel('Lookup field').fill('/city');
+  await dialog.getByLabel('Sort field').fill('/day');
+  await dialog.getByLabel('Default TTL').fill(MARKUP);
+  await create('trips');
+  await dialog.getByRole('alert').getByText('expire_after').waitFor();
+  await assertAccessibleAndEscaped(page);
+  await dialog.getByLabel('Default TTL').fill('30d');
+  await create('trips');
+  await page.getByRole('rowheader', { name: 'trips' }).waitFor();
+  const trips = await definition('trips');
+  assert.deepEqual(
+    [trips.consistency, trips.sort_keys, trips.history, trips.expire_after, trips.indexes],
+    ['strict', true, '3d', '30d', { by_day: ['/city', '/day'] }],
+  );
+
+  // Settings of a strict table are dropped if the user switches back to an eventual table.
+  await page.getByRole('button', { name: 'Create table…' }).click();
+  await dialog.getByLabel('Type').selectOption('strict');
+  await dialog.getByLabel('History retention').fill('3d');
+  await dialog.getByLabel('Type').selectOption('eventual');
+  await dialog.getByLabel('Reconciler').selectOption('cart-union');
+  await dialog.getByLabel('Change feed retention').fill('2h');
+  await create('wishes');
+  await page.getByRole('rowheader', { name: 'wishes' }).waitFor();
+  const wishes = await definition('wishes');
+  assert.deepEqual([wishes.reconciler, wishes.changes, wishes.n], ['cart-union', '2h', 3]);
+  await check();
+});
+
+test('global and local indexes can be queried by range', async () => {
+  const day = (index) => new Date(Date.UTC(2025, 11, 30 + index)).toISOString().slice(0, 10);
+  const requests = Array.from({ length: 60 }, (_, index) => ({
+    put: {
+      table: 'sales',
+      partition_key: 'ada',
+      sort_key: String(index),
+      value: { city: index === 9 ? 'Graz' : MARKUP, day: day(index), total: index },
+    },
+  }));
+  await send(a, 'POST', 'v1/batch', { requests });
+  const lookup = `v1/tables/sales/indexes/by_day/${encodeURIComponent(JSON.stringify(MARKUP))}`;
+  await until('the index has all items', async () => {
+    return (await (await send(a, 'GET', lookup)).json()).items.length === 59;
+  });
+  const { page, check } = await open(browser, a, '#/tables/sales/indexes?index=by_city');
+  const keys = page.getByRole('table', { name: 'Items in sales' }).getByRole('rowheader');
+  const expectItems = (sortKeys) => {
+    const expected = sortKeys.map((key) => `ada / ${key}`).join();
+    return until(expected, async () => (await keys.allTextContents()).join() === expected);
+  };
+  const query = async (inputs) => {
+    for (const [label, text] of Object.entries(inputs)) {
+      await page.getByRole('textbox', { name: label }).fill(text);
+    }
+    await page.getByRole('button', { name: 'Query' }).click();
+  };
+
+  // An index without a sort field has no range.
+  await page.getByLabel('Value').waitFor();
+  assert.equal(await page.getByRole('textbox').count(), 1);
+  await page.locator('#index').selectOption('by_day');
+  await query({ Value: MARKUP, From: day(1), To: day(4) });
+  await expectItems([1, 2, 3]);
+  await assertAccessibleAndEscaped(page);
+  await query({ From: '', To: '', Prefix: '2025' });
+  await expectItems([0, 1]);
+
+  // The next page keeps the range and the order.
+  await page.getByLabel('Descending').check();
+  await query({ Prefix: '', From: day(5) });
+  await page.getByRole('link', { name: 'Next page' }).click();
+  await expectItems([8, 7, 6, 5]);
+
+  // Numbers are compared by value, not as text.
+  await page.locator('#index').selectOption('by_total');
+  await page.getByLabel('Descending').uncheck();
+  await query({ 'Partition key': 'ada', From: '8', To: '11' });
+  await expectItems([8, 9, 10]);
+  await page.locator('#index').selectOption('by_city_total');
+  await query({ Value: MARKUP });
+  await expectItems([8, 10]);
+
+  await page.goto(`${a.page}/console#/tables/sales/indexes?index=by_total&value=ada&end=2`);
+  await expectItems([0, 1]);
+  await check();
+});
+
 test('unknown tables and routes show an error', async () => {
   const { page, check } = await open(browser, a, '#/tables/nowhere');
   await page.getByRole('alert').getByText('no table has this name').waitFor();
@@ -411,12 +697,15 @@ test('a DynamoDB table is read-only and its indexes can be queried', async () =>
 test('every view is accessible and fits desktop and mobile screens', async () => {
   await send(a, 'PUT', itemPath('raw', 'two'), { text: 'left' });
   await send(b, 'PUT', itemPath('raw', 'two'), { text: 'right' });
+  await send(a, 'PUT', itemPath('prices', 'nuts'), { text: 'long '.repeat(50) });
   const views = {
     '#/cluster?table=raw&key=two': 'Preference list',
     '#/tables': 'Tables',
     '#/tables/raw': 'Items in raw',
     '#/tables/raw/items/two': 'Replicas',
     '#/tables/raw/settings': 'Settings',
+    '#/tables/prices/history': 'History of prices',
+    '#/tables/sales/indexes?index=by_city_total': 'Indexes',
     '#/modules': 'Modules',
     '#/modules/cart-union': 'Versions',
   };

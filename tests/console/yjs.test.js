@@ -71,5 +71,10 @@ test('two pages edit through different nodes, and the console shows the text', a
   await until('the text is stored', async () => (await (await fetch(view)).json()).text === text);
   const { page, check } = await open(browser, cluster.nodes[2], '#/tables/docs/items/team%2Fnotes');
   await page.getByText(text).waitFor();
+  assert.deepEqual(await accessibilityViolations(page), []);
+  // Yjs operations are binary, so the console offers no form for them.
+  await page.getByRole('link', { name: 'docs' }).click();
+  await page.getByRole('table', { name: 'Items in docs' }).waitFor();
+  assert.equal(await page.getByRole('button', { name: 'Create item…' }).count(), 0);
   await check();
 });

@@ -1,5 +1,5 @@
 /**
- * Live view of a table's change feed.
+ * Live view of a table's change feed, or of its history if the feed is not enabled.
  */
 import { fetchJson, isCancelled, apiPath, Problem, sendJson } from './api.js';
 import { announce, h, replace, statusBadge } from './dom.js';
@@ -134,6 +134,7 @@ export function showChanges(view) {
 
   const pollChanges = async () => {
     let cursor = fromStart ? 'start' : '';
+    let readsHistory = false;
     while (!signal.aborted) {
       await waitUntilVisible(signal);
       if (isPaused) {
@@ -148,7 +149,9 @@ export function showChanges(view) {
           : 'limit=0';
         if (cursor) updateStatus();
         /** @type {Page} */
-        const page = await fetchJson(`${feedPath}?${params}`, { signal: request.signal });
+        const page = await fetchJson(`${feedPath}?every=${readsHistory}&${params}`, {
+          signal: request.signal,
+        });
         cursor = page.cursor ?? cursor;
         replace(container);
         count += page.items.length;
@@ -158,12 +161,19 @@ export function showChanges(view) {
         if (page.items.length > 0) await wait(POLL_DELAY_MS, signal);
       } catch (error) {
         if (isCancelled(error)) continue;
+        const isDisabled = error instanceof Problem && error.code === 'no_changes_kept';
+        // Try the history instead of reading the table's definition, which needs more permissions.
+        // A cursor of the change feed is not valid for the history.
+        if (isDisabled && !readsHistory && ['', 'start'].includes(cursor)) {
+          readsHistory = true;
+          continue;
+        }
         const isPermanent = isPermanentError(error);
         replace(
           status,
           statusBadge(isPermanent ? 'idle' : 'bad', isPermanent ? 'Stopped' : 'Interrupted'),
         );
-        if (error instanceof Problem && error.code === 'no_changes_kept') {
+        if (isDisabled) {
           pause.remove();
           replace(container, renderEnablePrompt(name));
           return;

@@ -38,6 +38,44 @@ function asJson(input, key) {
 }
 
 /**
+ * Returns the fields that a query of an index can use. `lookup` must match exactly, and `sort` can
+ * be restricted to a range. The only field of a local index is its sort field.
+ * @param {Index} index
+ * @returns {{ isLocal: boolean, lookup?: string, sort?: string }}
+ */
+function queryFields(index) {
+  const { keys, within: isLocal } = normalizeIndex(index);
+  const [first, second] = keys;
+  return isLocal && !second ? { isLocal, sort: first } : { isLocal, lookup: first, sort: second };
+}
+
+/**
+ * Returns the API path for the query in the console's URL, or null if the query is incomplete.
+ * @param {string} name
+ * @param {Index} definition
+ * @param {URLSearchParams} query
+ */
+function queryPath(name, definition, query) {
+  const { isLocal, lookup, sort } = queryFields(definition);
+  const input = (/** @type {string} */ param) => query.get(param) ?? '';
+  if ((isLocal && !input('partition_key')) || (lookup && !input('value'))) return null;
+
+  const params = [`limit=${PAGE_SIZE}`];
+  if (isLocal) params.push(`partition_key=${encodeKey(input('partition_key'))}`);
+  for (const bound of ['start', 'end', 'prefix']) {
+    const text = input(bound);
+    if (!sort || !text) continue;
+    // A prefix is a string even if it looks like a number, such as the year of a date.
+    const isBarePrefix = bound === 'prefix' && sort.startsWith('/') && !/^".*"$/.test(text);
+    params.push(`${bound}=${encodeKey(isBarePrefix ? JSON.stringify(text) : asJson(text, sort))}`);
+  }
+  if (input('reverse')) params.push('reverse=true');
+  if (input('cursor')) params.push(`cursor=${encodeKey(input('cursor'))}`);
+  const value = lookup ? `/${encodeKey(asJson(input('value'), lookup))}` : '';
+  return `${apiPath(name)}/indexes/${encodeKey(input('index'))}${value}?${params.join('&')}`;
+}
+
+/**
  * Runs the index query in the URL and shows one page of results.
  * @param {View} view
  * @param {string} name
@@ -45,34 +83,99 @@ function asJson(input, key) {
  * @param {Element} container
  */
 async function showQueryResults({ path, query, signal }, name, indexes, container) {
-  const [index, value, cursor] = [
-    query.get('index') ?? '',
-    query.get('value'),
-    query.get('cursor'),
-  ];
-  const definition = indexes[index];
-  if (!definition || !value) return;
-  const { keys, within } = normalizeIndex(definition);
-  const indexPath = `${apiPath(name)}/indexes/${encodeKey(index)}`;
-  const urlPrefix = within
-    ? `${indexPath}?partition_key=${encodeKey(value)}&`
-    : `${indexPath}/${encodeKey(asJson(value, keys[0] ?? ''))}?`;
+  const definition = indexes[query.get('index') ?? ''];
+  const requestPath = definition && queryPath(name, definition, query);
+  if (!requestPath) return;
   /** @type {Page} */
-  const page = await fetchJson(
-    `${urlPrefix}limit=${PAGE_SIZE}${cursor ? `&cursor=${cursor}` : ''}`,
-    {
-      signal,
-    },
-  );
+  const page = await fetchJson(requestPath, { signal });
   const message = `${pluralize(page.items.length, 'item')}${page.cursor ? ' (more available)' : ''}.`;
   announce(message);
-  const next = routeUrl(path, { index, value, cursor: page.cursor });
+  const next = routeUrl(path, { ...Object.fromEntries(query), cursor: page.cursor });
   replace(
     container,
     h('p', { class: 'muted' }, message),
     page.items.length > 0 && itemsTable(name, page.items),
-    page.cursor && h('nav', { 'aria-label': 'Pages' }, h('a', { href: next }, 'Next page')),
+    page.cursor &&
+      h('nav', { class: 'pages', 'aria-label': 'Pages' }, h('a', { href: next }, 'Next page')),
   );
+}
+
+/**
+ * Renders the query form, which shows only the inputs that the selected index supports.
+ * @param {View} view
+ * @param {{ [name: string]: Index }} indexes
+ */
+function renderQueryForm({ path, query }, indexes) {
+  const options = Object.keys(indexes).map((index) =>
+    h('option', { value: index, selected: index === query.get('index') }, index),
+  );
+  const index = h('select', { id: 'index', name: 'index' }, ...options);
+  /**
+   * @param {string} label
+   * @param {string} name the parameter in the console's URL
+   * @param {boolean} [required]
+   */
+  const textField = (label, name, required) =>
+    field(
+      label,
+      h('input', { id: name, name, required, autocomplete: 'off', value: query.get(name) }),
+    );
+  const partitionKey = textField('Partition key', 'partition_key', true);
+  const value = textField('Value', 'value', true);
+  const range = [
+    textField('From (inclusive)', 'start'),
+    textField('To (exclusive)', 'end'),
+    textField('Prefix', 'prefix'),
+  ];
+  const reverse = h('input', { type: 'checkbox', name: 'reverse', checked: query.has('reverse') });
+  const hint = h('p', { class: 'muted' });
+
+  const showInputsOfIndex = () => {
+    const { isLocal, lookup, sort } = queryFields(indexes[index.value] ?? '');
+    setAvailable(partitionKey, isLocal);
+    setAvailable(value, lookup !== undefined);
+    for (const element of range) setAvailable(element, sort !== undefined);
+    const hasTuple = [lookup, sort].some((key) => key?.startsWith('('));
+    const hasPointer = (lookup ?? sort)?.startsWith('/');
+    replace(
+      hint,
+      sort && h('span', {}, 'The range and the prefix apply to ', renderText(sort), '. '),
+      hasPointer && 'Put a string in quotes if it looks like a number: "42".',
+      hasTuple && 'For a multi-attribute key, enter a JSON array: ["AT", 1010].',
+    );
+  };
+  index.addEventListener('change', showInputsOfIndex);
+  showInputsOfIndex();
+
+  const submit = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    const inputs = [...new FormData(form)].map(([name, text]) => [name, String(text)]);
+    location.hash = routeUrl(path, Object.fromEntries(inputs));
+  };
+  const form = h(
+    'form',
+    { role: 'search', onsubmit: submit },
+    h('div', { class: 'line' }, field('Index', index), partitionKey, value),
+    h('div', { class: 'line' }, ...range),
+    hint,
+    h(
+      'div',
+      { class: 'buttons' },
+      h('button', { type: 'submit' }, 'Query'),
+      h('label', { class: 'check' }, reverse, 'Descending'),
+    ),
+  );
+  return form;
+}
+
+/**
+ * Shows or hides a form field. A hidden field is disabled, so it is not validated or submitted.
+ * @param {HTMLElement} element
+ * @param {boolean} isAvailable
+ */
+function setAvailable(element, isAvailable) {
+  element.hidden = !isAvailable;
+  element.querySelector('input')?.toggleAttribute('disabled', !isAvailable);
 }
 
 /** @param {View} view */
@@ -93,34 +196,21 @@ export function showIndexes(view) {
       return;
     }
     const rows = entries.map(([index, definition]) => {
-      const { keys, within } = normalizeIndex(definition);
-      const [first, second] = within ? ['partition key', keys.join(', ')] : keys;
-      return [renderText(index), renderText(first ?? ''), renderText(second ?? '–')];
+      const { isLocal, lookup, sort = '–' } = queryFields(definition);
+      const matched = [isLocal && 'partition key', lookup].filter(Boolean).join(', ');
+      return [renderText(index), renderText(matched), renderText(sort)];
     });
     const columns = [
       { title: 'Index' },
       { title: 'Lookup field' },
       { title: 'Sort field', wide: true },
     ];
-    const options = entries.map(([index]) => h('option', { value: index }, index));
-    const index = h('select', { id: 'index' }, ...options);
-    index.value = query.get('index') ?? index.value;
-    const value = h('input', { id: 'value', autocomplete: 'off', value: query.get('value') ?? '' });
-    const submit = (/** @type {Event} */ event) => {
-      event.preventDefault();
-      location.hash = routeUrl(path, { index: index.value, value: value.value });
-    };
-    const form = h(
-      'form',
-      { class: 'line', role: 'search', onsubmit: submit },
-      field('Index', index),
-      field('Value', value),
-      h('button', { type: 'submit' }, 'Query'),
-    );
-    const hint =
-      entries.some(([, definition]) => normalizeIndex(definition).keys[0]?.startsWith('(')) &&
-      h('p', { class: 'muted' }, 'For a multi-attribute key, enter a JSON array: ["AT", 1010].');
-    replace(container, table('Indexes', columns, rows), form, hint);
+    // Keep existing bookmarks working, in which `value` is the partition key of a local index.
+    const selected = indexes[query.get('index') ?? ''];
+    if (selected && !queryFields(selected).lookup && !query.has('partition_key')) {
+      query.set('partition_key', query.get('value') ?? '');
+    }
+    replace(container, table('Indexes', columns, rows), renderQueryForm(view, indexes));
     await runOrShowError(results, 'Failed to load items', () =>
       showQueryResults(view, name, indexes, results),
     );

@@ -297,7 +297,10 @@ async function showEventualItem(view, definition, keys, container) {
           h(
             'p',
             { class: 'muted' },
-            'These values were written concurrently. To resolve the conflict, read the item and write it back with its causal context.',
+            'These values were written concurrently. ',
+            outcome === 'folded'
+              ? 'The reconciler merges them for each read.'
+              : 'To resolve the conflict, read the item and write it back with its causal context.',
           ),
         h('ol', { class: siblingCards.length > 1 ? 'siblings many' : 'siblings' }, ...siblingCards),
       ),

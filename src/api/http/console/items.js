@@ -55,16 +55,18 @@ export function renderItemPreview(item) {
  * @param {Item[]} items
  */
 export function itemsTable(name, items) {
+  // Only the items of a strict table have versions, and they never have siblings.
+  const isStrict = items.some((item) => item.version !== undefined);
   const columns = [
     { title: 'Key' },
     { title: 'Value', wide: true },
-    { title: 'Siblings', number: true },
+    ...(isStrict ? [] : [{ title: 'Siblings', number: true }]),
     { title: 'Last modified', number: true },
   ];
   const rows = items.map((item) => [
     itemLink(name, item),
     renderItemPreview(item),
-    formatNumber(item.siblings ?? 1),
+    ...(isStrict ? [] : [formatNumber(item.siblings ?? 1)]),
     renderTime(item.written_at, { distance: false }),
   ]);
   return table(`Items in ${name}`, columns, rows, { class: 'items' });
@@ -242,6 +244,8 @@ export function showItems(view) {
     const isDataType = await usesDataType(definition, signal);
     const create =
       definition.api !== 'dynamodb' &&
+      // Yjs operations are binary, so they cannot be typed.
+      definition.reconciler !== 'yjs' &&
       h(
         'div',
         { class: 'buttons' },

@@ -6,6 +6,7 @@ import { access } from './api.js';
 import { announce, replace } from './dom.js';
 import { showChanges } from './changes.js';
 import { showCluster } from './cluster.js';
+import { showHistory } from './history.js';
 import { showHotKeys } from './hot-keys.js';
 import { showIndexes } from './indexes.js';
 import { showItem } from './item.js';
@@ -33,6 +34,7 @@ function matchRoute(path) {
       if (part === 'settings') return showSettings;
       if (part === 'indexes') return showIndexes;
       if (part === 'changes') return showChanges;
+      if (part === 'history') return showHistory;
       if (part === 'hot-keys') return showHotKeys;
       return part === 'items' && keys.length > 0 && keys.length < 3 ? showItem : null;
     case 'modules':

@@ -15,7 +15,9 @@ import { openOperationDialog, openDeleteDialog, usesDataType, openEditDialog } f
 
 /** @param {Explanation} explanation */
 function renderRaftGroup({ replicas, leader }) {
-  const rows = replicas.map(({ node }) => [node, node === leader ? 'leader' : '–']);
+  // The node may not know the leader, for example during an election.
+  const otherRole = leader ? 'follower' : 'unknown';
+  const rows = replicas.map(({ node }) => [node, node === leader ? 'leader' : otherRole]);
   const columns = [{ title: 'Node' }, { title: 'Role' }];
   const message = 'A write commits once a majority of these nodes has stored it.';
   return section(
@@ -101,6 +103,12 @@ export async function showStrictItem(view, definition, keys, container) {
       { href: routeUrl(['cluster'], { table: name, key: keys[0] ?? null }) },
       'Locate on the ring',
     ),
+    definition.history &&
+      h(
+        'a',
+        { href: routeUrl(['tables', encodeURIComponent(name), 'history'], { of: keys[0] }) },
+        'Show history',
+      ),
   );
   const value =
     typeof current.value === 'string'

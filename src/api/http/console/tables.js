@@ -2,8 +2,9 @@
  * The table list and each table's Settings tab.
  */
 import { fetchJson, apiPath } from './api.js';
-import { field, h, replace, table } from './dom.js';
-import { formatBytes, digest, renderText } from './text.js';
+import { openCreateTableDialog } from './create-table.js';
+import { announce, field, h, replace, statusBadge, table } from './dom.js';
+import { formatBytes, digest, renderDescription, renderText } from './text.js';
 import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
 
 /** @typedef {import('./types.js').Table} Table */
@@ -28,6 +29,7 @@ function tableRow(definition) {
     definition.sort_keys && 'sort keys',
     ttl && `TTL ${ttl}`,
     changes && `change feed ${changes}`,
+    definition.history && `history ${definition.history}`,
     (definition.deletion_protection || definition.schema?.is_protected) && 'deletion protection',
     'json_schema' in definition && 'JSON Schema',
     typeof definition['validator'] === 'string' && `validator ${definition['validator']}`,
@@ -45,15 +47,49 @@ function tableRow(definition) {
   ];
 }
 
+/**
+ * Renders the confirmation of a new table, with the node's warnings.
+ * @param {import('./create-table.js').CreatedTable} created
+ */
+function renderCreated({ name, warnings = [] }) {
+  return h(
+    'div',
+    { class: 'problem info' },
+    h('p', { class: 'title' }, 'Created table ', h('a', { href: tableUrl(name) }, name), '.'),
+    ...warnings.map((warning) =>
+      h('p', {}, statusBadge('warn', 'Warning:'), ' ', renderDescription(warning)),
+    ),
+  );
+}
+
 /** @param {View} view */
 export function showTables({ main, signal }) {
   const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  replace(main, heading('Tables'), container);
+  const outcome = h('div');
+  const create = () =>
+    runOrShowError(outcome, 'Failed to load the modules', async () => {
+      await openCreateTableDialog(signal, (created) => {
+        replace(outcome, renderCreated(created));
+        announce(outcome.textContent ?? '');
+        showTableList(container, signal);
+      });
+      replace(outcome);
+    });
+  const buttons = h('div', { class: 'buttons' }, h('button', { onclick: create }, 'Create table…'));
+  replace(main, heading('Tables'), buttons, outcome, container);
+  showTableList(container, signal);
+}
+
+/**
+ * @param {Element} container
+ * @param {AbortSignal} signal
+ */
+function showTableList(container, signal) {
   void runOrShowError(container, 'Failed to load tables', async () => {
     /** @type {{ tables: Table[] }} */
     const { tables } = await fetchJson('v1/tables', { signal });
     if (tables.length === 0) {
-      replace(container, h('p', {}, 'No tables yet. Create one with “kinfold table set NAME”.'));
+      replace(container, h('p', {}, 'No tables yet.'));
       return;
     }
     const list = h('div');
@@ -89,6 +125,7 @@ export function tableHeading(name, activeTab, ...extras) {
     ['Items', routeUrl(path)],
     ['Indexes', routeUrl([...path, 'indexes'])],
     ['Changes', routeUrl([...path, 'changes'])],
+    ['History', routeUrl([...path, 'history'])],
     ['Hot keys', routeUrl([...path, 'hot-keys'])],
     ['Settings', routeUrl([...path, 'settings'])],
   ]);
@@ -155,7 +192,7 @@ export function showSettings({ main, path, signal }) {
     const rows = settings.map((setting) => [
       h('code', {}, setting),
       renderSetting(setting, definition[setting]),
-      schemas[setting]?.description ?? '',
+      renderDescription(schemas[setting]?.description ?? ''),
     ]);
     const columns = [
       { title: 'Setting' },
@@ -180,7 +217,7 @@ export function showSettings({ main, path, signal }) {
         ),
       section(
         'Settings',
-        table('Settings', columns, rows),
+        table('Settings', columns, rows, { class: 'settings' }),
         h(
           'p',
           { class: 'muted' },

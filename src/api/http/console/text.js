@@ -143,6 +143,24 @@ export function keyText(segment) {
   return renderKey(segment).textContent ?? '';
 }
 
+/**
+ * Returns a percent-encoded key as the initial value of an input. It is empty if the key is absent
+ * or is not UTF-8.
+ * @param {string | null} segment
+ */
+export function keyInputValue(segment) {
+  return decodeUtf8(decodeKey(segment ?? '')) ?? '';
+}
+
+/**
+ * Renders a description from the API, in which backticks enclose code.
+ * @param {string} description
+ */
+export function renderDescription(description) {
+  const parts = description.split(/`([^`]+)`/u);
+  return h('span', {}, ...parts.map((part, index) => (index % 2 ? h('code', {}, part) : part)));
+}
+
 /** @param {number} count */
 export const formatNumber = (count) => count.toLocaleString('en-US');
 

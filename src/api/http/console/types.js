@@ -31,6 +31,7 @@
  * @typedef {{
  *   name: string, n?: number, r?: number | string, w?: number | string, reconciler?: string | null,
  *   sort_keys?: boolean, changes?: string | null, expire_after?: string | null,
+ *   history?: string | null,
  *   consistency?: string, api?: string, indexes?: { [name: string]: Index },
  *   deletion_protection?: boolean, schema?: { is_protected?: boolean },
  *   folds_with?: { digest: string, pinned: boolean, reconciler: string } | null,
@@ -46,8 +47,11 @@
  *   partition_key?: string, partition_key_base64?: string, sort_key?: string,
  *   sort_key_base64?: string, value?: unknown, value_base64?: string, content_type?: string,
  *   conflict?: Version[], reason?: string, context?: string, etag?: string, siblings?: number,
- *   written_at?: string, expires?: string, deleted?: boolean, expired?: boolean,
+ *   written_at?: string, expires?: string, deleted?: boolean, expired?: boolean, version?: number,
  * }} Item
+ *
+ * A record of a table's history: the item after a change, and before it.
+ * @typedef {Item & { old?: Item, transaction?: string }} Change
  *
  * @typedef {string | string[] | { keys: string[], within: boolean }} Index
  *
@@ -97,6 +101,7 @@
  * @typedef {{
  *   folds: number, failures: number, refusals?: number, spared: number, failing_items: number,
  *   fuel: number, quarantined_since: string | null, regressed_items?: number,
+ *   validator_rejections?: number,
  *   last_failure?: { error: string, at: string, table?: string, item?: string },
  *   last_regression?: { error: string, at: string, table: string, item: string },
  * }} Health
@@ -104,7 +109,7 @@
  * @typedef {{
  *   digest: string, current?: boolean, built_in?: boolean, kind: string, size_bytes: number,
  *   summary?: string, version?: string, laws: Laws, health?: Health, pinned_by?: string[],
- *   uploaded_at?: string | null, uploaded_on?: string | null,
+ *   uploaded_at?: string | null, uploaded_on?: string | null, strict_only?: boolean,
  * }} ModuleVersion
  *
  * @typedef {ModuleVersion & {

@@ -101,5 +101,5 @@ export function preview(item) {
   if (value === undefined) return h('span', { class: 'muted' }, '–');
   const text = typeof value === 'string' && !isJson(type) ? value : compact(value, PREVIEW_CHARS);
   const ellipsis = text.length > PREVIEW_CHARS ? '…' : '';
-  return h('code', { class: 'preview' }, renderText(text.slice(0, PREVIEW_CHARS)), ellipsis);
+  return h('code', { class: 'preview' }, renderText(text.slice(0, PREVIEW_CHARS) + ellipsis));
 }
