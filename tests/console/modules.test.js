@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 import { join } from 'node:path';
-import { launch, open } from './browser.js';
+import { accessibilityViolations, launch, open } from './browser.js';
 import { ROOT, send, waitUntilHealthy, start, until } from './cluster.js';
 
 const modulePath = (name) => join(ROOT, 'reconcilers/prebuilt', `${name}.wasm`);
@@ -183,5 +183,22 @@ test('module logs show text literally and name the missing nodes', async () => {
   await logs.getByText('<b>bold</b>\\u{202e}').waitFor();
   await logs.getByText('Node b is unreachable').waitFor();
   await logs.getByText('Node c runs a release before 0.4').waitFor();
+  await check();
+});
+
+test('a validator’s rejections count as rejected values, not as failures', async () => {
+  const validator = readFileSync(modulePath('test/accounts/validator'));
+  await send(a, 'PUT', 'v1/reconcilers/rules', validator, { 'Content-Type': 'application/wasm' });
+  await send(a, 'PUT', 'v1/tables/accounts', { validator: 'rules' });
+  const path = 'v1/tables/accounts/items/ada';
+  await send(a, 'PUT', path, { balance: 5 });
+  await assert.rejects(send(a, 'PUT', path, { balance: -1 }), /: 422 /u);
+
+  const { page, check } = await open(browser, a, '#/modules/rules');
+  const health = page.getByRole('region', { name: 'Health on this node' });
+  await health.getByText('No failures').waitFor();
+  const count = (term) => health.locator(`dt:text-is("${term}") + dd`).textContent();
+  assert.deepEqual([await count('Failures'), await count('Rejected values')], ['0', '1']);
+  assert.deepEqual(await accessibilityViolations(page), []);
   await check();
 });

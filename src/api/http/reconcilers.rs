@@ -92,6 +92,7 @@ fn health_to_json(
         "folds": stats.calls,
         "failures": stats.failures,
         "refusals": stats.rejections,
+        "validator_rejections": stats.validator_rejections,
         "fuel": stats.fuel,
         "spared": status.short_circuit_count,
         "failing_items": status.failing_item_count,

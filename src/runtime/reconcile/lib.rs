@@ -71,6 +71,9 @@ pub struct ModuleStats {
     /// The number of requests in which the module rejected a value. These are also counted in
     /// `failures`.
     pub rejections: u64,
+    /// The number of writes and deletes that the module rejected as a validator. These are not
+    /// counted in `failures` or `rejections`.
+    pub validator_rejections: u64,
     /// Total fuel consumed, at about one unit per WebAssembly instruction.
     pub fuel: u64,
 }

@@ -95,7 +95,7 @@ impl ModuleRegistry for FakeModules {
     }
 
     fn stats(&self, _: Digest) -> ModuleStats {
-        ModuleStats { calls: 9, failures: 3, rejections: 2, fuel: 0 }
+        ModuleStats { calls: 9, failures: 3, rejections: 2, validator_rejections: 0, fuel: 0 }
     }
 
     fn log_entries(&self, digest: Digest) -> Vec<LogEntry> {

@@ -45,6 +45,7 @@ export function failureCount({ failures, refusals = 0 }) {
 function renderHealth(health) {
   const failures = failureCount(health);
   const { folds, refusals = 0, failing_items: items, spared, last_failure: last } = health;
+  const rejected = refusals + (health.validator_rejections ?? 0);
   const regressed = health.regressed_items ?? 0;
   const badge = health.quarantined_since
     ? statusBadge('bad', 'Quarantined: calls to the module fail')
@@ -60,7 +61,7 @@ function renderHealth(health) {
     definitionList([
       ['Merges', formatNumber(folds)],
       ['Failures', formatNumber(failures)],
-      ['Rejected values', formatNumber(refusals)],
+      ['Rejected values', formatNumber(rejected)],
       ['Failing items', formatNumber(items)],
       ['Skipped calls', formatNumber(spared)],
       ['Last failure', last && h('span', {}, renderTime(last.at), ' ', renderText(last.error))],

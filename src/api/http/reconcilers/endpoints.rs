@@ -208,6 +208,10 @@ impl Endpoint {
       "properties": {
         "folds": {"type": "integer"}, "failures": {"type": "integer"},
         "fuel": {"type": "integer"},
+        "validator_rejections": {
+          "type": "integer",
+          "description": "Writes and deletes that it rejected as a validator. Not in `failures`."
+        },
         "spared": {
           "type": "integer",
           "description": "Requests served without running it, because it has failed before."

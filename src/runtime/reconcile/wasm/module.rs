@@ -91,6 +91,7 @@ pub(super) struct ModuleCallCounters {
     pub calls: AtomicU64,
     pub failures: AtomicU64,
     pub rejections: AtomicU64,
+    pub validator_rejections: AtomicU64,
     pub fuel: AtomicU64,
     pub fuel_peak: AtomicU64,
     pub memory_peak: AtomicU64,
@@ -158,6 +159,7 @@ impl LoadedModule {
             calls: self.counters.calls.load(Ordering::Relaxed),
             failures: self.counters.failures.load(Ordering::Relaxed),
             rejections: self.counters.rejections.load(Ordering::Relaxed),
+            validator_rejections: self.counters.validator_rejections.load(Ordering::Relaxed),
             fuel: self.counters.fuel.load(Ordering::Relaxed),
         }
     }

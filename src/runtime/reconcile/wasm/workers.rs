@@ -381,7 +381,10 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
             tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
         }
         // A validator that rejects a write works as intended.
-        ModuleResponse::Rejected(_) if !is_validation => {
+        ModuleResponse::Rejected(_) if is_validation => {
+            module.counters.validator_rejections.fetch_add(1, Ordering::Relaxed);
+        }
+        ModuleResponse::Rejected(_) => {
             module.counters.failures.fetch_add(1, Ordering::Relaxed);
             module.counters.rejections.fetch_add(1, Ordering::Relaxed);
         }

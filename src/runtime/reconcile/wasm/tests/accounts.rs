@@ -32,7 +32,7 @@ fn validator_rejections_are_not_failures_but_traps_are() {
         validate(funded, None),
         ModuleResponse::Rejected("the account still holds 5".into())
     );
-    assert_eq!(module.stats().failures, 0);
+    assert_eq!((module.stats().failures, module.stats().validator_rejections), (0, 1));
     for (value, expected) in [(r#"{"trap":true}"#, "panicked"), (r#"{"spin":true}"#, "fuel")] {
         let response = validate(None, Some(value));
         let ModuleResponse::Failed(reason, _) = response else { panic!("{response:?}") };
