@@ -21,7 +21,7 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_reconciler::{Dice, Event, JsonDataType};
+use kinfold_reconciler::{Event, JsonDataType, SampleRng};
 // `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
@@ -80,7 +80,7 @@ impl JsonDataType for Tally {
 
     /// Generates a random operation for the CRDT property tests. Uses few choices, so that
     /// operations conflict often.
-    fn sample(rng: &mut Dice) -> Vote {
+    fn sample(rng: &mut SampleRng) -> Vote {
         Vote {
             vote: rng.pick(&["fig", "nut", "pear"]).to_owned(),
         }
