@@ -80,7 +80,7 @@ license=$(sed -n '/^\[workspace.package\]/,/^\[/s/^license = "\(.*\)"$/\1/p' Car
 if [[ $license = LicenseRef-not-chosen ]]; then
     if [[ $is_release ]]; then
         echo "cannot publish without a licence: set" \
-            "\`license\` under [workspace.package] in Cargo.toml; see docs/architecture.md" >&2
+            "\`license\` under [workspace.package] in Cargo.toml; see CONTRIBUTING.md" >&2
         exit 1
     fi
     license=

@@ -68,7 +68,7 @@ END
         ;;
     --publish)
         if grep -q '^license = "LicenseRef-not-chosen"' Cargo.toml; then
-            echo "cannot publish without a licence: set it in Cargo.toml; see docs/architecture.md" >&2
+            echo "cannot publish without a licence: set it in Cargo.toml; see CONTRIBUTING.md" >&2
             exit 1
         fi
         pack
