@@ -86,7 +86,7 @@ fn summary_lines(response: &Value) -> Vec<String> {
             "health  on this node: {} runs, {} failed, {} rejected values, {} skipped, {} items fail",
             cell(&health["folds"]),
             count("failures").saturating_sub(count("refusals")),
-            count("refusals"),
+            count("refusals") + count("validator_rejections"),
             cell(&health["spared"]),
             cell(&health["failing_items"]),
         ),
