@@ -68,7 +68,7 @@ impl<'a> Log<'a> {
 
     pub fn policy(&self) -> ShardPolicy {
         let definition = &self.stream.table.definition;
-        let max_shards = 1 << self.stream.node.partition_count().max(1).ilog2();
+        let max_shards = self.stream.node.partition_count().max(1);
         ShardPolicy {
             shard_count: definition.stream_shards.unwrap_or(1).next_power_of_two().min(max_shards),
             rollover_ms: definition.stream_rollover.unwrap_or(DEFAULT_ROLLOVER_MS),

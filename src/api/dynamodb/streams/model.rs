@@ -141,6 +141,7 @@ fn explore(bug: Option<Bug>) -> Option<usize> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn log_is_append_only_and_has_each_row_once() {
     assert!(explore(None).is_some_and(|states| states > 1_000));
 }

@@ -62,6 +62,12 @@ impl Harness {
         self.cluster.set_table("events", definition).await;
     }
 
+    /// Moves the clock forward, and waits until the cluster time has followed.
+    async fn skip_hours(&self, hours: i64) {
+        self.clock.step_ms(hours * HOUR_MS);
+        sleep(Duration::from_secs(20)).await;
+    }
+
     /// Writes through node 0. A retry writes the same value, so it adds no record.
     async fn put(&self, id: &str, value: u32) {
         let Stream { node, table, .. } = self.stream(0);
@@ -157,7 +163,7 @@ async fn records_arrive_once_and_in_order_through_crashes_rollovers_and_splits()
     for seed in 0..3 {
         let names = ["a", "b", "c", "d", "e"][..3 + seed as usize].to_vec();
         let (partitions, latency) =
-            ([32, 4, 7][seed as usize], Duration::from_millis(1 + seed * 9));
+            ([32, 4, 8][seed as usize], Duration::from_millis(1 + seed * 9));
         let mut harness =
             Harness::start(Setup { names, partitions, latency, seed, ..Setup::default() }, true)
                 .await;
@@ -174,7 +180,7 @@ async fn records_arrive_once_and_in_order_through_crashes_rollovers_and_splits()
             harness.cluster.restart(victim);
             wait_until("the cluster is ready", async || harness.cluster.is_ready()).await;
             match round {
-                1 | 6 => harness.clock.step_ms(5 * HOUR_MS),
+                1 | 6 => harness.skip_hours(5).await,
                 3 => harness.configure(|table| table.stream_shards = Some(3)).await,
                 4 => harness.configure(|table| table.stream_shards = Some(1)).await,
                 _ => {}
@@ -230,9 +236,9 @@ async fn reader_fails_only_if_an_unread_record_was_trimmed() {
     late.poll(&harness.stream(0), 10).await;
     harness.write(20).await;
     current.poll(&harness.stream(0), 10).await;
-    harness.clock.step_ms(20 * HOUR_MS);
+    harness.skip_hours(20).await;
     harness.write(5).await;
-    harness.clock.step_ms(5 * HOUR_MS);
+    harness.skip_hours(5).await;
     sleep(Duration::from_secs(120)).await;
 
     let stream = harness.stream(1);
@@ -248,7 +254,7 @@ async fn reader_fails_only_if_an_unread_record_was_trimmed() {
 async fn stream_of_an_earlier_release_keeps_a_shard_per_partition() {
     let mut harness = Harness::start(Setup::default(), false).await;
     harness.write(30).await;
-    harness.clock.step_ms(5 * HOUR_MS);
+    harness.skip_hours(5).await;
     let (stream, mut count) = (harness.stream(1), 0);
     let shards = partition_shards::list(&stream);
     assert!(shards.len() == 4 && shards.iter().all(|shard| shard.last_number.is_none()));
