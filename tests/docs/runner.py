@@ -6,6 +6,7 @@
 | `console` | Commands after `$ `, each followed by its output. |
 | `python` | Code whose output is the following `text` block, or nothing if there is none. |
 | `rust`, `ts`, `toml` | A file to write. The first line is a comment with its path. |
+| `js` | Browser code, which `tests/yjs` runs instead. |
 
 In expected output, `…` matches any text, including line breaks. A `console` command must fail if
 its output shows an error message (`kinfold: …`), and must succeed otherwise.
@@ -81,6 +82,8 @@ def run_page(markdown: str, shell: Shell) -> None:
                 _compare(block, expected, output.getvalue())
             case "rust" | "ts" | "toml":
                 _write_file(block, shell)
+            case "js":
+                pass
             case other:
                 raise AssertionError(f"line {block.line}: cannot run a block of type {other!r}")
 

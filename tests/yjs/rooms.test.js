@@ -2,10 +2,13 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
 import * as decoding from "lib0/decoding";
+import WebSocket from "ws";
+import { WebsocketProvider } from "y-websocket";
 import * as Y from "yjs";
-import { Cluster } from "../common/cluster.mjs";
+import { Cluster, ROOT } from "../common/cluster.mjs";
 import { Network } from "../common/network.mjs";
 import { until } from "../common/processes.mjs";
 import {
@@ -34,6 +37,21 @@ before(async () => {
   await setTable(a, "docs");
 });
 after(() => cluster?.stop());
+
+test("the two lines of the README store a document", async (t) => {
+  const [, code] = readFileSync(`${ROOT}README.md`, "utf8").match(/^```js\n(.*?)^```/ms);
+  class BrowserProvider extends WebsocketProvider {
+    constructor(...args) {
+      super(...args, { WebSocketPolyfill: WebSocket });
+      t.after(() => this.destroy());
+    }
+  }
+  const run = new Function("Y", "WebsocketProvider", `${code.replace("127.0.0.1:8101", a.address)}; return ydoc`);
+  const doc = run(Y, BrowserProvider);
+  t.after(() => doc.destroy());
+  doc.getText("text").insert(0, "hello");
+  await expectStored("hello", b, "team/roadmap");
+});
 
 test("clients see each other's edits and presence across nodes", async () => {
   const room = "team/über%20view";
