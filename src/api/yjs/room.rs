@@ -263,7 +263,7 @@ impl Room {
         }
     }
 
-    /// Tells the peers that this copy of the room has closed.
+    /// Notifies the peers that this copy of the room has closed.
     pub fn announce_departure(&self) {
         let peers = std::mem::take(&mut self.state().peers);
         self.send(&PeerMessage::Depart, |node| peers.contains_key(&node));

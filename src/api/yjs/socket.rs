@@ -12,6 +12,8 @@ use kinfold_api::access::rate_limits::usage;
 use kinfold_protocol::effect::SyncCall;
 use tokio::time::{Instant, interval_at, sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
@@ -23,9 +25,12 @@ use crate::presence::Source;
 use crate::rooms::Membership;
 use crate::token::Access;
 
-/// The initial size of the read buffer. It fits a keystroke, and keeps idle sockets small.
-const READ_BUFFER_BYTES: usize = 1 << 10;
-/// The room for the framing of an update that is as large as a whole document.
+/// The usual size of the read and write buffers. It fits a keystroke, and keeps idle sockets small.
+const BUFFER_BYTES: usize = 1 << 10;
+/// Maximum size of an outgoing frame. The write buffer grows to the largest frame and never shrinks,
+/// so each socket would otherwise keep the memory of a whole document.
+const MAX_FRAGMENT_BYTES: usize = 3 << 10;
+/// The allowance for the framing of an update that is as large as a whole document.
 const FRAMING_BYTES: usize = 16;
 /// Maximum size of a presence message. It bounds the work per message under the room's lock.
 const MAX_PRESENCE_BYTES: usize = 64 << 10;
@@ -43,7 +48,8 @@ pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_update_bytes:
     let Ok(connection) = upgrade.await else { return };
     let max_bytes = (max_update_bytes as usize + FRAMING_BYTES).max(MAX_PRESENCE_BYTES);
     let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
+        .read_buffer_size(BUFFER_BYTES)
+        .write_buffer_size(BUFFER_BYTES)
         .max_frame_size(Some(max_bytes))
         .max_message_size(Some(max_bytes));
     let socket = Socket::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config));
@@ -80,13 +86,22 @@ async fn write_messages(
                 sink.feed(Message::Ping(Bytes::new())).await?;
             }
             messages = outbox.take() => {
-                for message in messages {
-                    sink.feed(Message::Binary(message)).await?;
+                for frame in messages.into_iter().flat_map(fragments) {
+                    sink.feed(Message::Frame(frame)).await?;
                 }
             }
         }
         sink.flush().await?;
     }
+}
+
+/// Splits a binary message, which is never empty, into frames.
+fn fragments(message: Bytes) -> impl Iterator<Item = Frame> {
+    (0..message.len()).step_by(MAX_FRAGMENT_BYTES).map(move |start| {
+        let end = message.len().min(start + MAX_FRAGMENT_BYTES);
+        let kind = if start == 0 { Data::Binary } else { Data::Continue };
+        Frame::message(message.slice(start..end), OpCode::Data(kind), end == message.len())
+    })
 }
 
 /// Handles messages until the connection ends.
@@ -162,11 +177,32 @@ async fn handle_update(
     let table = document.writable_table()?;
     client.grant.rate_limits.admit(&document.node, usage::for_write(update.len()))?;
     if !room.accept(client, &update, table.definition.max_value_bytes) {
-        // Nobody may build on an update that the table will reject, so store this one first.
+        // No client may build on an update that the table will reject, so store this one first.
         let snapshot = Box::pin(document.write(vec![update.clone()])).await?;
         let mut state = room.state();
         state.stored_bytes = snapshot.view.map_or(0, |view| view.len());
         room.relay(state, client, &update);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn large_message_is_sent_in_small_frames_and_arrives_whole() {
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let mut server = WebSocketStream::from_raw_socket(near, Role::Server, None).await;
+        let config = WebSocketConfig::default().max_frame_size(Some(MAX_FRAGMENT_BYTES));
+        let mut client = WebSocketStream::from_raw_socket(far, Role::Client, Some(config)).await;
+        for length in [1, MAX_FRAGMENT_BYTES, MAX_FRAGMENT_BYTES + 1, 100 * MAX_FRAGMENT_BYTES] {
+            let message = Bytes::from_iter((0..length).map(|index| (index % 251) as u8));
+            for frame in fragments(message.clone()) {
+                server.send(Message::Frame(frame)).await.expect("an open socket");
+            }
+            let received = client.next().await.expect("an open socket").expect("small frames");
+            assert_eq!(received, Message::Binary(message));
+        }
+    }
 }

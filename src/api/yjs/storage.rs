@@ -1,4 +1,4 @@
-//! Stores a room's edits in batches, and keeps its clients in step with the stored document.
+//! Stores a room's edits in batches, and keeps its clients in sync with the stored document.
 //!
 //! Guarantees: an accepted edit is stored, or its client is disconnected. A connected client receives
 //! every stored edit. An edit that a crashed node relayed but never stored is fetched from a client.
