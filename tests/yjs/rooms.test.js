@@ -38,21 +38,6 @@ before(async () => {
 });
 after(() => cluster?.stop());
 
-test("the two lines of the README store a document", async (t) => {
-  const [, code] = readFileSync(`${ROOT}README.md`, "utf8").match(/^```js\n(.*?)^```/ms);
-  class BrowserProvider extends WebsocketProvider {
-    constructor(...args) {
-      super(...args, { WebSocketPolyfill: WebSocket });
-      t.after(() => this.destroy());
-    }
-  }
-  const run = new Function("Y", "WebsocketProvider", `${code.replace("127.0.0.1:8101", a.address)}; return ydoc`);
-  const doc = run(Y, BrowserProvider);
-  t.after(() => doc.destroy());
-  doc.getText("text").insert(0, "hello");
-  await expectStored("hello", b, "team/roadmap");
-});
-
 test("clients see each other's edits and presence across nodes", async () => {
   const room = "team/über%20view";
   const editors = await Promise.all([a, a, b, c].map((node) => Editor.open(node, room)));
@@ -232,4 +217,19 @@ test("the handshake says what is wrong", async () => {
     assert.match(response.detail, detail);
   }
   assert.match((await (await request(a, "GET", "tables/docs/yjs/room")).json()).detail, /Upgrade/);
+});
+
+test("the two lines of the README store a document", async (t) => {
+  const [, code] = readFileSync(`${ROOT}README.md`, "utf8").match(/^```js\n(.*?)^```/ms);
+  class BrowserProvider extends WebsocketProvider {
+    constructor(...args) {
+      super(...args, { WebSocketPolyfill: WebSocket });
+      t.after(() => this.destroy());
+    }
+  }
+  const run = new Function("Y", "WebsocketProvider", `${code.replace("127.0.0.1:8101", a.address)}; return ydoc`);
+  const doc = run(Y, BrowserProvider);
+  t.after(() => doc.destroy());
+  doc.getText("text").insert(0, "hello");
+  await expectStored("hello", b, "team/roadmap");
 });
