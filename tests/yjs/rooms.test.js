@@ -152,7 +152,7 @@ test("mutated updates are rejected, or leave a document that new clients can loa
   assert.ok(accepted > 10 && accepted < 140, `${accepted} accepted`);
 });
 
-test("a client that stops reading is disconnected, and delays nobody", async () => {
+test("a client that stops reading is disconnected, and delays no other client", async () => {
   const [writer, reader] = [await Editor.open(a, "slow"), await Editor.open(a, "slow")];
   (await openSocket(a, "slow")).pause();
   const { awareness } = writer.provider;
@@ -168,7 +168,7 @@ test("a client that stops reading is disconnected, and delays nobody", async () 
   assert.deepEqual([...writer.closes, ...reader.closes], []);
 });
 
-test("an edit that cannot be stored closes its socket, and reaches nobody", async () => {
+test("an edit that cannot be stored closes its socket, and reaches no other client", async () => {
   await setTable(a, "small", { max_value_bytes: "100KiB" });
   const open = (node) => Editor.open(node, "note", { table: "small" });
   const [ann, bob] = [await open(a), await open(b)];

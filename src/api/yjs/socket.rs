@@ -4,8 +4,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{SplitSink, SplitStream};
-use futures_util::{SinkExt, StreamExt};
+use futures_util::stream::SplitStream;
+use futures_util::{Sink, SinkExt, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use kinfold_api::access::rate_limits::usage;
@@ -72,7 +72,7 @@ pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_update_bytes:
 }
 
 async fn write_messages(
-    sink: &mut SplitSink<Socket, Message>,
+    sink: &mut (impl Sink<Message, Error = Error> + Unpin),
     outbox: &Outbox,
 ) -> Result<(), Error> {
     let mut keepalive = interval_at(Instant::now() + KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL);
@@ -196,12 +196,14 @@ mod tests {
         let mut server = WebSocketStream::from_raw_socket(near, Role::Server, None).await;
         let config = WebSocketConfig::default().max_frame_size(Some(MAX_FRAGMENT_BYTES));
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, Some(config)).await;
+        let outbox = Outbox::default();
         for length in [1, MAX_FRAGMENT_BYTES, MAX_FRAGMENT_BYTES + 1, 100 * MAX_FRAGMENT_BYTES] {
             let message = Bytes::from_iter((0..length).map(|index| (index % 251) as u8));
-            for frame in fragments(message.clone()) {
-                server.send(Message::Frame(frame)).await.expect("an open socket");
-            }
-            let received = client.next().await.expect("an open socket").expect("small frames");
+            outbox.send(&message);
+            let received = tokio::select! {
+                result = write_messages(&mut server, &outbox) => panic!("{result:?}"),
+                received = client.next() => received.expect("a message").expect("small frames"),
+            };
             assert_eq!(received, Message::Binary(message));
         }
     }

@@ -313,7 +313,8 @@ pub async fn find_last_records(log: &Log<'_>, head: &Head, epoch: &Epoch) -> Res
     try_join_all(searches).await
 }
 
-/// Returns the last record of a shard, its start if it is empty, or its end if the search is too long.
+/// Returns the position of a shard's last record. If it has none, returns the start of the shard, and
+/// if the search exceeds its bound, the end of the shard.
 async fn find_last_record(
     log: &Log<'_>,
     head: &Head,
