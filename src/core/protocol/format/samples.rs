@@ -60,11 +60,8 @@ fn context() -> Context {
 
 fn sibling_set(value: &[u8]) -> SiblingSet {
     let version = Version {
-        value: Some(Bytes::copy_from_slice(value)),
-        content_type: Arc::from("text/plain"),
-        written_at_us: 30,
         origin_dot: Some(dot(7)),
-        expires: None,
+        ..Version::new(Some(Bytes::copy_from_slice(value)), Arc::from("text/plain"), 30)
     };
     SiblingSet::delta(&context(), dot(9), version)
 }
