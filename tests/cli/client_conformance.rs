@@ -676,6 +676,27 @@ fn shop_example_survives_node_restart() {
 }
 
 #[test]
+fn unmerged_yjs_document_is_an_error_with_the_reason() {
+    let cluster = Cluster::start(1, ClusterConfig::default());
+    cluster.client(0).upload_module("mine", "test/misbehave.wasm");
+    let client = client(&cluster);
+    runtime().block_on(async {
+        for (table, settings, reason) in [
+            ("plain", r#"{"n":1}"#, "the table's reconciler must be yjs"),
+            ("failing", r#"{"n":1,"reconciler":"mine"}"#, "asked to fail"),
+        ] {
+            client.make_table(table, settings).await.expect("created");
+            let table = client.table(table);
+            for value in ["error", "other"] {
+                table.put("room", value).await.expect("written");
+            }
+            let error = table.yjs_document("room").await.expect_err("the item has siblings");
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+    });
+}
+
+#[test]
 fn client_routes_requests_directly_to_primaries() {
     let cluster = Cluster::start(5, ClusterConfig::from_toml("[tables.raw]\n"));
     let forwarded_request_count =

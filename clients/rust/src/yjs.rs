@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::headers::RECONCILE_ERROR;
 use crate::path::segment;
 use crate::{Call, ClientError, Context, Found, Item, Problem, Reply, Request, Table};
 
@@ -51,12 +52,14 @@ fn parse_token(reply: Reply) -> Result<String, ClientError> {
 }
 
 fn parse_document(reply: Reply) -> Result<Bytes, ClientError> {
+    let reason = reply.header(RECONCILE_ERROR.as_str());
+    let reason = reason.unwrap_or("the table's reconciler must be yjs").to_owned();
     let item = Item::from_get_reply(reply)?;
     match item.found {
         Found::Value(value) => Ok(value.bytes),
         Found::Absent => Ok(EMPTY_UPDATE),
-        Found::Siblings(_) => Err(ClientError::Refused(Problem::bad_request(
-            "the item has unmerged siblings; the table's reconciler must be yjs",
-        ))),
+        Found::Siblings(_) => Err(ClientError::Refused(Problem::bad_request(&format!(
+            "the item has unmerged siblings: {reason}"
+        )))),
     }
 }
