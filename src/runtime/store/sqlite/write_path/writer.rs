@@ -67,6 +67,7 @@ const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(1);
 const DISK_FULL_RECOVERY_DELAY: Duration = Duration::from_secs(10);
 
 /// A request executed by a writer thread.
+#[allow(clippy::large_enum_variant, reason = "nearly all requests are writes, the large variant")]
 pub enum WriterRequest {
     Write(WriteOp),
     OrderedRead(OrderedRead),
