@@ -193,10 +193,6 @@ fn unlawful_module_merges_on_write_only_with_explicit_fold_above() {
             wait_for_response(200, || node.http().get(&path));
         }
         write_siblings(&cluster, table, "key", &["1", "2", "3", "4"]);
-        // A node merges only once it has fetched the module. Reads do not store their merge.
-        for node in &cluster.nodes {
-            wait_for_response(200, || node.http().get(&item_url(table, "key")));
-        }
         cluster.client(0).put(&item_url(table, "key"), "5").assert_status(status);
     }
 }

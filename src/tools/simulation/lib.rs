@@ -148,6 +148,8 @@ struct SimNode {
     last_crash: Option<CrashRecord>,
     /// Factor by which all of the node's delays are multiplied.
     slowdown_factor: u64,
+    /// Extra time that the node takes to compile a module.
+    compile_delay_ms: u64,
     /// Events buffered while the node is paused. `None` if it is not paused.
     paused_events: Option<Vec<NodeEvent>>,
     /// Start time of the node's latest pause.
@@ -298,6 +300,7 @@ impl Simulation {
             started_ms: 0,
             last_crash: None,
             slowdown_factor: 1,
+            compile_delay_ms: 0,
             paused_events: None,
             paused_at_ms: 0,
             scheduled_crash: None,

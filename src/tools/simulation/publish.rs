@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kinfold_causality::id::NodeId;
-use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest, ModuleInfo};
 use kinfold_protocol::effect::{Address, Input, RequestId};
 use kinfold_protocol::message::Message;
 use kinfold_reconcile::native::COUNTER_DIGEST;
@@ -51,12 +51,13 @@ impl Simulation {
 
     /// Persists a received module after a random delay.
     pub(super) fn schedule_module_store(&mut self, node: usize, digest: Digest) {
-        let delay_ms = (1 + self.rng.below(MAX_MODULE_STORE_MS)) * self.slowdown_factor(node);
+        let delay_ms = (1 + self.rng.below(MAX_MODULE_STORE_MS)) * self.slowdown_factor(node)
+            + self.nodes[node].compile_delay_ms;
         self.schedule(delay_ms, node, SimEvent::ModulePersisted(digest));
     }
 
-    /// Responds to a peer's request for a module. Ignores the built-in modules, which every node
-    /// can run.
+    /// Responds to a peer's request for a module. Ignores the built-in modules that every node
+    /// loads at startup.
     pub(super) fn serve_module(
         &mut self,
         node: usize,
@@ -65,11 +66,12 @@ impl Simulation {
         digest: Digest,
     ) {
         let catalog = self.machine(node).map(|machine| machine.catalog());
-        let is_built_in = catalog
+        let is_preloaded = catalog
             .into_iter()
             .flat_map(Catalog::reconcilers)
-            .any(|(_, reconciler)| reconciler.module(digest).is_some_and(|module| module.built_in));
-        if !is_built_in {
+            .filter_map(|(_, reconciler)| reconciler.module(digest))
+            .any(ModuleInfo::is_preloaded);
+        if !is_preloaded {
             let is_stored = self.nodes[node].disk.stored_modules.contains(&digest);
             let bytes = is_stored.then(|| Bytes::copy_from_slice(&digest.0));
             self.send(node, to, address, Message::FetchModuleResponse { digest, bytes });

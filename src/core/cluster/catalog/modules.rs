@@ -133,6 +133,11 @@ impl ModuleInfo {
         self.built_in && self.size_bytes > MAX_PRELOADED_BYTES
     }
 
+    /// Returns whether every node compiles this module at startup.
+    pub fn is_preloaded(&self) -> bool {
+        self.built_in && !self.is_loaded_on_demand()
+    }
+
     /// Returns the newest feature that the module uses and the format version that introduced it,
     /// or `None` if all releases support the module.
     pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {

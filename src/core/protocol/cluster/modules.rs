@@ -57,9 +57,9 @@ impl ModuleTracker {
         digests.iter().all(|digest| self.loaded_digests.contains(digest))
     }
 
-    /// Returns whether an uploaded module is missing that a live peer may still supply. False for a
-    /// module that is lost or cannot be installed, which would block a rebuild forever.
-    pub fn awaits_uploads(&self, cluster: &ClusterView) -> bool {
+    /// Returns whether a module is missing that a live peer may still supply. False for a module
+    /// that is lost or cannot be installed, which would block a rebuild forever.
+    pub fn awaits_modules(&self, cluster: &ClusterView) -> bool {
         let membership = &cluster.membership;
         let may_arrive = |digest: Digest| {
             let fetch = self.fetches.get(&digest);
@@ -71,10 +71,14 @@ impl ModuleTracker {
                     })
             })
         };
+        let digests_in_use = membership.catalog().module_digests();
         let reconcilers = membership.catalog().reconcilers();
         let mut modules = reconcilers.flat_map(|(_, reconciler)| &reconciler.modules);
         modules.any(|module| {
-            !module.built_in && !self.is_loaded(module.digest) && may_arrive(module.digest)
+            !module.is_preloaded()
+                && !self.is_loaded(module.digest)
+                && digests_in_use.contains(&module.digest)
+                && may_arrive(module.digest)
         })
     }
 

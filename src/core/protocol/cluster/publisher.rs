@@ -10,6 +10,9 @@
 //! An access key needs only the local disk, so that operators can grant access during an outage;
 //! the response lists the members that do not have it yet.
 //!
+//! Beyond the majority, each phase waits a limited time for the other live members, because a client
+//! may use the change on any node. Phase 1 does so only for a module that is new to the cluster.
+//!
 //! Guarantees: after a majority change succeeds, both its modules and its definition survive the
 //! loss of any minority. They may be on different majorities, in which case nodes fetch the missing
 //! part. No table uses a module before a majority has it. A change that fails in phase 1 has no
@@ -50,6 +53,9 @@ pub const RETRY_INTERVAL_MS: u64 = 500;
 /// Time after which a peer's `OfferModules` message is discarded unless resent, on the assumption
 /// that the peer has timed out or failed.
 pub const OFFER_TTL_MS: u64 = 10 * RETRY_INTERVAL_MS;
+/// The part of a change's timeout that is not spent waiting for slow members to compile a module.
+/// Enough for phase 2 with a few retries, so that such a member cannot make the change fail.
+const REPLICATION_RESERVE_MS: u64 = 6 * RETRY_INTERVAL_MS;
 
 /// The reason why a catalog change failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -81,9 +87,6 @@ enum PublishPhase {
         /// The catalog revision that must be durable locally.
         revision: u64,
         change_outcome: ChangeOutcome,
-        /// The monotonic time until which to wait for the remaining live members once a majority
-        /// has acknowledged.
-        straggler_deadline_ms: u64,
     },
 }
 
@@ -99,6 +102,9 @@ struct PendingCatalogChange {
     /// in their acknowledgements.
     id: MessageId,
     acked_by: BTreeSet<NodeId>,
+    /// The monotonic time until which to wait for the remaining live members once a majority has
+    /// acknowledged the current phase.
+    straggler_deadline_ms: u64,
     deadline_ms: u64,
     retry_at_ms: u64,
 }
@@ -221,6 +227,9 @@ impl CatalogPublisher {
             Ok(digests) => digests,
             Err(error) => return ctx.respond(request, Err(error.into())),
         };
+        let deadline_ms = now_ms + timeout_ms.max(1);
+        let digests_in_use = membership.catalog().module_digests();
+        let has_new_module = digests.iter().any(|digest| !digests_in_use.contains(digest));
         let pending_change = PendingCatalogChange {
             has_reserved_name: matches!(&change, CatalogChange::SetTable { name, definition, .. }
                 if definition.is_strict() && membership.catalog().table(name).is_none()),
@@ -228,7 +237,12 @@ impl CatalogPublisher {
             phase: PublishPhase::DistributeModules { digests },
             id: MessageId(ctx.node_state.next_id()),
             acked_by: BTreeSet::new(),
-            deadline_ms: now_ms + timeout_ms.max(1),
+            straggler_deadline_ms: if has_new_module {
+                deadline_ms.saturating_sub(REPLICATION_RESERVE_MS)
+            } else {
+                now_ms
+            },
+            deadline_ms,
             retry_at_ms: now_ms + RETRY_INTERVAL_MS,
         };
         self.pending_changes.insert(request, pending_change);
@@ -297,18 +311,14 @@ impl CatalogPublisher {
             return;
         };
         let (ack_count, required_acks) = self.quorum_progress(ctx, pending_change);
-        if ack_count < required_acks {
+        let waits_for_stragglers = ctx.now_ms() < pending_change.straggler_deadline_ms
+            && unconfirmed_members(ctx, pending_change).any(|(_, is_up)| is_up);
+        if ack_count < required_acks || waits_for_stragglers {
             return;
         }
         match &pending_change.phase {
             PublishPhase::DistributeModules { .. } => self.apply_change(ctx, request),
-            PublishPhase::ReplicateCatalog { change_outcome, straggler_deadline_ms, .. } => {
-                let waits_for_stragglers = ctx.now_ms() < *straggler_deadline_ms;
-                if waits_for_stragglers
-                    && unconfirmed_members(ctx, pending_change).any(|(_, is_up)| is_up)
-                {
-                    return;
-                }
+            PublishPhase::ReplicateCatalog { change_outcome, .. } => {
                 let mut change_outcome = change_outcome.clone();
                 let names = unconfirmed_members(ctx, pending_change).map(|(name, _)| name.clone());
                 change_outcome.unconfirmed_nodes = names.collect();
@@ -358,10 +368,10 @@ impl CatalogPublisher {
                     catalog_delta: Box::new(membership.catalog().delta_for(change)),
                     revision: membership.revision(),
                     change_outcome,
-                    straggler_deadline_ms: (ctx.node_state.now.monotonic_ms
-                        + change.propagation_timeout_ms())
-                    .min(pending_change.deadline_ms),
                 };
+                pending_change.straggler_deadline_ms = (ctx.node_state.now.monotonic_ms
+                    + change.propagation_timeout_ms())
+                .min(pending_change.deadline_ms);
                 ctx.membership_effects.extend(membership_effects);
                 ctx.ensure_persisted(self.durable_revision);
             }

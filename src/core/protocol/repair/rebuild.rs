@@ -355,7 +355,7 @@ impl Rebuild {
             || self.tasks.iter().filter(|(_, task)| task.is_layout_sync).map(|(target, _)| target);
         let unconfirmed_peers = || cluster.membership.unconfirmed_peers();
         let has_modules =
-            || !modules.awaits_uploads(cluster) || is_planted(PlantedBug::RebuildSkipsModules);
+            || !modules.awaits_modules(cluster) || is_planted(PlantedBug::RebuildSkipsModules);
         let is_complete = pending_targets().next().is_none()
             && unconfirmed_peers().next().is_none()
             && has_modules()

@@ -15,7 +15,7 @@ use crate::{NO_REPAIR, SimSettings, Simulation};
 
 mod keys;
 
-const PUBLISH_TIMEOUT_MS: u64 = 3_000;
+const PUBLISH_TIMEOUT_MS: u64 = 10_000;
 /// Upper bound on the simulated time that a test waits for a condition.
 const WAIT_TIMEOUT_MS: u64 = 60_000;
 
@@ -265,6 +265,52 @@ fn upload_survives_loss_of_coordinator() {
     let has_refetched =
         |sim: &Simulation| sim.nodes[0].disk.stored_modules.contains(&Digest::of(b"one"));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, has_refetched), "the wiped node must fetch the module");
+}
+
+/// Publishes a change through the first node, and returns how long that took.
+fn publish_duration_ms(sim: &mut Simulation, change: &CatalogChange) -> u64 {
+    let started_ms = sim.now_ms;
+    publish_ok(sim, 0, change);
+    sim.now_ms - started_ms
+}
+
+#[test]
+fn no_live_node_uses_a_module_before_it_has_compiled_it() {
+    for (node_count, loss_percent, compile_delay_ms) in [(3, 0, 300), (3, 5, 2_500), (5, 5, 5_000)]
+    {
+        let mut sim = start_cluster(7, node_count, loss_percent);
+        let slow_node = node_count - 1;
+        sim.nodes[slow_node].compile_delay_ms = compile_delay_ms;
+        let request = sim.publish(0, upload_module_change("mine", "one"), PUBLISH_TIMEOUT_MS);
+        assert!(sim.run_until(PUBLISH_TIMEOUT_MS, |sim| {
+            let machine = sim.machine(slow_node).expect("the node is up");
+            let is_current = machine.catalog().reconciler("mine").is_some();
+            assert!(!is_current || machine.is_module_loaded(Digest::of(b"one")));
+            is_current && sim.publish_outcomes.get(&request).is_some_and(Result::is_ok)
+        }));
+    }
+}
+
+#[test]
+fn node_that_cannot_compile_a_module_delays_only_its_upload() {
+    let mut sim = start_cluster(8, 3, 0);
+    sim.nodes[2].compile_delay_ms = 10 * WAIT_TIMEOUT_MS;
+    let upload_ms = publish_duration_ms(&mut sim, &upload_module_change("mine", "one"));
+    assert!(upload_ms > PUBLISH_TIMEOUT_MS / 2, "{upload_ms}");
+    assert!(publish_duration_ms(&mut sim, &set_table_change("t", Some("mine"))) < 500);
+
+    // A short timeout leaves no time to wait for the node, but is enough for the majority.
+    let request = sim.publish(0, upload_module_change("mine", "two"), 500);
+    assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| sim.publish_outcomes.contains_key(&request)));
+    assert!(sim.publish_outcomes[&request].is_ok());
+}
+
+#[test]
+fn node_that_is_down_does_not_delay_an_upload() {
+    let mut sim = start_cluster(9, 3, 0);
+    sim.crash(2);
+    sim.run(WAIT_TIMEOUT_MS);
+    assert!(publish_duration_ms(&mut sim, &upload_module_change("mine", "one")) < 500);
 }
 
 #[test]
