@@ -82,7 +82,9 @@ fn node_exits_when_its_terminal_closes() {
     let node = &cluster.nodes[0];
     let file = cluster.dir().join(&node.name).join("node.toml");
     let binary = KINFOLD_BIN;
-    let command = format!("exec {binary} serve --config {}", file.display());
+    // Under `nohup`, the node would inherit an ignored SIGHUP, and rightly outlive its terminal.
+    let command =
+        format!("exec env --default-signal=HUP {binary} serve --config {}", file.display());
     module_cache::copy_to_node(&node.data_dir());
     let terminal = Command::new("script")
         .args(["--quiet", "--return", "--command", &command, "/dev/null"])
