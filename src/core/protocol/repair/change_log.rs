@@ -57,6 +57,8 @@ pub(crate) struct ChangeLog {
     /// The last recorded (peer, local) log positions, by peer log id, partition and replication
     /// factor.
     recorded_sync_points: BTreeMap<(u64, Partition, ReplicationFactor), (u64, u64)>,
+    /// The period in which `recorded_sync_points` were recorded.
+    recorded_period_index: u64,
     /// Number of changes per table since this node started.
     change_counts: BTreeMap<TableId, u64>,
 }
@@ -115,7 +117,7 @@ impl ChangeLog {
     }
 
     /// Persists the pairs of log positions at which a peer's Merkle trees matched the local ones,
-    /// skipping unchanged pairs.
+    /// skipping pairs that were already recorded in this period.
     pub fn record_sync_points(
         &mut self,
         io: &mut Io<'_>,
@@ -127,7 +129,13 @@ impl ChangeLog {
         let Some(max_retention_us) = max_retention_us else {
             return;
         };
-        if self.recorded_sync_points.len() > MAX_CACHED_SYNC_POINTS {
+        // The store prunes sync points by age, so those of idle partitions must be renewed.
+        let period_index = now_us(io) / (max_retention_us / PERIODS_PER_RETENTION);
+        let previous_period_index =
+            std::mem::replace(&mut self.recorded_period_index, period_index);
+        if period_index != previous_period_index
+            || self.recorded_sync_points.len() > MAX_CACHED_SYNC_POINTS
+        {
             self.recorded_sync_points.clear();
         }
         sync_points.retain(|sync_points| {
@@ -136,11 +144,7 @@ impl ChangeLog {
             self.recorded_sync_points.insert(cache_key, positions) != Some(positions)
         });
         if !sync_points.is_empty() {
-            let request = StoreRequest::RecordSyncPoints {
-                peer_log_id,
-                period_index: now_us(io) / (max_retention_us / PERIODS_PER_RETENTION),
-                sync_points,
-            };
+            let request = StoreRequest::RecordSyncPoints { peer_log_id, period_index, sync_points };
             io.store(Job::RecordSyncPoints, request);
         }
     }

@@ -24,7 +24,7 @@ const MAX_NOTIFICATION_DELAY_MS: u64 = 60_000;
 /// TTLs that the test assigns to two siblings, in every combination. `None` means no expiry.
 const TTLS_MS: [Option<u64>; 3] = [None, Some(5_000), Some(15_000)];
 
-fn define_tables(catalog: &mut Catalog) {
+fn define_tables(catalog: &mut Catalog, retention_ms: u64) {
     for (name, reconciler) in TABLE_RECONCILERS {
         if let Some(reconciler) = reconciler {
             let digest = Digest([reconciler.len() as u8; 32]);
@@ -33,7 +33,7 @@ fn define_tables(catalog: &mut Catalog) {
         }
         let definition = TableDefinition {
             reconciler: reconciler.map(Into::into),
-            changes: Some(24 * 3_600_000),
+            changes: Some(retention_ms),
             ..TableDefinition::default()
         };
         catalog.propose_table(name, definition);
@@ -42,12 +42,17 @@ fn define_tables(catalog: &mut Catalog) {
 
 /// Starts a three-node cluster with production repair settings.
 pub(crate) fn start_cluster() -> Simulation {
+    start_cluster_with_retention(24 * 3_600_000)
+}
+
+/// Like [`start_cluster`], with this retention time for every change feed.
+pub(crate) fn start_cluster_with_retention(retention_ms: u64) -> Simulation {
     let settings = SimSettings {
         mixed_versions: false,
         repair: RepairSettings::default(),
         ..SimSettings::fault_free(3)
     };
-    let define_tables = Rc::new(define_tables);
+    let define_tables = Rc::new(move |catalog: &mut Catalog| define_tables(catalog, retention_ms));
     let scenario = Scenario { define_tables, ledger: None };
     let mut sim = Simulation::with_scenario(7, settings, scenario);
     assert!(sim.run_until(60_000, Simulation::is_stable));

@@ -1,6 +1,6 @@
-//! Tests that a change feed fails over when its primary hangs.
+//! Tests that a change feed fails over when its primary hangs or crashes.
 
-use crate::change_feed::tests::expiry::{put, start_cluster};
+use crate::change_feed::tests::expiry::{put, start_cluster, start_cluster_with_retention};
 use crate::change_feed::*;
 
 /// Time allowed for a response while the primary being read is hung.
@@ -43,4 +43,24 @@ fn change_feed_fails_over_from_hung_primary() {
         read_changes(&mut sim, 0, ChangeFeedStart::After(initial_page.cursor), FAILOVER_TIMEOUT_MS);
     assert_eq!(changes.items.len(), 1, "only the new item is returned");
     assert!(reads_from(&changes, sim.node_id(0)));
+}
+
+#[test]
+fn old_consumer_fails_over_although_most_partitions_are_idle() {
+    const RETENTION_MS: u64 = 600_000;
+    const WRITE_INTERVAL_MS: u64 = RETENTION_MS / 10;
+    let mut sim = start_cluster_with_retention(RETENTION_MS);
+    let mut cursor = read_changes(&mut sim, 1, ChangeFeedStart::Now, 10_000).cursor;
+    // Only one store file changes, for twice the retention time.
+    for _ in 0..2 * RETENTION_MS / WRITE_INTERVAL_MS {
+        put(&mut sim, 0, ("raw", "hot"), None);
+        sim.run(WRITE_INTERVAL_MS);
+        let page = read_changes(&mut sim, 1, ChangeFeedStart::After(cursor), 10_000);
+        assert_eq!(page.items.len(), 1);
+        cursor = page.cursor;
+    }
+    sim.run(3 * sim.settings.repair.anti_entropy_interval_ms);
+    sim.crash(1);
+    let page = read_changes(&mut sim, 0, ChangeFeedStart::After(cursor), 10_000);
+    assert_eq!(page.items, []);
 }
