@@ -72,6 +72,7 @@ pub use crate::cluster::record::MEMBERSHIP_RECORD;
 pub use crate::counters::{Counters, MetricKind};
 pub use crate::io::RandomSource;
 pub use crate::item::rendering::{merged_content_type, module_siblings};
+pub use crate::repair::change_log::CLOCK_STEP_DELAY_MS;
 pub use crate::repair::rebuild::TransferProgress;
 pub use crate::repair::saved_cursors::CURSORS_RECORD;
 pub use crate::repair::{

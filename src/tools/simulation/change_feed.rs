@@ -19,9 +19,11 @@ use kinfold_protocol::changes::{
     ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
 };
 use kinfold_protocol::effect::{Input, RequestId};
+use kinfold_protocol::machine::CLOCK_STEP_DELAY_MS;
 use kinfold_protocol::message::{Rejection, Response};
 
 use crate::coverage::{Check, Exemption};
+use crate::faults::FaultKind;
 use crate::history::ItemHistory;
 use crate::plan::SimulationPlan;
 use crate::random::Choose;
@@ -189,6 +191,10 @@ impl FeedConsumer {
         let repair_settings = sim.settings.repair;
         if plan.settings.repair == NO_REPAIR || sim.members().len() < 3 {
             return Ok(());
+        }
+        if plan.faults.contains(FaultKind::ClockStep) {
+            // A node learns the log positions of idle partitions when it prunes, which a step delays.
+            sim.run(CLOCK_STEP_DELAY_MS);
         }
         // Wait for anti-entropy to find the replicas in sync. Only then can a cursor position be
         // translated from one replica's change log to another's.

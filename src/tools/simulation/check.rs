@@ -156,8 +156,13 @@ pub(super) fn read_all_items(run: &mut WorkloadRun) -> Result<(), Violation> {
 }
 
 /// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
-/// nothing.
-fn check_replicas(run: &WorkloadRun, item_index: usize, set: &SiblingSet) -> Result<(), Violation> {
+/// nothing. With `may_lack_expiry`, a primary may still have the expired values that `set` has dropped.
+fn check_replicas(
+    run: &WorkloadRun,
+    item_index: usize,
+    set: &SiblingSet,
+    may_lack_expiry: bool,
+) -> Result<(), Violation> {
     let history = &run.items[item_index];
     let preference_list = run.sim.preference_list(history.table.name, &history.key);
     let replica_count = (history.table.replication_factor as usize).min(preference_list.len());
@@ -165,7 +170,9 @@ fn check_replicas(run: &WorkloadRun, item_index: usize, set: &SiblingSet) -> Res
         let stored_siblings = run.sim.stored_state(node, history.table.name, &history.key);
         let is_primary = preference_list[..replica_count].contains(&run.sim.node_id(node));
         let expected = if is_primary { set.clone() } else { SiblingSet::new() };
-        if stored_siblings != expected {
+        let lacks_only_expiry = stored_siblings.is_expired(run.sim.true_time_us())
+            && stored_siblings.without_versions() == expected;
+        if stored_siblings != expected && !(may_lack_expiry && lacks_only_expiry) {
             let name = history.name();
             let message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
             return Err(violation(run, 2, Some(item_index), message));
@@ -202,7 +209,9 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
                 merged_siblings.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
             if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true }) {
-                check_replicas(run, item_index, &merged_siblings)?;
+                // Expiry tombstones get no hints. Only anti-entropy delivers a missed one.
+                let may_lack_expiry = run.plan.settings.repair == NO_REPAIR;
+                check_replicas(run, item_index, &merged_siblings, may_lack_expiry)?;
             }
         }
     }
@@ -212,7 +221,7 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
     for item_index in 0..item_count {
         let set = read_from_all_replicas(run, item_index, pick_member(run, item_index + 1))?;
         run.sim.coverage.record(Check::Convergence);
-        check_replicas(run, item_index, &set)?;
+        check_replicas(run, item_index, &set, false)?;
         let result = match run.items[item_index].table.workload_kind {
             kind @ WorkloadKind::Register { .. } => {
                 let may_be_truncated = context_may_be_truncated(kind, &set);

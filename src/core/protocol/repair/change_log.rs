@@ -28,7 +28,7 @@ const PRUNE_INTERVAL_MS: u64 = 1_000;
 const MIN_CLOCK_STEP_US: i64 = 10_000_000;
 /// Delay of pruning after such a step, which can make even the latest changes seem expired. Consumers
 /// that keep up read them within this time.
-const CLOCK_STEP_DELAY_MS: u64 = 15_000;
+pub const CLOCK_STEP_DELAY_MS: u64 = 15_000;
 /// Number of time buckets into which the change log's retention time is divided. The store records
 /// the peers' log positions per bucket.
 const PERIODS_PER_RETENTION: u64 = 16;
