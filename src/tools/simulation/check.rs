@@ -156,7 +156,7 @@ pub(super) fn read_all_items(run: &mut WorkloadRun) -> Result<(), Violation> {
 }
 
 /// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
-/// nothing. With `may_lack_expiry`, a primary may still have the expired values that `set` has dropped.
+/// nothing. With `may_lack_expiry`, a primary needs only every write, which its context shows.
 fn check_replicas(
     run: &WorkloadRun,
     item_index: usize,
@@ -170,9 +170,8 @@ fn check_replicas(
         let stored_siblings = run.sim.stored_state(node, history.table.name, &history.key);
         let is_primary = preference_list[..replica_count].contains(&run.sim.node_id(node));
         let expected = if is_primary { set.clone() } else { SiblingSet::new() };
-        let lacks_only_expiry = stored_siblings.is_expired(run.sim.true_time_us())
-            && stored_siblings.without_versions() == expected;
-        if stored_siblings != expected && !(may_lack_expiry && lacks_only_expiry) {
+        let has_every_write = stored_siblings.context() == expected.context();
+        if stored_siblings != expected && !(may_lack_expiry && has_every_write) {
             let name = history.name();
             let message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
             return Err(violation(run, 2, Some(item_index), message));
@@ -210,7 +209,7 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
             }
             if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true }) {
                 // Expiry tombstones get no hints. Only anti-entropy delivers a missed one.
-                let may_lack_expiry = run.plan.settings.repair == NO_REPAIR;
+                let may_lack_expiry = run.plan.uses_ttl && run.plan.settings.repair == NO_REPAIR;
                 check_replicas(run, item_index, &merged_siblings, may_lack_expiry)?;
             }
         }
