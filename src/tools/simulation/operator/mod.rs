@@ -35,7 +35,7 @@ use crate::tables::module_info;
 const EVENTUAL_TABLES: [&str; 3] = ["carts", "orders", "users"];
 /// Number of procedures per run. Later ones start from the state that earlier ones left.
 const PROCEDURE_COUNT: usize = 3;
-/// Time after which a step counts as stuck. Exceeds the longest backoff of any repair.
+/// Time after which a step without data is stuck. Exceeds the longest backoff of any repair.
 const STEP_TIMEOUT_MS: u64 = 240_000;
 
 /// Success, or the description of a broken guarantee.
@@ -152,7 +152,9 @@ impl Operator {
         &mut self,
         mut find_problem: impl FnMut(&mut Simulation) -> Option<String>,
     ) -> Outcome {
-        let deadline_ms = self.sim.now_ms + STEP_TIMEOUT_MS;
+        // Under the smallest limits, a transfer needs a round trip for each item.
+        let transfer_ms = self.clients.items.len() as u64 * 2 * self.sim.settings.delay_max_ms;
+        let deadline_ms = self.sim.now_ms + STEP_TIMEOUT_MS + transfer_ms;
         while let Some(problem) = find_problem(&mut self.sim) {
             if self.sim.now_ms >= deadline_ms {
                 return Err(format!("the step timed out: {problem}"));
