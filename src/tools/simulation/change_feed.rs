@@ -192,7 +192,7 @@ impl FeedConsumer {
         if plan.settings.repair == NO_REPAIR || sim.members().len() < 3 {
             return Ok(());
         }
-        if plan.faults.contains(FaultKind::ClockStep) {
+        if plan.faults.contains_any(&[FaultKind::ClockStep, FaultKind::ClockDrift]) {
             // A node learns the log positions of idle partitions when it prunes, which a step delays.
             sim.run(CLOCK_STEP_DELAY_MS);
         }
