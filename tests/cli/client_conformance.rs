@@ -688,9 +688,9 @@ fn unmerged_yjs_document_is_an_error_with_the_reason() {
             client.make_table(table, settings).await.expect("created");
             let table = client.table(table);
             for value in ["error", "other"] {
-                table.put("room", value).await.expect("written");
+                table.put("doc", value).await.expect("written");
             }
-            let error = table.yjs_document("room").await.expect_err("the item has siblings");
+            let error = table.yjs_document("doc").await.expect_err("the item has siblings");
             assert!(error.to_string().contains(reason), "{error}");
         }
     });

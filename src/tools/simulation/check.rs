@@ -156,7 +156,7 @@ pub(super) fn read_all_items(run: &mut WorkloadRun) -> Result<(), Violation> {
 }
 
 /// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
-/// nothing. With `may_lack_expiry`, a primary needs only every write, which its context shows.
+/// nothing. If a primary `may_lack_expiry` tombstones, compares only the causal contexts.
 fn check_replicas(
     run: &WorkloadRun,
     item_index: usize,

@@ -54,7 +54,7 @@ pub const RETRY_INTERVAL_MS: u64 = 500;
 /// that the peer has timed out or failed.
 pub const OFFER_TTL_MS: u64 = 10 * RETRY_INTERVAL_MS;
 /// The part of a change's timeout that is not spent waiting for slow members to compile a module.
-/// Enough for phase 2 with a few retries, so that such a member cannot make the change fail.
+/// It leaves phase 2 time for a few retries.
 const REPLICATION_RESERVE_MS: u64 = 6 * RETRY_INTERVAL_MS;
 
 /// The reason why a catalog change failed.

@@ -35,7 +35,7 @@ use crate::tables::module_info;
 const EVENTUAL_TABLES: [&str; 3] = ["carts", "orders", "users"];
 /// Number of procedures per run. Later ones start from the state that earlier ones left.
 const PROCEDURE_COUNT: usize = 3;
-/// Time after which a step without data is stuck. Exceeds the longest backoff of any repair.
+/// Time allowed for a step, excluding its data transfer. Exceeds the longest backoff of any repair.
 const STEP_TIMEOUT_MS: u64 = 240_000;
 
 /// Success, or the description of a broken guarantee.
