@@ -10,6 +10,7 @@
 //! | 5 | 0.3 | reads that look up an idempotency key; deduplication of operations applied on several nodes; one generic peer request/response pair |
 //! | 6 | 0.4 | strict group messages report a full disk; status reports include replica health |
 //! | 7 | 0.5 | key ranges in comparisons of Merkle leaves; gossip carries failing repairs and the cluster's origin |
+//! | 8 | 0.6 | a request for the differences between a node's config file and the catalog |
 //!
 //! Guarantees:
 //!
@@ -52,7 +53,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 8 } else { 7 };
+pub const NEWEST: u32 = if cfg!(feature = "next-release") { 9 } else { 8 };
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {
@@ -62,7 +63,8 @@ pub fn release_name(version: u32) -> &'static str {
         5 => "0.3",
         6 => "0.4",
         7 => "0.5",
-        _ => "newer than 0.5",
+        8 => "0.6",
+        _ => "newer than 0.6",
     }
 }
 
