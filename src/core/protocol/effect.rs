@@ -3,10 +3,24 @@
 //! Each step consumes an [`Input`] and returns [`Effect`]s. The state machine never blocks: the
 //! result of a store or module effect arrives as a later input with the same job id.
 //!
-//! The runtime guarantees exactly one result per store or module effect. Results for one partition
-//! arrive in the order in which the store executed them, so Merkle trees never apply a stale
-//! change. Other results arrive in any order. Network messages can be lost, delayed, duplicated or
-//! reordered.
+//! # Order
+//!
+//! The state machines rely on these guarantees, however many threads the runtime has:
+//!
+//! - **Store requests** are submitted in the order in which they were emitted, across steps. A Raft
+//!   commit depends on the previous one, and a metadata record replaces the previous one. Only reads
+//!   of a single row may be delayed: they need to see just the writes that were acknowledged.
+//! - **Results.** Each store or module effect has exactly one. Results for one partition arrive in
+//!   the order in which the store executed them, so Merkle trees never apply a stale change. Other
+//!   results arrive in any order.
+//! - **Messages** are passed to the network in the order in which they were emitted. Safety does
+//!   not depend on this, because the network can lose, delay, duplicate or reorder them. But a Raft
+//!   follower rejects entries that overtake earlier ones, and the leader must send them again.
+//! - **Responses** follow all earlier ordered effects, so a client finds the table that it has just
+//!   created. They can overtake each other.
+//!
+//! [`Effect::is_ordered`] lists the ordered effects. The order never implies durability: a message
+//! or response that promises it is emitted only after the store's result.
 
 mod leaf_index;
 mod module_calls;
@@ -172,6 +186,43 @@ pub enum Effect {
     Changes { request: RequestId, changes: Result<ChangeFeedPage, Rejection> },
     /// Responds to a client request on a strict table.
     Strict { request: RequestId, response: Box<kinfold_strict::request::Response> },
+}
+
+impl Effect {
+    /// Returns true if the runtime must execute this effect before any that was emitted later.
+    pub fn is_ordered(&self) -> bool {
+        match self {
+            Effect::Store { request, .. } => !matches!(
+                request,
+                StoreRequest::Read { .. }
+                    | StoreRequest::ReadStateHash { .. }
+                    | StoreRequest::ReadForDedup { .. }
+                    | StoreRequest::Strict(StrictStoreRequest::Read { .. })
+            ),
+            Effect::Send { .. }
+            | Effect::SendToSeed { .. }
+            | Effect::CatalogChanged
+            | Effect::MembersChanged
+            | Effect::RenewIncarnation { .. }
+            | Effect::StrictEntriesCommitted { .. }
+            | Effect::EvictModule { .. } => true,
+            Effect::RunModule { .. }
+            | Effect::CheckSchema { .. }
+            | Effect::Relayed { .. }
+            | Effect::Respond { .. }
+            | Effect::ServeModule { .. }
+            | Effect::SaveModule { .. }
+            | Effect::ReportFault { .. }
+            | Effect::CatalogChangeResult { .. }
+            | Effect::ServeDiagnostics { .. }
+            | Effect::Diagnostics { .. }
+            | Effect::RemoteUsage { .. }
+            | Effect::ScanPage { .. }
+            | Effect::BucketHashes { .. }
+            | Effect::Changes { .. }
+            | Effect::Strict { .. } => false,
+        }
+    }
 }
 
 /// A request for the Merkle bucket hashes of a partition, used by incremental backups.

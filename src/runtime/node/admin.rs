@@ -205,15 +205,14 @@ impl Node {
         &self,
         update: impl FnOnce(&mut Machine, Now) -> (T, Vec<Effect>),
     ) -> Result<T, AdminError> {
-        let (result, effects, record) = {
-            let mut machine = self.machine.lock();
-            let now = self.services.clock.now();
-            let (result, effects) = update(&mut machine, now);
-            (result, effects, machine.encode_membership_record())
+        let result = self.update_machine(update);
+        // Submit the record under the lock, so that it cannot replace a later one.
+        let write = {
+            let machine = self.machine.lock();
+            let bytes = machine.encode_membership_record().into();
+            self.call_store(StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes })
         };
-        self.run_effects(effects);
-        let request = StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes: record.into() };
-        self.call_store(request).await?;
+        write.await?;
         Ok(result)
     }
 
@@ -424,7 +423,7 @@ impl Node {
         // Refresh the cached catalog explicitly. The state machine detects changes by the catalog's
         // digest, which omits newly added built-in reconcilers for compatibility with earlier
         // releases.
-        self.refresh_catalog();
+        self.refresh_catalog(&self.machine.lock());
         Ok(())
     }
 }

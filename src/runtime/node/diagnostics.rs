@@ -113,13 +113,8 @@ impl Node {
         let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
         lock(&self.pending_diagnostics).insert(request, sender);
-        let (id, effects) = self.machine.lock().request_diagnostics(
-            self.services.clock.now(),
-            request,
-            peer,
-            query,
-        );
-        self.run_effects(effects);
+        let id = self
+            .update_machine(|machine, now| machine.request_diagnostics(now, request, peer, query));
         let Ok(Ok(response)) = tokio::time::timeout(timeout, receiver).await else {
             self.machine.lock().cancel_diagnostics_request(id);
             lock(&self.pending_diagnostics).remove(&request);

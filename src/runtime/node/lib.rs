@@ -6,9 +6,9 @@
 //! DynamoDB APIs call the async methods of [`Node`], which register a response channel and submit
 //! an input.
 //!
-//! Guarantees: only one thread steps the state machine at a time, and effects are executed outside
-//! its lock. Every effect is executed exactly once. A request continues even if its client
-//! disconnects.
+//! Guarantees: only one thread steps the state machine at a time. Every effect is executed exactly
+//! once, in the order that [`kinfold_protocol::effect`] requires. A request continues even if its
+//! client disconnects.
 //!
 //! Operations that span many requests are implemented here as async code:
 //! - Strict tables: scans, change feeds, history, secondary indexes and item watches.
@@ -24,6 +24,7 @@ pub mod cluster_events;
 mod config_modules;
 mod config_tables;
 mod diagnostics;
+mod driver;
 pub mod dry_run;
 mod emptiness_check;
 mod history;
@@ -51,7 +52,6 @@ pub mod table_names;
 mod tasks;
 mod views;
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
@@ -88,15 +88,14 @@ use kinfold_cluster::catalog::{Catalog, ChangeOutcome, Digest};
 use kinfold_protocol::changes::ChangeFeedPage;
 use kinfold_protocol::diagnostics::DiagnosticsResponse;
 use kinfold_protocol::effect::{
-    BucketHashes, Effect, Input, ModuleCost, RequestId, ScanPage, StoreError, StoreReply,
-    StoreRequest,
+    BucketHashes, Effect, RequestId, ScanPage, StoreError, StoreReply, StoreRequest,
 };
 
 use crate::metrics::Metrics;
 use kinfold_causality::pending::PendingMap;
 pub use kinfold_protocol::machine::Tables;
 use kinfold_protocol::machine::{Machine, PublishError};
-use kinfold_protocol::message::{Message, Rejection, Response};
+use kinfold_protocol::message::{Rejection, Response};
 use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 pub use kinfold_reconcile::ModuleStats;
@@ -105,22 +104,6 @@ pub use kinfold_reconcile::quarantine::{LastFailure, ModuleHealth};
 use kinfold_store::Store;
 use kinfold_strict::request::Response as StrictResponse;
 use kinfold_transport::Transport;
-
-/// Maximum capacity, in elements, of a per-thread effect or input buffer that is kept for reuse.
-/// Larger buffers are freed.
-const MAX_REUSED_BUFFER_CAPACITY: usize = 256;
-
-/// Per-thread buffers for the state machine's effects and follow-up inputs, empty between calls.
-/// Reusing the buffers avoids allocating several kilobytes per input.
-#[derive(Default)]
-struct StepBuffers {
-    effects: Vec<Effect>,
-    inline_replies: Vec<Input>,
-}
-
-thread_local! {
-    static STEP_BUFFERS: Cell<StepBuffers> = Cell::default();
-}
 
 /// The reason that a WebAssembly module was rejected or could not be stored.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -335,7 +318,7 @@ impl Node {
         transport.set_min_format_version(self.catalog().min_format_version());
         let is_first_start = self.transport.set(transport).is_ok();
         assert!(is_first_start, "a node is started once");
-        self.run_effects(initial_effects);
+        self.update_machine(|_, _| ((), initial_effects));
         let loaded_digests = self.services.modules.loaded_digests();
         self.announce_loaded_modules(loaded_digests);
         tasks::start(self.inbox.clone(), self.weak_self.clone(), on_join);
@@ -358,228 +341,8 @@ impl Node {
         self.weak_self.upgrade().expect("the caller holds a reference to the node")
     }
 
-    /// Steps the state machine with one input and executes its effects, including those triggered
-    /// by inline store reads.
-    pub fn step(&self, input: Input) {
-        self.step_all([input]);
-    }
-
-    /// Steps the state machine with several inputs in order, then executes their effects.
-    pub fn step_all(&self, inputs: impl IntoIterator<Item = Input>) {
-        // Take the buffers out of the thread-local, so that a reentrant call gets its own empty
-        // buffers.
-        let mut buffers = STEP_BUFFERS.take();
-        {
-            let mut machine = self.machine.lock();
-            // Read the clock under the lock, so that the state machine never sees time go
-            // backwards.
-            let now = self.services.clock.now();
-            machine.step_all(now, inputs, &mut buffers.effects);
-        }
-        self.run_until_idle(&mut buffers);
-        if buffers.effects.capacity() <= MAX_REUSED_BUFFER_CAPACITY
-            && buffers.inline_replies.capacity() <= MAX_REUSED_BUFFER_CAPACITY
-        {
-            STEP_BUFFERS.set(buffers);
-        }
-    }
-
-    /// Steps the state machine with the inputs queued in the inbox, followed by `inputs`, which is
-    /// drained.
-    pub fn step_with_inbox(&self, inputs: &mut Vec<Input>) {
-        self.inbox.drain_to_front(inputs);
-        if !inputs.is_empty() {
-            self.step_all(inputs.drain(..));
-        }
-    }
-
-    /// Executes effects, and any further effects triggered by inline store reads.
-    fn run_effects(&self, effects: Vec<Effect>) {
-        let inline_replies = Vec::new();
-        self.run_until_idle(&mut StepBuffers { effects, inline_replies });
-    }
-
-    fn run_until_idle(&self, StepBuffers { effects, inline_replies }: &mut StepBuffers) {
-        self.execute_effects(effects, inline_replies);
-        while !inline_replies.is_empty() {
-            let mut machine = self.machine.lock();
-            // Reuse the state machine's last timestamp for the replies of synchronous store reads,
-            // to avoid reading the clock again.
-            let now = machine.now();
-            machine.step_all(now, inline_replies.drain(..), effects);
-            drop(machine);
-            self.execute_effects(effects, inline_replies);
-        }
-    }
-
-    /// Queues an input for batch processing by the inbox task. This avoids blocking the calling
-    /// store thread on the state machine's lock, and avoids a thread wake-up for each resulting
-    /// message.
-    fn enqueue_input(&self, input: Input) {
-        self.inbox.push(input);
-    }
-
-    /// Executes and drains `effects`, collecting the replies of inline store reads in
-    /// `inline_replies`.
-    fn execute_effects(&self, effects: &mut Vec<Effect>, inline_replies: &mut Vec<Input>) {
-        for effect in effects.drain(..) {
-            match effect {
-                Effect::Send { to, address, message } => {
-                    self.transport().send(to, &address, message);
-                }
-                Effect::SendToSeed { address, message } => {
-                    self.transport().send_to_address(&address, message);
-                }
-                Effect::Store { job, request } => {
-                    self.feed_subscribers.on_store_request(&request);
-                    let is_stopping = self.is_shutting_down.load(Ordering::Relaxed);
-                    let log_error = move |reply: &Result<StoreReply, StoreError>| {
-                        // Do not log overload or disk-full errors per request. The store logs a
-                        // full disk once.
-                        if let Err(error) = reply
-                            && !matches!(error, StoreError::Overloaded | StoreError::Full)
-                            // Do not log errors during shutdown: the store is closed, so errors are
-                            // expected. Acknowledged writes are unaffected.
-                            && !is_stopping
-                        {
-                            tracing::error!(%error, "store request failed");
-                        }
-                    };
-                    if let Some(reply) = self.services.store.try_read_inline(&request) {
-                        log_error(&reply);
-                        inline_replies.push(Input::StoreResult { job, reply });
-                        continue;
-                    }
-                    let node = self.to_arc();
-                    let on_complete = move |reply: Result<StoreReply, StoreError>| {
-                        log_error(&reply);
-                        node.enqueue_input(Input::StoreResult { job, reply });
-                    };
-                    self.services.store.submit(request, Box::new(on_complete));
-                }
-                Effect::RunModule { job, request } => {
-                    let node = self.to_arc();
-                    let start_us = self.services.clock.now().wall_us;
-                    let on_complete = move |reply, fuel| {
-                        let time_us = node.services.clock.now().wall_us.saturating_sub(start_us);
-                        node.services.metrics.record_module_latency(time_us as f64 / 1e6);
-                        let cost = ModuleCost { fuel, time_us };
-                        node.enqueue_input(Input::ModuleResult { job, reply, cost });
-                    };
-                    self.services.module_runner.submit(request, Box::new(on_complete));
-                }
-                Effect::CheckSchema { job, check } => {
-                    let node = self.to_arc();
-                    self.runtime.spawn(async move {
-                        let reply = node.check_schema(check).await;
-                        let cost = ModuleCost::default();
-                        node.enqueue_input(Input::ModuleResult { job, reply, cost });
-                    });
-                }
-                Effect::Respond { request, response } => {
-                    if let Some(client) = lock(&self.pending_item_requests).remove(&request) {
-                        // Ignore a failed send, which only means that the client has disconnected.
-                        let _ignored = client.send(response);
-                    }
-                }
-                Effect::ScanPage { request, page } => {
-                    send_response(&self.pending_scans, request, page)
-                }
-                Effect::Changes { request, changes } => {
-                    send_response(&self.pending_feed_reads, request, changes)
-                }
-                Effect::BucketHashes { request, hashes } => {
-                    send_response(&self.pending_checksums, request, hashes)
-                }
-                Effect::Strict { request, response } => {
-                    self.send_strict_response(request, *response)
-                }
-                Effect::ServeModule { to, address, digest } => {
-                    let node = self.to_arc();
-                    self.runtime.spawn_blocking(move || {
-                        let bytes = node.services.modules.bytes(digest).unwrap_or_else(|error| {
-                            tracing::warn!(%digest, %error, "failed to read a module");
-                            None
-                        });
-                        let message = Message::FetchModuleResponse { digest, bytes };
-                        node.transport().send(to, &address, message);
-                    });
-                }
-                Effect::SaveModule { digest, bytes } => {
-                    let node = self.to_arc();
-                    self.runtime.spawn_blocking(move || {
-                        match node.services.modules.install(digest, &bytes) {
-                            Ok(()) => {
-                                tracing::info!(%digest, "installed a module from a peer");
-                                node.announce_loaded_modules(vec![digest]);
-                            }
-                            Err(error) => {
-                                tracing::warn!(%digest, %error, "failed to install a module");
-                                node.step(Input::ModuleSaveFailed { digest });
-                            }
-                        }
-                    });
-                }
-                Effect::ServeDiagnostics { to, address, id, query } => {
-                    self.serve_diagnostics(to, &address, id, &query)
-                }
-                Effect::Diagnostics { request, response } => {
-                    send_response(&self.pending_diagnostics, request, response)
-                }
-                Effect::RemoteUsage { usage } => {
-                    let now_ms = self.services.clock.now().monotonic_ms;
-                    lock(&self.rate_limits).apply_usage_report(&usage, now_ms);
-                }
-                Effect::Relayed { from, message } => {
-                    if let Some(handler) = self.relay_handler.get() {
-                        handler(from, message);
-                    }
-                }
-                Effect::CatalogChanged => self.refresh_catalog(),
-                Effect::MembersChanged => self.log_members(),
-                Effect::RenewIncarnation { incarnation } => {
-                    tracing::warn!(
-                        "data directory is older than its peers expect (restored, replaced or disk was full); resyncing, no action needed"
-                    );
-                    if let Err(error) = self.services.store.renew_incarnation(incarnation) {
-                        tracing::error!(%error, "the fresh incarnation could not be stored");
-                    }
-                }
-                Effect::EvictModule { digest } => self.services.modules.unload(digest),
-                Effect::CatalogChangeResult { request, outcome } => {
-                    send_response(&self.pending_catalog_changes, request, outcome)
-                }
-                Effect::StrictEntriesCommitted { group, entries } => {
-                    self.history_tails.on_committed(group, &entries);
-                    self.item_watchers.on_committed(&entries);
-                    self.feed_subscribers.on_committed(group, &entries);
-                }
-                Effect::ReportFault { text } => tracing::error!(node = %self.name, "{text}"),
-            }
-        }
-    }
-
     fn transport(&self) -> &Arc<dyn Transport> {
         self.transport.get().expect("a node is started before it is stepped")
-    }
-
-    fn log_members(&self) {
-        let members = cluster_events::describe_members(&self.machine.lock());
-        let mut logged_members = lock(&self.logged_members);
-        cluster_events::log_member_changes(&logged_members, &members);
-        *logged_members = members;
-    }
-
-    fn refresh_catalog(&self) {
-        let (tables, catalog) = {
-            let machine = self.machine.lock();
-            (machine.tables().clone(), Arc::new(machine.catalog().clone()))
-        };
-        self.transport().set_min_format_version(catalog.min_format_version());
-        cluster_events::log_catalog_changes(&self.catalog(), &catalog);
-        self.load_local_modules(&catalog);
-        *self.tables.write().unwrap_or_else(PoisonError::into_inner) = tables;
-        *self.catalog.write().unwrap_or_else(PoisonError::into_inner) = catalog;
     }
 
     /// Returns the node's configured name.
@@ -646,13 +409,18 @@ impl Node {
         )
     }
 
-    /// Submits a store request directly, bypassing the state machine, and awaits the reply.
-    async fn call_store(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
+    /// Submits a store request immediately, bypassing the state machine. Returns the future reply.
+    fn call_store(
+        &self,
+        request: StoreRequest,
+    ) -> impl Future<Output = Result<StoreReply, StoreError>> + use<> {
         let (reply_sender, reply) = oneshot::channel();
         // Ignore a failed send: the store still executes the request after the caller has dropped
         // this future.
         let callback = Box::new(move |result| drop(reply_sender.send(result)));
         self.services.store.submit(request, callback);
-        reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
+        async {
+            reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
+        }
     }
 }

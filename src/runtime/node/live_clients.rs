@@ -19,8 +19,7 @@ impl Node {
 
     /// Sends a message to the live peers that satisfy `is_recipient`. It may be lost.
     pub fn relay(&self, message: &RelayMessage, is_recipient: impl Fn(NodeId) -> bool) {
-        let effects = self.machine.lock().relay(message, is_recipient);
-        self.run_effects(effects);
+        self.update_machine(|machine, _| ((), machine.relay(message, is_recipient)));
     }
 
     /// Returns whether the failure detector considers a peer alive.

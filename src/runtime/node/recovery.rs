@@ -88,9 +88,7 @@ impl Node {
     /// partitions.
     async fn force_reconfiguration(&self, lost_nodes: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
         let set_recovery_request = |lost_nodes| {
-            let effects =
-                self.machine.lock().force_raft_recovery(self.services.clock.now(), lost_nodes);
-            self.run_effects(effects);
+            self.update_machine(|machine, now| ((), machine.force_raft_recovery(now, lost_nodes)));
         };
         set_recovery_request(Some(lost_nodes));
         let completion = async {

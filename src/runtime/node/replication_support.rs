@@ -65,8 +65,7 @@ impl Node {
 
     /// Sends this node's replication status to its live peers.
     pub fn broadcast_replication_report(&self, report: &Bytes) {
-        let effects = self.machine.lock().broadcast_replication_report(report);
-        self.run_effects(effects);
+        self.update_machine(|machine, _| ((), machine.broadcast_replication_report(report)));
     }
 
     /// Returns each peer's latest replication status since the previous call.

@@ -152,9 +152,7 @@ impl Node {
     /// Queries all nodes for the health of their Raft groups. Returns `None` if there are no strict
     /// tables or the query times out.
     pub async fn strict_status(&self) -> Option<StrictTablesStatus> {
-        let (query, effects) =
-            self.machine.lock().start_strict_status_query(self.services.clock.now());
-        self.run_effects(effects);
+        let query = self.update_machine(|machine, now| machine.start_strict_status_query(now));
         let query = match query {
             StrictStatusQuery::NoStrictTables => return None,
             StrictStatusQuery::NotReady(reason) => {
@@ -200,11 +198,7 @@ impl Node {
     /// Transfers leadership of this node's Raft groups before shutdown, so that clients need not
     /// wait for elections (Ongaro's thesis, §3.10).
     pub async fn transfer_leadership(&self) {
-        let effects = {
-            let mut machine = self.machine.lock();
-            machine.transfer_leadership(self.services.clock.now())
-        };
-        self.run_effects(effects);
+        self.update_machine(|machine, now| ((), machine.transfer_leadership(now)));
         let transfers_done = async {
             while !self.machine.lock().has_transferred_leadership() {
                 tokio::time::sleep(POLL_INTERVAL).await;

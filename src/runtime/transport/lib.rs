@@ -6,9 +6,9 @@
 //! node through a [`DeliverFn`] callback.
 //!
 //! Guarantees of every transport: messages are checksummed, and arrive intact or not at all. `send`
-//! never blocks. All queues are bounded, and a message that cannot be queued or written is promptly
-//! returned as [`Input::Undelivered`]. Messages to one peer usually arrive in order, but callers
-//! must not rely on that.
+//! never blocks, and never calls the [`DeliverFn`] itself. All queues are bounded, and a message that
+//! cannot be queued or written is promptly returned as [`Input::Undelivered`]. Messages to one peer
+//! usually arrive in order, but callers must not rely on that.
 
 pub mod http;
 
