@@ -19,7 +19,7 @@ use kinfold_strict::storage::StrictStoreReply;
 
 use super::reader::RowProjection;
 use crate::sqlite::files::file::{self, Database};
-use crate::sqlite::files::vfs::nonblocking_reads;
+use crate::sqlite::files::vfs::nonblocking_reads::NonblockingReads;
 use crate::sqlite::{OpenError, SharedStoreState, file_for_partition};
 
 /// Maximum number of concurrent reads on callers' threads. Each needs its own connection and page
@@ -87,6 +87,8 @@ pub struct SnapshotEpoch {
 /// Connection pool for reads that run on the calling thread.
 pub struct InlineReaders {
     shared: Arc<SharedStoreState>,
+    /// `None` if the file system allows no inline reads.
+    nonblocking_reads: Option<NonblockingReads>,
     /// Per database file: the commit counter that tells readers when their snapshots are stale.
     snapshot_epochs: Vec<SnapshotEpoch>,
     /// The connection pool. Each slot holds one read connection per database file, or `None` once
@@ -114,9 +116,11 @@ impl InlineReaders {
         let path = file::path(dir, 0);
         let first_file =
             SharedFile::descriptors(&path).map_err(|source| OpenError::io(&path, source))?;
-        let slot_count = if nonblocking_reads::enable(&first_file) { READER_SLOTS } else { 0 };
+        let nonblocking_reads = NonblockingReads::enable(&first_file);
+        let slot_count = if nonblocking_reads.is_some() { READER_SLOTS } else { 0 };
         Ok(InlineReaders {
             shared,
+            nonblocking_reads,
             snapshot_epochs: (0..file_count).map(|_| SnapshotEpoch::default()).collect(),
             reader_slots: (0..slot_count).map(open_slot).collect::<Result<_, _>>()?,
         })
@@ -201,7 +205,7 @@ impl InlineReaders {
             // Look up the item among the rows not yet in the key index before opening the snapshot.
             // In the reverse order, a row that is being indexed concurrently could be missed.
             let unindexed_row_id = self.shared.unindexed_rows[file as usize].row_id(partition, key);
-            return nonblocking_reads::if_cached(|| {
+            return self.nonblocking_reads?.if_cached(|| {
                 match reader.refresh_snapshot(&self.snapshot_epochs[file as usize]) {
                     Ok(()) => read(&reader.connection, (partition, key, unindexed_row_id)),
                     Err(error) => Err(self.shared.handle_sqlite_error(file, &error)),

@@ -45,6 +45,17 @@ fn uncached_rows_are_left_to_the_reader_threads() {
     assert!(!file::suspect_marker_path(dir.path(), 0).exists());
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn rows_on_tmpfs_are_read_inline() {
+    let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
+    let store = open_store(&dir, 2);
+    put(&*store, 1, "a", "value");
+    let reply = execute(&*store, read_request(1, "a"));
+    assert!(matches!(reply, Ok(StoreReply::Row(Some(_)))), "{reply:?}");
+    assert_eq!(store.try_read_inline(&read_request(1, "a")), Some(reply));
+}
+
 /// Submits requests whose threads stay busy until `gate` is unlocked, as if they waited for the disk.
 /// Returns a receiver of the replies, which arrive before that wait.
 fn occupy_threads(

@@ -3,8 +3,8 @@
 //! This replaces the `pread` system call of the default VFS rather than a file method, because it
 //! needs the descriptors of both the database and its WAL.
 //!
-//! Guarantees: reads outside [`if_cached`] are unchanged. A failed read is an I/O error to SQLite,
-//! never a short read, which it would fill with zeros and report as corruption.
+//! Guarantees: reads outside [`NonblockingReads::if_cached`] are unchanged. A failed read is an I/O
+//! error to SQLite, never a short read, which it would fill with zeros and report as corruption.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -33,22 +33,52 @@ thread_local! {
     static MODE: Cell<Mode> = const { Cell::new(Mode::Blocking) };
 }
 
-/// Prepares [`if_cached`], and returns whether it works on the file system of `file`.
-pub fn enable(file: &SharedFile) -> bool {
-    static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
-    let mut byte = 0_u8;
-    // SAFETY: the buffer has the given length.
-    let result = unsafe { read_cached(file.as_raw_fd(), (&raw mut byte).cast(), 1, 0) };
-    let is_supported = result.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock);
-    is_supported && *IS_INSTALLED.get_or_init(|| install().is_some())
+/// How a file system allows reads that do not wait for a disk.
+#[derive(Clone, Copy, Debug)]
+pub enum NonblockingReads {
+    /// Reads with `RWF_NOWAIT` fail if a page is not cached.
+    NoWait,
+    /// The files are in memory, as on tmpfs, so ordinary reads do not wait.
+    InMemory,
 }
 
-/// Runs `read`, and discards its result if it needed a page that is not in the OS page cache.
-/// [`enable`] must have returned true.
-pub fn if_cached<T>(read: impl FnOnce() -> T) -> Option<T> {
-    MODE.set(Mode::CachedOnly);
-    let _restore_mode = RestoreMode;
-    Some(read()).filter(|_| MODE.get() == Mode::CachedOnly)
+impl NonblockingReads {
+    /// Prepares the reads for the file system of `file`. Returns `None` if any read there may block.
+    pub fn enable(file: &SharedFile) -> Option<Self> {
+        static IS_INSTALLED: OnceLock<bool> = OnceLock::new();
+        if is_in_memory(file) {
+            return Some(NonblockingReads::InMemory);
+        }
+        let mut byte = 0_u8;
+        // SAFETY: the buffer has the given length.
+        let result = unsafe { read_cached(file.as_raw_fd(), (&raw mut byte).cast(), 1, 0) };
+        let is_supported =
+            result.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock);
+        let is_enabled = is_supported && *IS_INSTALLED.get_or_init(|| install().is_some());
+        is_enabled.then_some(NonblockingReads::NoWait)
+    }
+
+    /// Runs `read`, and discards its result if it needed a page that is not in the OS page cache.
+    pub fn if_cached<T>(self, read: impl FnOnce() -> T) -> Option<T> {
+        MODE.set(match self {
+            NonblockingReads::NoWait => Mode::CachedOnly,
+            NonblockingReads::InMemory => Mode::Blocking,
+        });
+        let _restore_mode = RestoreMode;
+        Some(read()).filter(|_| MODE.get() != Mode::Missed)
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn is_in_memory(file: &SharedFile) -> bool {
+    /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
+    const IN_MEMORY_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+    rustix::fs::fstatfs(&**file).is_ok_and(|stats| IN_MEMORY_TYPES.contains(&(stats.f_type as u32)))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_in_memory(_: &SharedFile) -> bool {
+    false
 }
 
 /// Lets the thread's reads block again, also after a panic.
