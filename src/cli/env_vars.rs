@@ -33,6 +33,7 @@ const TOOL_ENV_VARS: &[&str] = &[
     "KINFOLD_RUNS",
     "KINFOLD_SOAK_MINUTES",
     "KINFOLD_TRACE",
+    kinfold_base::cores::MIN_CORES_ENV_VAR,
 ];
 
 /// Returns the names of all environment variables that any command reads.

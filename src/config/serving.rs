@@ -85,7 +85,6 @@ impl ServingConfig {
         if self.threads > 0 {
             return self.threads as usize;
         }
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        (cores / 2).clamp(1, MAX_SERVING_THREADS as usize)
+        (kinfold_base::cores::core_count() / 2).clamp(1, MAX_SERVING_THREADS as usize)
     }
 }

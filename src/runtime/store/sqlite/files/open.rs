@@ -10,9 +10,9 @@
 //! - The clean-shutdown flag is durably cleared before the first write and set after the last.
 
 use std::fs::{File, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{io, thread};
 
 use kinfold_base::shared_file::sync_dir;
 use kinfold_protocol::effect::StoreError;
@@ -435,8 +435,7 @@ fn replace_files(
 
 /// Returns one database file per two cores, which leaves half of the cores for serving requests.
 fn default_file_count() -> u32 {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    (cores / 2).clamp(1, MAX_DEFAULT_FILES) as u32
+    (kinfold_base::cores::core_count() / 2).clamp(1, MAX_DEFAULT_FILES) as u32
 }
 
 /// The (name, value) of the store property that records a completed rebuild from peers.
