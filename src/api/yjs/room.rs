@@ -295,3 +295,19 @@ impl Room {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_messages_keep_the_encoding_of_release_0_5() {
+        for (message, pinned) in [
+            (PeerMessage::Announce { is_new: true }, vec![0_u8, 1]),
+            (PeerMessage::Depart, vec![1]),
+            (PeerMessage::Forward(Bytes::from_static(&[7])), vec![2, 1, 7]),
+        ] {
+            assert_eq!(postcard::to_stdvec(&message).expect("bytes"), pinned);
+        }
+    }
+}

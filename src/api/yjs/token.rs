@@ -117,6 +117,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn tokens_keep_the_encoding_of_release_0_5() {
+        let signer = TokenSigner::new(Some(SharedSecrets::new(Secrets::from_bytes([1; 32]))));
+        for (access, issuer, pinned) in [
+            (Access::Read, None, "AKwCANN_fIRRuBWjCLYF4RYxythOMsbaR6jaOU8T9WvTrq3m"),
+            (
+                Access::Write,
+                Some(KeyId([7; 10])),
+                "AawCAQcHBwcHBwcHBwco_03IR5VDKeQ1Cm5ABWz6IUOU2NgQp2UYh8usR9-2fQ",
+            ),
+        ] {
+            let claims = Claims { access, expires_at_us: 300, issuer };
+            assert_eq!(signer.sign("docs", b"a/b", claims), pinned);
+            assert_eq!(signer.verify("docs", b"a/b", pinned).ok(), Some(claims));
+        }
+    }
+
+    #[test]
     fn token_is_valid_only_unchanged_and_for_its_room() {
         let signer =
             |byte| TokenSigner::new(Some(SharedSecrets::new(Secrets::from_bytes([byte; 32]))));

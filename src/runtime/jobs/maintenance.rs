@@ -4,6 +4,8 @@ mod index_backfill;
 mod index_cleanup;
 mod index_verification;
 pub mod module_migration;
+#[cfg(test)]
+mod pins;
 mod secret_reencryption;
 pub mod stream_cleanup;
 mod table_name_sync;

@@ -27,6 +27,8 @@
 
 mod buffer;
 mod entry;
+#[cfg(test)]
+mod pins;
 mod queries;
 mod runs;
 mod scrub;

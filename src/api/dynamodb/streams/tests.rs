@@ -284,6 +284,17 @@ fn iterator_of_release_0_3_is_accepted() {
 }
 
 #[test]
+fn iterator_of_release_0_5_keeps_its_encoding() {
+    let pinned = URL_SAFE_NO_PAD.encode(concat!(
+        r#"{"stream":"arn","made_us":9,"epoch":{"opened_ms":3,"shard_count":2},"shard":1,"#,
+        r#""position":{"span":4,"version":5},"not_before_us":6,"follows_horizon_until_us":7}"#,
+    ));
+    let iterator = ShardIterator::decode(&pinned).expect("an iterator");
+    assert!(matches!(iterator.cursor, Cursor::Log(_)));
+    assert_eq!(iterator.encode(), pinned);
+}
+
+#[test]
 fn rollover_waits_while_too_many_shards_are_retained() {
     let policy = ShardPolicy { shard_count: 32, rollover_ms: 1, retention_ms: 100 };
     let mut head = Head::new(2, 32, 0);

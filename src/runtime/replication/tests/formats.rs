@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 use crate::definition::Replication;
 use crate::description::{FORMAT_VERSION, TableDescription};
 use crate::scheduler::owner;
+use crate::settings::Ttl;
 use crate::source_key::SourceKey;
-use crate::status::{Progress, Report};
+use crate::status::{Progress, Report, State};
 use crate::worker::StoredCheckpoint;
 
 #[track_caller]
@@ -90,6 +91,8 @@ async fn fields_that_release_0_4_lacks_are_pinned() {
         "updated_us": 3, "applied_until_us": 4, "is_copying": false, "is_paused": false,
         "error": "e", "warning": null, "is_blocked": true, "stalled_ms": 5,
     }));
+    assert_pinned::<Ttl>(&json!({"expire_after": 1, "attribute": "expires"}));
+    assert_pinned::<State>(&json!("promoted"));
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! identically.
 
 mod release_0_4;
+mod release_0_5;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -134,6 +135,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     }
     if version >= 7 {
         messages.extend((700..).zip(job_messages()));
+        messages.extend((710..).zip(release_0_5::messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

@@ -12,7 +12,8 @@ use crate::request::{
     ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, StrictRequestId, Version,
 };
 use crate::standby::batch::{GroupBatch, ItemChange, Origin, decode_changes, encode_changes};
-use crate::storage::ChangeRecord;
+use crate::standby::successor::{SuccessorRecord, combined_version};
+use crate::storage::{ChangeRecord, StorageFailure};
 
 fn assert_appends<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, suffix: &[u8]) {
     let bytes = encode(value, 7);
@@ -77,4 +78,21 @@ fn origin_flag_follows_the_trailer_of_a_history_record() {
     assert_eq!(row, [&old_row[..], &[1]].concat());
     assert!(HistoryRecord::has_known_origin(&row) && !HistoryRecord::has_known_origin(&old_row));
     assert_eq!(HistoryRecord::decode_with_trailer(&row), Some((record, trailer)));
+}
+
+#[test]
+fn successor_record_keeps_its_encoding() {
+    let record = SuccessorRecord { cluster: Some("ab".to_owned()), setting_version: 3 };
+    let pinned = r#"{"cluster":"ab","setting_version":3}"#;
+    assert_eq!(serde_json::to_string(&record).expect("JSON"), pinned);
+    assert_eq!(serde_json::from_str::<SuccessorRecord>(pinned).expect("a record"), record);
+    assert_eq!(combined_version(2, 3), 0x0200_0003);
+}
+
+#[test]
+fn full_disk_is_identified_by_its_text() {
+    let text = "the disk is full; reads continue, writes resume when space is available";
+    let pinned = encode(&text, 7);
+    assert_eq!(encode(&StorageFailure::DiskFull, 7), pinned);
+    assert_eq!(format::decode(&pinned, 7), Ok(StorageFailure::DiskFull));
 }
