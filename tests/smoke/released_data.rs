@@ -46,6 +46,11 @@ const RELEASE_0_4: ReleaseFixture = ReleaseFixture {
     addresses: ["127.0.0.1:18813", "127.0.0.1:18814", "127.0.0.1:18815"],
 };
 
+const RELEASE_0_5: ReleaseFixture = ReleaseFixture {
+    release: "0.5",
+    addresses: ["127.0.0.1:18817", "127.0.0.1:18818", "127.0.0.1:18819"],
+};
+
 /// Name of the custom module in the archived clusters.
 const UPLOADED_MODULE: &str = "maxbytes";
 
@@ -369,7 +374,8 @@ fn data_from_0_2_is_fully_readable() {
     check_old_access_keys(&cluster, &expected);
 }
 
-/// Checks the recorded reads of strict items, indexes, texts, lists and DynamoDB tables.
+/// Checks the recorded reads of strict items, indexes, texts, lists, Yjs documents and
+/// DynamoDB tables.
 fn check_recorded_reads(cluster: &Cluster, expected: &Value) {
     for read in expected["reads"].as_array().expect("reads") {
         let [method, path, body, headers] = [0, 1, 2, 3].map(|index| &read["request"][index]);
@@ -454,6 +460,11 @@ fn data_from_0_3_is_fully_readable() {
 #[test]
 fn data_from_0_4_is_fully_readable() {
     check_cluster_with_strict_tables(&RELEASE_0_4);
+}
+
+#[test]
+fn data_from_0_5_is_fully_readable() {
+    check_cluster_with_strict_tables(&RELEASE_0_5);
 }
 
 /// Runs all checks on the cluster of release 0.3 or later.

@@ -1,4 +1,4 @@
-//! Pins the encodings that release 0.4 uses for admission checks and backups. They are sent over
+//! Pins the encodings that releases use for admission checks and backups. They are sent over
 //! HTTP or stored outside the versioned formats, which the protocol and strict crates pin.
 
 use kinfold_api::history_records::HistoryWatermark;
@@ -6,6 +6,7 @@ use kinfold_causality::format;
 use kinfold_cluster::catalog::SettingsLog;
 use kinfold_cluster::membership::admission::PeerReport;
 use kinfold_cluster::membership::lease::HeartbeatLease;
+use kinfold_cluster::membership::origin::{ClusterOrigin, ORIGIN_RECORD};
 use kinfold_strict::derived::KeyPrefix;
 use kinfold_strict::request::Version;
 use serde::Serialize;
@@ -32,6 +33,21 @@ fn admission_formats_are_pinned() {
     let pinned = br#"{"incarnation":1,"heartbeat":2,"alive_us":3}"#;
     assert_eq!(lease.to_bytes(), pinned);
     assert_eq!(HeartbeatLease::from_bytes(pinned), Some(lease));
+}
+
+#[test]
+fn cluster_origin_is_pinned() {
+    let pinned =
+        r#"{"cluster":1,"bootstrap_node":2,"bootstrapped_at_us":3,"missing_seeds":["b:8101"]}"#;
+    let origin: ClusterOrigin = serde_json::from_str(pinned).expect("the pinned form decodes");
+    assert_eq!(origin.to_bytes(), pinned.as_bytes());
+    assert_eq!(ORIGIN_RECORD, "origin");
+
+    let report = concat!(
+        r#"{"name":"a","life":null,"serves":true,"cluster":1,"would_join":["b:8101"],"oldest":7,"#,
+        r#""known":null,"could_refill":true,"origin":ORIGIN,"abandoned":[4]}"#,
+    );
+    assert_json_is_pinned::<PeerReport>(&report.replace("ORIGIN", pinned));
 }
 
 #[test]

@@ -22,13 +22,20 @@ const EAST_PORT: u16 = 11801;
 /// The destination's archived address. Reserving it keeps concurrent test runs off [`EAST_PORT`].
 const OLD_WEST_ADDRESS: &str = "127.0.0.1:11802";
 
+/// Returns the offset in seconds that sets a clock to one minute after an archive was created.
+pub fn archive_clock_offset(expected: &Value) -> i64 {
+    let now = i64::try_from(SystemClock::new().now().wall_us / 1_000_000).expect("a time");
+    expected["stopped_at"].as_i64().expect("a time") + 60 - now
+}
+
 /// Prepares an archived single-node cluster.
-fn prepare_site(dir: &Path, port: u16, access_mode: &str, clock_offset: i64) -> Cluster {
+pub fn prepare_site(dir: &Path, port: u16, access_mode: &str, clock_offset: i64) -> Cluster {
     let site = Cluster::prepare_at(vec![("127.0.0.1".to_owned(), port)], ClusterConfig::default());
     let node = &site.nodes[0];
-    let config = fs::read_to_string(dir.join("a.toml"))
-        .expect("a config file")
-        .replace(OLD_WEST_ADDRESS, &node.address())
+    let config = fs::read_to_string(dir.join("a.toml")).expect("a config file");
+    let settings: toml::Value = toml::from_str(&config).expect("TOML");
+    let config = config
+        .replace(settings["node"]["listen"].as_str().expect("an address"), &node.address())
         .replace("\"data/a\"", &format!("{:?}", node.data_dir()))
         .replace("\"kinfold.secret\"", &format!("{:?}", dir.join("kinfold.secret")))
         .replace("\"warn\"", &format!("{access_mode:?}"));
@@ -72,10 +79,8 @@ fn replication_standby_and_validator_from_0_4_still_work() {
     let _reserved = reserve_addresses(&[OLD_WEST_ADDRESS]);
     let dir = tempfile::tempdir().expect("a directory");
     let expected = unpack_archive("0.4/linked.tar.gz", dir.path());
-    // A replication fails once it lags by more than the source's retention period, so the nodes'
-    // clocks start one minute after the clusters were archived.
-    let now = i64::try_from(SystemClock::new().now().wall_us / 1_000_000).expect("a time");
-    let clock_offset = expected["stopped_at"].as_i64().expect("a time") + 60 - now;
+    // A replication fails once it lags by more than the source's retention period.
+    let clock_offset = archive_clock_offset(&expected);
     // The source enforces access control, so the destination must decrypt its stored access key.
     let east = prepare_site(&dir.path().join("east"), EAST_PORT, "enforce", clock_offset);
     let west = prepare_site(&dir.path().join("west"), free_port(), "warn", clock_offset);

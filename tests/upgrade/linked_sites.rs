@@ -1,4 +1,4 @@
-//! Tests replication between a site of release 0.4 and a site of the current build.
+//! Tests replication between a site of an earlier release and a site of the current build.
 
 use serde_json::json;
 
@@ -19,8 +19,18 @@ fn assert_replicates(source: &HttpClient, destination: &HttpClient, key: &'stati
 }
 
 #[test]
-fn sites_of_different_releases_replicate_and_switch_over_in_both_directions() {
-    let Some(release) = Release::earlier("0.4") else { return };
+fn site_of_0_4_replicates_and_switches_over_in_both_directions() {
+    replicate_and_switch_over("0.4");
+}
+
+#[test]
+fn site_of_0_5_replicates_and_switches_over_in_both_directions() {
+    replicate_and_switch_over("0.5");
+}
+
+fn replicate_and_switch_over(old_version: &str) {
+    let Some(release) = Release::earlier(old_version) else { return };
+    let records_successor = old_version != "0.4";
     let (east, west) = (prepare_site(1, 4, TABLES), start_site(1, 2, ""));
     release.install_on(&east.nodes[0]);
     east.start_all();
@@ -32,14 +42,20 @@ fn sites_of_different_releases_replicate_and_switch_over_in_both_directions() {
     wait_caught_up(new, "dr");
     assert_replicates(old, new, "from the old site");
 
-    // The old release does not record whether a promotion has made its table read-only.
-    let set_read_only = |value| {
-        east.nodes[0].cli(&["table", "set", "accounts", "--read-only", value]).assert_exit_code(0)
-    };
-    set_read_only("true");
-    promote(new).assert_error(409, "replication_conflict");
-    set_read_only("false");
-    assert_eq!(promote(new).assert_status(200).json_body()["lossless"], json!(false));
+    if records_successor {
+        promote(new).assert_status(200);
+    } else {
+        // Release 0.4 does not record whether a promotion has made its table read-only.
+        let set_read_only = |value| {
+            east.nodes[0]
+                .cli(&["table", "set", "accounts", "--read-only", value])
+                .assert_exit_code(0)
+        };
+        set_read_only("true");
+        promote(new).assert_error(409, "replication_conflict");
+        set_read_only("false");
+        assert_eq!(promote(new).assert_status(200).json_body()["lossless"], json!(false));
+    }
 
     old.delete("/v1/tables/accounts?confirm=accounts").assert_status(204);
     add(old, "dr", &to_new, &["accounts", "notes"]).assert_status(201);
@@ -56,5 +72,6 @@ fn sites_of_different_releases_replicate_and_switch_over_in_both_directions() {
     promote(old).assert_status(200);
     new.put(&item_url("accounts", "a"), "").assert_error(409, "read_only");
     let description = new.get("/v1/tables/accounts/replication?format=1").json_body();
-    assert_eq!(description["successor"], "unknown");
+    let successor = description["successor"].as_str().expect("a successor");
+    assert_eq!(successor != "unknown", records_successor, "{successor}");
 }

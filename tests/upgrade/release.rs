@@ -11,8 +11,13 @@ use std::sync::OnceLock;
 use crate::common::{Cluster, ClusterConfig, KINFOLD_BIN, Node, remove_on_exit, report_skipped};
 
 /// The version and commit of each earlier release.
-const EARLIER_RELEASES: [(&str, &str); 4] =
-    [("0.1", "0eaefda"), ("0.2", "f472325"), ("0.3", "56fcb7c"), ("0.4", "0248b3f")];
+const EARLIER_RELEASES: [(&str, &str); 5] = [
+    ("0.1", "0eaefda"),
+    ("0.2", "f472325"),
+    ("0.3", "56fcb7c"),
+    ("0.4", "0248b3f"),
+    ("0.5", "7af75d4"),
+];
 
 /// The shell's exit code for an unknown command.
 const COMMAND_NOT_FOUND: i32 = 127;

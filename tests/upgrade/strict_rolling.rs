@@ -1,4 +1,4 @@
-//! Tests strict tables during a rolling upgrade from 0.3 or 0.4 and a downgrade.
+//! Tests strict tables during a rolling upgrade from 0.3 or later and a downgrade.
 //!
 //! In every mixed-version state, a client runs conditional writes, transactions, index queries and
 //! DynamoDB updates through all nodes. A wiped node also receives Raft snapshots from the other
@@ -149,13 +149,18 @@ fn assert_replication_rejected(cluster: &Cluster, index: usize) {
     http.get("/v1/tables/accounts/replication?format=1").assert_error(409, "nodes_too_old");
 }
 
-/// Checks that an upgraded node accepts a JSON Schema while a peer runs 0.4, and that nodes of both
-/// releases enforce it.
+/// Tries to create a table with a JSON Schema that requires release 0.5.
+fn create_table_with_lookahead(cluster: &Cluster, index: usize) -> Reply {
+    let settings = json!({"json_schema": {"pattern": "^(?!admin)"}});
+    let path = format!("/v1/tables/lookahead{index}?timeout_ms=60000");
+    cluster.client(index).put(&path, settings.to_string())
+}
+
+/// Checks that an upgraded node accepts a JSON Schema while a peer runs the old release, and that
+/// nodes of both releases enforce it.
 fn assert_json_schema_enforced(cluster: &Cluster, index: usize) {
     let table = format!("checked{index}");
     let path = format!("/v1/tables/{table}");
-    let lookahead = json!({"json_schema": {"pattern": "^(?!admin)"}});
-    cluster.client(index).put(&path, lookahead.to_string()).assert_error(409, "nodes_too_old");
     let settings = json!({"consistency": "strict", "json_schema": {"type": "number"}});
     cluster
         .client(index)
@@ -239,5 +244,16 @@ fn strict_tables_survive_rolling_upgrade_from_0_3_and_downgrade() {
 
 #[test]
 fn strict_tables_survive_rolling_upgrade_from_0_4_and_downgrade() {
-    upgrade_and_downgrade("0.4", assert_json_schema_enforced);
+    upgrade_and_downgrade("0.4", |cluster, index| {
+        create_table_with_lookahead(cluster, index).assert_error(409, "nodes_too_old");
+        assert_json_schema_enforced(cluster, index);
+    });
+}
+
+#[test]
+fn strict_tables_survive_rolling_upgrade_from_0_5_and_downgrade() {
+    upgrade_and_downgrade("0.5", |cluster, index| {
+        create_table_with_lookahead(cluster, index).assert_status(201);
+        assert_json_schema_enforced(cluster, index);
+    });
 }
