@@ -272,7 +272,7 @@ fn public_item_name(line: &str) -> Option<&str> {
 
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
 const FOR_TESTS_OF_OTHER_CRATES: &[&str] =
-    &["is_module_loaded", "revoke_in_legacy_format", "set_partitioned", "wait_for_job"];
+    &["revoke_in_legacy_format", "set_partitioned", "wait_for_job"];
 
 /// An item that only tests use must be marked `#[cfg(test)]` or removed.
 #[test]

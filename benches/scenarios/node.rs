@@ -5,7 +5,6 @@
 //! An operation's cost is the total over all three nodes. The client-facing HTTP layer, the kernel
 //! and modules are excluded.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,8 +110,7 @@ impl ItemCluster for Cluster {
                 && view.read_layout_version == view.layout_version
         });
         let definition = TableDefinition::default();
-        let tables = BTreeMap::from([(TABLE.to_owned(), definition)]);
-        let table_creation = cluster.nodes[0].apply_config_tables(tables);
+        let table_creation = cluster.nodes[0].import_table(TABLE, &definition);
         cluster.runtime.block_on(table_creation).expect("a table");
         cluster.advance_until(&clock, |node| node.tables().contains_key(TABLE));
         for _ in 0..STEPS_UNTIL_IDLE {

@@ -264,6 +264,7 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     {
         output.line(&cell(line))?;
     }
+    print_config_drift(output, array_field(response, "config_drift"))?;
     for line in security_summary(array_field(response, "members")) {
         output.line(&line)?;
     }
@@ -278,6 +279,28 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
         &["job", "subject", "node", "state", "progress", "remaining", "stalled", "last error"],
         rows,
     )
+}
+
+/// Prints each difference between a config file and the cluster once, with the nodes that have it.
+fn print_config_drift(output: &Output, reports: &[Value]) -> Result<(), CliError> {
+    let mut nodes_by_difference: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for report in reports {
+        let listed = array_field(report, "differences");
+        let differences = listed.iter().map(|difference| {
+            let [key, file, cluster] =
+                ["key", "file", "cluster"].map(|field| cell(&difference[field]));
+            format!("{key} is {file} in the file, but {cluster} in the cluster")
+        });
+        let omitted = report["count"].as_u64().unwrap_or(0).saturating_sub(listed.len() as u64);
+        let omitted = (omitted > 0)
+            .then(|| format!("there are {omitted} more; `kinfold config diff FILE` lists all"));
+        for difference in differences.chain(omitted) {
+            nodes_by_difference.entry(difference).or_default().push(cell(&report["node"]));
+        }
+    }
+    nodes_by_difference.iter().try_for_each(|(difference, nodes)| {
+        output.line(&format!("config drift on {}: {difference}", nodes.join(", ")))
+    })
 }
 
 fn job_row(job: &Value) -> Vec<String> {

@@ -1,4 +1,7 @@
-//! `kinfold config`: validates a node's config and shows its effective settings.
+//! `kinfold config`: validates a node's config, shows its effective settings, and compares it with
+//! a cluster.
+
+mod deploy;
 
 use std::path::PathBuf;
 
@@ -19,7 +22,7 @@ is valid, and 2 otherwise.";
 
 const SHOW_HELP: &str = "\
 Accepts the same flags and variables as `kinfold serve`. Tables can also be changed at run
-time; `kinfold table show` prints their current definitions.";
+time; `kinfold config diff` compares them with the file.";
 
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
@@ -29,6 +32,12 @@ pub enum ConfigCommand {
     /// Show a node's effective settings and the source of each
     #[command(after_help = SHOW_HELP)]
     Show(NodeConfigArgs),
+    /// Compare a config file's tables and modules with a running cluster
+    #[command(after_help = deploy::DIFF_HELP)]
+    Diff(deploy::DiffArgs),
+    /// Deploy a config file's tables and modules to a running cluster
+    #[command(after_help = deploy::APPLY_HELP)]
+    Apply(deploy::ApplyArgs),
 }
 
 #[derive(Args, Debug)]
@@ -38,13 +47,15 @@ pub struct CheckArgs {
     node: NodeArgs,
 }
 
-pub fn run(global_args: &GlobalArgs, command: ConfigCommand) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, command: ConfigCommand) -> Result<(), CliError> {
     let output = global_args.output();
     match command {
         ConfigCommand::Check(args) => {
             check(&output, &NodeConfigArgs::new(args.file, args.node).load()?)
         }
         ConfigCommand::Show(config_args) => print_settings(&output, &config_args.load()?),
+        ConfigCommand::Diff(args) => deploy::diff(global_args, &args).await,
+        ConfigCommand::Apply(args) => deploy::apply(global_args, &args).await,
     }
 }
 

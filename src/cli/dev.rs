@@ -265,7 +265,9 @@ fn node_config(
     // not exist.
     let replicas_setting = format!("]\nn = {}\n", seeds.len());
     let tables = EXAMPLE_TABLES.replace("]\n", &replicas_setting) + EXAMPLE_STRICT_TABLES;
-    Ok(Config::parse(if is_empty { "" } else { &tables }, "dev", settings)?)
+    let mut config = Config::parse(if is_empty { "" } else { &tables }, "dev", settings)?;
+    config.node.has_example_tables = true;
+    Ok(config)
 }
 
 /// A cluster whose nodes may not be ready yet.

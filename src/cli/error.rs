@@ -85,6 +85,9 @@ pub enum CliError {
          eventual table needs a running replication in each direction"
     )]
     ClustersDiffer { items: String },
+    /// A config file differs from the cluster. The differences have already been printed.
+    #[error("{file} differs from the cluster; update it, or run `kinfold config apply {file}`")]
+    ConfigDiffers { file: String },
     /// `replication verify` has printed problems other than items that differ.
     #[error("the replication has {problems}; see above")]
     ReplicationProblems { problems: String },
@@ -249,6 +252,7 @@ impl CliError {
             }
             CliError::DryRunDiffers { .. }
             | CliError::DryRunFailed { .. }
+            | CliError::ConfigDiffers { .. }
             | CliError::ReplicationProblems { .. }
             | CliError::ClustersDiffer { .. } => EXIT_DIFFERS,
             _ => 1,

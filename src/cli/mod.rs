@@ -79,7 +79,7 @@ Exit codes:
   0 success   1 failure   2 usage or config error   3 not found
   4 conflict: unresolved siblings   5 temporarily unavailable: retry
   6 unchecked: the law check could not test the module
-  7 a dry run or `replication verify` found a difference or a failure
+  7 a dry run, `config diff` or `replication verify` found a difference or a failure
   8 unknown path: the endpoint is not a node, is a proxy, or runs another release
   9 not modified: the item still matches `get --if-none-match`
   70 a node stopped after an internal error   74 a node stopped because an fsync failed";
@@ -252,7 +252,7 @@ enum Command {
     /// Manage access keys, the cluster secret and TLS certificates
     #[command(subcommand)]
     Access(access::AccessCommand),
-    /// Validate a node's config and show its effective settings
+    /// Validate a node's config, compare it with a cluster, or deploy it
     #[command(subcommand)]
     Config(Box<config::ConfigCommand>),
     /// Shrink a stopped node's database files, and convert those created before release 0.4
@@ -375,7 +375,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Access(command) => access::run(global_args, command).await,
         Command::Bench(args) => bench::run(global_args, *args).await,
         Command::Simulate(args) => simulate::run(global_args, &args),
-        Command::Config(command) => config::run(global_args, *command),
+        Command::Config(command) => config::run(global_args, *command).await,
         Command::Vacuum(args) => vacuum::run(global_args, &args),
         Command::Completions(args) => manual::completions(&args),
         Command::Man(args) => manual::man(&args),

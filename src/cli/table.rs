@@ -2,7 +2,7 @@
 
 mod hot;
 mod indexes;
-mod set;
+pub(super) mod set;
 
 use clap::Subcommand;
 use kinfold_client::path::segment;
@@ -81,7 +81,8 @@ pub async fn run(global_args: &GlobalArgs, command: TableCommand) -> Result<(), 
     }
 }
 
-fn table_path(name: &str) -> String {
+/// Returns the URL path of a table's definition.
+pub(super) fn table_path(name: &str) -> String {
     format!("/v1/tables/{}", segment(name.as_bytes()))
 }
 

@@ -71,7 +71,7 @@ pub struct Config {
     pub tls: TlsConfig,
     /// The files of the modules to upload, by module name, resolved against the config's directory.
     pub reconcilers: BTreeMap<Arc<str>, PathBuf>,
-    /// Table definitions to propose to the cluster, by table name.
+    /// The table definitions, by table name.
     pub tables: BTreeMap<Arc<str>, TableDefinition>,
     /// For each table, the names of the settings that the config file sets explicitly. All other
     /// table settings are defaults.
@@ -119,6 +119,8 @@ pub struct NodeConfig {
     pub has_built_ins: bool,
     /// Whether the node is `kinfold dynamodb`, the single-node replacement for DynamoDB Local.
     pub is_emulator: bool,
+    /// Whether the tables are the examples of `kinfold dev`, which has no file that could drift.
+    pub has_example_tables: bool,
 }
 
 impl NodeConfig {
@@ -554,6 +556,7 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
         warn_on_bootstrap: false,
         has_built_ins: true,
         is_emulator: false,
+        has_example_tables: false,
     })
 }
 

@@ -32,7 +32,6 @@ use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_jobs::{Runner, maintenance};
 use kinfold_net::Listener;
-use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, gauge};
 use kinfold_replication::Replicator;
 use kinfold_store::Store;
@@ -45,6 +44,7 @@ use self::connections::{ConnectionRouter, ServerRuntime};
 pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
 pub use self::module_files::check_module_files;
 use self::peer_gate::PeerGate;
+pub use self::reload::config_file;
 use self::secrets::NodeSecrets;
 use self::start::NodeComponents;
 use crate::config::Config;
@@ -150,7 +150,8 @@ async fn serve(
             build_api(&config, &components, &peer_gate, secrets, &startup_state, &clock);
         let stop_tx = router.route_to(api);
         let is_stopping =
-            run_admitted_node(node, &mut admission, &startup_state, &mut shutdown, &reloads).await;
+            run_admitted_node(&components, &mut admission, &startup_state, &mut shutdown, &reloads)
+                .await;
         // The rooms need a running node to store their last edits.
         yjs.shut_down().await;
         if is_stopping {
@@ -204,14 +205,18 @@ fn build_api(
 /// Waits until a running node must stop. Returns true after a shutdown request and the stop delay,
 /// and false if the node must repeat the admission check.
 async fn run_admitted_node(
-    node: &Arc<Node>,
+    NodeComponents { node, config_applier, .. }: &NodeComponents,
     admission: &mut AdmissionController,
     startup_state: &StartupState,
     shutdown: &mut (impl Future<Output = ()> + Send + Unpin),
     reloads: &watch::Receiver<Config>,
 ) -> bool {
     let notify_task = tokio::spawn(supervisor::notify_when_ready(Arc::downgrade(node)));
-    let reload_task = tokio::spawn(reload::apply_reloads(reloads.clone(), Arc::downgrade(node)));
+    let reload_task = tokio::spawn(reload::apply_reloads(
+        reloads.clone(),
+        Arc::downgrade(node),
+        config_applier.clone(),
+    ));
     let is_shutdown_requested = tokio::select! {
         () = shutdown => true,
         () = admission.monitor_admission(node, startup_state) => false,

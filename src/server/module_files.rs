@@ -6,8 +6,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use bytes::Bytes;
 use kinfold_base::clock::SeededRng;
-use kinfold_cluster::catalog::{Catalog, CatalogChange};
-use kinfold_node::ConfigModule;
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
+use kinfold_node::config_file::ConfigModule;
 use kinfold_reconcile::cancellation::{LAW_CHECK_TIMEOUT, run_cancellable};
 use kinfold_reconcile::registry::{Registry, UploadCheck};
 use kinfold_reconcile::wasm::{MAX_MODULE_BYTES, Sandbox};
@@ -19,7 +19,12 @@ pub(super) fn read_modules(config: &Config) -> anyhow::Result<Vec<ConfigModule>>
     let mut modules = Vec::new();
     for (name, path) in &config.reconcilers {
         let bytes = read_module(path).with_context(|| error_context(name, path))?;
-        modules.push(ConfigModule { name: name.clone(), path: path.clone(), bytes });
+        modules.push(ConfigModule {
+            name: name.clone(),
+            path: path.clone(),
+            digest: Digest::of(&bytes),
+            bytes,
+        });
     }
     Ok(modules)
 }
@@ -55,7 +60,7 @@ pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
     let sandbox = Arc::new(Sandbox::new(config.sandbox.limits(), None)?);
     let registry = Registry::open(dir.path().to_owned(), sandbox)?;
     let (mut catalog, seed) = (Catalog::default(), SeededRng::from_system().next_u64());
-    for ConfigModule { name, path, bytes } in read_modules(config)? {
+    for ConfigModule { name, path, bytes, .. } in read_modules(config)? {
         let upload = run_cancellable(
             LAW_CHECK_TIMEOUT,
             || true,
@@ -69,7 +74,8 @@ pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
         let is_pinned = definition.reconciler_digest.take().is_some();
         definition.reconciler.take_if(|name| is_pinned || !config.reconcilers.contains_key(name));
         definition.validator.take_if(|name| !config.reconcilers.contains_key(name));
-        let change = CatalogChange::SetTable { name: name.clone(), definition, base: None };
+        let change =
+            CatalogChange::SetTable { name: name.clone(), definition, base: None, file_edit: None };
         catalog.validate_change(&change).with_context(|| format!("tables.{name}"))?;
     }
     Ok(())

@@ -260,3 +260,19 @@ fn merge_request(node: &Node, table: &Table, old_key: &ItemKey, set: SiblingSet)
         expires_at_us: None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_of_release_0_5_is_pinned() {
+        let pinned = r#"{"next_partition":3,"unfinished":{"1":null,"2":[0,0,0,0,0,0,0,7,107,0,1]},"has_skipped_rows":true}"#;
+        let unfinished =
+            BTreeMap::from([(1, None), (2, Some(ItemKey::new(TableId(7), b"k", None)))]);
+        let checkpoint = Checkpoint { next_partition: 3, unfinished, has_skipped_rows: true };
+        assert_eq!(serde_json::to_string(&checkpoint).expect("JSON"), pinned);
+        let decoded: Checkpoint = serde_json::from_str(pinned).expect("a checkpoint");
+        assert_eq!((CHECKPOINT_RECORD, decoded.unfinished), ("import", checkpoint.unfinished));
+    }
+}

@@ -3,10 +3,14 @@
 //! Guarantees: table definitions and repair settings take effect immediately, and `stop_delay` at
 //! shutdown. The secrets and the certificate are re-read periodically, even without a reload.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
-use kinfold_node::{ConfigTables, Node};
+use anyhow::Context as _;
+use kinfold_cluster::config_file::TableSection;
+use kinfold_node::Node;
+use kinfold_node::config_file::{ConfigApplier, ConfigFile, OnWritable};
 use kinfold_protocol::machine::RepairSettings;
+use kinfold_replication::successor;
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -21,31 +25,49 @@ pub fn repair_settings(config: &Config) -> RepairSettings {
     }
 }
 
-/// Extracts the table definitions from the config, and reads its module files.
-pub fn config_tables(config: &Config) -> anyhow::Result<ConfigTables> {
-    let (tables, explicit_settings) = (config.tables.iter(), config.explicit_table_settings.iter());
-    Ok(ConfigTables {
+/// Extracts the tables from the config, and reads its module files.
+///
+/// # Errors
+///
+/// Fails if a module file is unreadable, too large or not WebAssembly.
+pub fn config_file(config: &Config) -> anyhow::Result<ConfigFile> {
+    let tables = config.tables.iter().map(|(name, definition)| {
+        let explicit = config.explicit_table_settings.get(name).cloned().unwrap_or_default();
+        (name.clone(), TableSection::new(definition.clone(), &explicit))
+    });
+    Ok(ConfigFile {
+        path: config.file.clone(),
+        tables: tables.collect(),
         modules: super::module_files::read_modules(config)?,
-        file: config.file.clone(),
-        tables: tables.map(|(name, table)| (name.to_string(), table.clone())).collect(),
-        explicit_settings: explicit_settings
-            .map(|(name, settings)| (name.to_string(), settings.clone()))
-            .collect(),
+        is_example: config.node.has_example_tables,
     })
 }
 
+/// Starts the task that applies the config's tables and modules.
+pub async fn start_applier(node: &Arc<Node>, config: &Config) -> anyhow::Result<ConfigApplier> {
+    let on_writable: OnWritable = |node, table| {
+        Box::pin(async move {
+            if let Err(error) = successor::clear(&node, &table).await {
+                tracing::warn!(%error, "standbys may not follow the table yet; run `kinfold table set {table} --read-only false`");
+            }
+        })
+    };
+    let applier = ConfigApplier::start(node, config_file(config)?, on_writable).await;
+    applier.context("the config file's tables")
+}
+
 /// Applies each reloaded config until the node or the sender is dropped.
-pub async fn apply_reloads(mut reloads: watch::Receiver<Config>, node: Weak<Node>) {
+pub async fn apply_reloads(
+    mut reloads: watch::Receiver<Config>,
+    node: Weak<Node>,
+    applier: Arc<ConfigApplier>,
+) {
     reloads.mark_unchanged();
     while reloads.changed().await.is_ok() {
         let config = reloads.borrow_and_update().clone();
         let Some(node) = node.upgrade() else { return };
         node.set_repair_settings(repair_settings(&config));
-        let apply = async {
-            let tables = config_tables(&config)?;
-            anyhow::Ok(node.apply_config_tables(tables).await?)
-        };
-        if let Err(error) = apply.await {
+        if let Err(error) = config_file(&config).and_then(|file| Ok(applier.reload(&node, file)?)) {
             let error = format!("{error:#}");
             tracing::error!(file = config.file, %error, "failed to apply the tables of the config file");
         }

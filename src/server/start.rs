@@ -16,6 +16,7 @@ use kinfold_base::clock::{Clock, SeededRng};
 use kinfold_base::logging;
 use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo};
 use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
+use kinfold_node::config_file::ConfigApplier;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
@@ -147,6 +148,7 @@ pub(super) struct NodeComponents {
     pub transport: Arc<HttpTransport>,
     pub workers: Arc<WorkerPool>,
     pub metrics: Arc<Metrics>,
+    pub config_applier: Arc<ConfigApplier>,
 }
 
 /// Interval between checks of whether the node has finished rebuilding lost data from its peers.
@@ -381,9 +383,7 @@ pub(super) async fn start(
     let transport =
         start_with_transport(config, admission, startup_state, &node, &address, initial_effects);
     node.propose_built_ins(built_in_modules).await?;
-    node.apply_config_tables(reload::config_tables(config)?)
-        .await
-        .context("the config file's tables")?;
+    let config_applier = Arc::new(reload::start_applier(&node, config).await?);
     if store.needs_rebuild() {
         tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));
     }
@@ -393,7 +393,7 @@ pub(super) async fn start(
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
     node.set_importing(!stores_to_import.is_empty());
     tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));
-    Ok(NodeComponents { node, store, transport, workers, metrics })
+    Ok(NodeComponents { node, store, transport, workers, metrics, config_applier })
 }
 
 /// Creates the peer transport and starts the node, executing the effects that the state machine

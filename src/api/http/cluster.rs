@@ -9,9 +9,11 @@ mod warnings;
 
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use kinfold_cluster::access::Action;
+use kinfold_cluster::config_file::Difference;
 use kinfold_cluster::membership::RemoveError;
 use kinfold_node::{AdminError, MemberView, Node, TransferView};
 use kinfold_protocol::message::Rejection;
@@ -23,6 +25,10 @@ use crate::lookup_errors::no_such_table;
 use crate::problem::Problem;
 use crate::query::Query;
 use crate::{Api, ApiRequest, ApiResult, path};
+
+/// Time for a peer to report its config drift. A hung peer delays the status by this much, until it
+/// is considered down.
+const CONFIG_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Endpoint {
     /// Returns the cluster status as seen by this node.
@@ -68,6 +74,29 @@ impl Endpoint {
             "Present if repairs keep failing, `n` is changing, `w` cannot be met or a replication",
             "has failed."
           ]
+        },
+        "config_drift": {
+          "type": "array",
+          "description": "Present if a reachable member's config file differs from the cluster.",
+          "items": {
+            "type": "object",
+            "properties": {
+              "node": {"type": "string"},
+              "count": {"type": "integer", "description": "How many differences there are."},
+              "differences": {
+                "type": "array", "description": "The first 100, with both values as text.",
+                "items": {
+                  "type": "object",
+                  "properties": {
+                    "key": {"type": "string"}, "file": {"type": "string"},
+                    "cluster": {"type": "string"}
+                  },
+                  "required": ["key", "file", "cluster"]
+                }
+              }
+            },
+            "required": ["node", "count", "differences"]
+          }
         },
         "importing": {
           "type": "boolean",
@@ -163,7 +192,7 @@ impl Endpoint {
 async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     let node = &api.node;
     Query::parse(request.parts.uri.query(), &[])?;
-    let strict = node.strict_status().await;
+    let (strict, config_drift) = tokio::join!(node.strict_status(), config_drift(node));
     let view = node.cluster_view();
     let members: Vec<Value> = view.members.iter().map(member_to_json).collect();
     let transfers: Vec<Value> = view.transfers.iter().map(transfer_to_json).collect();
@@ -183,6 +212,9 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
     }
+    if !config_drift.is_empty() {
+        document["config_drift"] = json!(config_drift);
+    }
     let missing_seeds = node.missing_seeds();
     if !missing_seeds.is_empty() {
         document["provisional"] = json!({"missing_seeds": missing_seeds});
@@ -194,6 +226,17 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
         document["strict"] = strict::status_to_json(&strict);
     }
     Ok(crate::json_response(StatusCode::OK, &document))
+}
+
+/// Lists the reachable members whose config file differs from the cluster.
+async fn config_drift(node: &Node) -> Vec<Value> {
+    let (reports, _) = node.config_reports(CONFIG_REPORT_TIMEOUT).await;
+    let drifting = reports.iter().filter(|(_, report)| report.difference_count > 0);
+    let entries = drifting.map(|(node, report)| {
+        let differences: Vec<Value> = report.differences.iter().map(Difference::to_json).collect();
+        json!({"node": node, "count": report.difference_count, "differences": differences})
+    });
+    entries.collect()
 }
 
 fn transfer_to_json(transfer: &TransferView) -> Value {

@@ -24,7 +24,7 @@ pub(super) fn require_catalog(node: &Node) -> Result<(), Problem> {
     node.check_joined().map_err(|reason| Rejection::NotReady(reason.to_string()).into())
 }
 
-/// Returns `not_ready` if the config file defines the table `name`, but it is waiting for a module.
+/// Returns `not_ready` if the config file defines the table `name`, but it is not created yet.
 pub(super) fn blocked_table(node: &Node, name: &str) -> Option<Problem> {
     node.blocked_table_reason(name).map(|reason| Rejection::NotReady(reason).into())
 }

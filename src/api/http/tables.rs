@@ -19,11 +19,11 @@ use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::settings::{
     DELETION_PROTECTION_FORMAT_VERSION, DELETION_PROTECTION_SETTING,
 };
-use kinfold_cluster::catalog::table_spec::{self, TableSpecError};
+use kinfold_cluster::catalog::table_spec;
 use kinfold_cluster::catalog::{
     CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
 };
-use kinfold_node::{AdminError, Node, cluster_events};
+use kinfold_node::{AdminError, Node, cluster_events, table_checks};
 use kinfold_replication::successor;
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
@@ -294,14 +294,8 @@ async fn create_or_update(
 
     preserve_standby(existing_table.as_deref(), &mut body)?;
     let (definition, omission_warning) = new_definition(node, request, current, body)?;
-    validate_definition(node, &name, existing_table.as_deref(), &definition)?;
-    let mut warnings = definition_warnings(node, &definition);
-    warnings.extend(definition.json_schema.iter().flat_map(|schema| schema.warnings()).cloned());
-    warnings.extend(omission_warning);
-    let is_confirmed = query.get("confirm") == Some(name.as_str());
-    if let Some(table) = &existing_table {
-        let warning = check_impact_on_items(node, table, &definition, is_confirmed).await?;
-        warnings.extend(warning);
+    if definition.schema.is_none() && !table_spec::is_valid_name(&name) {
+        return Err(invalid_name());
     }
 
     // This node may learn of the table, or of newer settings, before it applies the change. The base
@@ -316,12 +310,13 @@ async fn create_or_update(
         name: name.as_str().into(),
         definition: definition.clone(),
         base: base.map(Box::new),
+        file_edit: None,
     };
-    if !is_confirmed {
-        let dry_run_result = node.preflight_catalog_change(&change, &name).await;
-        dry_run_result
-            .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
-    }
+    let is_confirmed = query.get("confirm") == Some(name.as_str());
+    let mut warnings = table_checks::check_change(node, &change, is_confirmed)
+        .await
+        .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
+    warnings.extend(omission_warning);
     let promotion =
         match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
             Some(Some(change)) => Some(successor::prepare(node, &name, &change).await?),
@@ -489,163 +484,6 @@ pub fn log_change(
         }
         Err(error) => tracing::warn!(by, %error, "catalog change failed: {description}"),
     }
-}
-
-/// Checks how a table definition change affects stored items. Rejects an unconfirmed change that
-/// would make the items unreadable, and returns a warning if the replication factor changes.
-async fn check_impact_on_items(
-    node: &Node,
-    table: &Table,
-    definition: &TableDefinition,
-    is_confirmed: bool,
-) -> Result<Option<String>, Problem> {
-    let name = &table.name;
-    let old_definition = &table.definition;
-    let reconciler = |definition: &TableDefinition| {
-        let name = definition.reconciler.as_deref();
-        name.unwrap_or(table_spec::NO_RECONCILER).to_owned()
-    };
-    let becomes_unreadable =
-        cluster_events::makes_items_unreadable(&node.catalog(), old_definition, definition);
-    if !becomes_unreadable && old_definition.n == definition.n {
-        return Ok(None);
-    }
-    if !node.may_hold_items(table.id).await {
-        return Ok(None);
-    }
-    if becomes_unreadable && !is_confirmed {
-        let (from, to) = (reconciler(old_definition), reconciler(definition));
-        let detail = format!(
-            "the items of {name} are stored in the format of {from}, and could not be read with \
-             {to}; nothing was changed. To change other settings only, PATCH them; to proceed \
-             anyway, add ?confirm={name}"
-        );
-        return Err(Problem::new(ErrorCode::NeedsConfirm, detail));
-    }
-    Ok((old_definition.n != definition.n).then(|| {
-        format!(
-            "n goes from {} to {} while the table holds items: keep all nodes up until \
-             `kinfold cluster status` shows 0 under-replicated partitions. If a node runs a release \
-             before 0.5, reads may miss items until then",
-            old_definition.n, definition.n
-        )
-    }))
-}
-
-/// Validates a definition against the existing table and the catalog's reconcilers.
-fn validate_definition(
-    node: &Node,
-    name: &str,
-    existing_table: Option<&Table>,
-    definition: &TableDefinition,
-) -> Result<(), Problem> {
-    if definition.schema.is_none() && !table_spec::is_valid_name(name) {
-        return Err(invalid_name());
-    }
-    if existing_table.is_some_and(|existing_table| {
-        let existing = existing_table.definition.clone();
-        existing.with_deletion_protection(definition.is_deletion_protected()).schema
-            != definition.schema
-    }) {
-        return Err(invalid_table(
-            "schema: only the DynamoDB API changes it, by UpdateTable; use PATCH to change other \
-             settings",
-        ));
-    }
-    if existing_table
-        .is_some_and(|existing_table| existing_table.definition.sort_keys != definition.sort_keys)
-    {
-        return Err(invalid_table(
-            "sort_keys is fixed when a table is created, because existing item keys depend on \
-             it; use PATCH to change other settings",
-        ));
-    }
-    if let Some(existing_table) = existing_table
-        && existing_table.definition.consistency != definition.consistency
-    {
-        return Err(invalid_table(TableSpecError::immutable_consistency(
-            &existing_table.definition,
-        )));
-    }
-    if existing_table
-        .is_some_and(|existing_table| definition.moved_to.as_ref() == Some(&existing_table.name))
-    {
-        return Err(invalid_table("moved_to: a table cannot replace itself"));
-    }
-    let catalog = node.catalog();
-    let Some(reconciler) = &definition.reconciler else {
-        return Ok(());
-    };
-    let reconciler_definition = catalog.reconciler(reconciler).ok_or_else(|| {
-        invalid_table(format_args!(
-            "reconciler is {reconciler:?}, which has not been uploaded; GET /v1/reconcilers \
-             lists them"
-        ))
-    })?;
-    let digest = definition.reconciler_digest.unwrap_or(reconciler_definition.current);
-    match reconciler_definition.module(digest) {
-        None if definition.reconciler_digest.is_some() => Err(invalid_table(format_args!(
-            "reconciler_digest is {digest}, which {reconciler:?} never had"
-        ))),
-        Some(module) => match module.incompatibility_with_advice(reconciler, definition) {
-            None => Ok(()),
-            Some((reason, advice)) => {
-                Err(invalid_table(format_args!("reconciler: {reason}; {advice}")))
-            }
-        },
-        None => Ok(()),
-    }
-}
-
-/// Returns warnings about settings that are valid but probably unintended.
-fn definition_warnings(node: &Node, definition: &TableDefinition) -> Vec<String> {
-    if definition.is_strict() {
-        return strict_table_warnings(node);
-    }
-    let view = node.cluster_view();
-    let members = view.members.iter();
-    let members = members.filter(|member| member.status != "removed").count();
-    let n = definition.n;
-    let mut warnings = Vec::new();
-    if n as usize > members {
-        warnings.push(format!(
-            "n is {n}, but the cluster has {members} members: items have fewer replicas until \
-             more join"
-        ));
-    }
-    if definition.reads_need_all_replicas() && members > 1 {
-        warnings.push(format!(
-            "reads need all {n} replicas of an item: while a node restarts, reads of its items \
-             fail with 503; with n = 3, or r = 1 and w = {n}, they succeed"
-        ));
-    }
-    for (operation, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)] {
-        let quorum_size = size.resolve(n).unwrap_or(n);
-        if quorum_size as usize > members {
-            warnings.push(format!(
-                "{key} needs {quorum_size} nodes and there is {members}: {operation} are rejected \
-                 until more join; a table for a single node has n = 1"
-            ));
-        }
-    }
-    warnings
-}
-
-/// Returns a warning if the cluster has too few nodes to replicate strict tables fully.
-fn strict_table_warnings(node: &Node) -> Vec<String> {
-    let (replica_count, target_count) = node.strict_replica_counts();
-    let warning = match replica_count {
-        _ if replica_count >= target_count => return Vec::new(),
-        2 => {
-            "the cluster has two nodes, and strict tables need both of them: while one is down, \
-             none can be used, until a third one joins"
-        }
-        _ => {
-            "the cluster has fewer nodes than replicas, so items are under-replicated until more \
-             nodes join"
-        }
-    };
-    vec![warning.to_owned()]
 }
 
 async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {

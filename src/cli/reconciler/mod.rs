@@ -21,7 +21,7 @@ mod list;
 mod logs;
 mod new;
 mod pull;
-mod push;
+pub(super) mod push;
 mod replay;
 mod rollback;
 mod show;
@@ -97,7 +97,8 @@ pub async fn run(global_args: &GlobalArgs, command: ReconcilerCommand) -> Result
 }
 
 /// Returns the HTTP path of a reconciler.
-fn reconciler_path(name: &str) -> String {
+/// Returns the URL path of a module.
+pub(super) fn reconciler_path(name: &str) -> String {
     format!("/v1/reconcilers/{}", segment(name.as_bytes()))
 }
 

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use clap::Args;
 use kinfold_client::{Reply, Request};
 use serde_json::Value;
@@ -26,7 +27,7 @@ Examples:
 
 /// Timeout for an upload, in milliseconds. The node runs the law check before responding, which can
 /// take many seconds on a busy machine.
-const UPLOAD_TIMEOUT_MS: u64 = 180_000;
+pub const UPLOAD_TIMEOUT_MS: u64 = 180_000;
 /// Time that the other nodes get to compile the module, in milliseconds. This is the maximum that a
 /// node accepts.
 const PROPAGATION_TIMEOUT_MS: &str = "60000";
@@ -57,9 +58,7 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         None => name_from_file(&args.file)?,
     };
     let bytes = item::read_input(Some(&args.file))?;
-    let mut request =
-        Request::put(reconciler_path(&name), bytes).content_type("application/wasm")?;
-    request = request.query("timeout_ms", PROPAGATION_TIMEOUT_MS);
+    let mut request = upload_request(&name, bytes.into())?;
     if args.accept_unlawful {
         request = request.query("accept", "unlawful");
     }
@@ -67,10 +66,7 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         request = request.query("current", "false");
     }
     let reply = client.send(args.confirmation.apply(request, &name)?).await?;
-    if reply.problem().code == "law_violated" {
-        return Err(report_law_violation(&output, &reply, &name, &args.file)?);
-    }
-    let response: Value = expect_change_applied(&output, reply)?.json()?;
+    let response = expect_uploaded(&output, reply, &name, &args.file)?;
     if output.json {
         return output.json(&response);
     }
@@ -85,6 +81,25 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         cell(&response["size_bytes"]),
         format_law_check(&response["laws"]),
     ))
+}
+
+/// Builds the request that makes `bytes` the current version of the module `name`.
+pub fn upload_request(name: &str, bytes: Bytes) -> Result<Request, CliError> {
+    let request = Request::put(reconciler_path(name), bytes).content_type("application/wasm")?;
+    Ok(request.query("timeout_ms", PROPAGATION_TIMEOUT_MS))
+}
+
+/// Returns the description of an uploaded module. Prints the findings if it was rejected.
+pub fn expect_uploaded(
+    output: &Output,
+    reply: Reply,
+    name: &str,
+    file: &Path,
+) -> Result<Value, CliError> {
+    if reply.problem().code == "law_violated" {
+        return Err(report_law_violation(output, &reply, name, file)?);
+    }
+    Ok(expect_change_applied(output, reply)?.json()?)
 }
 
 /// Derives a module name from its file name: `target/my_merge.wasm` becomes `my-merge`.

@@ -200,15 +200,20 @@ pub async fn run(output: &Output, client: &Client, args: &SetArgs) -> Result<(),
     if output.json {
         return output.json(&after);
     }
-    for warning in output::array_field(&after, "warnings") {
+    print_warnings(&after);
+    Ok(())
+}
+
+/// Prints the warnings in the response to a table change.
+pub fn print_warnings(response: &Value) {
+    for warning in output::array_field(response, "warnings") {
         output::warn(&cell(warning));
     }
-    for node in output::array_field(&after, "unconfirmed").iter().map(cell) {
+    for node in output::array_field(response, "unconfirmed").iter().map(cell) {
         output::warn(&format!(
             "node {node} has not confirmed the change and may still accept writes; repeat the command to check again"
         ));
     }
-    Ok(())
 }
 
 /// Returns the table's definition, or null if the table is missing or the access key may not read

@@ -38,6 +38,7 @@ pub mod consistency;
 mod digest;
 mod entry;
 mod entry_digests;
+pub(crate) mod file_edits;
 mod history;
 mod indexes;
 mod json_schema;
@@ -61,6 +62,7 @@ pub use consistency::Consistency;
 pub use digest::{Digest, DigestError};
 pub use entry::{CatalogEntry, Setting, Settings};
 pub use entry_digests::EntryDigest;
+pub use file_edits::FileEdit;
 pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHistory};
 pub use indexes::{
     CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
@@ -72,7 +74,7 @@ pub use modules::{
     LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
     STRICT_TYPES_FORMAT_VERSION,
 };
-pub use replica_counts::{MAX_REPLICATION_FACTOR, ReplicaCounts};
+pub use replica_counts::{HIDDEN_SETTINGS_FORMAT_VERSION, MAX_REPLICATION_FACTOR, ReplicaCounts};
 pub(crate) use replica_counts::{STAGED_CHANGE_FORMAT_VERSION, VersionedCounts};
 pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
 pub use settings_log::SettingsLog;
@@ -317,6 +319,16 @@ impl Catalog {
             || format_version_raised
     }
 
+    /// Removes the proposed tables and reconcilers whose names `cluster` has used. A joining node's
+    /// proposals would otherwise tie with the entries that are unchanged since bootstrap.
+    pub(crate) fn withdraw_proposals(&mut self, cluster: &Catalog) {
+        self.tables
+            .retain(|name, table| table.entry().version > 0 || !cluster.tables.contains_key(name));
+        self.reconcilers.retain(|name, register| {
+            register.version > 0 || !cluster.reconcilers.contains_key(name)
+        });
+    }
+
     /// Returns the minimum format version that a member must support. It rises when a feature
     /// unknown to older releases is first used, and never falls.
     pub fn min_format_version(&self) -> u32 {
@@ -334,11 +346,6 @@ impl Catalog {
     /// Returns a table's definition, or `None` if the table does not exist.
     pub fn table(&self, name: &str) -> Option<&TableDefinition> {
         self.tables.get(name)?.definition()
-    }
-
-    /// Returns whether an operator or a config file has set `setting` on `table`.
-    pub fn is_setting_defined(&self, table: &str, setting: &str) -> bool {
-        self.setting_version(table, setting).is_some()
     }
 
     /// Returns a number that rises whenever the setting changes, or `None` if it was never set.
@@ -412,6 +419,11 @@ impl Catalog {
         self.reconcilers.get(name)?.value.as_ref()
     }
 
+    /// Returns whether a reconciler of this name was deleted and not uploaded again.
+    pub fn is_reconciler_deleted(&self, name: &str) -> bool {
+        self.reconcilers.get(name).is_some_and(|register| register.value.is_none())
+    }
+
     /// Returns the existing tables in name order.
     pub fn tables(&self) -> impl Iterator<Item = (&Arc<str>, &TableDefinition)> {
         self.tables.iter().filter_map(|(name, entry)| Some((name, entry.definition()?)))
@@ -445,8 +457,8 @@ impl Catalog {
         }
     }
 
-    /// Creates a table declared in a config file, unless the catalog already has an entry for that
-    /// name. The new entry has version 0, so any explicit change to the table takes precedence.
+    /// Creates a table, unless the catalog already has an entry for that name. The new entry has
+    /// version 0, so any explicit change to the table takes precedence.
     pub fn propose_table(&mut self, name: &str, definition: TableDefinition) {
         if !self.tables.contains_key(name) {
             self.require_format_version_for(&definition);
@@ -592,10 +604,10 @@ impl Catalog {
                 name: name.clone(),
                 fallback_modules: fallbacks.unwrap_or_default().into(),
                 operation_fallbacks: operation_fallbacks.unwrap_or_default().into(),
-                reconciler_deleted: definition.reconciler.as_ref().is_some_and(|reconciler| {
-                    let register = self.reconcilers.get(reconciler);
-                    register.is_some_and(|register| register.value.is_none())
-                }),
+                reconciler_deleted: definition
+                    .reconciler
+                    .as_ref()
+                    .is_some_and(|name| self.is_reconciler_deleted(name)),
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
                 replicas,

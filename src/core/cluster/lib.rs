@@ -6,6 +6,7 @@
 //! - A [`layout`] assigns each partition to its primary replicas.
 //! - A [`preference`] list continues around the ring after the primaries, which yields the fallback
 //!   nodes for primaries that are down.
+//! - [`config_file`] decides what a node's config file changes in the catalog.
 //! - [`access`] defines access keys, permissions and rate limits.
 //!
 //! Guarantees: this crate performs no I/O, reads no clock and generates no random numbers. Metadata
@@ -13,6 +14,7 @@
 
 pub mod access;
 pub mod catalog;
+pub mod config_file;
 pub mod detector;
 pub mod format;
 pub mod layout;

@@ -1,12 +1,14 @@
-//! Routes the peer requests for diagnostics that each node keeps in memory: module logs, hot keys
-//! and the status of jobs.
+//! Routes the peer requests for diagnostics that each node keeps in memory: module logs, hot keys,
+//! the status of jobs and the report on its config file.
 //!
 //! The runtime owns the data and the timeout. The state machine only routes a request and its
 //! response.
 
 use kinfold_causality::id::NodeId;
 use kinfold_causality::time::Now;
+use kinfold_cluster::config_file::ConfigReport;
 
+use crate::config_reports::ConfigReportRequest;
 use crate::effect::{Effect, RequestId};
 use crate::hot_keys::{HotKeysReport, HotKeysRequest};
 use crate::jobs::{JobStatus, JobsRequest};
@@ -24,12 +26,19 @@ pub enum DiagnosticsRequest {
     ModuleLogs(ModuleLogRequest),
     HotKeys(HotKeysRequest),
     Jobs(JobsRequest),
+    ConfigReport(ConfigReportRequest),
 }
 
 impl DiagnosticsRequest {
     /// Returns the format version that a peer needs for this request.
     pub fn format_version(&self) -> u32 {
-        if matches!(self, DiagnosticsRequest::Jobs(_)) { 7 } else { DIAGNOSTICS_FORMAT_VERSION }
+        match self {
+            DiagnosticsRequest::ModuleLogs(_) | DiagnosticsRequest::HotKeys(_) => {
+                DIAGNOSTICS_FORMAT_VERSION
+            }
+            DiagnosticsRequest::Jobs(_) => 7,
+            DiagnosticsRequest::ConfigReport(_) => 8,
+        }
     }
 }
 
@@ -39,6 +48,7 @@ pub enum DiagnosticsResponse {
     ModuleLogs(Vec<LogEntry>),
     HotKeys(HotKeysReport),
     Jobs(Vec<JobStatus>),
+    ConfigReport(ConfigReport),
 }
 
 impl From<DiagnosticsResponse> for PeerResponse {
@@ -47,6 +57,7 @@ impl From<DiagnosticsResponse> for PeerResponse {
             DiagnosticsResponse::ModuleLogs(entries) => PeerResponse::ModuleLogs(Ok(entries)),
             DiagnosticsResponse::HotKeys(report) => PeerResponse::HotKeys(Ok(report)),
             DiagnosticsResponse::Jobs(jobs) => PeerResponse::Jobs(Ok(jobs)),
+            DiagnosticsResponse::ConfigReport(report) => PeerResponse::ConfigReport(Ok(report)),
         }
     }
 }
@@ -65,6 +76,7 @@ impl Machine {
         let id = match query {
             DiagnosticsRequest::ModuleLogs(query) => io!(self).send_request(peer, request, query),
             DiagnosticsRequest::HotKeys(query) => io!(self).send_request(peer, request, query),
+            DiagnosticsRequest::ConfigReport(query) => io!(self).send_request(peer, request, query),
             DiagnosticsRequest::Jobs(query) => io!(self).send_request(peer, request, query),
         };
         (id, std::mem::take(&mut self.node_state.effects))

@@ -80,7 +80,7 @@
 //! | replication between clusters | [`replication`] |
 //! | storage and wire formats | [`mod@format`] |
 //! | peer messages | [`message`], [`rpc`] |
-//! | diagnostics from all nodes | [`diagnostics`], [`module_logs`], [`hot_keys`] |
+//! | diagnostics from all nodes | [`diagnostics`], [`module_logs`], [`hot_keys`], [`config_reports`] |
 //! | runtime interface | [`effect`], [`kinfold_causality::time`] |
 //! | strict tables (Raft) | [`kinfold_strict`] |
 //! | collections | [`kinfold_causality::sorted_map`], [`kinfold_causality::pending`] |
@@ -90,6 +90,7 @@
 pub mod anti_entropy;
 pub mod changes;
 mod cluster;
+pub mod config_reports;
 mod counters;
 pub mod diagnostics;
 pub mod editing;

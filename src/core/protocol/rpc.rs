@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::{
-    anti_entropy, changes, format, hot_keys, jobs, module_logs, relay, replication_reports, scan,
+    anti_entropy, changes, config_reports, format, hot_keys, jobs, module_logs, relay,
+    replication_reports, scan,
 };
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
@@ -176,4 +177,8 @@ peer_rpcs! {
     /// Sent between nodes whose clients are editing the same item. Has no response.
     #[serde(serialize_with = "format::only_since::<7, _, _>")]
     Relay(relay::RelayMessage) -> (),
+    /// Sent to all members by the node that serves the cluster status, and by a node that is about
+    /// to create a table or module from its config file.
+    #[serde(serialize_with = "format::only_since::<8, _, _>")]
+    ConfigReport(config_reports::ConfigReportRequest) -> kinfold_cluster::config_file::ConfigReport,
 }

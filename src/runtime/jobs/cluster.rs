@@ -124,7 +124,13 @@ impl Cluster {
         let Some(table) = self.tables().get(name).cloned() else { return Ok(()) };
         let Some(definition) = edit(&table.definition) else { return Ok(()) };
         let base = Some(Box::new(table.definition.clone()));
-        self.publish(CatalogChange::SetTable { name: name.into(), definition, base }).await
+        self.publish(CatalogChange::SetTable {
+            name: name.into(),
+            definition,
+            base,
+            file_edit: None,
+        })
+        .await
     }
 
     /// Returns the options with which one step reads up to `max_items` items of a scan, or fewer if

@@ -2,12 +2,15 @@
 //!
 //! Guarantees: every member either contributes a response or is named in the result.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kinfold_causality::id::NodeId;
+use kinfold_cluster::config_file::ConfigReport;
 use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::config_reports::ConfigReportRequest;
 use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use kinfold_protocol::effect::{Address, RequestId};
 use kinfold_protocol::jobs::{JobStatus, JobsRequest, MAX_REPORTED_JOBS};
@@ -59,6 +62,34 @@ impl Node {
             (job.state, job.name.clone(), job.subject.clone(), node.clone())
         });
         (all_jobs, missing)
+    }
+
+    /// Returns each member's report on its config file, by node name. Each peer has `timeout` to
+    /// respond.
+    pub async fn config_reports(
+        &self,
+        timeout: Duration,
+    ) -> (BTreeMap<Arc<str>, ConfigReport>, MissingNodes) {
+        let mut reports = BTreeMap::new();
+        let query = DiagnosticsRequest::ConfigReport(ConfigReportRequest);
+        let missing = self.collect_diagnostics(query, timeout, |node, response| {
+            if let DiagnosticsResponse::ConfigReport(report) = response {
+                reports.insert(node.clone(), report);
+            }
+        });
+        let missing = missing.await;
+        (reports, missing)
+    }
+
+    pub(super) fn local_config_report(&self) -> ConfigReport {
+        let is_initializing = self.is_creating_tables();
+        let mut report =
+            ConfigReport { is_initializing, ..self.config_status.report(&self.catalog()) };
+        if is_initializing {
+            // The tables are about to arrive or to be created, which is not drift.
+            (report.differences, report.difference_count) = (Vec::new(), 0);
+        }
+        report
     }
 
     /// Runs `query` on every member, including this node, and calls `on_response` with each
@@ -137,6 +168,9 @@ impl Node {
 
     fn local_diagnostics(&self, query: &DiagnosticsRequest) -> DiagnosticsResponse {
         match query {
+            DiagnosticsRequest::ConfigReport(_) => {
+                DiagnosticsResponse::ConfigReport(self.local_config_report())
+            }
             DiagnosticsRequest::Jobs(_) => DiagnosticsResponse::Jobs(self.local_jobs()),
             DiagnosticsRequest::ModuleLogs(query) => {
                 DiagnosticsResponse::ModuleLogs(self.local_module_logs(&query.digests))

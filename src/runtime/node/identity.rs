@@ -56,6 +56,12 @@ impl Node {
             let Some(module) = module.filter(|_| self.catalog().reconciler(name).is_none()) else {
                 continue;
             };
+            // A deleted module stays deleted, unless an imported table needs it.
+            let local = self.catalog();
+            let is_needed = catalog.tables_using(name).any(|table| local.generation(table) == 0);
+            if local.is_reconciler_deleted(name) && !is_needed {
+                continue;
+            }
             self.update_local_catalog(|local| local.propose_reconciler(name, module.clone()))
                 .await?;
         }

@@ -12,7 +12,7 @@
 //!
 //! Operations that span many requests are implemented here as async code:
 //! - Strict tables: scans, change feeds, history, secondary indexes and item watches.
-//! - Administration: catalog and membership changes, tables from the config file, table name
+//! - Administration: catalog and membership changes, the [`config_file`], table name
 //!   reservation ([`table_names`]) and module [`dry_run`]s.
 //! - Observability: [`metrics`], cluster status views, hot keys, module logs and the log of
 //!   [`cluster_events`].
@@ -21,8 +21,7 @@ mod access;
 mod admin;
 mod change_feed;
 pub mod cluster_events;
-mod config_modules;
-mod config_tables;
+pub mod config_file;
 mod diagnostics;
 mod driver;
 pub mod dry_run;
@@ -48,12 +47,13 @@ pub mod shards;
 mod strict;
 pub mod strict_client;
 mod strict_scans;
+pub mod table_checks;
 pub mod table_names;
 mod tasks;
 mod views;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use bytes::Bytes;
@@ -62,8 +62,6 @@ use tokio::sync::oneshot;
 
 pub use access::signing_secret_pads;
 pub use admin::{AdminError, UploadOptions, UploadResult};
-pub use config_modules::ConfigModule;
-pub use config_tables::ConfigTables;
 pub use diagnostics::{JobSource, MissingNodes};
 pub use history::HistoryEvent;
 pub use history::tail::HistoryTail;
@@ -201,15 +199,7 @@ pub struct Node {
     tables: RwLock<Arc<Tables>>,
     catalog: RwLock<Arc<Catalog>>,
     is_shutting_down: AtomicBool,
-    /// Whether the config file defines tables that are still being created.
-    is_creating_config_tables: AtomicBool,
-    /// The name of a table from the config file that could not be created yet, and the reason.
-    pending_config_table: Mutex<Option<(String, String)>>,
-    /// The config file's tables that cannot be created until a module is uploaded, with the reason.
-    blocked_config_tables: Mutex<BTreeMap<String, String>>,
-    /// Counts the loads of the config file, so that a reload ends the retries of earlier edits. Held
-    /// while edits are applied. Acquire this lock before `table_edit_lock`.
-    config_generation: tokio::sync::Mutex<u64>,
+    config_status: config_file::ConfigStatus,
     /// Whether clients are directed to other nodes because shutdown is imminent. Requests are still
     /// served.
     shutdown_announced: AtomicBool,
@@ -290,10 +280,7 @@ impl Node {
             tables: RwLock::new(tables),
             catalog: RwLock::new(catalog),
             is_shutting_down: AtomicBool::new(false),
-            is_creating_config_tables: AtomicBool::new(false),
-            pending_config_table: Mutex::default(),
-            blocked_config_tables: Mutex::default(),
-            config_generation: tokio::sync::Mutex::default(),
+            config_status: config_file::ConfigStatus::default(),
             shutdown_announced: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             is_importing: AtomicBool::new(false),

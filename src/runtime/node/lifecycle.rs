@@ -35,6 +35,32 @@ impl Node {
         if self.is_creating_tables() { Err(NotReadyError::CreatingTables) } else { Ok(()) }
     }
 
+    /// Returns whether any seed has not responded yet, which delays the first strict table.
+    pub(super) fn has_unreachable_seeds(&self) -> bool {
+        !self.machine.lock().membership().unresponsive_seeds().is_empty()
+    }
+
+    /// Returns whether readiness must wait for the config file's tables. Returns false if they wait
+    /// for seeds, because an orchestrator may start those only after this node is ready.
+    pub(super) fn is_creating_tables(&self) -> bool {
+        let status = &self.config_status;
+        status.is_initializing()
+            && !(status.deferred_table(&self.catalog()).is_some() && self.has_unreachable_seeds())
+    }
+
+    /// Succeeds if an unknown table can safely be reported as nonexistent. Otherwise returns the
+    /// reason that the catalog may be incomplete.
+    pub fn check_catalog_complete(&self) -> Result<(), NotReadyError> {
+        self.readiness()?;
+        let reason = self.config_status.deferred_table(&self.catalog());
+        reason.map_or(Ok(()), |reason| Err(NotReadyError::TableDeferred(reason)))
+    }
+
+    /// Returns why the config file's table `name` is not created yet, if that is still expected.
+    pub fn blocked_table_reason(&self, name: &str) -> Option<String> {
+        self.config_status.pending_table(name, &self.catalog())
+    }
+
     /// Succeeds if the node has joined a cluster, and therefore has its tables, modules and access
     /// keys. Otherwise returns the reason.
     pub fn check_joined(&self) -> Result<(), NotReadyError> {

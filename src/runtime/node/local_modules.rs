@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 
+use crate::admin::map_join_error;
 use crate::{AdminError, Node};
 
 impl Node {
@@ -21,6 +23,19 @@ impl Node {
             return Ok(false);
         };
         self.install_module(module.digest, bytes).await.map(|()| true)
+    }
+
+    /// Stores and loads a module that has already passed the upload checks.
+    pub(super) async fn install_module(
+        &self,
+        digest: Digest,
+        bytes: Bytes,
+    ) -> Result<(), AdminError> {
+        let modules = self.services.modules.clone();
+        let install = tokio::task::spawn_blocking(move || modules.install(digest, &bytes));
+        map_join_error(install.await)??;
+        self.announce_loaded_modules(vec![digest]);
+        Ok(())
     }
 
     /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or

@@ -38,7 +38,7 @@ pub use self::jobs::job_metrics;
 pub use self::machine::{protocol_metrics, strict_metrics};
 pub use self::requests::EndpointKind;
 use self::requests::RequestMetrics;
-pub use self::state::{NodeState, max_open_files, node_metrics, process_metrics};
+pub use self::state::{NodeState, config_metrics, max_open_files, node_metrics, process_metrics};
 use self::tables::TableMetrics;
 
 /// Bucket bounds of the latency histograms, in seconds. They grow roughly geometrically, from a

@@ -141,7 +141,7 @@ impl NameRecord {
 }
 
 /// The result of trying to reserve a table name.
-pub(super) enum ReservationOutcome {
+enum ReservationOutcome {
     /// The name was reserved for the table being created.
     Reserved(Box<NameReservation>),
     /// A table with this name already exists, and is now in this node's catalog.
@@ -152,7 +152,7 @@ pub(super) enum ReservationOutcome {
 }
 
 /// A table name reservation, with the name's previous record so that the reservation can be undone.
-pub(super) struct NameReservation {
+struct NameReservation {
     record_version: Version,
     previous_record: Option<NameRecord>,
 }
@@ -186,6 +186,15 @@ impl Node {
         timeout_ms: u64,
     ) -> Result<ChangeOutcome, AdminError> {
         self.ensure_ready()?;
+        self.publish_as_member(change, timeout_ms).await
+    }
+
+    /// Like [`Node::publish_catalog_change`], but does not wait for the config file's tables.
+    pub(super) async fn publish_as_member(
+        &self,
+        change: CatalogChange,
+        timeout_ms: u64,
+    ) -> Result<ChangeOutcome, AdminError> {
         let deadline_ms = self.now_ms() + timeout_ms;
         let node = self.to_arc();
         // Treat DynamoDB's `CreateTable` as create-only: it must never replace an existing table,
@@ -228,7 +237,7 @@ impl Node {
     }
 
     /// Fails unless enough nodes, including this one, are known to have the same catalog.
-    fn check_catalog_compared(&self) -> Result<(), AdminError> {
+    pub(super) fn check_catalog_compared(&self) -> Result<(), AdminError> {
         let machine = self.machine.lock();
         let membership = machine.membership();
         let nodes = membership.layout().map_or(&[][..], |layout| layout.nodes());
@@ -354,7 +363,7 @@ impl Node {
 
     /// Reserves the name of a table that is not in this node's catalog. Best effort for eventual
     /// tables.
-    pub(super) async fn reserve_name(
+    async fn reserve_name(
         &self,
         name: &str,
         definition: &TableDefinition,

@@ -155,7 +155,8 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    mod effect_order;
+
     use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::process::Command;
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -169,6 +170,7 @@ mod tests {
     use kinfold_protocol::effect::{Address, RequestId};
     use kinfold_protocol::machine::Machine;
     use kinfold_protocol::message::{ItemOperation, ItemRequest, Message, Response};
+    use kinfold_store::Store;
     use kinfold_store::memory::MemoryStore;
     use kinfold_strict::request::RequestKind;
     use kinfold_transport::Transport;
@@ -205,6 +207,14 @@ mod tests {
     /// Starts a node whose state machine panics on its next random number once `rng_should_panic`
     /// is set.
     fn start_node(clock: Arc<PanickingClock>, rng_should_panic: Arc<AtomicBool>) -> Arc<Node> {
+        start_node_on(Arc::new(MemoryStore::new(7)), clock, rng_should_panic)
+    }
+
+    fn start_node_on(
+        store: Arc<dyn Store>,
+        clock: Arc<PanickingClock>,
+        rng_should_panic: Arc<AtomicBool>,
+    ) -> Arc<Node> {
         let identity = NodeIdentity {
             name: "n1".into(),
             node: NodeId::from_name("n1"),
@@ -231,7 +241,7 @@ mod tests {
         );
         let services = NodeServices {
             clock,
-            store: Arc::new(MemoryStore::new(7)),
+            store,
             module_runner: Arc::new(NoModules),
             modules: Arc::new(NoModules),
             metrics: Arc::default(),
@@ -255,11 +265,15 @@ mod tests {
     }
 
     async fn put(node: &Node) -> Response {
+        node.execute_item(put_request(node, "ann")).await
+    }
+
+    fn put_request(node: &Node, key: &str) -> ItemRequest {
         let table = node.tables()["carts"].id;
-        let request = ItemRequest {
+        ItemRequest {
             table,
-            partition: node.partition("carts", b"ann"),
-            key: ItemKey::new(table, b"ann", None),
+            partition: node.partition("carts", key.as_bytes()),
+            key: ItemKey::new(table, key.as_bytes(), None),
             operation: ItemOperation::Put {
                 client_context: Context::new(),
                 value: Bytes::from_static(b"milk"),
@@ -272,8 +286,7 @@ mod tests {
             timeout_ms: 60_000,
             idempotency: None,
             expires_at_us: None,
-        };
-        node.execute_item(request).await
+        }
     }
 
     /// Environment variable that selects the task in which the test's child process panics.
@@ -333,8 +346,7 @@ mod tests {
             w: QuorumSize::Count(1),
             ..TableDefinition::default()
         };
-        let tables = BTreeMap::from([("carts".to_owned(), definition)]);
-        node.apply_config_tables(tables).await.expect("a table");
+        node.import_table("carts", &definition).await.expect("a table");
         wait_until(|| node.tables().contains_key("carts")).await;
         let has_panicked = || !clock.should_panic.load(Ordering::SeqCst);
         // Repeat the injected clock panic, because it usually hits the request but sometimes hits

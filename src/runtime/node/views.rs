@@ -298,6 +298,7 @@ impl Node {
             start_time_s: self.started_us as f64 / 1e6,
         });
         families.extend(metrics::process_metrics());
+        families.extend(metrics::config_metrics(&self.local_config_report()));
         families.extend(metrics::job_metrics(&self.local_jobs()));
         families.extend(self.services.metrics.table_metrics(self.tables().values()));
         families.extend(metrics::protocol_metrics(&counters));

@@ -288,7 +288,12 @@ impl TablePlan {
         definition: TableDefinition,
     ) -> Result<(), Error> {
         let (name, base) = (self.name.as_str().into(), base.cloned().map(Box::new));
-        publish(node, requester, CatalogChange::SetTable { name, definition, base }).await
+        publish(
+            node,
+            requester,
+            CatalogChange::SetTable { name, definition, base, file_edit: None },
+        )
+        .await
     }
 }
 

@@ -208,7 +208,12 @@ impl Source for Client {
             let base = node.catalog().table(&name).ok_or(AdminError::NoSuchTable)?.clone();
             let read_only = change.map_or(base.read_only, |change| change.setting.is_set);
             let definition = TableDefinition { read_only, ..base.clone() };
-            let change = CatalogChange::SetTable { name, definition, base: Some(Box::new(base)) };
+            let change = CatalogChange::SetTable {
+                name,
+                definition,
+                base: Some(Box::new(base)),
+                file_edit: None,
+            };
             let outcome = node.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await?;
             if let Some(prepared) = prepared {
                 prepared.finish(&node).await?;

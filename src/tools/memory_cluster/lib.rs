@@ -221,7 +221,8 @@ impl MemoryCluster {
     pub async fn set_table(&self, name: &str, definition: TableDefinition) {
         let node = &self.nodes[0];
         let base = node.catalog().table(name).cloned().map(Box::new);
-        let change = CatalogChange::SetTable { name: name.into(), definition, base };
+        let change =
+            CatalogChange::SetTable { name: name.into(), definition, base, file_edit: None };
         node.publish_catalog_change(change, 60_000).await.expect("the change is valid");
         let is_known = async || self.nodes.iter().all(|other| other.tables() == node.tables());
         wait_until("all nodes have the table", is_known).await;

@@ -156,6 +156,7 @@ fn create_restore_table(sim: &mut Simulation) -> bool {
             ..TableDefinition::default()
         },
         base: None,
+        file_edit: None,
     };
     let node = sim.members()[0];
     sim.publish(node, change, 10_000);

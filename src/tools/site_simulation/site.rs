@@ -235,7 +235,13 @@ impl Site {
 
     /// Runs `table set` for a new table.
     pub async fn create_table(&self, name: &str, definition: TableDefinition) -> Result<()> {
-        self.publish(CatalogChange::SetTable { name: name.into(), definition, base: None }).await
+        self.publish(CatalogChange::SetTable {
+            name: name.into(),
+            definition,
+            base: None,
+            file_edit: None,
+        })
+        .await
     }
 
     /// Runs `table set` for an existing table.
@@ -247,7 +253,13 @@ impl Site {
         let mut definition = self.definition(name)?;
         let base = Some(Box::new(definition.clone()));
         edit(&mut definition);
-        self.publish(CatalogChange::SetTable { name: name.into(), definition, base }).await
+        self.publish(CatalogChange::SetTable {
+            name: name.into(),
+            definition,
+            base,
+            file_edit: None,
+        })
+        .await
     }
 
     /// Returns a table's definition.

@@ -62,6 +62,7 @@ pub async fn update_continuous_backups(
         name: table.name.clone(),
         definition: TableDefinition { history, ..table.definition.clone() },
         base: Some(Box::new(table.definition.clone())),
+        file_edit: None,
     };
     context.publish(change).await?;
     drop(lock);

@@ -122,8 +122,12 @@ pub async fn create_table(
     };
     check_name_available()?;
     let definition = TableDefinition::default().with_schema(schema.clone());
-    let change =
-        CatalogChange::SetTable { name: name.into(), definition: definition.clone(), base: None };
+    let change = CatalogChange::SetTable {
+        name: name.into(),
+        definition: definition.clone(),
+        base: None,
+        file_edit: None,
+    };
     let publish_result = context.publish(change).await;
     check_name_available().and(publish_result)?;
     // Another client may already have deleted the table.

@@ -57,6 +57,7 @@ impl RequestContext<'_> {
             name: old_table.name.clone(),
             definition: definition.with_schema(Arc::new(schema)),
             base: Some(Box::new(old_table.definition.clone())),
+            file_edit: None,
         };
         self.publish(change).await?;
         Ok((old_table, self.authorized_table(name, Action::Define)?))

@@ -80,6 +80,12 @@ function summarizeCluster(cluster) {
     );
   }
   for (const warning of cluster.warnings ?? []) sentences.push(`Warning: ${warning}.`);
+  for (const { node, count, differences } of cluster.config_drift ?? []) {
+    const [example] = differences.map(
+      (it) => `${it.key} is ${it.file} in the file, but ${it.cluster} in the cluster`,
+    );
+    sentences.push(`The config file of ${node} has ${pluralize(count, 'difference')}: ${example}.`);
+  }
   if (cluster.importing) sentences.push('This node is importing the items of its former cluster.');
   sentences.push(isRebalancing ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
   // The API returns lower-case clauses, as the CLI prints them. Turn each into a sentence.

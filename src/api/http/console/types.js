@@ -14,6 +14,8 @@
  *   node: string, cluster?: string | null, partitions?: number, layout_version: number,
  *   layout_read: number, members: Member[], under_replicated: number, strays: number,
  *   transfers: Transfer[], provisional?: { missing_seeds: string[] }, importing?: boolean,
+ *   config_drift?: { node: string, count: number,
+ *     differences: { key: string, file: string, cluster: string }[] }[],
  *   warnings?: string[],
  *   strict?: { says: string[] },
  * }} Cluster

@@ -3,6 +3,7 @@
 mod access;
 mod admin;
 mod batches;
+mod config_files;
 mod copies;
 mod explain;
 mod items;

@@ -80,7 +80,9 @@ impl TestCluster {
         let node = &cluster.nodes[0];
         let built_in = modules::built_in_modules();
         node.propose_built_ins(built_in).await.expect("modules");
-        node.apply_config_tables(default_tables()).await.expect("tables");
+        for (name, definition) in default_tables() {
+            node.import_table(&name, &definition).await.expect("a table");
+        }
         cluster.advance_until(|node| node.tables().len() == default_tables().len()).await;
         cluster
     }

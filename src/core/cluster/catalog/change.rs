@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::history::DeployAction;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
-use super::{LawCheckResult, MAX_MODULE_VERSIONS};
+use super::{FileEdit, LawCheckResult, MAX_MODULE_VERSIONS};
 use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
 use crate::access::{AccessKey, KeyId};
 use crate::format::release_name;
@@ -27,6 +27,8 @@ pub enum CatalogChange {
         /// The table definition as the operator read it before editing. If set, only the settings
         /// that the operator edited are updated.
         base: Option<Box<TableDefinition>>,
+        /// Set if the change comes from a config file.
+        file_edit: Option<Box<FileEdit>>,
     },
     /// Drops a table.
     DeleteTable { name: Arc<str> },
@@ -35,8 +37,8 @@ pub enum CatalogChange {
     /// Adds a module version that tables can pin, without making it current. Creates the reconciler
     /// if it does not exist.
     AddModule { name: Arc<str>, module: ModuleInfo },
-    /// Creates a reconciler from a config file. Does nothing if it exists, and loses to a
-    /// concurrent upload by an operator.
+    /// Creates a reconciler from a config file. Does nothing if it exists or was deleted, and loses
+    /// to a concurrent upload by an operator.
     InitReconciler { name: Arc<str>, module: ModuleInfo },
     /// Rolls a reconciler back to the version `digest`, or to the previous version if `digest` is
     /// `None`.
@@ -378,10 +380,12 @@ impl Catalog {
         let required_modules = self.validate_change(change)?;
         let mut outcome = ChangeOutcome::default();
         match change {
-            CatalogChange::SetTable { name, definition, base } => {
+            CatalogChange::SetTable { name, file_edit: Some(edit), .. }
+                if edit.planned_at != self.table_revision(name) => {}
+            CatalogChange::SetTable { name, definition, base, file_edit } => {
                 outcome.was_created = self.table(name).is_none();
                 let previous_definition = self.table(name).cloned();
-                if previous_definition.as_ref() != Some(definition) {
+                if previous_definition.as_ref() != Some(definition) || file_edit.is_some() {
                     let mut definition = definition.clone();
                     let is_being_restored =
                         self.tables.get(name).is_some_and(|table| table.is_being_restored());
@@ -389,6 +393,9 @@ impl Catalog {
                         definition.restart_stream(origin.at_us);
                     }
                     self.change_table_at(name, base.as_deref(), definition, origin.at_us);
+                }
+                if let Some(edit) = file_edit {
+                    self.record_file_edit(name, edit);
                 }
                 outcome.was_changed = previous_definition.as_ref() != self.table(name);
             }
@@ -426,6 +433,7 @@ impl Catalog {
                     return Err(too_many_versions_error(name));
                 }
             }
+            CatalogChange::InitReconciler { name, .. } if self.is_reconciler_deleted(name) => {}
             CatalogChange::InitReconciler { name, module } => {
                 outcome = self.init_reconciler(name, module, origin)
             }

@@ -35,8 +35,8 @@ pub struct CatalogEntry {
     /// Creation counter: starts at 1 and increases each time a deleted entry is recreated under the
     /// same name.
     pub generation: u64,
-    /// Counts changes since the entry was last created. 0 marks an initial value from a config
-    /// file, which loses to any change by an operator.
+    /// Counts changes since the entry was last created. 0 marks a proposed initial value,
+    /// which loses to any change by an operator.
     pub version: u64,
     /// The settings, or `None` if the entry was deleted.
     pub settings: Option<Settings>,

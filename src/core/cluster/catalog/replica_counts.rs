@@ -23,7 +23,7 @@ use super::{Catalog, TableEntry};
 /// The first format version whose nodes follow the stages.
 pub(crate) const STAGED_CHANGE_FORMAT_VERSION: u32 = 7;
 /// The first format version that stores hidden settings.
-const HIDDEN_SETTINGS_FORMAT_VERSION: u32 = 4;
+pub const HIDDEN_SETTINGS_FORMAT_VERSION: u32 = 4;
 const STAGE_SETTING: &str = "change of n";
 /// The highest replication factor: the length of the ring's preference lists.
 pub const MAX_REPLICATION_FACTOR: u32 = 16;

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::catalog::settings::DELETION_PROTECTION_SETTING;
 use crate::catalog::table_spec::TableSpecError;
-use crate::catalog::{Consistency, Digest, TableDefinition};
+use crate::catalog::{CatalogChangeError, Consistency, Digest, TableDefinition};
 
 /// New values for table settings, by name.
 pub type SettingsPatch = Map<String, Value>;
@@ -47,6 +47,38 @@ pub fn apply(
         return Err(TableSpecError::immutable_consistency(current));
     }
     TableDefinition::from_json(merged_settings)
+}
+
+/// Checks that an operator may replace the definition of the table `name` with `new`.
+///
+/// # Errors
+///
+/// Names the first setting that is fixed, or that another feature controls.
+pub fn check_replacement(
+    name: &str,
+    current: &TableDefinition,
+    new: &TableDefinition,
+) -> Result<(), CatalogChangeError> {
+    let reject = |reason: &str| Err(CatalogChangeError::InvalidTable(reason.to_owned()));
+    if current.clone().with_deletion_protection(new.is_deletion_protected()).schema != new.schema {
+        return reject(
+            "schema: only the DynamoDB API changes it, by UpdateTable; use PATCH to change other \
+             settings",
+        );
+    }
+    if current.sort_keys != new.sort_keys {
+        return reject(
+            "sort_keys is fixed when a table is created, because existing item keys depend on \
+             it; use PATCH to change other settings",
+        );
+    }
+    if current.consistency != new.consistency {
+        return reject(&TableSpecError::immutable_consistency(current).to_string());
+    }
+    if new.moved_to.as_deref() == Some(name) {
+        return reject("moved_to: a table cannot replace itself");
+    }
+    Ok(())
 }
 
 /// Rejects an unknown setting name. Called for settings that a patch resets with `null`, because

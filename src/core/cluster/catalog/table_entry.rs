@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::entry::{CatalogEntry, Setting};
 use super::entry_digests::EntryDigest;
+use super::file_edits::{DECLARED_SETTING, DECLARED_VERSION_BIT};
 use super::table_spec;
 use super::{CreationVersions, Digest, TableDefinition};
 use crate::format;
@@ -157,6 +158,14 @@ impl TableEntry {
     pub(super) fn delete(&mut self) -> bool {
         let table = self.make_mut();
         table.definition = None;
+        if table
+            .entry
+            .settings
+            .as_ref()
+            .is_some_and(|settings| settings.contains_key(DECLARED_SETTING))
+        {
+            table.entry.version |= DECLARED_VERSION_BIT;
+        }
         table.entry.delete()
     }
 

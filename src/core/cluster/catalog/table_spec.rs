@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 
 use super::consistency::EVENTUAL_ONLY_SETTINGS;
-use super::entry::{CatalogEntry, Settings};
+use super::entry::Settings;
 use super::settings::{DELETION_PROTECTION_SETTING, SETTINGS, SettingInfo, SettingType};
 use super::table_entry::NamedValue;
 use super::{JsonSchema, MAX_NAME_BYTES, QuorumSize, TableDefinition};
@@ -49,7 +49,7 @@ pub(super) fn to_setting_values(definition: &TableDefinition) -> Vec<NamedValue>
 /// This cannot fail, because the settings are already replicated. An unparsable value falls back to
 /// its default. If concurrent changes produced an invalid combination, such as `r` above `n`, the
 /// values are clamped.
-pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
+pub(crate) fn from_settings(settings: &Settings) -> TableDefinition {
     let values = settings.iter().filter(|(name, _)| setting_format_version(name).is_some());
     let mut object: Map<String, Value> = values
         .filter_map(|(name, setting)| Some((name.to_string(), parse_non_null(&setting.value)?)))
@@ -63,16 +63,6 @@ pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
         }
     };
     clamp_to_valid(definition)
-}
-
-/// Returns the definition without the settings that `format_version` does not support.
-pub fn without_newer_settings(
-    definition: &TableDefinition,
-    format_version: u32,
-) -> TableDefinition {
-    let mut values = to_setting_values(definition);
-    values.retain(|(name, _)| definition.format_version_of(name) <= Some(format_version));
-    from_settings(&CatalogEntry::new(1, 1, values).settings.unwrap_or_default())
 }
 
 fn parse_non_null(json: &str) -> Option<Value> {
@@ -276,7 +266,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::catalog::Digest;
+    use crate::catalog::{CatalogEntry, Digest};
 
     fn parse(value: Value) -> Result<TableDefinition, String> {
         let Value::Object(object) = value else { panic!("not an object") };
@@ -427,13 +417,6 @@ mod tests {
     }
 
     #[test]
-    fn deferring_a_new_setting_keeps_the_settings_of_earlier_releases() {
-        let definition = parse(json!({"expire_after": "1h"})).unwrap();
-        let protected = definition.clone().with_deletion_protection(true);
-        assert_eq!(without_newer_settings(&protected, 5), definition);
-    }
-
-    #[test]
     fn validation_settings_need_release_0_4() {
         for (key, value) in [
             ("json_schema", json!({"const": null})),
@@ -442,8 +425,6 @@ mod tests {
         ] {
             let definition = parse(json!({"consistency": "strict", key: value})).unwrap();
             assert_eq!(definition.required_format(), Some((key.into(), 6)));
-            assert_eq!(without_newer_settings(&definition, 6), definition);
-            assert_eq!(without_newer_settings(&definition, 5).min_format_version(), 5);
         }
     }
 

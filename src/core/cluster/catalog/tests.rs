@@ -90,7 +90,7 @@ fn table_with_reconciler(reconciler: &str, pinned_module: Option<&str>) -> Table
 }
 
 fn set_table_change(name: &str, definition: TableDefinition) -> CatalogChange {
-    CatalogChange::SetTable { name: name.into(), definition, base: None }
+    CatalogChange::SetTable { name: name.into(), definition, base: None, file_edit: None }
 }
 
 #[test]

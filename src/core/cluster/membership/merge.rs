@@ -40,6 +40,9 @@ impl Membership {
             };
             self.rejoin_as_new(incarnation);
         }
+        if let Some(catalog) = &delta.catalog {
+            self.catalog.withdraw_proposals(catalog);
+        }
         self.cluster = Some(cluster);
         self.gossip.contact_all_seeds();
         self.on_members_changed();

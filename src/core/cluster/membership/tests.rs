@@ -259,7 +259,7 @@ fn catalog_changes_converge_quickly() {
     let mut network = TestCluster::new(14, NetworkFaults::default());
     network.add_nodes(&THREE_NODES, &THREE_NODES);
     THREE_NODES.iter().for_each(|name| network.start(name));
-    // A config file can propose tables before the cluster exists.
+    // A node can propose tables before the cluster exists.
     network
         .change_catalog("c", |catalog| catalog.propose_table("carts", TableDefinition::default()));
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
@@ -275,6 +275,32 @@ fn catalog_changes_converge_quickly() {
         assert!(catalog.table("one").is_some() && catalog.table("two").is_some());
     }
     assert!(converged_ms - changed_ms < 500, "{} ms", converged_ms - changed_ms);
+}
+
+#[test]
+fn joining_node_withdraws_its_proposals() {
+    use crate::catalog::{Catalog, Digest, ModuleInfo, ModuleKind};
+
+    let propose = |catalog: &mut Catalog, n: u32| {
+        catalog.propose_table("carts", TableDefinition { n, ..TableDefinition::default() });
+        let module = ModuleInfo::new(Digest::of(&n.to_le_bytes()), 1, ModuleKind::Reconciler, "");
+        catalog.propose_reconciler("lww", module);
+    };
+    // In one of the two orders, the joining node's value would win the tie.
+    for (existing, joining) in [(1, 2), (2, 1)] {
+        let mut network = three_converged_nodes(16);
+        for name in THREE_NODES {
+            network.change_catalog(name, |catalog| propose(catalog, existing));
+        }
+        let expected = network.node("a").catalog().clone();
+        network.add_node("d", &THREE_NODES);
+        network.start("d");
+        network.change_catalog("d", |catalog| propose(catalog, joining));
+        network.run_for(5_000);
+        for name in ["a", "d"] {
+            assert_eq!(*network.node(name).catalog(), expected, "node {name}");
+        }
+    }
 }
 
 #[test]

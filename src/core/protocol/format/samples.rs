@@ -233,7 +233,12 @@ pub fn catalog() -> Catalog {
         ("plain", TableDefinition::default()),
         ("gone", TableDefinition::default()),
     ] {
-        change(CatalogChange::SetTable { name: Arc::from(name), definition, base: None });
+        change(CatalogChange::SetTable {
+            name: Arc::from(name),
+            definition,
+            base: None,
+            file_edit: None,
+        });
     }
     change(CatalogChange::DeleteTable { name: Arc::from("gone") });
     catalog.propose_table("proposed", TableDefinition::default());

@@ -2,6 +2,8 @@
 //!
 //! Process metrics use the standard names of the Prometheus client libraries.
 
+use kinfold_cluster::config_file::ConfigReport;
+
 use super::{Labels, MetricFamily, MetricSamples, gauge};
 use crate::ClusterView;
 
@@ -20,6 +22,30 @@ fn labelled_gauge(
     samples: Vec<(Labels, f64)>,
 ) -> MetricFamily {
     MetricFamily { name, help, samples: MetricSamples::Gauge(samples) }
+}
+
+/// Converts the drift of the node's config file to metric families.
+pub fn config_metrics(report: &ConfigReport) -> [MetricFamily; 2] {
+    let differences = report.differences.iter().map(|difference| {
+        let labels = vec![
+            ("key", difference.key()),
+            ("file_value", difference.file.clone()),
+            ("cluster_value", difference.cluster.clone()),
+        ];
+        (labels, 1.0)
+    });
+    [
+        gauge(
+            "kinfold_config_drift",
+            "Settings, tables and modules in this node's config file that differ in the cluster",
+            report.difference_count,
+        ),
+        labelled_gauge(
+            "kinfold_config_drift_info",
+            "Both values of each such difference; always 1",
+            differences.collect(),
+        ),
+    ]
 }
 
 /// Converts the node's status and cluster view to metric families.

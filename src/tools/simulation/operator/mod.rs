@@ -129,7 +129,12 @@ impl Operator {
             if definition.is_strict() {
                 self.sim.create_strict_table()?;
             } else if self.sim.table_id(name).is_none() {
-                let change = CatalogChange::SetTable { name: name.into(), definition, base: None };
+                let change = CatalogChange::SetTable {
+                    name: name.into(),
+                    definition,
+                    base: None,
+                    file_edit: None,
+                };
                 self.publish(0, change)?;
             }
         }

@@ -165,7 +165,12 @@ impl Operator {
         self.step(|operator| {
             let node = operator.random_member();
             operator.wait_for(|sim| super::status::find_problem(sim, node))?;
-            let change = CatalogChange::SetTable { name: name.into(), definition, base: None };
+            let change = CatalogChange::SetTable {
+                name: name.into(),
+                definition,
+                base: None,
+                file_edit: None,
+            };
             operator.publish(node, change).map(|()| node)
         })?;
         self.clients.requires_reads_after = None;

@@ -62,6 +62,7 @@ fn set_table_change(name: &str, reconciler: Option<&str>) -> CatalogChange {
             ..TableDefinition::default()
         },
         base: None,
+        file_edit: None,
     }
 }
 

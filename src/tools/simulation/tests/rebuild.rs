@@ -59,7 +59,10 @@ fn is_healthy(sim: &Simulation, node: usize) -> bool {
 
 fn set_table(sim: &mut Simulation, n: u32) {
     let definition = TableDefinition { n, ..TableDefinition::default() };
-    publish(sim, CatalogChange::SetTable { name: TABLE.into(), definition, base: None });
+    publish(
+        sim,
+        CatalogChange::SetTable { name: TABLE.into(), definition, base: None, file_edit: None },
+    );
 }
 
 fn publish(sim: &mut Simulation, change: CatalogChange) {
@@ -288,7 +291,10 @@ fn rebuild_waits_for_an_on_demand_module_only_if_a_table_uses_it() {
         let reconciler = is_used.then(|| "large".into());
         let definition = TableDefinition { reconciler, ..TableDefinition::default() };
         let name = format!("table-{is_used}").into();
-        publish(&mut sim, CatalogChange::SetTable { name, definition, base: None });
+        publish(
+            &mut sim,
+            CatalogChange::SetTable { name, definition, base: None, file_edit: None },
+        );
         replace_disk(&mut sim, 2);
         assert!(sim.run_until(TIMEOUT_MS, |sim| is_ready(sim, 2)));
         assert_eq!(machine(&sim, 2).is_module_loaded(digest), is_used);

@@ -34,6 +34,7 @@ fn catalog() -> Catalog {
             ..TableDefinition::default()
         },
         base: None,
+        file_edit: None,
     };
     let changes = [
         set_reconciler_change("account", ModuleKind::StrictType),

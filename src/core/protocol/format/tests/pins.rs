@@ -16,7 +16,9 @@ use kinfold_causality::context::Context;
 use kinfold_causality::dot::Epoch;
 use kinfold_causality::id::{ItemKey, NodeId, RingPosition, TableId};
 use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
+use kinfold_cluster::config_file::{ConfigReport, Difference, SectionName};
 
+use crate::config_reports::ConfigReportRequest;
 use crate::format::frame::{self, FrameError};
 use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
 use crate::jobs::{JobProgress, JobState, JobStatus, JobsRequest};
@@ -27,7 +29,7 @@ use crate::rpc::{PeerRequest, PeerResponse};
 /// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
 /// The format version of the latest release. Golden files up to this version are never regenerated.
-const LAST_RELEASED_VERSION: u32 = 6;
+const LAST_RELEASED_VERSION: u32 = 7;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
@@ -121,6 +123,27 @@ fn job_messages() -> [Message; 3] {
     ]
 }
 
+/// Returns the messages that need format 8.
+fn config_report_messages() -> [Message; 2] {
+    let section = SectionName::Table("t".into());
+    let report = ConfigReport {
+        sections: [SectionName::Module("m".into()), section.clone()].into(),
+        is_initializing: true,
+        differences: vec![Difference {
+            section,
+            setting: Some("w".into()),
+            file: "1".into(),
+            cluster: "2".into(),
+        }],
+        difference_count: 3,
+    };
+    let id = MessageId(1);
+    [
+        Message::PeerRequest { id, request: PeerRequest::ConfigReport(ConfigReportRequest).into() },
+        Message::PeerResponse { id, response: PeerResponse::ConfigReport(Ok(report)) },
+    ]
+}
+
 /// Returns the name and encoding of every sample in this format version.
 fn encode_samples(version: u32) -> Vec<(String, String)> {
     let mut lines = Vec::new();
@@ -136,6 +159,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     if version >= 7 {
         messages.extend((700..).zip(job_messages()));
         messages.extend((710..).zip(release_0_5::messages()));
+    }
+    if version >= 8 {
+        messages.extend((800..).zip(config_report_messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

@@ -67,6 +67,7 @@ fn catalog() -> Catalog {
         name: name.into(),
         definition,
         base: None,
+        file_edit: None,
     });
     let mut catalog = Catalog::default();
     for (at_us, change) in (1_000_000..).zip(uploads.into_iter().chain(table_changes)) {

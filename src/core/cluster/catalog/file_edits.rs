@@ -1,0 +1,122 @@
+//! The catalog's log of the edits that config files have made to a table.
+//!
+//! An edit reaches the nodes one at a time. The log lets the later nodes recognize it, so that they
+//! do not undo a change that was made in between. It is kept in hidden settings, which earlier
+//! releases preserve and ignore.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Catalog, Digest, HIDDEN_SETTINGS_FORMAT_VERSION};
+
+/// The hidden setting of a table that a config file has created or edited.
+pub(super) const DECLARED_SETTING: &str = "config file";
+/// The bit that replaces [`DECLARED_SETTING`] in the version of a dropped table. Such an entry has
+/// no settings, and a new field would prevent a downgrade.
+pub(super) const DECLARED_VERSION_BIT: u64 = 1 << 48;
+/// Maximum number of logged edits per setting, at about 50 bytes each. A node whose file lags
+/// further behind takes an old edit for a new one.
+pub(crate) const MAX_LOGGED_EDITS: usize = 16;
+
+/// Identifies what a file says about a setting: a hash of the value, or `None` if it is omitted.
+pub(crate) type Fingerprint = Option<u64>;
+
+/// Hashes a setting's JSON text, which can be too large to log.
+pub(crate) fn fingerprint(json: Option<&String>) -> Fingerprint {
+    let Digest(hash) = Digest::of(json?.as_bytes());
+    hash.first_chunk().copied().map(u64::from_be_bytes)
+}
+
+/// The recent edits of one setting. They are numbered from 1, and a file's *position* is the number
+/// of the last edit that it contains.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct EditLog {
+    /// The number of the newest edit.
+    last: u64,
+    /// The old and the new value of each edit, newest first.
+    edits: Vec<(Fingerprint, Fingerprint)>,
+}
+
+impl EditLog {
+    fn numbered(&self) -> impl Iterator<Item = (u64, (Fingerprint, Fingerprint))> {
+        (1..=self.last).rev().zip(self.edits.iter().copied())
+    }
+
+    /// Returns the number of the first edit after `position` that set `value`, if there is one.
+    pub fn find_after(&self, position: u64, value: Fingerprint) -> Option<u64> {
+        let edits =
+            self.numbered().filter(|(number, (_, new))| *number > position && *new == value);
+        edits.map(|(number, _)| number).min()
+    }
+
+    /// Returns the latest position at which files had `value`, or `None` if no edit mentions it.
+    pub fn position_of(&self, value: Fingerprint) -> Option<u64> {
+        self.numbered().find_map(|(number, (old, new))| {
+            if new == value { Some(number) } else { (old == value).then_some(number - 1) }
+        })
+    }
+
+    /// Estimates the position of a file whose history is unknown. A file with an unknown value may
+    /// be about to get the newest edit.
+    pub fn estimate_position(&self, value: Fingerprint) -> u64 {
+        self.position_of(value).unwrap_or(self.last.saturating_sub(1))
+    }
+
+    /// Appends an edit, and evicts the oldest one beyond [`MAX_LOGGED_EDITS`].
+    pub fn push(&mut self, old: Fingerprint, new: Fingerprint) {
+        self.last = self.last.saturating_add(1);
+        self.edits.insert(0, (old, new));
+        self.edits.truncate(MAX_LOGGED_EDITS);
+    }
+}
+
+/// What a config file adds to a change of a table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FileEdit {
+    /// The table's generation and version when the edit was planned. If they have changed since,
+    /// the edit does nothing, and must be planned again.
+    pub(crate) planned_at: Option<(u64, u64)>,
+    /// The new logs by setting, or `None` if a member's release would discard them.
+    pub(crate) logs: Option<BTreeMap<String, EditLog>>,
+}
+
+fn log_setting(setting: &str) -> String {
+    format!("{DECLARED_SETTING} {setting}")
+}
+
+impl Catalog {
+    /// Returns a table's generation and version, or `None` if the name was never used.
+    pub(crate) fn table_revision(&self, table: &str) -> Option<(u64, u64)> {
+        self.tables.get(table).map(|table| (table.entry().generation, table.entry().version))
+    }
+
+    /// Returns whether a config file has created or edited the table, which may be dropped by now.
+    pub(crate) fn is_declared_in_file(&self, table: &str) -> bool {
+        self.tables.get(table).is_some_and(|table| match &table.entry().settings {
+            Some(settings) => settings.contains_key(DECLARED_SETTING),
+            None => table.entry().version & DECLARED_VERSION_BIT != 0,
+        })
+    }
+
+    /// Returns the edits that config files have made to a setting since the table was created.
+    pub(crate) fn edit_log(&self, table: &str, setting: &str) -> EditLog {
+        let settings = self.tables.get(table).and_then(|table| table.entry().settings.as_ref());
+        let log = settings.and_then(|settings| settings.get(log_setting(setting).as_str()));
+        log.and_then(|log| serde_json::from_str(&log.value).ok()).unwrap_or_default()
+    }
+
+    /// Stores the logs of an edit that has just been applied to the table.
+    pub(super) fn record_file_edit(&mut self, table: &str, edit: &FileEdit) {
+        let Some((table, logs)) = self.tables.get_mut(table).zip(edit.logs.as_ref()) else {
+            return;
+        };
+        let version = table.entry().version;
+        table.set_hidden_setting(DECLARED_SETTING, version, "true".into());
+        for (setting, log) in logs {
+            let json = serde_json::to_string(log).expect("a log encodes as JSON");
+            table.set_hidden_setting(&log_setting(setting), version, json.into());
+        }
+        self.require_format_version(HIDDEN_SETTINGS_FORMAT_VERSION);
+    }
+}

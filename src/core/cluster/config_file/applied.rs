@@ -1,0 +1,134 @@
+//! What a node remembers of its config file, in order to find the edits in the next version.
+//!
+//! It is stored twice. The record of releases up to 0.5 has complete definitions, so it does not
+//! tell a default from an explicit value. It is kept up to date for a downgrade. The current record
+//! has the digest of that one, which reveals whether an earlier release has applied edits since.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{TableSection, TableSections, effective_settings};
+use crate::catalog::table_changes::SettingsPatch;
+use crate::catalog::{Digest, Setting, TableDefinition, table_spec};
+use crate::format::record::{self, ConfigTablesError};
+
+/// The JSON text of each setting. Text is compared, because parsing can change a number.
+pub(super) type SettingTexts = BTreeMap<String, String>;
+
+pub(super) fn to_texts(settings: &SettingsPatch) -> SettingTexts {
+    settings.iter().map(|(name, value)| (name.clone(), value.to_string())).collect()
+}
+
+/// The last applied version of a `[tables.NAME]` section.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AppliedSection {
+    /// The explicit settings, or `None` if the file has no such section.
+    pub(super) settings: Option<SettingTexts>,
+    /// The generation of the table that the section referred to, or `None` if it has not been
+    /// compared with the catalog yet.
+    pub(super) generation: Option<u64>,
+    /// The section's position in that table's log of edits, by setting. The default is 0.
+    pub(super) positions: BTreeMap<String, u64>,
+}
+
+impl AppliedSection {
+    fn new(settings: &SettingsPatch) -> Self {
+        AppliedSection { settings: Some(to_texts(settings)), ..AppliedSection::default() }
+    }
+
+    /// Recovers the explicit settings from a complete definition. A default counts as explicit if
+    /// the file specifies it now, so that an unchanged file has no edits.
+    fn from_definition(definition: &TableDefinition, section: Option<&TableSection>) -> Self {
+        let defaults = effective_settings(&TableDefinition::default());
+        let mut settings = effective_settings(definition);
+        settings.retain(|name, value| {
+            defaults.get(name) != Some(value)
+                || section.is_some_and(|section| section.settings.get(name) == Some(value))
+        });
+        AppliedSection::new(&settings)
+    }
+
+    fn definition(&self) -> Option<TableDefinition> {
+        let settings = self.settings.as_ref()?.iter().map(|(name, json)| {
+            (name.as_str().into(), Setting { version: 0, value: json.as_str().into() })
+        });
+        Some(table_spec::from_settings(&settings.collect()))
+    }
+}
+
+/// The last applied version of each table's section, including removed sections.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AppliedFile(pub(super) BTreeMap<Arc<str>, AppliedSection>);
+
+/// The stored form of an [`AppliedFile`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AppliedRecords {
+    /// The record that all releases read and write.
+    pub definitions: Vec<u8>,
+    /// The record that earlier releases ignore. Empty if only they have run.
+    pub sections: Vec<u8>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SectionsRecord<T> {
+    definitions_digest: String,
+    tables: T,
+}
+
+impl AppliedFile {
+    /// Takes a new node's file as applied, so that none of it counts as an edit.
+    pub fn unedited(tables: &TableSections) -> Self {
+        let sections = tables
+            .iter()
+            .map(|(name, section)| (name.clone(), AppliedSection::new(&section.settings)));
+        AppliedFile(sections.collect())
+    }
+
+    /// Records that a section needs no further change.
+    pub fn update(&mut self, name: &Arc<str>, section: AppliedSection) {
+        self.0.insert(name.clone(), section);
+    }
+
+    /// Records the removal of the sections that `tables` lacks, which changes no table.
+    pub fn retain(&mut self, tables: &TableSections) {
+        for (_, section) in self.0.iter_mut().filter(|(name, _)| !tables.contains_key(*name)) {
+            section.settings = None;
+        }
+    }
+
+    /// Encodes both records. Store `definitions` first.
+    pub fn encode(&self) -> AppliedRecords {
+        let definitions = self
+            .0
+            .iter()
+            .filter_map(|(name, section)| Some((name.to_string(), section.definition()?)));
+        let definitions = record::write_config_tables(&definitions.collect());
+        let definitions_digest = Digest::of(&definitions).to_string();
+        let sections = serde_json::to_vec(&SectionsRecord { definitions_digest, tables: self });
+        AppliedRecords { definitions, sections: sections.expect("the record encodes as JSON") }
+    }
+
+    /// Decodes the records of this or an earlier release. `tables` is the current file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if neither record is usable.
+    pub fn decode(
+        records: &AppliedRecords,
+        tables: &TableSections,
+    ) -> Result<Self, ConfigTablesError> {
+        if let Ok(record) = serde_json::from_slice::<SectionsRecord<Self>>(&records.sections)
+            && record.definitions_digest == Digest::of(&records.definitions).to_string()
+        {
+            return Ok(record.tables);
+        }
+        let definitions = record::read_config_tables(&records.definitions)?;
+        let sections = definitions.iter().map(|(name, definition)| {
+            let name = name.as_str();
+            (name.into(), AppliedSection::from_definition(definition, tables.get(name)))
+        });
+        Ok(AppliedFile(sections.collect()))
+    }
+}

@@ -1,0 +1,348 @@
+//! Tests the plans of several nodes against one catalog, with examples and random rollouts.
+
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::*;
+use crate::catalog::file_edits::MAX_LOGGED_EDITS;
+use crate::catalog::{Catalog, CatalogChange, ChangeOrigin, table_changes};
+use crate::format::{self, record};
+
+fn object(value: &Value) -> SettingsPatch {
+    value.as_object().cloned().expect("an object")
+}
+
+/// Parses a file that is given as JSON, like `{"t": {"w": 3}}`.
+fn parse(file: &Value) -> TableSections {
+    let sections = object(file).into_iter().map(|(name, settings)| {
+        let definition = TableDefinition::from_json(object(&settings)).expect("a valid table");
+        (name.into(), TableSection::new(definition, &object(&settings).keys().cloned().collect()))
+    });
+    sections.collect()
+}
+
+/// A catalog, and the stored records of three nodes.
+struct Cluster {
+    catalog: Catalog,
+    disks: [Option<AppliedRecords>; 3],
+    logs_edits: bool,
+}
+
+impl Cluster {
+    fn new(file: &Value) -> Self {
+        let mut cluster =
+            Cluster { catalog: Catalog::default(), disks: Default::default(), logs_edits: true };
+        cluster.start_all(file);
+        cluster
+    }
+
+    /// Starts a node with this file, and publishes its changes.
+    fn start(&mut self, node: usize, file: &Value) {
+        let tables = parse(file);
+        let mut applied = match &self.disks[node] {
+            Some(records) => AppliedFile::decode(records, &tables).expect("valid records"),
+            None => AppliedFile::unedited(&tables),
+        };
+        for (name, section) in &tables {
+            let plan = |cluster: &Self| {
+                plan_table(name, section, &applied, &cluster.catalog, cluster.logs_edits)
+                    .expect("valid edits")
+            };
+            if let TablePlan::Initialize(change) | TablePlan::Edit(change) = plan(self) {
+                self.publish(&change);
+            }
+            let TablePlan::Done(section) = plan(self) else {
+                panic!("{name} needs a second change")
+            };
+            applied.update(name, section);
+        }
+        applied.retain(&tables);
+        self.disks[node] = Some(applied.encode());
+    }
+
+    fn start_all(&mut self, file: &Value) {
+        (0..self.disks.len()).for_each(|node| self.start(node, file));
+    }
+
+    /// Applies a change, and passes the catalog through its stored form.
+    fn publish(&mut self, change: &CatalogChange) {
+        self.catalog
+            .apply(change, &ChangeOrigin { at_us: 1, node_name: "a".into() })
+            .expect("a valid change");
+        let (version, bytes) =
+            format::encode_oldest(&self.catalog, self.catalog.min_format_version());
+        self.catalog = format::decode(&bytes, version).expect("a valid catalog");
+    }
+
+    /// Changes a table as the API does, unless it is missing.
+    fn patch(&mut self, table: &str, settings: &Value) {
+        if let Some(current) = self.catalog.table(table) {
+            let definition =
+                table_changes::apply(current, object(settings)).expect("a valid patch");
+            self.catalog.set_table(table, definition);
+        }
+    }
+
+    /// Records that an earlier release has applied this file on a node.
+    fn run_earlier_release(&mut self, node: usize, file: &Value) {
+        let tables =
+            parse(file).into_iter().map(|(name, section)| (name.to_string(), section.definition));
+        let sections = self.disks[node].take().map(|records| records.sections).unwrap_or_default();
+        self.disks[node] = Some(AppliedRecords {
+            definitions: record::write_config_tables(&tables.collect()),
+            sections,
+        });
+    }
+
+    fn setting(&self, name: &str) -> Value {
+        effective_settings(self.catalog.table("t").expect("the table exists"))[name].clone()
+    }
+}
+
+#[test]
+fn new_node_changes_nothing_in_a_catalog_of_an_earlier_release() {
+    let mut cluster = Cluster::new(&json!({}));
+    cluster.catalog.propose_table("t", TableDefinition::default());
+    cluster.catalog.propose_table("dropped", TableDefinition::default());
+    cluster.catalog.delete_table("dropped");
+    let before = cluster.catalog.clone();
+    cluster.disks[0] = None;
+    for _ in 0..2 {
+        cluster.start(0, &json!({"t": {"w": 1, "expire_after": "1h"}, "dropped": {}}));
+        assert_eq!(cluster.catalog, before);
+    }
+}
+
+#[test]
+fn adding_or_removing_a_default_is_an_edit() {
+    for logs_edits in [true, false] {
+        let mut cluster = Cluster { logs_edits, ..Cluster::new(&json!({"t": {}})) };
+        for section in [json!({"n": 3, "read_only": false}), json!({})] {
+            cluster.patch("t", &json!({"n": 1, "read_only": true, "max_siblings": 7}));
+            cluster.start(0, &json!({"t": section}));
+            let settings = ["n", "read_only", "max_siblings"].map(|name| cluster.setting(name));
+            assert_eq!(json!(settings), json!([3, false, 7]));
+        }
+    }
+}
+
+#[test]
+fn upgrade_finds_only_real_edits() {
+    let file = |w: u32| json!({"t": {"n": 3, "w": w, "max_value_bytes": "1KiB", "changes": "60m"}});
+    let mut cluster = Cluster::new(&json!({}));
+    cluster.catalog.propose_table("t", TableDefinition { n: 5, ..TableDefinition::default() });
+    let before = cluster.catalog.clone();
+    // The second round follows a downgrade, during which the file was edited.
+    for w in [1, 2] {
+        cluster.run_earlier_release(0, &file(w));
+        let definitions =
+            |cluster: &Cluster| cluster.disks[0].clone().expect("records").definitions;
+        let earlier_record = definitions(&cluster);
+        cluster.start(0, &file(w));
+        assert_eq!(cluster.catalog, before);
+        assert_eq!(definitions(&cluster), earlier_record, "a downgrade would find an edit");
+    }
+    cluster.run_earlier_release(1, &file(2));
+    cluster.start(1, &file(3));
+    assert_eq!([cluster.setting("n"), cluster.setting("w")], [5, 3]);
+}
+
+#[test]
+fn only_adding_a_section_again_recreates_a_dropped_table() {
+    let (without, with) = (json!({}), json!({"t": {}}));
+    let mut cluster = Cluster::new(&without);
+    cluster.catalog.set_table("t", TableDefinition::default());
+    for generation in [2, 3] {
+        cluster.catalog.delete_table("t");
+        cluster.start(0, &with);
+        assert!(cluster.catalog.delete_table("t"));
+        cluster.start_all(&with);
+        cluster.start_all(&json!({"t": {"w": 1}}));
+        assert!(cluster.catalog.is_deleted("t"));
+        assert_eq!(cluster.catalog.generation("t"), generation);
+        cluster.start_all(&without);
+    }
+}
+
+#[test]
+fn edit_counts_after_the_files_were_deployed_through_the_api() {
+    let mut cluster = Cluster::new(&json!({"t": {"w": 3}}));
+    cluster.disks = Default::default();
+    cluster.start_all(&json!({"t": {"w": 2}}));
+    cluster.patch("t", &json!({"w": 2}));
+    cluster.start(1, &json!({"t": {"w": 3}}));
+    assert_eq!(cluster.setting("w"), 3);
+    cluster.patch("t", &json!({"w": 2}));
+    cluster.start(2, &json!({"t": {"w": 3}}));
+    assert_eq!(cluster.setting("w"), 2);
+}
+
+#[test]
+fn change_planned_for_an_outdated_table_does_nothing() {
+    let (mut cluster, tables) = (Cluster::new(&json!({})), parse(&json!({"t": {"w": 1}})));
+    let plan = plan_table(
+        &"t".into(),
+        &tables["t"],
+        &AppliedFile::unedited(&tables),
+        &cluster.catalog,
+        true,
+    );
+    let Ok(TablePlan::Initialize(change)) = plan else { panic!("{plan:?}") };
+    cluster.catalog.set_table("t", TableDefinition::default());
+    cluster.publish(&change);
+    assert_eq!(cluster.setting("w"), "quorum");
+    cluster.catalog.delete_table("t");
+    cluster.publish(&change);
+    assert!(cluster.catalog.is_deleted("t"));
+}
+
+#[test]
+fn edit_older_than_the_log_counts_as_new() {
+    let file = |version: usize| json!({"t": {"max_siblings": version}});
+    let mut cluster = Cluster::new(&json!({"t": {}}));
+    (1..=MAX_LOGGED_EDITS + 1).for_each(|version| cluster.start(0, &file(version)));
+    cluster.start(1, &file(2));
+    assert_eq!(cluster.setting("max_siblings"), MAX_LOGGED_EDITS + 1);
+    cluster.start(2, &file(1));
+    assert_eq!(cluster.setting("max_siblings"), 1);
+}
+
+#[test]
+fn drift_has_both_values_of_the_explicit_settings() {
+    let file = json!({"t": {
+        "n": 3, "max_value_bytes": "1MiB", "read_only": false, "expire_after": "60m",
+        "json_schema": {"title": "x".repeat(1_000)},
+    }});
+    let current = TableDefinition { n: 5, max_siblings: 7, ..TableDefinition::default() };
+    let drift = Difference::of_table(&"t".into(), &parse(&file)["t"], Some(&current));
+    let [ttl, schema, n] = &drift[..] else { panic!("{drift:?}") };
+    assert_eq!(
+        ttl.to_string(),
+        "tables.t.expire_after is 1h in the file, but not set in the cluster"
+    );
+    assert!(schema.file.starts_with("sha256:"), "{schema}");
+    assert_eq!(n.to_string(), "tables.t.n is 3 in the file, but 5 in the cluster");
+}
+
+const TABLES: [&str; 2] = ["t", "u"];
+/// Settings whose values do not constrain each other, with their defaults.
+const FREE_SETTINGS: [(&str, u32); 2] = [("n", 3), ("max_siblings", 100)];
+
+/// An event during the rollout of a sequence of file versions.
+#[derive(Clone, Debug)]
+enum Event {
+    /// Adds a version of the file. A value of `None` removes the setting.
+    Edit {
+        table: usize,
+        setting: usize,
+        value: Option<u32>,
+    },
+    /// Gives a node the next version, if there is one, and restarts it.
+    Deploy {
+        node: usize,
+    },
+    /// Replaces a node's disk, and gives it a version that is this much older than the cluster's.
+    Wipe {
+        node: usize,
+        age: usize,
+    },
+    Patch {
+        table: usize,
+        setting: usize,
+        value: u32,
+    },
+    Drop {
+        table: usize,
+    },
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let event = prop_oneof![
+        8 => (0..2usize, 0..2usize, prop::option::weighted(0.8, 1..4u32))
+            .prop_map(|(table, setting, value)| Event::Edit { table, setting, value }),
+        24 => (0..3usize).prop_map(|node| Event::Deploy { node }),
+        3 => (0..3usize, 0..4usize).prop_map(|(node, age)| Event::Wipe { node, age }),
+        8 => (0..2usize, 0..2usize, 1..4u32)
+            .prop_map(|(table, setting, value)| Event::Patch { table, setting, value }),
+        1 => (0..2usize).prop_map(|table| Event::Drop { table }),
+    ];
+    prop::collection::vec(event, 0..80)
+}
+
+/// Applies the difference between two versions of a file, as one operator would through the API.
+fn apply_once(expected: &mut Cluster, old: &Value, new: &Value) {
+    for (table, section) in object(new) {
+        if old[&table].is_null() {
+            expected.catalog.set_table(&table, TableDefinition::default());
+        }
+        for (setting, default) in FREE_SETTINGS {
+            if old[&table][setting] != section[setting] {
+                expected.patch(
+                    &table,
+                    &json!({setting: section.get(setting).unwrap_or(&default.into())}),
+                );
+            }
+        }
+    }
+}
+
+fn check_rollout(events: Vec<Event>, values_repeat: bool) {
+    let mut files = vec![json!({"t": {"max_siblings": 100}})];
+    let (mut cluster, mut expected) = (Cluster::new(&files[0]), Cluster::new(&files[0]));
+    // The version on each node, and the newest one that any node has read.
+    let (mut versions, mut newest) = ([0; 3], 0_usize);
+    for event in events {
+        match event {
+            Event::Edit { .. } if files.len() == MAX_LOGGED_EDITS => {}
+            Event::Edit { table, setting, value } => {
+                let mut file = files[files.len() - 1].clone();
+                let section = &mut file[TABLES[table]];
+                section[FREE_SETTINGS[setting].0] =
+                    if values_repeat { json!(value) } else { json!(files.len()) };
+                section.as_object_mut().expect("an object").retain(|_, value| !value.is_null());
+                files.push(file);
+            }
+            Event::Deploy { node } => {
+                versions[node] = (versions[node] + 1).min(files.len() - 1);
+                cluster.start(node, &files[versions[node]]);
+                if versions[node] > newest {
+                    apply_once(&mut expected, &files[newest], &files[newest + 1]);
+                    newest += 1;
+                }
+            }
+            Event::Wipe { node, age } => {
+                // If values repeat, an outdated file does not reveal which edits it has missed, so
+                // that node is replaced once more.
+                for version in
+                    [newest.saturating_sub(age)].into_iter().chain(values_repeat.then_some(newest))
+                {
+                    (cluster.disks[node], versions[node]) = (None, version);
+                    cluster.start(node, &files[version]);
+                }
+            }
+            Event::Patch { table, setting, value } => {
+                let patch = json!({FREE_SETTINGS[setting].0: value});
+                cluster.patch(TABLES[table], &patch);
+                expected.patch(TABLES[table], &patch);
+            }
+            Event::Drop { table } => {
+                cluster.catalog.delete_table(TABLES[table]);
+                expected.catalog.delete_table(TABLES[table]);
+            }
+        }
+        for table in TABLES {
+            assert_eq!(
+                cluster.catalog.table(table),
+                expected.catalog.table(table),
+                "{table} after {event:?}"
+            );
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_edit_of_a_rollout_takes_effect_exactly_once(events in events(), values_repeat: bool) {
+        check_rollout(events, values_repeat);
+    }
+}

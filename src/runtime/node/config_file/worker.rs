@@ -1,0 +1,243 @@
+//! The task that repeats a [`Pass`] over the config file whenever the file or the catalog changes.
+//! It stores the last applied file, and logs what is not applied.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kinfold_cluster::catalog::Catalog;
+use kinfold_cluster::config_file::{AppliedFile, AppliedRecords, Difference};
+use kinfold_protocol::effect::{StoreError, StoreRequest};
+use tokio::sync::watch;
+
+use super::pass::{CheckResults, Pass};
+use super::status::{Unapplied, UnappliedSections};
+use super::{ConfigFile, OnWritable};
+use crate::Node;
+
+/// Name of the metadata record for [`AppliedRecords::definitions`].
+const DEFINITIONS_RECORD: &str = "config-tables";
+/// Name of the metadata record for [`AppliedRecords::sections`].
+const SECTIONS_RECORD: &str = "config-sections";
+/// Interval between checks of whether a pass is due, while work remains. It adds to the time until
+/// a new node is ready.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The same interval when only new drift can appear.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between retries of the changes that need other nodes to start or to be upgraded.
+const RETRY_INTERVAL_MS: u64 = 5_000;
+/// Time for which a section can be [`Unapplied::Waiting`], and so delay readiness without a warning.
+/// It allows another node several law checks.
+const MAX_WAIT_MS: u64 = 120_000;
+
+/// The state of the task.
+pub(super) struct Worker {
+    file: Arc<ConfigFile>,
+    on_writable: OnWritable,
+    applied: AppliedFile,
+    /// Whether `applied` has changed since it was stored.
+    is_dirty: bool,
+    checks: CheckResults,
+    /// The latest pass over this version of the file.
+    last_pass: Option<PassResult>,
+    logged_drift: Vec<Difference>,
+}
+
+/// What a pass has left, and the conditions under which it ran.
+struct PassResult {
+    unapplied: UnappliedSections,
+    catalog: Arc<Catalog>,
+    had_unreachable_seeds: bool,
+    /// Since when each pass has had to wait, if this one had.
+    waiting_since_ms: Option<u64>,
+    /// When to repeat the pass even if the catalog stays the same.
+    retry_at_ms: Option<u64>,
+}
+
+impl PassResult {
+    fn is_outdated(&self, node: &Node) -> bool {
+        !Arc::ptr_eq(&self.catalog, &node.catalog())
+            || self.retry_at_ms.is_some_and(|at_ms| node.now_ms() >= at_ms)
+            || (self.had_unreachable_seeds && !node.has_unreachable_seeds())
+    }
+}
+
+impl Worker {
+    /// Reads the last applied file. A node that has none, or is not a member yet, stores `file`.
+    pub async fn open(
+        node: &Node,
+        file: Arc<ConfigFile>,
+        on_writable: OnWritable,
+    ) -> Result<Self, StoreError> {
+        let stored = if node.check_joined().is_ok() { read_applied(node, &file)? } else { None };
+        // Delay readiness until the modules and tables exist, so that the first clients find them.
+        node.config_status
+            .set_initializing(stored.is_none() && file.section_names().next().is_some());
+        node.config_status.update(file.clone(), UnappliedSections::new());
+        let applied = stored.unwrap_or_else(|| AppliedFile::unedited(&file.tables));
+        write_applied(node, &applied).await?;
+        Ok(Worker {
+            file,
+            on_writable,
+            applied,
+            is_dirty: false,
+            checks: CheckResults::default(),
+            last_pass: None,
+            logged_drift: Vec::new(),
+        })
+    }
+
+    /// Runs until the node shuts down, or the sender of `reloads` is dropped.
+    pub async fn run(mut self, node: Weak<Node>, mut reloads: watch::Receiver<Arc<ConfigFile>>) {
+        while let Some(node) = node.upgrade().filter(|node| !node.is_shutting_down()) {
+            let file = reloads.borrow_and_update().clone();
+            if !Arc::ptr_eq(&file, &self.file) {
+                self.replace_file(&node, file).await;
+            }
+            // Until the node is ready, its catalog may be empty or stale.
+            let is_ready = node.machine.lock().readiness().is_ok();
+            if is_ready && self.last_pass.as_ref().is_none_or(|pass| pass.is_outdated(&node)) {
+                self.run_pass(&node).await;
+            }
+            drop(node);
+
+            let is_idle = self.last_pass.as_ref().is_some_and(|pass| pass.retry_at_ms.is_none());
+            let interval = if is_idle { IDLE_POLL_INTERVAL } else { BUSY_POLL_INTERVAL };
+            if let Ok(Err(_closed)) = tokio::time::timeout(interval, reloads.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn replace_file(&mut self, node: &Node, file: Arc<ConfigFile>) {
+        if node.check_joined().is_err() {
+            self.applied = AppliedFile::unedited(&file.tables);
+            self.is_dirty = true;
+            self.save(node).await;
+        }
+        node.config_status.update(file.clone(), UnappliedSections::new());
+        self.file = file;
+        self.checks = CheckResults::default();
+        self.last_pass = None;
+    }
+
+    async fn run_pass(&mut self, node: &Arc<Node>) {
+        let (catalog, had_unreachable_seeds) = (node.catalog(), node.has_unreachable_seeds());
+        let previously_applied = self.applied.clone();
+        let pass = Pass::new(node, &self.file, &mut self.checks, self.on_writable);
+        let mut unapplied = pass.run(&mut self.applied).await;
+        self.is_dirty |= self.applied != previously_applied;
+        self.save(node).await;
+
+        // Decide when to retry. A wait that takes too long counts as blocked.
+        let now_ms = node.now_ms();
+        let since_ms =
+            self.last_pass.as_ref().and_then(|pass| pass.waiting_since_ms).unwrap_or(now_ms);
+        let (mut waiting_since_ms, mut is_waiting, mut is_deferred, mut needs_retry) =
+            (None, false, false, self.is_dirty);
+        for cause in unapplied.values_mut() {
+            needs_retry |= !matches!(cause, Unapplied::Rejected(_));
+            is_deferred |= matches!(cause, Unapplied::Deferred(_));
+            if let Unapplied::Waiting(reason) = cause {
+                waiting_since_ms = Some(since_ms);
+                is_waiting = now_ms < since_ms + MAX_WAIT_MS;
+                if !is_waiting {
+                    *cause = Unapplied::Blocked(std::mem::take(reason));
+                }
+            }
+        }
+        let retry_at_ms =
+            needs_retry.then_some(if is_waiting { now_ms } else { now_ms + RETRY_INTERVAL_MS });
+
+        // Report the result. If seeds are missing, initialization resumes when they respond.
+        node.config_status.update(self.file.clone(), unapplied.clone());
+        self.log_unapplied(&unapplied);
+        if !is_waiting {
+            if !(is_deferred && had_unreachable_seeds) {
+                node.config_status.set_initializing(false);
+            }
+            self.log_drift(node);
+        }
+        self.last_pass = Some(PassResult {
+            unapplied,
+            catalog,
+            had_unreachable_seeds,
+            waiting_since_ms,
+            retry_at_ms,
+        });
+    }
+
+    /// Stores the last applied file if it has changed. The next pass retries after a failure.
+    async fn save(&mut self, node: &Node) {
+        if !self.is_dirty {
+            return;
+        }
+        match write_applied(node, &self.applied).await {
+            Ok(()) => self.is_dirty = false,
+            Err(error) => {
+                tracing::warn!(%error, "failed to record the applied config file; retrying")
+            }
+        }
+    }
+
+    /// Logs the reasons that differ from those of the previous pass.
+    fn log_unapplied(&self, unapplied: &UnappliedSections) {
+        let file = &self.file.path;
+        for (section, cause) in unapplied {
+            if self
+                .last_pass
+                .as_ref()
+                .is_some_and(|pass| pass.unapplied.get(section) == Some(cause))
+            {
+                continue;
+            }
+            match cause {
+                Unapplied::Waiting(_) => {}
+                Unapplied::Deferred(reason) | Unapplied::Blocked(reason) => {
+                    tracing::warn!(file, "the {section} of the config file is deferred: {reason}")
+                }
+                Unapplied::Rejected(reason) => {
+                    tracing::error!(file, reason, "the {section} of the config file was rejected")
+                }
+            }
+        }
+    }
+
+    /// Logs each new difference from the cluster, and the end of all drift.
+    fn log_drift(&mut self, node: &Node) {
+        let file = &self.file.path;
+        let drift = node.config_status.report(&node.catalog()).differences;
+        for difference in drift.iter().filter(|difference| !self.logged_drift.contains(difference))
+        {
+            tracing::warn!(
+                "the config file differs from the cluster's {}: {difference}; update the file, or \
+                 deploy it with `kinfold config apply {file}`",
+                difference.section
+            );
+        }
+        if drift.is_empty() && !self.logged_drift.is_empty() {
+            tracing::info!(file, "the config file matches the cluster again");
+        }
+        self.logged_drift = drift;
+    }
+}
+
+/// Reads the last applied file. Returns `None` if the node has never read its config file.
+fn read_applied(node: &Node, file: &ConfigFile) -> Result<Option<AppliedFile>, StoreError> {
+    let store = &node.services.store;
+    let Some(definitions) = store.read_metadata(DEFINITIONS_RECORD)? else { return Ok(None) };
+    let sections = store.read_metadata(SECTIONS_RECORD)?.unwrap_or_default();
+    let applied = AppliedFile::decode(&AppliedRecords { definitions, sections }, &file.tables);
+    applied.map(Some).map_err(|error| {
+        StoreError::Corrupt(format!("the record of the config file's tables: {error}"))
+    })
+}
+
+async fn write_applied(node: &Node, applied: &AppliedFile) -> Result<(), StoreError> {
+    let AppliedRecords { definitions, sections } = applied.encode();
+    let writes = [(DEFINITIONS_RECORD, definitions), (SECTIONS_RECORD, sections)]
+        .map(|(name, bytes)| node.call_store(StoreRequest::PutMeta { name, bytes: bytes.into() }));
+    for write in writes {
+        write.await?;
+    }
+    Ok(())
+}
