@@ -10,7 +10,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
 use kinfold_protocol::replica::Mutation;
 
 use super::write_op::WriteOp;
@@ -23,6 +26,9 @@ const MAX_RESERVE_BYTES: u64 = 64 << 20;
 /// Maximum number of bytes written before free space is checked again, since other processes also
 /// use the disk.
 const MAX_BYTES_BETWEEN_CHECKS: u64 = 8 << 20;
+/// Time without disk-full errors before recovery is logged. Avoids flapping when small transactions
+/// fit but large ones do not.
+const DISK_FULL_RECOVERY_DELAY: Duration = Duration::from_secs(10);
 
 /// Tracks the disk space available to all writers of a store.
 pub struct DiskSpaceMonitor {
@@ -30,6 +36,8 @@ pub struct DiskSpaceMonitor {
     /// Total size of the pages in all WALs. Checkpoints may grow the database files by up to this
     /// amount.
     wal_bytes: AtomicU64,
+    /// Time of the last disk-full error, or `None` once the disk has recovered.
+    since_last_full: Mutex<Option<Stopwatch>>,
 }
 
 /// The disk space available to writes that add values.
@@ -41,10 +49,50 @@ pub enum WriteBudget {
     Exhausted,
 }
 
+impl WriteBudget {
+    /// Returns one writer's share. All writers spend theirs at once, and must leave the reserve intact.
+    pub fn per_writer(self, writer_count: u32) -> Self {
+        match self {
+            WriteBudget::Available(bytes) => {
+                WriteBudget::Available(bytes.div_ceil(writer_count.into()))
+            }
+            WriteBudget::Exhausted => WriteBudget::Exhausted,
+        }
+    }
+}
+
 impl DiskSpaceMonitor {
     /// Creates a monitor for the file system that contains `dir`.
     pub fn new(dir: &Path) -> Self {
-        DiskSpaceMonitor { dir: dir.to_owned(), wal_bytes: AtomicU64::new(0) }
+        DiskSpaceMonitor {
+            dir: dir.to_owned(),
+            wal_bytes: AtomicU64::new(0),
+            since_last_full: Mutex::default(),
+        }
+    }
+
+    /// Logs that the disk is full, unless a writer has already done so.
+    pub fn report_full(&self, reason: &dyn std::fmt::Display) {
+        let mut since_last_full =
+            self.since_last_full.lock().unwrap_or_else(PoisonError::into_inner);
+        if since_last_full.replace(Stopwatch::start()).is_none() {
+            tracing::error!(
+                error = %reason,
+                "the disk is full: this node rejects writes until space is freed; deletions are accepted while any space remains"
+            );
+        }
+    }
+
+    /// Logs the recovery of a full disk if a commit has succeeded long enough after the last error.
+    pub fn report_commit(&self) {
+        let mut since_last_full =
+            self.since_last_full.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_recovered = |since: &mut Stopwatch| {
+            Duration::from_nanos(since.elapsed_ns()) >= DISK_FULL_RECOVERY_DELAY
+        };
+        if since_last_full.take_if(has_recovered).is_some() {
+            tracing::info!("disk space is available again");
+        }
     }
 
     /// Records a change in the size of one writer's WAL.
@@ -131,6 +179,18 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn all_writers_together_leave_the_reserve() {
+        for writer_count in 1..=8 {
+            let budget = write_budget(MAX_RESERVE_BYTES + 32 * MIB, 1 << 40, 0, 0);
+            let WriteBudget::Available(bytes) = budget.per_writer(writer_count) else {
+                panic!("the disk has space")
+            };
+            // Each byte is written to a WAL, and then to its database.
+            assert!(2 * bytes * u64::from(writer_count) <= 32 * MIB, "{writer_count} writers");
+        }
+    }
 
     #[test]
     fn budget_preserves_reserve_and_accounts_for_free_pages() {

@@ -62,10 +62,6 @@ const FORCED_CHECKPOINT_PAGES: u64 = 4 * CHECKPOINT_THRESHOLD_PAGES;
 /// finish quickly, but an external process may hold a snapshot for hours while the WAL grows.
 const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time without disk-full errors before recovery is logged. Avoids flapping when small transactions
-/// fit but large ones do not.
-const DISK_FULL_RECOVERY_DELAY: Duration = Duration::from_secs(10);
-
 /// A request executed by a writer thread.
 #[allow(clippy::large_enum_variant, reason = "nearly all requests are writes, the large variant")]
 pub enum WriterRequest {
@@ -150,8 +146,6 @@ pub struct Writer<'c> {
     pinned_wal_pages: u64,
     /// Whether a key index lookup has missed since the Bloom filter last loaded a batch of keys.
     had_index_miss: bool,
-    /// Time of the last disk-full error, or `None` once the disk has recovered.
-    since_last_disk_full: Option<Stopwatch>,
     /// Time of the last failure to maintain the leaf index, until it may be retried.
     since_index_failure: Option<Stopwatch>,
     reclaimer: Reclaimer,
@@ -191,7 +185,6 @@ impl<'c> Writer<'c> {
             pinned_wal_pages: 0,
             had_index_miss: false,
             reclaimer: Reclaimer::new(),
-            since_last_disk_full: None,
             since_index_failure: None,
         }
     }
@@ -309,7 +302,7 @@ impl<'c> Writer<'c> {
         };
         let store_error = self.ctx.shared.handle_sqlite_error(self.ctx.file_index, error);
         if store_error == StoreError::Full {
-            self.report_disk_full(error);
+            self.ctx.shared.disk_space.report_full(error);
         } else {
             tracing::error!(file = self.ctx.file_index, %error, at_commit, "a transaction failed");
         }
@@ -319,15 +312,6 @@ impl<'c> Writer<'c> {
             self.enter_read_only_mode(error);
         }
         store_error
-    }
-
-    fn report_disk_full(&mut self, reason: &dyn std::fmt::Display) {
-        if self.since_last_disk_full.replace(Stopwatch::start()).is_none() {
-            tracing::error!(
-                file = self.ctx.file_index, error = %reason,
-                "the disk is full: this node rejects writes until space is freed; deletions are accepted while any space remains"
-            );
-        }
     }
 
     /// Returns whether there is disk space for new values. Queries the file system only when the
@@ -344,7 +328,10 @@ impl<'c> Writer<'c> {
             self.is_low_on_space = self.refresh_disk_budget() == WriteBudget::Exhausted;
         }
         if self.is_low_on_space {
-            self.report_disk_full(&"the remaining space is reserved for deletions");
+            self.ctx
+                .shared
+                .disk_space
+                .report_full(&"the remaining space is reserved for deletions");
         }
         !self.is_low_on_space
     }
@@ -352,7 +339,8 @@ impl<'c> Writer<'c> {
     fn refresh_disk_budget(&mut self) -> WriteBudget {
         let free_page_bytes =
             file::free_pages(self.connection).unwrap_or_default() * file::PAGE_BYTES;
-        let budget = self.ctx.shared.disk_space.check_budget(free_page_bytes);
+        let shared = &self.ctx.shared;
+        let budget = shared.disk_space.check_budget(free_page_bytes).per_writer(shared.file_count);
         if let WriteBudget::Available(bytes) = budget {
             (self.disk_budget_bytes, self.is_low_on_space) = (bytes, false);
         }
@@ -431,12 +419,7 @@ impl<'c> Writer<'c> {
         }
         let effects = batch.flush(shared).map_err(TransactionError::BeforeCommit)?;
         self.commit().map_err(TransactionError::DuringCommit)?;
-        let has_recovered = |since_disk_full: &mut Stopwatch| {
-            Duration::from_nanos(since_disk_full.elapsed_ns()) >= DISK_FULL_RECOVERY_DELAY
-        };
-        if self.since_last_disk_full.take_if(has_recovered).is_some() {
-            tracing::info!(file = self.ctx.file_index, "disk space is available again");
-        }
+        self.ctx.shared.disk_space.report_commit();
         let written_pages = self.count_written_pages();
         self.reclaimer.record_commit(written_pages);
         let written_bytes = written_pages * file::PAGE_BYTES;
