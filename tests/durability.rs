@@ -153,6 +153,7 @@ fn cluster_keeps_acknowledged_writes_across_kills() {
 #[test]
 fn node_discards_corrupt_store_and_rejoins() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.expect_errors(&["is beyond repair", "corrupt WAL"]);
     let victim = &cluster.nodes[2];
     // With `w=2`, losing one replica loses no acknowledged write.
     let targets: Vec<(HttpClient, usize)> =
@@ -177,7 +178,11 @@ fn node_discards_corrupt_store_and_rejoins() {
     assert!(cluster.wait_healthy());
     cluster.wait_no_hints();
     let log = victim.log_text();
-    assert_eq!(log.matches("is beyond repair").count(), KILL_COUNT, "{log}");
+    assert_eq!(
+        log.matches("is beyond repair").count(),
+        KILL_COUNT * victim.database_files().len(),
+        "{log}"
+    );
     for node in &cluster.nodes {
         assert_writes_durable(node.http(), "&r=all", &acknowledged_writes);
     }

@@ -237,6 +237,7 @@ fn config_file_edit_changes_only_edited_settings() {
     assert!(output.contains(expected_line), "{output}");
 
     // An edit that would make items unreadable is logged but not applied.
+    cluster.expect_errors(&["--confirm raw"]);
     restart_with_edit(2, "[tables.raw]", "[tables.raw]\nreconciler = \"or-cart\"");
     wait_until("the node says why", || cluster.nodes[2].log_text().contains("--confirm raw"));
     cluster.wait_for_table("raw", &expected);
@@ -283,6 +284,7 @@ fn wait_not_ready(node: &Node, expected: &str) {
 /// Asserts that a removed node cannot rejoin with its old data, but can after being wiped.
 fn assert_rejoins_only_when_wiped(cluster: &Cluster, index: usize, others: &[&str]) {
     let node = &cluster.nodes[index];
+    node.expected_errors.add(&["this node was removed"]);
     for _ in 0..2 {
         node.start();
         wait_not_ready(node, "empty its data directory");

@@ -8,40 +8,30 @@ use serde_json::json;
 
 use super::{cli_command, run_ok};
 use crate::common::{
-    Cluster, ClusterConfig, KINFOLD_BIN, LaunchOptions, Node, ResponseExt, cancel_kill_on_exit,
-    item_url, kill_on_exit, module_cache, output_of, report_skipped, run_offline, signals,
-    wait_for_child, wait_until,
+    Cluster, ClusterConfig, KINFOLD_BIN, LaunchOptions, ResponseExt, cancel_kill_on_exit, item_url,
+    kill_on_exit, module_cache, output_of, report_skipped, run_offline, signals, wait_for_child,
+    wait_until,
 };
-
-fn send_sighup(node: &Node) {
-    let status = Command::new("kill").args(["-s", "HUP", &node.pid().to_string()]).status();
-    assert!(status.expect("run kill").success());
-}
-
-/// Returns launch options without a controlling terminal. With a terminal, SIGHUP would shut the
-/// node down.
-fn detached_launch_options() -> LaunchOptions {
-    LaunchOptions { wrapper: vec!["setsid".to_owned()], ..LaunchOptions::default() }
-}
 
 #[test]
 fn sighup_reloads_config() {
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    cluster.expect_errors(&["config reload failed"]);
     let node = &cluster.nodes[0];
-    node.set_launch(detached_launch_options());
+    node.set_launch(LaunchOptions::detached());
     node.start_and_wait();
     let file = cluster.dir().join(&node.name).join("node.toml");
     let text = fs::read_to_string(&file).expect("its config");
     let updated_config =
         text.replace("[node]\n", "[node]\nlog = \"kinfold=debug\"\nweight = 2.0\n");
     fs::write(&file, format!("{updated_config}[tables.more]\nn = 1\n")).expect("write file");
-    send_sighup(node);
+    node.reload();
     wait_until("the table is there", || node.http().get("/v1/tables/more").status == 200);
     let restart_notice = "these changes take effect after a restart: node.weight";
     node.wait_for_log(restart_notice);
     // An invalid config is rejected, and the previous one stays in effect.
     fs::write(&file, "[node]\nname = \"\"\n").expect("write file");
-    send_sighup(node);
+    node.reload();
     node.wait_for_log("keeping the previous config");
     node.http().put(&item_url("more", "k"), "v").assert_status(204);
     fs::write(&file, text).expect("write file");

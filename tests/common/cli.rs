@@ -5,12 +5,17 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
 use serde_json::Value;
 
-use super::{KINFOLD_BIN, module_cache, reaper, signals, wait_for_child};
+use super::{KINFOLD_BIN, cores, module_cache, reaper, signals, wait_for_child};
 
-/// Returns a `kinfold` command that inherits no environment variables.
+/// Returns a `kinfold` command that the test runner's environment does not configure.
 pub fn kinfold_command(arguments: &[&str]) -> Command {
     let mut command = Command::new(KINFOLD_BIN);
-    command.env_clear().envs(module_cache::ENV).args(arguments).stdin(Stdio::null());
+    command
+        .env_clear()
+        .envs(cores::environment(&[]))
+        .envs(module_cache::ENV)
+        .args(arguments)
+        .stdin(Stdio::null());
     command
 }
 

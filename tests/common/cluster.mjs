@@ -44,7 +44,8 @@ class Node {
     const log = openSync(`${this.dataDir}.log`, "a");
     const [program, ...args] = [...this.#command, "serve", "--config", `${this.dataDir}.toml`];
     // Do not let the caller's environment variables configure the node.
-    const env = { PATH: process.env.PATH };
+    // It gets several threads and database files, as in production.
+    const env = { PATH: process.env.PATH, KINFOLD_TEST_MIN_CORES: "6" };
     this.#isStopping = false;
     this.#process = start(program, args, { env, stdio: ["ignore", log, log] });
     this.#process.on("exit", (code, signal) => {

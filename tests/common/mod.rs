@@ -2,13 +2,15 @@
 //!
 //! Guarantees: each node is a separate `kinfold serve` process with its own config file, data
 //! directory and port, and clusters share no state. Tests wait for conditions instead of sleeping.
-//! Node logs are printed when a test fails. No process outlives its test binary, even if the binary
-//! is killed (see [`reaper`]).
+//! A test fails if a node logs an error that it does not [expect](Cluster::expect_errors), and node
+//! logs are printed when a test fails. No process outlives its test binary, even if the binary is
+//! killed (see [`reaper`]).
 
 // Each test binary includes this module but uses only part of it.
 #![allow(dead_code, unused_imports)]
 
 mod cli;
+mod cores;
 pub mod http;
 mod logs;
 pub mod module_cache;
@@ -29,6 +31,7 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 
+use kinfold_causality::id::RingPosition;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -37,7 +40,7 @@ pub use http::{
     HttpClient, ResponseExt, item_url, item_version, retry_server_errors, wait_for_response,
 };
 pub use kinfold_client::{Reply, Request};
-pub use logs::assert_no_logged_errors;
+pub use logs::{ExpectedErrors, assert_no_logged_errors};
 pub use priority::use_batch_scheduling;
 pub use reaper::{StopOnDrop, cancel_kill_on_exit, kill_on_exit, remove_on_exit};
 pub use shared::{ClusterHandle, SharedCluster};
@@ -143,10 +146,17 @@ impl ClusterConfig {
 pub struct LaunchOptions {
     /// A command prefix that execs the binary, such as `nsenter …`.
     pub wrapper: Vec<String>,
-    /// The complete environment of the process; nothing is inherited.
+    /// The environment of the process. Only `LD_PRELOAD` is inherited.
     pub env: Vec<(String, String)>,
     /// Extra arguments for `kinfold serve`.
     pub args: Vec<String>,
+}
+
+impl LaunchOptions {
+    /// Returns options without a controlling terminal, in which SIGHUP would stop the node.
+    pub fn detached() -> Self {
+        LaunchOptions { wrapper: vec!["setsid".to_owned()], ..LaunchOptions::default() }
+    }
 }
 
 /// A test node: its directory, and its process while it is running.
@@ -154,6 +164,7 @@ pub struct Node {
     pub name: String,
     host: String,
     pub port: u16,
+    pub expected_errors: ExpectedErrors,
     partitions: u32,
     dir: PathBuf,
     binary: Mutex<PathBuf>,
@@ -171,6 +182,7 @@ impl Node {
             name: name.to_owned(),
             host: host.to_owned(),
             port,
+            expected_errors: ExpectedErrors::default(),
             partitions,
             dir,
             binary: Mutex::new(KINFOLD_BIN.into()),
@@ -208,6 +220,23 @@ impl Node {
 
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
+    }
+
+    /// Returns the paths of the node's database files for eventual tables.
+    pub fn database_files(&self) -> Vec<PathBuf> {
+        let paths = (0..).map(|file| self.data_dir().join(format!("items-{file:02}.db")));
+        paths.take_while(|path| path.exists()).collect()
+    }
+
+    /// Returns the URLs of any number of items that the node stores in one of its database files.
+    pub fn items_in_file(&self, table: &str, file: usize) -> impl Iterator<Item = String> {
+        let file_count = self.database_files().len();
+        let keys = (0..).map(|number| format!("k{number}")).filter(move |key| {
+            let partition =
+                RingPosition::from_key(table, key.as_bytes()).partition(self.partitions);
+            partition.0 as usize % file_count == file
+        });
+        keys.map(|key| item_url(table, key))
     }
 
     /// Deletes the node's data, except the compiled-module cache, which is slow to rebuild.
@@ -283,7 +312,7 @@ impl Node {
             .args(&launch.args)
             // Do not let the test runner's environment variables configure the node.
             .env_clear()
-            .envs(launch.env.iter().map(|(name, value)| (name, value)))
+            .envs(cores::environment(&launch.env))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log.expect("a log file"))
@@ -320,6 +349,11 @@ impl Node {
         let status = wait_for_child(&mut child);
         reaper::cancel_kill_on_exit(&child);
         status
+    }
+
+    /// Makes the node reload its config file. It must be [detached](LaunchOptions::detached).
+    pub fn reload(&self) {
+        signals::signal(self.lock().as_ref().expect("the node runs"), "HUP");
     }
 
     /// Suspends the node with SIGSTOP. Its connections stay open, but it does not respond.
@@ -675,7 +709,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if thread::panicking() {
+        let errors = self.unexpected_errors();
+        if thread::panicking() || errors.is_some() {
             self.print_logs();
         }
         for node in &self.nodes {
@@ -686,5 +721,6 @@ impl Drop for Cluster {
                 let _result = child.wait();
             }
         }
+        logs::fail_on(errors);
     }
 }

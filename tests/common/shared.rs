@@ -48,5 +48,6 @@ impl Drop for ClusterHandle {
             thread::sleep(IDLE_TIMEOUT);
             drop(cluster);
         });
+        super::logs::fail_on(self.0.unexpected_errors());
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use rusqlite::{Connection, OpenFlags};
 
 use super::isolation::{enable_loopback, enter_namespaces, run_command};
-use super::shim::{FaultShim, shim_available};
+use super::shim::{DISK_FULL_ERRORS, FaultShim, shim_available};
 use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
 use crate::common::{
     Cluster, ClusterConfig, HttpClient, Request, ResponseExt, eventually, item_url,
@@ -183,6 +183,7 @@ fn full_file_system_rejects_writes_and_serves_reads() {
     }
     enable_loopback();
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml(SINGLE_REPLICA_CONFIG));
+    cluster.expect_errors(DISK_FULL_ERRORS);
     let data_dir = cluster.nodes[0].data_dir();
     fs::create_dir_all(&data_dir).expect("a directory");
     let mount_point = data_dir.to_str().expect("a UTF-8 path");
@@ -202,6 +203,7 @@ fn deletes_free_space_on_full_disk() {
     enable_loopback();
     let toml = "reap_after = \"10s\"\n[tables.raw]\nn = 1\n[tables.other]\nn = 1\n";
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml(toml));
+    cluster.expect_errors(DISK_FULL_ERRORS);
     let data_dir = cluster.nodes[0].data_dir();
     fs::create_dir_all(&data_dir).expect("a directory");
     let mount_point = data_dir.to_str().expect("a UTF-8 path");
@@ -351,8 +353,8 @@ fn long_external_read_transaction_does_not_block_writes() {
     let initial_count = count(&reader);
     // Grow the WAL beyond the size at which a checkpoint waits for readers.
     let value = "x".repeat(1 << 20);
-    for number in 0..150 {
-        let path = item_url("raw", format!("k{number}"));
+    let mut paths = node.items_in_file("raw", 0);
+    for path in paths.by_ref().take(150) {
         node.http().put(&path, value.clone()).assert_status(204);
     }
     assert_eq!(count(&reader), initial_count, "the reader must keep its snapshot");
@@ -360,8 +362,9 @@ fn long_external_read_transaction_does_not_block_writes() {
     node.wait_for_log(warning);
     reader.execute_batch("COMMIT").expect("commit");
     drop(reader);
+    let path = paths.next().expect("a key");
     eventually("the WAL is truncated again", || {
-        node.http().put(&item_url("raw", "more"), value.clone()).assert_status(204);
+        node.http().put(&path, value.clone()).assert_status(204);
         let log = node.log_text();
         let is_truncated = log.contains("WAL checkpoints have resumed");
         is_truncated.then_some(()).ok_or(log)

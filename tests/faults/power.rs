@@ -9,6 +9,7 @@ use std::io::Write;
 use std::path::Path;
 
 use super::isolation::{enable_loopback, enter_namespaces, run_command};
+use super::shim::{DISK_FULL_ERRORS, FAILED_FSYNC_ERRORS};
 use crate::common::{
     Cluster, ClusterConfig, Request, ResponseExt, eventually, item_url, wait_until,
 };
@@ -62,6 +63,7 @@ fn writes_acknowledged_after_failed_fsync_survive_power_loss() {
     enable_loopback();
     let cluster =
         Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\nr = 1\nw = 1\n"));
+    cluster.expect_errors(&[FAILED_FSYNC_ERRORS, DISK_FULL_ERRORS].concat());
     let node = &cluster.nodes[0];
     let text = |path: &Path| path.to_str().expect("a UTF-8 path").to_owned();
     let disk = cluster.dir().join("disk");

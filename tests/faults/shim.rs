@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::common::{LaunchOptions, Node, report_skipped};
+use crate::common::{ExpectedErrors, LaunchOptions, Node, report_skipped};
 
 const SHIM_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
 
@@ -18,6 +18,12 @@ const SHIM_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shi
 const CLOCK_SKEW_SLOT: u64 = 0;
 const FSYNC_SLOT: u64 = 8;
 const NO_SPACE_SLOT: u64 = 16;
+
+/// The errors that a node logs while its disk is full.
+pub const DISK_FULL_ERRORS: &[&str] = &["disk is full", "follows a failed write"];
+/// The errors that a node logs between a failed fsync and its exit.
+pub const FAILED_FSYNC_ERRORS: &[&str] =
+    &["disk I/O error", "failed to flush checkpointed pages", "fatal store error"];
 
 /// What an fsync of a database file does. Mirrors `enum fsync_mode` in `shim.c`.
 #[derive(Clone, Copy)]
@@ -70,6 +76,7 @@ pub fn shim_available() -> bool {
 pub struct FaultShim {
     file: File,
     path: PathBuf,
+    expected_errors: ExpectedErrors,
 }
 
 impl FaultShim {
@@ -89,7 +96,7 @@ impl FaultShim {
             .open(&path)
             .expect("a file");
         file.set_len(24).expect("resize control file");
-        let shim = FaultShim { file, path };
+        let shim = FaultShim { file, path, expected_errors: node.expected_errors.clone() };
         node.set_launch(shim.launch_options(wrapper));
         shim
     }
@@ -124,6 +131,9 @@ impl FaultShim {
 
     /// Sets what the node's fsync calls do.
     pub fn set_fsync(&self, mode: Fsync) {
+        if matches!(mode, Fsync::Fails) {
+            self.expected_errors.add(FAILED_FSYNC_ERRORS);
+        }
         self.write_slot(FSYNC_SLOT, mode as i64);
     }
 
@@ -139,6 +149,7 @@ impl FaultShim {
 
     /// Sets whether the node's disk writes fail with `ENOSPC`.
     pub fn set_disk_full(&self, full: bool) {
+        self.expected_errors.add(DISK_FULL_ERRORS);
         self.write_slot(NO_SPACE_SLOT, i64::from(full));
     }
 }

@@ -115,6 +115,7 @@ fn duplicate_name_is_detected_through_a_seed_that_is_loading_modules() {
     let (original, seed) = (&cluster.nodes[0], &cluster.nodes[1]);
     let _blocked = restart_and_block_module_loading(seed);
     let other = Cluster::prepare(1, ClusterConfig::default());
+    other.expect_errors(&["this node's name"]);
     let duplicate = &other.nodes[0];
     duplicate.configure(&[seed.address()], TABLE_CONFIG);
     duplicate.start();
@@ -128,6 +129,7 @@ fn duplicate_name_is_detected_through_a_seed_that_is_loading_modules() {
 #[test]
 fn wiped_first_seed_waits_for_a_seed_that_reported_a_cluster() {
     let cluster = Cluster::start(2, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.expect_errors(&["belongs to another node"]);
     let (first_seed, other_seed) = (&cluster.nodes[0], &cluster.nodes[1]);
     first_seed.stop();
     first_seed.wipe_data();

@@ -9,12 +9,6 @@ use crate::common::{
 };
 use kinfold_client::Request;
 
-/// Returns the paths of the node's database files for eventual tables.
-fn database_files(node: &Node) -> Vec<std::path::PathBuf> {
-    let paths = (0..).map(|file| node.data_dir().join(format!("items-{file:02}.db")));
-    paths.take_while(|path| path.exists()).collect()
-}
-
 #[test]
 fn recovered_trees_equal_a_full_scan_after_kill_9() {
     const KEY_COUNT: usize = 200;
@@ -27,8 +21,10 @@ fn recovered_trees_equal_a_full_scan_after_kill_9() {
         .for_each(|number| drop(node.http().write(&item_url("raw", format!("{number}")), "first")));
     checksums();
     let large_value = bytes::Bytes::from(vec![b'x'; 500_000]);
-    for number in 0..80 * database_files(node).len() {
-        node.http().write(&item_url("raw", format!("large {number}")), large_value.clone());
+    for file in 0..node.database_files().len() {
+        for item in node.items_in_file("raw", file).take(80) {
+            node.http().write(&item, large_value.clone());
+        }
     }
 
     let mut previous_checksums = checksums();
@@ -62,7 +58,7 @@ fn recovered_trees_equal_a_full_scan_after_kill_9() {
 
     // A write by another program makes the node compute its trees from all rows.
     node.kill9();
-    for path in database_files(node) {
+    for path in node.database_files() {
         let connection = rusqlite::Connection::open(path).expect("opens");
         let has_journal =
             connection.query_row("SELECT count(*) > 0 FROM leaf_journal", [], |row| row.get(0));
@@ -80,11 +76,13 @@ fn scrub_repairs_bit_rot_in_a_row_that_is_never_read() {
     const VALUE: &[u8] = b"a value that occurs only once in the file";
     let config = ClusterConfig::from_toml("exchange_interval = \"500ms\"\n[tables.raw]\n");
     let cluster = Cluster::start(3, config);
+    cluster.expect_errors(&["a stored row is corrupt", "a stored row fails its checksum"]);
     let (node, item) = (&cluster.nodes[2], item_url("raw", "a"));
     cluster.client(0).write(&format!("{item}?w=all"), VALUE);
     // A clean shutdown moves the row from the WAL to the database file.
     node.stop();
-    let (path, offset) = database_files(node)
+    let (path, offset) = node
+        .database_files()
         .into_iter()
         .find_map(|path| {
             let bytes = fs::read(&path).expect("reads");

@@ -74,6 +74,7 @@ fn wiped_first_seed_rejoins_existing_cluster() {
 #[test]
 fn standalone_node_does_not_merge_into_another_cluster() {
     let standalone = Cluster::prepare(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    standalone.expect_errors(&["belongs to cluster"]);
     let staging = &standalone.nodes[0];
     staging.configure(&[], TABLE_CONFIG);
     staging.start_and_wait();

@@ -69,6 +69,7 @@ fn cloned_strict_tables_work_without_original() {
         node.start_and_wait();
     }
     for cloned_cluster in &clones {
+        cloned_cluster.expect_errors(&["were recovered from this node's data"]);
         for cloned_node in &cloned_cluster.nodes {
             cloned_node.set_args(&["--as-new-cluster", "rehearsal"]);
             cloned_node.start();

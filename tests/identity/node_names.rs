@@ -9,6 +9,7 @@ const TABLE_CONFIG: &str = "[tables.raw]\n";
 fn new_node_with_duplicate_name_cannot_join() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let other = Cluster::prepare(1, ClusterConfig::default());
+    other.expect_errors(&["this node's name"]);
     let newcomer = &other.nodes[0];
     newcomer.configure(&cluster.seeds(), TABLE_CONFIG);
     newcomer.start();
@@ -31,6 +32,7 @@ fn copied_directories_cannot_modify_running_cluster() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     cluster.client(0).put(&format!("{}?w=3", item_url("raw", "k")), "v").assert_status(204);
     let clones = Cluster::prepare(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    clones.expect_errors(&["this node's name"]);
     for (node, cloned_node) in cluster.nodes.iter().zip(&clones.nodes) {
         node.stop();
         copy_dir(&node.data_dir(), &cloned_node.data_dir());
@@ -56,8 +58,10 @@ fn copied_directories_cannot_modify_running_cluster() {
 #[test]
 fn copied_node_yields_when_original_resumes() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.expect_errors(&["this node's name"]);
     let original = &cluster.nodes[2];
     let clones = Cluster::prepare(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    clones.expect_errors(&["this node's name"]);
     let cloned_node = &clones.nodes[2];
     original.pause();
     copy_dir(&original.data_dir(), &cloned_node.data_dir());

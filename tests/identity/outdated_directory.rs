@@ -74,6 +74,7 @@ fn restore_copy_older_than_gc(cluster: &Cluster) -> std::path::PathBuf {
 #[test]
 fn directory_older_than_tombstone_gc_resurrects_nothing() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.expect_errors(&["may have been purged"]);
     write_items(&cluster, "old");
     write_items(&cluster, "kept");
     restore_copy_older_than_gc(&cluster);
@@ -107,6 +108,7 @@ fn directory_older_than_tombstone_gc_resurrects_nothing() {
 fn outdated_directory_with_unreplicated_table_needs_operator() {
     let tables = format!("{TABLE_CONFIG}[tables.single]\nn = 1\n");
     let cluster = Cluster::start(3, ClusterConfig::from_toml(&tables));
+    cluster.expect_errors(&["may have been purged"]);
     write_items(&cluster, "old");
     restore_copy_older_than_gc(&cluster);
     let node = &cluster.nodes[2];

@@ -30,6 +30,7 @@ fn assert_startup_rejected(node: &Node, expected: &str) {
 #[test]
 fn start_with_wrong_name_leaves_data_intact() {
     let cluster = Cluster::start(1, ClusterConfig::default());
+    cluster.expect_errors(&["belongs to another node"]);
     let node = &cluster.nodes[0];
     node.http().put("/v1/tables/notes", r#"{"n":1}"#).assert_status(201);
     node.http().put(&item_url("notes", "k"), "precious").assert_status(204);
@@ -61,6 +62,7 @@ fn start_with_wrong_name_leaves_data_intact() {
 #[test]
 fn node_removed_while_down_cannot_rejoin() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.expect_errors(&["this node was removed"]);
     let removed_node = &cluster.nodes[2];
     removed_node.stop();
     cluster.wait_for_peer_status(0, 2, false);
@@ -75,6 +77,7 @@ fn node_removed_while_down_cannot_rejoin() {
 #[test]
 fn directory_from_another_cluster_is_rejected() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.expect_errors(&["belongs to cluster"]);
     let other_cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     for node in &other_cluster.nodes {
         node.stop();

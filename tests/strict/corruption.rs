@@ -15,6 +15,7 @@ fn count_corrupt_rows(db: &Connection) -> i64 {
 #[test]
 fn corrupt_rows_are_repaired_from_replicas() {
     let cluster = start_replicated_cluster();
+    cluster.expect_errors(&["a stored row is corrupt", "a stored row fails its checksum"]);
     let path = |number: usize| item_url("locks", format!("i{number}"));
     for number in 0..ITEM_COUNT {
         let path = format!("{}?timeout_ms=20000", path(number));

@@ -41,6 +41,7 @@ fn snapshot(cluster: &Cluster, node: usize) -> PathBuf {
 #[test]
 fn outdated_node_cannot_elect_leader_missing_committed_writes() {
     let cluster = start_replicated_cluster();
+    cluster.expect_errors(&["the file was already quarantined"]);
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     write_all(a, "first");
     let snapshot = snapshot(&cluster, 2);
@@ -67,6 +68,7 @@ fn outdated_node_cannot_elect_leader_missing_committed_writes() {
 #[test]
 fn restored_single_node_state_yields_to_grown_cluster() {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
+    cluster.expect_errors(&["the file was already quarantined"]);
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     // The node is its own only seed, so it has no peer to consult at startup.
     a.configure(&[a.address()], STRICT_TABLE_CONFIG);

@@ -47,6 +47,7 @@ fn restart_lost_nodes(cluster: &Cluster) {
 #[test]
 fn last_node_recovers_after_losing_majority() {
     let cluster = start_replicated_cluster();
+    cluster.expect_errors(&["were recovered from this node's data", "this node was removed"]);
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     let write_item = |node: &HttpClient, number: usize, value: &'static str| {
         let path = format!("{}?timeout_ms=20000", path(number));

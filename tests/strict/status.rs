@@ -59,6 +59,7 @@ fn status_names_unavailable_strict_replicas() {
     wait_until("only c is reported down", || {
         status(&cluster, 0).contains(under_replicated_message)
     });
-    assert_eq!(leaderless_group_count(&cluster, 0), 0);
+    // The group in which the job timed out counts until it has elected a leader.
+    wait_until("no group lacks a leader", || leaderless_group_count(&cluster, 0) == 0);
     cluster.client(0).put(&item_url("locks", "a"), "2").assert_status(204);
 }

@@ -9,6 +9,7 @@
 
 mod catalog;
 mod clients;
+mod config_files;
 mod ensure_table;
 mod history;
 mod linked_sites;

@@ -19,6 +19,13 @@ const EARLIER_RELEASES: [(&str, &str); 5] = [
     ("0.5", "7af75d4"),
 ];
 
+/// The errors that 0.4 and 0.5 log on a machine with four or more cores. The current build would log
+/// them under another target.
+const REORDERED_COMMIT_ERRORS: [&str; 2] = [
+    "kinfold_node: store request failed error=the store failed: a commit of Raft group",
+    "kinfold_node: store write for strict tables failed, retrying every second: the store failed: a commit",
+];
+
 /// The shell's exit code for an unknown command.
 const COMMAND_NOT_FOUND: i32 = 127;
 
@@ -69,6 +76,7 @@ impl Release {
 
     /// Makes a node run this release from its next start.
     pub fn install_on(&self, node: &Node) {
+        node.expected_errors.add(&REORDERED_COMMIT_ERRORS);
         node.set_binary(&self.binary);
     }
 }

@@ -52,7 +52,8 @@ class Cluster:
                 self._nodes[name] = subprocess.Popen(
                     [BINARY, "serve", "--config", self._config(name)],
                     cwd=self._directory,
-                    env={"PATH": os.environ.get("PATH", "")},
+                    # Several threads and database files, as in production.
+                    env={"PATH": os.environ.get("PATH", ""), "KINFOLD_TEST_MIN_CORES": "6"},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,

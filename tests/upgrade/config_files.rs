@@ -1,0 +1,45 @@
+//! Tests config files on clusters that an earlier release has created.
+
+use serde_json::json;
+
+use super::release::Release;
+use super::rolling::restart_with_release;
+use crate::common::{ClusterConfig, ResponseExt};
+use crate::config_files::{TABLES, assert_outdated_file_changes_nothing};
+
+#[test]
+fn new_node_changes_no_table_or_built_in_module_of_a_release() {
+    for release in ["0.2", "0.5"].into_iter().filter_map(Release::earlier) {
+        let cluster = release.start_cluster(ClusterConfig::from_toml(TABLES));
+        let digests = || {
+            ["lww", "cart-union", "or-cart", "or-set", "pn-counter"].map(|name| {
+                let module = cluster.client(0).get(&format!("/v1/reconcilers/{name}"));
+                module.assert_status(200).json_body()["digest"].clone()
+            })
+        };
+        let before = digests();
+        Release::under_test().install_on(&cluster.nodes[2]);
+        assert_outdated_file_changes_nothing(&cluster);
+        assert_eq!(digests(), before);
+    }
+}
+
+#[test]
+fn unchanged_file_is_no_edit_after_an_upgrade_or_a_downgrade() {
+    let Some(old_release) = Release::earlier("0.5") else { return };
+    let file = "[tables.t]\nmax_siblings = 100\nexpire_after = '1h'\n";
+    let cluster = old_release.start_cluster(ClusterConfig::from_toml(file));
+    cluster.wait_for_table("t", &json!({"expire_after": "1h"}));
+    let mut expected = json!({"max_siblings": 7, "expire_after": null});
+    cluster.client(0).patch("/v1/tables/t", expected.to_string()).assert_status(200);
+
+    // Each start has one real edit, which shows that the node has applied its file.
+    for (max_actors, release) in
+        (1..).zip([Release::under_test(), old_release, Release::under_test()])
+    {
+        cluster.nodes[1].configure(&cluster.seeds(), &format!("{file}max_actors = {max_actors}"));
+        restart_with_release(&cluster, 1, &release);
+        expected["max_actors"] = json!(max_actors);
+        cluster.wait_for_table("t", &expected);
+    }
+}
