@@ -468,6 +468,9 @@ impl Membership {
             CatalogChange::SetTable { definition, .. } => {
                 self.catalog().gated_feature_of(definition)
             }
+            CatalogChange::SetTables(changes) => {
+                return changes.iter().try_for_each(|change| self.check_members_support(change));
+            }
             _ => None,
         };
         let module_requirement =

@@ -25,6 +25,7 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
             let current = catalog.table(name);
             format!("table {name}: {}", describe_table_change(current, Some(definition)))
         }
+        CatalogChange::SetTables(changes) => format!("{} tables", changes.len()),
         CatalogChange::DeleteTable { name } => format!("table {name}: deleted"),
         CatalogChange::SetReconciler { name, module }
         | CatalogChange::InitReconciler { name, module } => {

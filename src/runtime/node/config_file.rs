@@ -33,7 +33,7 @@ pub struct ConfigFile {
     pub path: String,
     pub tables: TableSections,
     pub modules: Vec<ConfigModule>,
-    /// Whether the tables are examples that users may change, so that drift is not reported.
+    /// Whether the tables are built-in examples, which get no warnings and no reports of drift.
     pub is_example: bool,
 }
 

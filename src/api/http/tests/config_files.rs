@@ -194,3 +194,11 @@ async fn differences_beyond_the_limit_are_only_counted() {
     assert_eq!(reports["c"].differences.len(), MAX_REPORTED_DIFFERENCES);
     assert_eq!(reports["c"].difference_count, MAX_REPORTED_DIFFERENCES as u64 + 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn nodes_are_ready_only_with_all_tables_of_a_large_file() {
+    let file = file_with((0..300).map(|number| (format!("t{number}"), json!({}))).collect());
+    for node in &Deployment::with_file(&file).await.cluster.nodes {
+        assert_eq!(node.tables().len(), file.tables.len());
+    }
+}

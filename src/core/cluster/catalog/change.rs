@@ -30,6 +30,9 @@ pub enum CatalogChange {
         /// Set if the change comes from a config file.
         file_edit: Option<Box<FileEdit>>,
     },
+    /// Applies several [`Self::SetTable`] changes, or none. Publishing them one by one would store
+    /// the whole catalog for each.
+    SetTables(Vec<CatalogChange>),
     /// Drops a table.
     DeleteTable { name: Arc<str> },
     /// Makes a module the current version of a reconciler.
@@ -185,6 +188,9 @@ impl CatalogChange {
                     .filter(|(_, version)| *version > min_version)
                     .or_else(|| Some((format!("the setting {setting:?}").into(), min_version)))
             }
+            CatalogChange::SetTables(changes) => {
+                changes.iter().filter_map(Self::required_format).max_by_key(|(_, version)| *version)
+            }
             CatalogChange::SetKey { .. } => {
                 Some(("access key support".into(), keys::KEYS_FORMAT_VERSION))
             }
@@ -239,6 +245,13 @@ impl Catalog {
                 let validator = self.validator_of(definition)?.map(|module| module.digest);
                 let reconciler = self.check_table_reconciler(definition)?;
                 Ok(reconciler.into_iter().chain(validator).collect())
+            }
+            CatalogChange::SetTables(changes) => {
+                let mut digests = BTreeSet::new();
+                for change in changes {
+                    digests.extend(self.validate_change(change)?);
+                }
+                Ok(digests.into_iter().collect())
             }
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(table) if table.is_deletion_protected() => {
@@ -399,6 +412,13 @@ impl Catalog {
                 }
                 outcome.was_changed = previous_definition.as_ref() != self.table(name);
             }
+            CatalogChange::SetTables(changes) => {
+                let mut changed = self.clone();
+                for change in changes {
+                    outcome.was_changed |= changed.apply(change, origin)?.was_changed;
+                }
+                *self = changed;
+            }
             CatalogChange::DeleteTable { name } => outcome.was_changed = self.delete_table(name),
             CatalogChange::SetReconciler { name, module } => {
                 outcome.previous_digest =
@@ -511,6 +531,12 @@ impl Catalog {
             | CatalogChange::AddModule { name, .. }
             | CatalogChange::RollBack { name, .. }
             | CatalogChange::DeleteReconciler { name } => vec![name],
+            CatalogChange::SetTables(changes) => {
+                for change in changes {
+                    delta.merge(&self.delta_for(change));
+                }
+                return delta;
+            }
             CatalogChange::SetKey { id, .. } => return self.delta_for_keys([*id]),
             CatalogChange::RevokeKeys { ids, .. } => {
                 return self.delta_for_keys(ids.iter().copied());

@@ -471,3 +471,22 @@ fn config_file_module_never_replaces_an_upload() {
         assert_eq!(current.reconciler("m").expect("exists").current, upload.digest);
     }
 }
+
+#[test]
+fn batch_of_tables_is_applied_completely_or_not_at_all() {
+    let batch = |count: usize| {
+        let changes = (0..count).map(|number| CatalogChange::SetTable {
+            name: number.to_string().into(),
+            definition: TableDefinition::default(),
+            base: None,
+            file_edit: None,
+        });
+        CatalogChange::SetTables(changes.collect())
+    };
+    let (mut catalog, origin) =
+        (Catalog::default(), ChangeOrigin { at_us: 1, node_name: "a".into() });
+    assert!(catalog.apply(&batch(MAX_TABLES + 1), &origin).is_err());
+    assert_eq!(catalog, Catalog::default());
+    catalog.apply(&batch(3), &origin).expect("a valid batch");
+    assert_eq!(catalog.delta_for(&batch(3)).tables().count(), 3);
+}

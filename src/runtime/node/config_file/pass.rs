@@ -9,8 +9,7 @@ use kinfold_cluster::catalog::{
     TableDefinition,
 };
 use kinfold_cluster::config_file::{
-    AppliedFile, AppliedSection, ConfigReport, SectionName, TablePlan, TableSection, plan_table,
-    preferred_creator,
+    AppliedFile, ConfigReport, SectionName, TablePlan, plan_table, preferred_creator,
 };
 
 use super::status::{Unapplied, UnappliedSections};
@@ -22,6 +21,8 @@ use crate::{AdminError, MissingNodes, Node, UploadCheck, cluster_events, table_c
 const MODULE_TIMEOUT_MS: u64 = 30_000;
 /// Time for a table change. The first strict table waits until all nodes have bootstrapped Raft.
 const TABLE_TIMEOUT_MS: u64 = 10_000;
+/// Maximum number of tables created in one change, which holds the state machine meanwhile.
+const MAX_BATCH_TABLES: usize = 128;
 /// Time for a live peer to report what its config file declares.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,13 +67,8 @@ impl<'p> Pass<'p> {
         }
 
         // Strict tables come last, because only they must wait for missing seeds.
-        let mut tables: Vec<_> = self.file.tables.iter().collect();
-        tables.sort_by_key(|(_, section)| section.definition().is_strict());
-        for (name, section) in tables {
-            match self.apply_table(name, section, applied).await {
-                Ok(section) => applied.update(name, section),
-                Err(cause) => drop(self.unapplied.insert(SectionName::Table(name.clone()), cause)),
-            }
+        for is_strict in [false, true] {
+            self.apply_tables(is_strict, applied).await;
         }
         applied.retain(&self.file.tables);
         self.unapplied
@@ -82,8 +78,7 @@ impl<'p> Pass<'p> {
     async fn apply_module(&mut self, module: &ConfigModule) -> Result<(), Unapplied> {
         let ConfigModule { name, path, bytes, digest } = module.clone();
         let (node, catalog) = (self.node, self.node.catalog());
-        let file = &self.file.path;
-        let failed = |error| classify(node, file, &name, error);
+        let failed = |error| classify(node, &error);
         if catalog.reconciler(&name).is_some() || catalog.is_reconciler_deleted(&name) {
             // If another node has uploaded the same file, load it before this node reports ready.
             if catalog.module_digests().contains(&digest)
@@ -115,37 +110,69 @@ impl<'p> Pass<'p> {
         Ok(())
     }
 
-    /// Creates or edits a table if its section requests that. Returns the section to remember.
-    async fn apply_table(
+    /// Creates or edits the tables of one type whose sections request that.
+    async fn apply_tables(&mut self, is_strict: bool, applied: &mut AppliedFile) {
+        let (node, sections) = (self.node, &self.file.tables);
+        let (mut results, mut batch) = (BTreeMap::new(), Vec::new());
+        for (name, _) in
+            sections.iter().filter(|(_, section)| section.definition().is_strict() == is_strict)
+        {
+            // New tables that need no name reservation are created together.
+            let is_batched =
+                !is_strict && node.catalog().table(name).is_none() && !node.has_strict_groups();
+            let result = match self.next_change(name, applied).await {
+                Ok(Some(change)) if is_batched => {
+                    self.check_table(&change).await.map(|()| batch.push(change))
+                }
+                Ok(Some(change)) => self.change_table(change).await,
+                result => result.map(drop),
+            };
+            results.insert(name.clone(), result);
+        }
+        for changes in batch.chunks(MAX_BATCH_TABLES) {
+            let result = self.publish(CatalogChange::SetTables(changes.to_vec())).await;
+            results
+                .extend(changes.iter().map(|change| (table_of(change).0.clone(), result.clone())));
+        }
+
+        // Plan again, because a change does nothing if the table has changed in the meantime.
+        for (name, result) in results {
+            let cause = match (self.plan(&name, applied), result) {
+                (Ok(TablePlan::Done(section)), _) => {
+                    applied.update(&name, section);
+                    continue;
+                }
+                (_, Err(cause)) => cause,
+                (_, Ok(())) => Unapplied::Waiting("the table was changed concurrently".to_owned()),
+            };
+            self.unapplied.insert(SectionName::Table(name), cause);
+        }
+    }
+
+    fn plan(&self, name: &Arc<str>, applied: &AppliedFile) -> Result<TablePlan, Unapplied> {
+        let logs_edits = self.node.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
+        plan_table(name, &self.file.tables[name], applied, &self.node.catalog(), logs_edits)
+            .map_err(|error| Unapplied::Rejected(error.to_string()))
+    }
+
+    /// Returns the change that this node may make to a table now, or `None` if none is needed.
+    async fn next_change(
         &mut self,
         name: &Arc<str>,
-        section: &TableSection,
         applied: &AppliedFile,
-    ) -> Result<AppliedSection, Unapplied> {
-        let node = self.node;
-        let plan = || {
-            let logs_edits = node.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
-            plan_table(name, section, applied, &node.catalog(), logs_edits)
-                .map_err(|error| Unapplied::Rejected(error.to_string()))
-        };
-        let change = match plan()? {
-            TablePlan::Done(section) => return Ok(section),
+    ) -> Result<Option<CatalogChange>, Unapplied> {
+        let (change, permission) = match self.plan(name, applied)? {
+            TablePlan::Done(_) => return Ok(None),
             TablePlan::Initialize(change) => {
-                self.check_prerequisites(&change)?;
-                self.check_may_initialize(SectionName::Table(name.clone())).await?;
-                change
+                (change, self.check_may_initialize(SectionName::Table(name.clone())).await)
             }
-            TablePlan::Edit(change) => {
-                self.check_prerequisites(&change)?;
-                self.check_catalog_current(false)?;
-                change
-            }
+            TablePlan::Edit(change) => (change, self.check_catalog_current(false)),
         };
-        self.publish_table(*change).await?;
-        match plan()? {
-            TablePlan::Done(section) => Ok(section),
-            _ => Err(Unapplied::Waiting("the table was changed concurrently".to_owned())),
+        // A waiting node repeats its pass often, so it skips the slower checks.
+        if !matches!(permission, Err(Unapplied::Waiting(_))) {
+            self.check_prerequisites(&change)?;
         }
+        permission.map(|()| Some(*change))
     }
 
     /// Fails if a table's change was rejected before, or needs an upload or an upgrade first.
@@ -233,43 +260,58 @@ impl<'p> Pass<'p> {
     }
 
     /// Checks and publishes a table's change, as an unconfirmed request to the API would.
-    async fn publish_table(&mut self, change: CatalogChange) -> Result<(), Unapplied> {
-        if let Some(failure) = &self.quorum_failure {
-            return Err(failure.clone());
-        }
-        let (node, file) = (self.node, &self.file.path);
-        let (name, definition) = table_of(&change);
+    async fn change_table(&mut self, change: CatalogChange) -> Result<(), Unapplied> {
+        let (node, name) = (self.node, table_of(&change).0.clone());
         let _guard = node.table_edit_lock.lock().await;
+        let is_read_only = || node.catalog().table(&name).is_some_and(|table| table.read_only);
+        let enables_writes = is_read_only() && !table_of(&change).1.read_only;
+        self.check_table(&change).await?;
+        self.publish(change).await?;
+        if enables_writes && !is_read_only() {
+            (self.on_writable)(node.clone(), name).await;
+        }
+        Ok(())
+    }
+
+    /// Runs the API's checks on a table's change. If it passes, logs it with its warnings.
+    async fn check_table(&mut self, change: &CatalogChange) -> Result<(), Unapplied> {
+        let (node, file) = (self.node, &self.file.path);
+        let (name, definition) = table_of(change);
         let catalog = node.catalog();
-        let warnings = table_checks::check_change(node, &change, false).await;
-        let warnings = warnings.map_err(|error| classify(node, file, name, error));
+        let warnings = table_checks::check_change(node, change, false).await;
+        let warnings = warnings.map_err(|error| match unconfirmed_impact(&error) {
+            Some(impact) => Unapplied::Rejected(format!(
+                "{impact}; undo the edit, or force it with `kinfold config apply {file} --confirm {name}`"
+            )),
+            None => classify(node, &error),
+        });
         if let Err(rejection @ Unapplied::Rejected(_)) = &warnings {
             self.checks.tables.insert(name.clone(), (change.clone(), Some(rejection.clone())));
         }
         let warnings = warnings?;
 
         let previous = self.checks.tables.insert(name.clone(), (change.clone(), None));
-        let is_retry = previous.is_some_and(|(previous, _)| previous == change);
+        let is_retry = previous.is_some_and(|(previous, _)| previous == *change);
         if !is_retry && catalog.table(name) != Some(definition) {
-            let description = cluster_events::describe_catalog_change(&catalog, &change);
+            let description = cluster_events::describe_catalog_change(&catalog, change);
             tracing::info!(by = file, "the config file changes {description}");
-            for warning in warnings {
+            for warning in warnings.iter().filter(|_| !self.file.is_example) {
                 tracing::warn!(file, table = %name, "{warning}");
             }
         }
+        Ok(())
+    }
 
-        match node.publish_as_member(change.clone(), TABLE_TIMEOUT_MS).await {
-            Ok(outcome) => {
-                let was_read_only = catalog.table(name).is_some_and(|table| table.read_only);
-                if outcome.was_changed && was_read_only && !definition.read_only {
-                    (self.on_writable)(node.clone(), name.clone()).await;
-                }
-                Ok(())
-            }
-            // Another node has created the table first, which the next plan takes into account.
-            Err(AdminError::TableName(TableNameError::AlreadyTaken)) => Ok(()),
+    /// Publishes a change of tables, unless this pass has already failed to reach a quorum.
+    async fn publish(&mut self, change: CatalogChange) -> Result<(), Unapplied> {
+        if let Some(failure) = &self.quorum_failure {
+            return Err(failure.clone());
+        }
+        match self.node.publish_as_member(change, TABLE_TIMEOUT_MS).await {
+            // If another node has created the table first, the next plan takes that into account.
+            Ok(_) | Err(AdminError::TableName(TableNameError::AlreadyTaken)) => Ok(()),
             Err(error) => {
-                let cause = classify(node, file, name, error);
+                let cause = classify(self.node, &error);
                 self.quorum_failure =
                     Some(cause.clone()).filter(|cause| matches!(cause, Unapplied::Deferred(_)));
                 Err(cause)
@@ -292,20 +334,22 @@ fn is_in_catalog(catalog: &Catalog, section: &SectionName) -> bool {
     }
 }
 
-/// Decides whether to retry the section `name` of `file` after an error.
-fn classify(node: &Node, file: &str, name: &str, error: AdminError) -> Unapplied {
-    let needs_confirmation = |impact: &str| {
-        Unapplied::Rejected(format!(
-            "{impact}; undo the edit, or force it with `kinfold config apply {file} --confirm {name}`"
-        ))
-    };
-    match &error {
+/// Describes what a change would do to stored items, if it was rejected for lack of confirmation.
+fn unconfirmed_impact(error: &AdminError) -> Option<&str> {
+    match error {
         AdminError::BreakingChange { summary, .. } | AdminError::InvalidItems { summary, .. } => {
-            needs_confirmation(summary)
+            Some(summary)
         }
         AdminError::ConfirmationRequired(_) => {
-            needs_confirmation("the items of the table could not be read any more")
+            Some("the items of the table could not be read any more")
         }
+        _ => None,
+    }
+}
+
+/// Decides whether to retry a section after an error.
+fn classify(node: &Node, error: &AdminError) -> Unapplied {
+    match error {
         AdminError::InvalidTable(_)
         | AdminError::InvalidModule(_)
         | AdminError::LawViolated { .. } => Unapplied::Rejected(error.to_string()),

@@ -126,17 +126,13 @@ impl Worker {
         let pass = Pass::new(node, &self.file, &mut self.checks, self.on_writable);
         let mut unapplied = pass.run(&mut self.applied).await;
         self.is_dirty |= self.applied != previously_applied;
-        self.save(node).await;
 
         // Decide when to retry. A wait that takes too long counts as blocked.
         let now_ms = node.now_ms();
         let since_ms =
             self.last_pass.as_ref().and_then(|pass| pass.waiting_since_ms).unwrap_or(now_ms);
-        let (mut waiting_since_ms, mut is_waiting, mut is_deferred, mut needs_retry) =
-            (None, false, false, self.is_dirty);
+        let (mut waiting_since_ms, mut is_waiting) = (None, false);
         for cause in unapplied.values_mut() {
-            needs_retry |= !matches!(cause, Unapplied::Rejected(_));
-            is_deferred |= matches!(cause, Unapplied::Deferred(_));
             if let Unapplied::Waiting(reason) = cause {
                 waiting_since_ms = Some(since_ms);
                 is_waiting = now_ms < since_ms + MAX_WAIT_MS;
@@ -145,6 +141,11 @@ impl Worker {
                 }
             }
         }
+        if !is_waiting {
+            self.save(node).await;
+        }
+        let needs_retry = self.is_dirty
+            || unapplied.values().any(|cause| !matches!(cause, Unapplied::Rejected(_)));
         let retry_at_ms =
             needs_retry.then_some(if is_waiting { now_ms } else { now_ms + RETRY_INTERVAL_MS });
 
@@ -152,6 +153,8 @@ impl Worker {
         node.config_status.update(self.file.clone(), unapplied.clone());
         self.log_unapplied(&unapplied);
         if !is_waiting {
+            let is_deferred =
+                unapplied.values().any(|cause| matches!(cause, Unapplied::Deferred(_)));
             if !(is_deferred && had_unreachable_seeds) {
                 node.config_status.set_initializing(false);
             }
