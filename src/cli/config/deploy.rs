@@ -126,6 +126,9 @@ fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
     };
     let config = Config::load(Some(path), node)?;
     config.warnings.iter().for_each(|warning| output::warn(warning));
+    if config.tables.is_empty() && config.reconcilers.is_empty() {
+        output::warn(&format!("{} has no [tables] or [reconcilers] to compare", config.file));
+    }
     crate::server::config_file(&config)
         .map_err(|source| CliError::BadConfig { file: config.file, source })
 }
