@@ -148,6 +148,9 @@ pub enum PlantedBug {
     /// Planted bug: a change feed consumer loses its position when it fails over to another
     /// primary.
     FeedRestartsOnFailover,
+    /// Planted bug: a backup saves the bucket hashes from before its scan, without comparing them
+    /// with the items that it has read.
+    BackupHashesUnverified,
     /// Planted bug: network transit time is not deducted from a request's timeout.
     TransitTimeIgnored,
     /// Planted bug: after a process pause, a node executes requests that have long timed out.
