@@ -92,9 +92,15 @@ const MAY_OPEN_FILES: &[(&str, &str)] = &[
     ("src/runtime/store/sqlite/mod.rs", "the directory's lock"),
 ];
 
-/// The paths that may open sockets: the network crate, and tests that act as faulty clients or peers.
-const MAY_OPEN_SOCKETS: &[&str] =
-    &["runtime/net/", "api/http/tests/", "cli/tests.rs", "runtime/transport/http/tests"];
+/// The paths that may open sockets: the network crate, and tests that act as faulty clients, servers
+/// or peers.
+const MAY_OPEN_SOCKETS: &[&str] = &[
+    "runtime/net/",
+    "api/http/tests/",
+    "cli/tests.rs",
+    "runtime/transport/http/tests",
+    "tools/backup/run/tests",
+];
 
 fn collect_sources(dir: &Path, paths: &mut Vec<PathBuf>) {
     let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{dir:?}: {error}"));

@@ -1,5 +1,5 @@
 //! Records the cluster's partition checksums at the start of a backup run. The next run compares
-//! them to find changes.
+//! them to find changes, once [`bucket_check`](crate::bucket_check) has compared them with the file.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,7 +13,6 @@ use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest};
 use crate::file::BackupFile;
 use crate::run::SCAN_SEGMENTS;
 use crate::scanner::TableScanPlan;
-use crate::table_setup::majority_quorum;
 
 /// Partition checksums, keyed by replication factor and partition.
 pub type ChecksumsByPartition = BTreeMap<(u32, u32), PartitionHashes>;
@@ -27,15 +26,7 @@ pub fn fetch_checksums(
     cluster_clients: &[ClusterClient],
     staging_file: &BackupFile<'_>,
 ) -> Result<(), BackupError> {
-    // Skip tables that are read from less than a majority of replicas: their backed-up items may
-    // not match the checksums, and the next backup run would miss the difference.
-    let tables = tables
-        .iter()
-        // Skip strict tables, which have no checksums, and tables backed up through their change
-        // feed, which need none.
-        .filter(|table| !table.info.definition.is_strict())
-        .filter(|table| table.feed_changes.is_none())
-        .filter(|table| table.read_quorum >= majority_quorum(table.info.definition.n, cluster));
+    let tables = tables.iter().filter(|table| table.saves_checksums(cluster));
     let table_by_replica_count: BTreeMap<u32, &TableScanPlan> =
         tables.clone().map(|table| (table.info.definition.n, table)).collect();
     let segment_count = cluster.partitions.min(SCAN_SEGMENTS);
@@ -100,13 +91,14 @@ pub fn fetch_checksums(
     staging_file.execute("COMMIT")
 }
 
-fn save_checksums(
+/// Stores partition checksums in the staging file, replacing those of the same partitions.
+pub fn save_checksums(
     staging_file: &BackupFile<'_>,
     all_checksums: &ChecksumsByPartition,
 ) -> Result<(), BackupError> {
     for ((replica_count, partition), checksums) in all_checksums {
         let result = staging_file.connection.execute(
-            "INSERT INTO sums (copies, partition, sums) VALUES (?1, ?2, ?3)",
+            "INSERT OR REPLACE INTO sums (copies, partition, sums) VALUES (?1, ?2, ?3)",
             (replica_count, partition, checksums.to_bytes()),
         );
         staging_file.with_path_context(result)?;

@@ -436,7 +436,7 @@ fn apply_staged_changes(connection: &Connection) -> rusqlite::Result<()> {
          INSERT INTO old.sums SELECT * FROM main.sums;
          INSERT OR REPLACE INTO old.notes SELECT * FROM main.notes
              WHERE name LIKE 'built in: %' OR name = 'sums_of'
-                 OR name LIKE 'changes of %';"
+                 OR name LIKE 'changes of %' OR name LIKE 'checked run of %';"
     ))
 }
 

@@ -9,7 +9,7 @@
 //! access_keys     permissions and hashes of secrets, never the secrets themselves
 //! stored          per item: checksum, state hash, and siblings if the value alone is not enough
 //! places          item keys in the order in which nodes scan a table
-//! sums            partition checksums at the start of the latest run, for incremental backups
+//! sums            the latest run's bucket hashes, and the buckets that the next run must read
 //! notes           metadata: the cluster, the tables that the checksums cover, the retention period
 //! ```
 //!

@@ -24,6 +24,7 @@ use kinfold_protocol::format::backup_stream::BackupStreamError;
 use kinfold_reconcile::dry_run::DryRunError;
 
 mod access_keys;
+mod bucket_check;
 mod change_feed;
 mod checksums;
 mod clocks;

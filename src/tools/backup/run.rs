@@ -7,6 +7,7 @@
 //! - The backup file is updated in one transaction, after the scan is complete.
 //! - An interrupted run is resumed, or its staging file is discarded if that is impossible.
 //! - Each item is backed up in a state that it had at some point during the run.
+//! - A run skips a bucket only if the file already has its items.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,9 +22,10 @@ use kinfold_causality::id::{ItemKey, TableId};
 use rusqlite::OptionalExtension;
 use serde_json::json;
 
+use crate::bucket_check::{self, BucketCheck};
 use crate::checksums::{ChecksumsByPartition, fetch_checksums, load_checksums};
 use crate::cluster_client::{
-    ClusterClient, ClusterInfo, SegmentRequest, TableInfo, check_endpoints,
+    ClusterClient, ClusterInfo, SegmentRequest, TableInfo, check_endpoints, parse_definition,
 };
 use crate::cpu_yield::CpuYielder;
 use crate::file::{BackupFile, ITEM_COLUMNS, remove_staging_file};
@@ -194,6 +196,14 @@ fn run_once(
     )?;
     let items_read =
         run_scan_jobs(plan, &cluster, &jobs, cluster_clients, &staging_file, on_progress)?;
+    let bucket_check = BucketCheck {
+        cluster: &cluster,
+        cluster_tables: &cluster_tables,
+        tables: &tables,
+        backup_file: backup_file.as_ref(),
+        staging_file: &staging_file,
+    };
+    bucket_check.run(&previous_checksums)?;
     for table in &tables {
         commit::record_table(&staging_file, table)?;
     }
@@ -299,8 +309,17 @@ fn plan_table_scans(
             .transpose()?
             .flatten();
         let digest = module.as_ref().map(|module| module.digest.clone());
-        let is_module_unchanged =
-            previous_backup.is_some_and(|previous_backup| previous_backup.module == digest);
+        let is_module_unchanged = previous_backup
+            .as_ref()
+            .is_some_and(|previous_backup| previous_backup.module == digest);
+        let (was_checked, previous_replication_factor) =
+            match backup_file.zip(previous_backup.as_ref()) {
+                Some((backup_file, previous)) => (
+                    bucket_check::was_checked(backup_file, &info.name, previous.recorded_in_run)?,
+                    parse_definition(&previous.settings()).ok().map(|definition| definition.n),
+                ),
+                None => (false, None),
+            };
         let replication_factor = info.definition.n;
         let read_quorum = plan
             .read_quorum
@@ -308,10 +327,12 @@ fn plan_table_scans(
             .min(replication_factor);
         let id = fetch_table_id(cluster_client, &info.name, cluster, read_quorum)?;
         // Use the stored checksums only if the table id still matches, because a recreated table
-        // has a new id. Strict tables have no checksums.
-        let has_checksums = id.is_some_and(|id| checksummed_tables.get(&info.name) == Some(&id.0));
+        // has a new id. Each replication factor has its own checksums, and strict tables have none.
+        let has_checksums = id.is_some_and(|id| checksummed_tables.get(&info.name) == Some(&id.0))
+            && previous_replication_factor == Some(replication_factor);
         let needs_full_scan = plan.is_full_backup
             || !is_module_unchanged
+            || !(was_checked || info.definition.is_strict())
             || read_quorum < majority_quorum(replication_factor, cluster);
         let stored_cursor = backup_file
             .map(|backup_file| backup_file.metadata(&change_feed::cursor_metadata_key(&info.name)));
@@ -383,7 +404,8 @@ fn prepare_staging(
         // Include the table id in the backup run's fingerprint, because scan cursors are invalid
         // for a recreated table.
         let id = table.id.map(|id| id.0);
-        json!([table.info.name, id, table.read_quorum, table.full_scan, module])
+        let (n, uses_feed) = (table.info.definition.n, table.feed_changes.is_some());
+        json!([table.info.name, id, n, table.read_quorum, table.full_scan, uses_feed, module])
     });
     let run_fingerprint = json!({
         "cluster": cluster.id,
@@ -654,3 +676,6 @@ fn stage_diff(
         .execute((&page_diff.table, page_diff.segment, &page_diff.cursor, position, key))
         .map(drop)
 }
+
+#[cfg(test)]
+mod tests;

@@ -25,6 +25,7 @@ use crate::cpu_yield::CpuYielder;
 use crate::file::{BackupFile, ITEM_COLUMNS};
 use crate::item::{BackupItem, Checksum};
 use crate::resolver::{ReconcilerModule, ValueResolver};
+use crate::table_setup::majority_quorum;
 
 /// A table to back up, and how to scan it.
 pub struct TableScanPlan {
@@ -44,6 +45,17 @@ pub struct TableScanPlan {
     pub full_scan: bool,
     /// Whether to verify the checksums of items already in the file and rewrite corrupt ones.
     pub verify_stored_items: bool,
+}
+
+impl TableScanPlan {
+    /// Returns whether the run saves partition checksums for this table. A strict table has none,
+    /// a change feed replaces them, and a scan of less than a majority may not match them.
+    pub fn saves_checksums(&self, cluster: &ClusterInfo) -> bool {
+        let definition = &self.info.definition;
+        !definition.is_strict()
+            && self.feed_changes.is_none()
+            && self.read_quorum >= majority_quorum(definition.n, cluster)
+    }
 }
 
 /// The total number of hash buckets, and the buckets that contain changes.

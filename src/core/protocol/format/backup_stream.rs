@@ -54,7 +54,7 @@ pub struct PartitionHashes {
     /// The index of each non-empty Merkle bucket, paired with the bucket's hash truncated to its
     /// low 8 bytes.
     hashes: Vec<(u32, [u8; 8])>,
-    /// Buckets whose hashes differ between primaries.
+    /// Buckets whose hashes differ between primaries, or between them and a backup file.
     divergent_buckets: BTreeSet<u32>,
 }
 
@@ -82,6 +82,17 @@ impl PartitionHashes {
     /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if it is malformed.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
+    }
+
+    /// Returns the low 64 bits of a bucket's hash, which are 0 for an empty bucket.
+    pub fn bucket_hash(&self, bucket: u32) -> u64 {
+        let index = self.hashes.binary_search_by_key(&bucket, |(bucket, _)| *bucket);
+        index.map_or(0, |index| u64::from_le_bytes(self.hashes[index].1))
+    }
+
+    /// Makes [`changed_since`](Self::changed_since) return these buckets, whatever their hashes.
+    pub fn mark_divergent(&mut self, buckets: impl IntoIterator<Item = u32>) {
+        self.divergent_buckets.extend(buckets);
     }
 
     /// Returns the buckets that may have changed since `earlier` was captured.
