@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use super::number_format::NumberFormats;
 use super::usage_error;
 use crate::cli::error::CliError;
 use crate::cli::output::preview;
@@ -23,6 +24,8 @@ pub struct Diagnostics {
     pub line: u64,
     /// Whether the input has the last page of a scan; `None` if it has no scan output.
     pub has_last_scan_page: Option<bool>,
+    /// How the CSV files write their numbers.
+    pub number_formats: NumberFormats,
     warnings: BTreeMap<&'static str, Occurrences>,
 }
 

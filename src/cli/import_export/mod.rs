@@ -12,6 +12,7 @@ mod files;
 pub mod import;
 mod load;
 mod manifest;
+mod number_format;
 mod plain_json;
 mod read;
 mod rules;

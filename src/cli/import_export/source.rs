@@ -48,6 +48,8 @@ pub struct Source {
     batch_table: String,
     /// The CSV columns in which some cell is ordinary text.
     text_columns: BTreeSet<String>,
+    /// The CSV columns in which a point may separate thousands.
+    ambiguous_columns: BTreeSet<String>,
 }
 
 /// The result of validating a source.
@@ -83,6 +85,7 @@ impl Source {
             args,
             batch_table,
             text_columns: BTreeSet::new(),
+            ambiguous_columns: BTreeSet::new(),
         }
     }
 
@@ -91,15 +94,16 @@ impl Source {
         ReadOptions { format, unescape_formulas, partition_key: Some(self.target.partition_key()) }
     }
 
-    /// Determines the properties that depend on all files: `batch_table` and `text_columns`.
+    /// Determines the properties that depend on all files: `batch_table`, `text_columns` and
+    /// `ambiguous_columns`.
     fn analyze(&mut self) -> Result<(), CliError> {
         let (mut tables, mut text_columns) = (BTreeSet::new(), BTreeSet::new());
-        let options = self.read_options();
+        let (options, mut diagnostics) = (self.read_options(), Diagnostics::default());
         for DataFile { path, .. } in &self.files {
             if !options.is_csv(path) {
                 tables.extend(read::batch_tables(path, options)?);
             } else if self.args.infer_types {
-                read::read_file(path, options, &mut Diagnostics::default(), &mut |entry, _| {
+                read::read_file(path, options, &mut diagnostics, &mut |entry, _| {
                     let row = entry.record.into_attributes()?;
                     plain_json::check_element_count(cells(&row).map(|(_, text)| text))?;
                     let text_cells =
@@ -110,6 +114,8 @@ impl Source {
             }
         }
         self.text_columns = text_columns;
+        let ambiguous_columns = diagnostics.number_formats.ambiguous_columns();
+        self.ambiguous_columns = ambiguous_columns.into_keys().collect();
         match &*Vec::from_iter(tables) {
             [table] => self.batch_table.clone_from(table),
             tables if tables.is_empty() || tables.contains(&self.table) => {}
@@ -146,6 +152,9 @@ impl Source {
                 Some(_) if !self.args.infer_types => diagnostics.warn(
                     "cells that look like numbers, booleans, nulls, lists, maps or sets are \
                      imported as strings; --infer-types converts them", name),
+                Some(Value::Number(_)) if self.ambiguous_columns.contains(name) => diagnostics.warn(
+                    "numbers are imported as strings in columns with cells like 1.200, because the \
+                     input may use decimal commas; write them like 1200 or 1.2", name),
                 Some(Value::Number(_) | Value::Boolean(_)) if is_text_column => diagnostics.warn(
                     "numbers and booleans are imported as strings in columns that also contain text", name),
                 Some(inferred) => {
@@ -239,6 +248,15 @@ impl Source {
             }
             Ok(())
         })?;
+        for (name, is_declared_number) in diagnostics.number_formats.ambiguous_columns() {
+            if is_declared_number || self.target.is_number_key(&name) {
+                diagnostics.warn(
+                    "cells like 1.200 are read as 1.2 in columns that are declared as numbers, \
+                     although the input may use decimal commas; write thousands like 1200",
+                    &name,
+                );
+            }
+        }
         if diagnostics.has_last_scan_page == Some(false) {
             diagnostics.warn(
                 "the scan output is incomplete: every page has a LastEvaluatedKey or NextToken",

@@ -106,6 +106,12 @@ impl Target {
         }
     }
 
+    /// Returns whether `name` is a key of the table or of an index, and is declared as a number.
+    pub fn is_number_key(&self, name: &str) -> bool {
+        matches!(self, Target::DynamoDb(target)
+            if target.all_keys().any(|key| key.name == name && key.type_name == "N"))
+    }
+
     /// Returns the table's TTL attribute, if it has one.
     pub fn ttl_attribute(&self) -> Option<&str> {
         match self {

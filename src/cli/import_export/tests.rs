@@ -188,6 +188,46 @@ fn decimal_commas_are_reported_instead_of_guessed() {
 }
 
 #[test]
+fn point_that_may_separate_thousands_is_not_read_as_a_decimal_point() {
+    let import = |files: &[(&str, &str)]| {
+        let args = ParseArgs { infer_types: true, ..ParseArgs::default() };
+        import_dir(&directory(files), orders(), args).unwrap()
+    };
+    for (csv, expected) in [
+        ("id;n;price\na;1.200;12,50", r#""n":{"S":"1.200"}"#),
+        ("id;n;price\na;3;7\nb;-12.000;8\nc;4;1.234,5", r#""n":{"S":"3"},"price":{"S":"7"}"#),
+        ("id,n,price\na,1.200,\"0,5 €\"\nb,2.5,", r#""n":{"S":"1.200"}"#),
+        ("id\tn\tx\na\t1.200\t1.000.000", r#""n":{"S":"1.200"}"#),
+        ("id|n|x\na|1.200|1,200", r#""n":{"S":"1.200"}"#),
+        ("id;n;x\na;1.200;5", r#""n":{"S":"1.200"},"x":{"N":"5"}"#),
+        ("id;n;price\na;1.200;12.50", r#""n":{"N":"1.2"}"#),
+        ("id;n;price\na;0.125;12,50\nb;1234.567;1", r#""n":{"N":"0.125"}"#),
+        ("id,n\na,1.200", r#""n":{"N":"1.2"}"#),
+        ("id,n,x,y,z\na,1.200,\"[1,2]\",\"1,234.5\",10.100.200.1", r#""n":{"N":"1.2"}"#),
+    ] {
+        let (items, warnings) = import(&[("a.csv", csv)]);
+        assert!(items[0].contains(expected), "{csv}: {items:?}");
+        let is_reported = warnings.contains("like 1200 or 1.2 (n; ");
+        assert_eq!(is_reported, expected.starts_with(r#""n":{"S""#), "{csv}: {warnings}");
+    }
+    let (items, _) = import(&[("a.csv", "id,n\na,1.200"), ("b.csv", "id,n,x\nb,1,\"2,5\"")]);
+    assert!(items[0].contains(r#"{"S":"1.200"}"#), "{items:?}");
+}
+
+#[test]
+fn ambiguous_point_in_a_declared_number_is_reported() {
+    let (_, warnings) = import("a.csv", "id (S);n (N);x (S)\na;1.200;2,5").unwrap();
+    assert!(warnings.ends_with("write thousands like 1200 (n)"), "{warnings}");
+    let mut table = create_table("Orders");
+    table["AttributeDefinitions"][0]["AttributeType"] = json!("N");
+    let schema = Definition::parse_all(Path::new(""), &table)[0].schema().unwrap();
+    let target = Target::DynamoDb(DynamoDbTarget { schema, is_new: false });
+    let dir = directory(&[("a.csv", "id;x\n1.200;2,5")]);
+    let (_, warnings) = import_dir(&dir, target, ParseArgs::default()).unwrap();
+    assert!(warnings.contains("write thousands like 1200 (id)"), "{warnings}");
+}
+
+#[test]
 fn syntax_error_in_a_description_is_reported() {
     let dir = directory(&[("a.json", "{\"KeySchema\":[],\n}")]);
     assert_rejected(

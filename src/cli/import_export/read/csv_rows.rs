@@ -227,6 +227,7 @@ impl Columns {
             }
             let text = unescaped_text.filter(|_| self.unescapes_formulas).unwrap_or(&cell.text);
             let type_name = self.types.as_ref().map_or("S", |types| types[index]);
+            diagnostics.number_formats.observe(name, text, type_name == "N");
             let value = csv_cells::parse_as(type_name, text).ok_or_else(|| {
                 format!("the column {name} has the type {type_name}, but contains {text}")
             })?;
@@ -248,6 +249,7 @@ pub fn read(
         return Ok(());
     };
     let columns = Columns::from_header(&header, options)?;
+    diagnostics.number_formats.has_semicolons |= parser.delimiter == Some(';');
     let header_texts =
         BTreeSet::from_iter(header.iter().map(|cell| &cell.text).filter(|text| !text.is_empty()));
     while let Some(row) = parser.next_row(input, diagnostics)? {
