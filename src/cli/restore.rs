@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::GlobalArgs;
 use super::backup::{cluster_clients, pluralize, progress_reporter, run_blocking};
 use super::error::CliError;
-use super::output::{Output, decode_base64};
+use super::output::{self, Output, decode_base64};
 
 const EXAMPLES: &str = "\
 Creates a new table, which becomes available when it is fully restored. Rerun the command to
@@ -124,6 +124,8 @@ pub async fn run(global_args: &GlobalArgs, args: RestoreArgs) -> Result<(), CliE
             "damaged": corrupt_items.collect::<Vec<Value>>(),
             "refused": rejected_items.collect::<Vec<Value>>(),
             "failed": failed.collect::<Vec<Value>>(),
+            "modules": report.modules,
+            "warnings": report.warnings,
             "keys": report.restored_access_keys,
             "keys_refused": report.access_key_error,
             "dry_run": is_dry_run,
@@ -140,6 +142,7 @@ pub async fn run(global_args: &GlobalArgs, args: RestoreArgs) -> Result<(), CliE
         }
         warn_if_expiring(&table.target_name, table.expiring_items);
     }
+    report.warnings.iter().for_each(|warning| output::warn(warning));
     for table in &report.later_tables {
         logging::print_to_stderr(&format!(
             "kinfold: warning: {table} is skipped, because the file has no restore point for it at \
@@ -180,6 +183,10 @@ fn check_complete(report: &RestoreReport) -> Result<(), CliError> {
 fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Result<(), CliError> {
     for (name, reason) in &report.corrupt_items {
         output.line(&format!("skipped: {name}: {reason}"))?;
+    }
+    for (name, digest) in &report.modules {
+        let verb = if is_dry_run { "would become" } else { "is" };
+        output.line(&format!("module {name}: {digest} {verb} the current version"))?;
     }
     for table in &report.tables {
         let expired = match table.expired_items {

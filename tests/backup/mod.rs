@@ -2,6 +2,7 @@
 
 mod doc_examples;
 mod failures;
+mod modules;
 mod point_in_time;
 mod proxy;
 mod restore_model;

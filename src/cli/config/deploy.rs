@@ -104,6 +104,7 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
             let reply = client.send(args.confirm(request, name)).await?;
             push::expect_uploaded(&output, reply, name, &module.path)?;
             output.report(&format!("uploaded module {name} ({})", module.digest))?;
+            push::warn_about_pinned_tables(&client, name).await;
         }
     }
     for name in file.tables.keys() {

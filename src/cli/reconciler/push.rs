@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use kinfold_client::{Reply, Request};
-use serde_json::Value;
+use kinfold_client::{Client, Reply, Request};
+use serde_json::{Value, json};
 
 use super::{expect_change_applied, format_law_check, reconciler_path, short_digest};
 use crate::cli::confirm::ConfirmArgs;
-use crate::cli::error::CliError;
-use crate::cli::output::{Output, cell};
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::output::{self, Output, cell};
 use crate::cli::{GlobalArgs, item};
 
 pub const EXAMPLES: &str = "\
@@ -66,7 +66,10 @@ pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliErro
         request = request.query("current", "false");
     }
     let reply = client.send(args.confirmation.apply(request, &name)?).await?;
-    let response = expect_uploaded(&output, reply, &name, &args.file)?;
+    let mut response = expect_uploaded(&output, reply, &name, &args.file)?;
+    if !args.no_activate {
+        response["pinned_tables"] = json!(warn_about_pinned_tables(&client, &name).await);
+    }
     if output.json {
         return output.json(&response);
     }
@@ -100,6 +103,33 @@ pub fn expect_uploaded(
         return Err(report_law_violation(output, &reply, name, file)?);
     }
     Ok(expect_change_applied(output, reply)?.json()?)
+}
+
+/// Warns about the tables that ignore a new version of the module `name`, and returns their names.
+/// Returns `None` if the tables cannot be listed, which does not fail the completed upload.
+pub async fn warn_about_pinned_tables(client: &Client, name: &str) -> Option<Vec<String>> {
+    let list_tables = async || -> Result<Value, CliError> {
+        Ok(expect_success(client.get("/v1/tables").await?)?.json()?)
+    };
+    let response = list_tables().await.inspect_err(|error| {
+        output::warn(&format!(
+            "cannot check which tables pin a version of {name}: {error}; `kinfold reconciler show \
+             {name}` lists them"
+        ));
+    });
+    let response = response.ok()?;
+    let mut pinned_tables = Vec::new();
+    for table in output::array_field(&response, "tables") {
+        if table["reconciler"] == name && table["reconciler_digest"].is_string() {
+            let (table, digest) = (cell(&table["name"]), short_digest(&table["reconciler_digest"]));
+            output::warn(&format!(
+                "table {table} is pinned to version {digest} of {name}, so uploads do not affect \
+                 it; `kinfold table set {table} --reconciler {name}` unpins it"
+            ));
+            pinned_tables.push(table);
+        }
+    }
+    Some(pinned_tables)
 }
 
 /// Derives a module name from its file name: `target/my_merge.wasm` becomes `my-merge`.

@@ -3,7 +3,7 @@
 //! Guarantees: transient failures are retried a bounded number of times, and errors name the
 //! operation that failed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use kinfold_client::{Call, Client, ClientError, Reply, Request};
 use kinfold_cluster::catalog::settings::DELETION_PROTECTION_SETTING;
 use kinfold_cluster::catalog::{Digest, SettingsLog, TableDefinition};
 use kinfold_protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE, PartitionHashes};
+use kinfold_reconcile::registry::is_built_in;
 use kinfold_strict::request::{ChangeBatch, Version};
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
@@ -585,18 +586,41 @@ impl ClusterClient {
         Ok(Some((extract_digest(&response), versions.map(extract_digest).collect())))
     }
 
+    /// Returns the name and current digest of each module whose current version is not built in.
+    pub fn uploaded_modules(&self) -> Result<BTreeMap<String, String>, BackupError> {
+        let response =
+            self.send_for_json("listing the modules", Request::get("/v1/reconcilers"))?;
+        let modules = response["reconcilers"].as_array().into_iter().flatten();
+        let modules = modules.filter_map(|module| {
+            let (name, digest) = (module["name"].as_str()?, module["digest"].as_str()?);
+            // A copy of a built-in module under another name is also marked as built in.
+            let is_uploaded = module["built_in"] != true || !is_built_in(name);
+            is_uploaded.then(|| (name.to_owned(), digest.to_owned()))
+        });
+        Ok(modules.collect())
+    }
+
     /// Uploads a WASM module as an inactive version of its reconciler. Creates the reconciler if
     /// necessary.
     pub fn add_module(&self, module: &ReconcilerModule) -> Result<(), BackupError> {
-        let path = format!("/v1/reconcilers/{}", segment(module.name.as_bytes()));
-        // Ask the cluster to accept the module even if it fails the merge property checks (such as
-        // commutativity), because the backed-up table already used this module.
-        let request = Request::put(path, module.bytes.clone())
-            .query("current", "false")
-            .query("accept", "unlawful")
-            .content_type("application/wasm")?;
+        let request = upload_request(module)?.query("current", "false");
         self.send(&format!("adding the reconciler {}", module.name), request).map(drop)
     }
+
+    /// Uploads a WASM module as the current version of its reconciler, even if it behaves
+    /// differently from the version that it replaces.
+    pub fn activate_module(&self, module: &ReconcilerModule) -> Result<(), BackupError> {
+        let request = upload_request(module)?.query("confirm", &module.name);
+        self.send(&format!("restoring the module {}", module.name), request).map(drop)
+    }
+}
+
+fn upload_request(module: &ReconcilerModule) -> Result<Request, BackupError> {
+    let path = format!("/v1/reconcilers/{}", segment(module.name.as_bytes()));
+    // Ask the cluster to accept the module even if it fails the merge property checks (such as
+    // commutativity), because the backed-up cluster already had this module.
+    let request = Request::put(path, module.bytes.clone()).query("accept", "unlawful");
+    Ok(request.content_type("application/wasm")?)
 }
 
 /// Checks that all endpoints belong to the cluster `cluster_id`, so that items of two clusters are

@@ -21,7 +21,7 @@ use crate::item::{BackupItem, Checksum, parse_time_us};
 use crate::restore_point::RestorePoint;
 use crate::run::{BackupPlan, BackupReport};
 use crate::scanner::TableScanPlan;
-use crate::{BackupError, windows};
+use crate::{BackupError, modules, windows};
 
 /// Key under which a backup adds the digest of the validator's module to a table definition.
 const VALIDATOR_DIGEST_KEY: &str = "validator_digest";
@@ -436,7 +436,8 @@ fn apply_staged_changes(connection: &Connection) -> rusqlite::Result<()> {
          INSERT INTO old.sums SELECT * FROM main.sums;
          INSERT OR REPLACE INTO old.notes SELECT * FROM main.notes
              WHERE name LIKE 'built in: %' OR name = 'sums_of'
-                 OR name LIKE 'changes of %' OR name LIKE 'checked run of %';"
+                 OR name LIKE 'changes of %' OR name LIKE 'checked run of %'
+                 OR name LIKE 'modules of %';"
     ))
 }
 
@@ -624,6 +625,8 @@ fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite
             let sql = format!("DELETE FROM {schema}.{table} WHERE backup = ?1");
             connection.execute(&sql, [run_number])?;
         }
+        let sql = format!("DELETE FROM {schema}.notes WHERE name = ?1");
+        connection.execute(&sql, [modules::versions_metadata_key(*run_number)])?;
     }
     let unreferenced_ids_sql = format!(
         "SELECT id FROM {schema}.earlier_items AS one WHERE NOT EXISTS

@@ -5,7 +5,7 @@
 //! earlier_items   item versions replaced or deleted since a retained earlier run
 //! backups         one row per run
 //! tables          table definitions per run; owners_read = 0 marks a dropped table
-//! modules         reconciler modules
+//! modules         the module versions that were current or pinned in some run
 //! access_keys     permissions and hashes of secrets, never the secrets themselves
 //! stored          per item: checksum, state hash, and siblings if the value alone is not enough
 //! places          item keys in the order in which nodes scan a table

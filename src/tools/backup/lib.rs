@@ -39,6 +39,7 @@ mod history;
 pub mod item;
 pub mod live_restore;
 mod loader;
+mod modules;
 mod operations;
 pub mod resolver;
 pub mod restore;

@@ -27,6 +27,7 @@ use crate::commit::{TableBackup, checksum_after_run, manifest_is_intact};
 use crate::file::BackupFile;
 use crate::item::parse_time_us;
 use crate::loader::TableLoader;
+use crate::modules::{self, ModuleRestore};
 use crate::table_setup::{
     self, PENDING_RECREATION, TableSpec, drop_empty_table, is_table_empty, reduced_replication,
 };
@@ -64,6 +65,13 @@ pub struct RestorePlan {
     pub skip_corrupt: bool,
     /// Whether to only report the result, without writing anything.
     pub dry_run: bool,
+}
+
+impl RestorePlan {
+    /// Returns the name under which a backed-up table is restored.
+    fn target_name(&self, source_name: &str) -> String {
+        self.table.as_ref().map_or(source_name, |(_, target_name)| target_name).to_owned()
+    }
 }
 
 /// Result of restoring one table.
@@ -119,6 +127,10 @@ pub struct RestoreReport {
     pub later_tables: Vec<String>,
     /// Items skipped because they are corrupt, with the reasons.
     pub corrupt_items: Vec<(String, String)>,
+    /// The modules whose current version the restore has set, each with that version's digest.
+    pub modules: BTreeMap<String, String>,
+    /// Warnings about modules, and about tables that an earlier attempt has created.
+    pub warnings: Vec<String>,
     /// Number of access keys restored.
     pub restored_access_keys: usize,
     /// The error, if some access keys could not be restored.
@@ -194,14 +206,18 @@ pub fn restore(
         is_resuming: existing.iter().any(|existing| is_being_restored_by(existing, &run_id_prefix)),
         run_id_prefix,
     };
+    let target_names = Vec::from_iter(tables.iter().map(|(name, _)| plan.target_name(name)));
     let mut targets = restore.pending_targets(&existing, tables)?;
-    for RestoreTarget { table_backup, .. } in &mut targets {
-        let warning = table_setup::validator_warning(cluster_client, table_backup)?;
-        table_backup.warnings.extend(warning);
+    let modules = ModuleRestore { plan, file: &file, cluster_client, existing: &existing };
+    modules.run(run_number, &mut targets, &mut report)?;
+    // An earlier attempt may have been interrupted before it could report the tables it pinned.
+    let is_replaced =
+        |name| targets.iter().any(|target| target.target_name == name && !target.resumed);
+    for table in existing.iter().filter(|table| target_names.contains(&table.name)) {
+        let warning = modules::pin_warning(&table.name, &table.definition);
+        let warning = warning.filter(|_| !is_replaced(&*table.name));
+        report.warnings.extend(warning.map(|warning| format!("{}: {warning}", table.name)));
     }
-    // The first upload of a module becomes its current version. A validator always uses that one,
-    // while a reconciler of the same name can pin another.
-    targets.sort_by_key(|target| target.table_backup.validator_module.is_none());
     let loader = TableLoader { plan, file: &file, cluster: &cluster, clock, cluster_clients };
     if plan.dry_run {
         for target in &targets {
@@ -342,7 +358,36 @@ impl RestoreTarget {
             never_expires: loader.plan.never_expires,
             is_single_table_restore: loader.plan.table.is_some(),
         };
-        table_setup::create_table(loader.file, cluster_client, loader.cluster, &spec)
+        let create =
+            || table_setup::create_table(loader.file, cluster_client, loader.cluster, &spec);
+        match create() {
+            // A node's config file creates a table as soon as the restore has uploaded its module.
+            Err(BackupError::Rejected { operation, problem })
+                if problem.code == "precondition_failed" && !spec.is_single_table_restore =>
+            {
+                let existing = self.replaceable_table(loader)?;
+                let existing = existing.ok_or(BackupError::Rejected { operation, problem })?;
+                drop_empty_table(cluster_client, loader.cluster, &existing)?;
+                create()
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the table that has the target's name, or `None` unless it is empty and unprotected.
+    fn replaceable_table(
+        &self,
+        loader: &TableLoader<'_>,
+    ) -> Result<Option<ExistingTable>, BackupError> {
+        let cluster_client = &loader.cluster_clients[0];
+        let table = cluster_client.tables()?.into_iter().find(|table| {
+            table.name == self.target_name
+                && table.definition.restoring.is_none()
+                && safeguard_of(table).is_none()
+        });
+        let Some(table) = table else { return Ok(None) };
+        standby::reject_as_target(&table)?;
+        Ok(is_table_empty(cluster_client, loader.cluster, &table)?.then_some(table))
     }
 
     /// Returns the table's initial report, with zero item counts.
@@ -556,6 +601,16 @@ fn is_being_restored_by(existing_table: &ExistingTable, run_id_prefix: &str) -> 
     run_id.is_some_and(|run_id| run_id.starts_with(run_id_prefix))
 }
 
+/// Describes the setting that forbids replacing a table, and names its flag. Returns `None` if there
+/// is no such setting.
+fn safeguard_of(table: &ExistingTable) -> Option<(&'static str, &'static str)> {
+    if table.definition.is_deletion_protected() {
+        Some(("has deletion protection", "--deletion-protection"))
+    } else {
+        table.definition.read_only.then_some(("is read-only", "--read-only"))
+    }
+}
+
 /// Decides for each backed-up table whether to start, resume or skip its restore.
 struct RestorePlanner<'a> {
     plan: &'a RestorePlan,
@@ -577,10 +632,7 @@ impl RestorePlanner<'_> {
     ) -> Result<Vec<RestoreTarget>, BackupError> {
         let mut targets = Vec::new();
         for (name, table_backup) in tables {
-            let target_name = match &self.plan.table {
-                Some((_, target_name)) => target_name.clone(),
-                None => name.clone(),
-            };
+            let target_name = self.plan.target_name(&name);
             let existing = existing.iter().find(|existing| existing.name == target_name);
             targets.extend(self.plan_target(existing, name, target_name, table_backup)?);
         }
@@ -631,14 +683,7 @@ impl RestorePlanner<'_> {
                 }
             },
         };
-        let safeguard = existing_table.filter(|_| !resumed).and_then(|table| {
-            if table.definition.is_deletion_protected() {
-                Some(("has deletion protection", "--deletion-protection"))
-            } else {
-                table.definition.read_only.then_some(("is read-only", "--read-only"))
-            }
-        });
-        if let Some((reason, flag)) = safeguard {
+        if let Some((reason, flag)) = existing_table.filter(|_| !resumed).and_then(safeguard_of) {
             // An earlier attempt has completed this table if the backup has no items for it.
             if self.is_resuming && table_backup.items == 0 {
                 return Ok(None);

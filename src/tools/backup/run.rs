@@ -33,8 +33,8 @@ use crate::resolver::{ModuleCache, ValueResolver};
 use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
 use crate::table_setup::majority_quorum;
 use crate::{
-    BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history, standby,
-    versions, windows,
+    BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history, modules,
+    standby, versions, windows,
 };
 
 /// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
@@ -209,8 +209,10 @@ fn run_once(
     }
     access_keys::save_access_keys(&staging_file, &cluster_client.access_keys()?)?;
     let latest_run = backup_file.as_ref().map(commit::latest_run).transpose()?.flatten();
-    drop(backup_file);
     let run_number = latest_run.map_or(1, |(run_number, _)| run_number + 1);
+    let files = (backup_file.as_ref(), &staging_file);
+    modules::save_current_versions(plan, &tables, cluster_client, files, run_number)?;
+    drop(backup_file);
     let backup_file = backup_exists.then(|| BackupFile::open(&plan.file, true)).transpose()?;
     let history_file = backup_file.as_ref().unwrap_or(&staging_file);
     windows::discard_uncommitted(history_file, run_number)?;

@@ -1,7 +1,6 @@
 //! Recreates a backed-up table in a cluster. The table stays closed to clients until its items are
 //! loaded.
 
-use kinfold_reconcile::registry::is_built_in;
 use serde_json::{Map, Value, json};
 
 use crate::cluster_client::{
@@ -10,7 +9,7 @@ use crate::cluster_client::{
 use crate::commit::TableBackup;
 use crate::file::BackupFile;
 use crate::resolver::ReconcilerModule;
-use crate::{BackupError, verify};
+use crate::{BackupError, modules, verify};
 
 /// Value of the `restoring` setting while an empty table is about to be dropped and recreated. It
 /// matches no run id, so no restore writes to the table.
@@ -125,7 +124,7 @@ pub fn create_table(
         }
         // Do not pin a built-in reconciler's digest: every node has that reconciler, with the same
         // merge behaviour.
-        Some((module, name)) if module.built_in && is_built_in(&name) => {
+        Some((module, name)) if modules::is_built_in_as(&module, &name) => {
             table_settings.remove("reconciler_digest");
         }
         Some((module, name)) => {
@@ -163,26 +162,6 @@ fn upload_if_missing(
         cluster_client.add_module(module)?;
     }
     Ok(digests.is_none_or(|(current_digest, _)| current_digest == module.digest))
-}
-
-/// Returns a warning if the cluster has another version of the table's validator than the backup.
-/// A restore does not replace that version, because other tables may use it.
-pub fn validator_warning(
-    cluster_client: &ClusterClient,
-    backup: &TableBackup,
-) -> Result<Option<String>, BackupError> {
-    let settings = backup.settings();
-    let name = settings.get("validator").and_then(Value::as_str);
-    let Some((name, digest)) = name.zip(backup.validator_module.as_ref()) else {
-        return Ok(None);
-    };
-    let digests = cluster_client.module_digests(name)?;
-    Ok(digests.filter(|(current_digest, _)| current_digest != digest).map(|_| {
-        format!(
-            "the table uses the cluster's current version of the validator {name}; the version in \
-             the backup is {digest}"
-        )
-    }))
 }
 
 /// Returns the original and the reduced replication factor if the cluster is too small for the
