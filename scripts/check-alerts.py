@@ -248,6 +248,11 @@ def strict_replicas_diverge(scenario):
     scenario.set("kinfold_strict_rows_differing_total", 1, instance="a")
 
 
+@case(300, "DataLost instance=b")
+def unacknowledged_data_loss(scenario):
+    scenario.add("kinfold_data_loss", lambda minute: int(minute >= 60), instance="b", job="kinfold")
+
+
 @case(90, "RowsWereDamaged instance=b")
 def corrupt_row_repaired(scenario):
     scenario.set("kinfold_trees_corrected_total", 1, instance="b")

@@ -149,6 +149,13 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} found divergent replicas in a strict table; see its log for the items"
+      - alert: KinfoldDataLost
+        expr: "kinfold_data_loss > 0"
+        for: 0m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} lost the last copy of some data; see `kinfold cluster status`"
       - alert: KinfoldRowsWereDamaged
         expr: "increase(kinfold_trees_corrected_total[1h]) > 0"
         for: 0m

@@ -38,6 +38,9 @@ pub enum ClusterCommand {
         #[arg(long)]
         end: bool,
     },
+    /// Acknowledge the data loss that the status reports, which ends its warning and alert
+    #[command(after_help = ACKNOWLEDGE_HELP)]
+    AcknowledgeLoss,
     /// Recover strict tables that lost their quorum because nodes are permanently lost
     #[command(after_help = RECOVER_HELP)]
     Recover {
@@ -68,6 +71,10 @@ The node keeps its data and continues to serve requests. GET /readyz returns 503
 balancers stop sending traffic, and keep-alive connections close after their next response.
 Draining lasts until --end or a restart. With `stop_delay`, SIGTERM also drains the node
 first.";
+
+const ACKNOWLEDGE_HELP: &str = "\
+This restores nothing, and the nodes forget which items they lost. Save the list first with
+`kinfold cluster status --json`, and restore those items from a backup.";
 
 const REMOVE_HELP: &str = "\
 Use this for a node that is permanently lost. Data with no other replica is lost. To
@@ -114,6 +121,10 @@ pub async fn run(global_args: &GlobalArgs, command: ClusterCommand) -> Result<()
         }
         ClusterCommand::Leave => leave(global_args, &output, &client).await,
         ClusterCommand::Drain { end } => drain(global_args, &output, &client, end).await,
+        ClusterCommand::AcknowledgeLoss => {
+            let request = Request::post("/v1/cluster/acknowledge-loss", "");
+            print_acknowledgement(&output, &expect_success(client.send(request).await?)?.json()?)
+        }
         ClusterCommand::Recover { lost } => {
             let path = format!("/v1/cluster/recover?lost={}", segment(lost.as_bytes()));
             let response = expect_success(client.send(Request::post(path, "")).await?)?.json()?;
@@ -178,6 +189,26 @@ async fn leave(global_args: &GlobalArgs, output: &Output, client: &Client) -> Re
     ))?;
     for warning in array_field(&response, "warnings") {
         logging::print_to_stderr(&format!("kinfold: warning: {}", cell(warning)));
+    }
+    Ok(())
+}
+
+fn print_acknowledgement(output: &Output, response: &Value) -> Result<(), CliError> {
+    if output.json {
+        return output.json(response);
+    }
+    let losses = array_field(response, "acknowledged");
+    let nodes: Vec<String> = losses.iter().map(|loss| cell(&loss["node"])).collect();
+    output.line(&if nodes.is_empty() {
+        "no reachable node reports data loss".to_owned()
+    } else {
+        format!("acknowledged the data loss on {}", nodes.join(", "))
+    })?;
+    for node in array_field(response, "unreachable_nodes") {
+        let node = cell(node);
+        logging::print_to_stderr(&format!(
+            "kinfold: warning: {node} did not respond, and keeps its record"
+        ));
     }
     Ok(())
 }

@@ -72,21 +72,31 @@ pub fn abandon(data_dir: &Path, cluster: ClusterId) -> anyhow::Result<PathBuf> {
 /// Completes or undoes an [`abandon`] that a crash interrupted, so that the store is in one place.
 pub fn recover(data_dir: &Path) -> io::Result<()> {
     for store in list(data_dir, MOVING_PREFIX)? {
-        if store.path.join(LAST_MOVED_FILE).exists() {
+        if is_archive_complete(&store.path) {
             store.rename(PENDING_PREFIX)?;
-            continue;
+        } else {
+            undo_archiving(&store.path, data_dir)?;
         }
-        for entry in fs::read_dir(&store.path)? {
-            let entry = entry?;
-            let original_path = data_dir.join(entry.file_name());
-            if original_path.is_dir() {
-                // This is the placeholder of the strict store.
-                fs::remove_dir_all(&original_path)?;
-            }
-            fs::rename(entry.path(), original_path)?;
-        }
-        fs::remove_dir(&store.path)?;
-        sync_dir(data_dir)?;
     }
     Ok(())
+}
+
+/// Returns whether [`sqlite::archive_store`] has finished moving a store into `archive_dir`.
+pub fn is_archive_complete(archive_dir: &Path) -> bool {
+    archive_dir.join(LAST_MOVED_FILE).exists()
+}
+
+/// Moves the files of an incomplete archive back into the data directory.
+pub fn undo_archiving(archive_dir: &Path, data_dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(archive_dir)? {
+        let entry = entry?;
+        let original_path = data_dir.join(entry.file_name());
+        if original_path.is_dir() {
+            // This is the placeholder of the strict store.
+            fs::remove_dir_all(&original_path)?;
+        }
+        fs::rename(entry.path(), original_path)?;
+    }
+    fs::remove_dir(archive_dir)?;
+    sync_dir(data_dir)
 }

@@ -33,11 +33,11 @@ use kinfold_transport::http::{self, peer_report};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::abandoned_stores;
 use super::connections::ConnectionRouter;
 use super::peer_gate::AdmissionStatus;
 use super::placeholder::StartupPlaceholder;
 use super::secrets::NodeSecrets;
+use super::{abandoned_stores, sole_replicas};
 use crate::config::Config;
 
 /// Store metadata key for the path and inode at which the data directory was created.
@@ -130,18 +130,21 @@ fn dir_location(dir: &Path) -> String {
 fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
     let dir_error = || format!("cannot use the data directory {}", dir.display());
     abandoned_stores::recover(dir).with_context(dir_error)?;
+    sole_replicas::recover(dir).with_context(dir_error)?;
     let records = sqlite::peek_metadata(dir)?;
     let membership = records.get(MEMBERSHIP_RECORD).map(|bytes| {
         Machine::decode_membership_record(bytes)
             .with_context(|| format!("the membership record in {} cannot be used", dir.display()))
     });
     let record_text = |name| records.get(name).and_then(|bytes| std::str::from_utf8(bytes).ok());
+    let mut state = DataDirState::new(
+        membership.transpose()?,
+        |name| records.get(name).cloned(),
+        sqlite::has_disk_full_marker(dir),
+    );
+    state.file_lag_us = sqlite::peek_missed_time_us(dir)?;
     Ok(DataDir {
-        state: DataDirState::new(
-            membership.transpose()?,
-            |name| records.get(name).cloned(),
-            sqlite::has_disk_full_marker(dir),
-        ),
+        state,
         abandoned_clusters: abandoned_stores::clusters(dir).with_context(dir_error)?,
         forked_cluster: record_text(FORKED_CLUSTER_RECORD)
             .and_then(|record_text| serde_json::from_str(record_text).ok()),
@@ -449,10 +452,17 @@ impl AdmissionController {
                 }
             }
             ItemsAction::Rebuild => {
-                let aside =
-                    self.quarantine_data(&format!("outdated-{:016x}", self.incarnation.id)).await?;
+                let name = format!("outdated-{:016x}", self.incarnation.id);
+                let AdmissionDecision::DiscardAndRebuild { staleness_us, kept } = decision else {
+                    unreachable!("only an outdated directory is rebuilt");
+                };
+                if !kept.tables.is_empty() {
+                    sole_replicas::mark(&dir, name.clone(), kept.clone())
+                        .with_context(|| format!("cannot write to {}", dir.display()))?;
+                }
+                let aside = self.quarantine_data(&name).await?;
                 tracing::error!(
-                    %node, ?decision, aside = %aside.display(),
+                    %node, staleness_us, aside = %aside.display(),
                     "data directory predates tombstones that may have been purged. Its items are set aside and the node is rebuilding from peers; delete them when the rebuild has finished"
                 );
                 if plan.keeps_strict_tables {

@@ -19,6 +19,7 @@ mod reload;
 mod replication_source;
 pub mod scheduling;
 mod secrets;
+mod sole_replicas;
 mod start;
 pub mod supervisor;
 

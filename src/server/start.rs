@@ -19,6 +19,7 @@ use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
 use kinfold_node::config_file::ConfigApplier;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
+use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
 use kinfold_protocol::machine::{CURSORS_RECORD, MEMBERSHIP_RECORD, Machine};
@@ -36,7 +37,9 @@ use kinfold_transport::DeliverFn;
 use kinfold_transport::http::HttpTransport;
 
 use super::admission::{self, AdmissionController, StartupState};
-use super::{EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload};
+use super::{
+    EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload, sole_replicas,
+};
 use crate::config::{Config, Durability};
 
 /// Gives the node access to WASM modules through the on-disk registry and the sandbox.
@@ -154,12 +157,23 @@ pub(super) struct NodeComponents {
 /// Interval between checks of whether the node has finished rebuilding lost data from its peers.
 const REBUILD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until the rebuild from peers has finished, then clears the store's data loss flag.
+/// Waits until the rebuild from peers has finished and the node has recorded what no peer had. Then
+/// clears the stores' flags of lost items.
 async fn record_rebuild_completion(node: Arc<Node>, store: Arc<SqliteStore>) {
     while !node.is_rebuilt() {
         tokio::time::sleep(REBUILD_POLL_INTERVAL).await;
     }
-    let result = tokio::task::spawn_blocking(move || store.mark_rebuilt()).await;
+    if store.needs_rebuild() && node.has_bootstrapped() {
+        node.report_lost_catalog();
+    }
+    if store.has_strict_loss() {
+        node.report_lost_strict_items();
+    }
+    while !node.is_data_loss_saved() {
+        tokio::time::sleep(REBUILD_POLL_INTERVAL).await;
+    }
+    let clear_flags = move || store.mark_rebuilt().and_then(|()| store.clear_strict_loss());
+    let result = tokio::task::spawn_blocking(clear_flags).await;
     match result {
         Ok(Ok(())) => tracing::info!("rebuild finished"),
         Ok(Err(error)) => {
@@ -243,7 +257,13 @@ async fn open_store(config: &Config, rng: &mut SeededRng) -> anyhow::Result<Arc<
         on_failed_commit: Some(Arc::new(move |error| exit_after_failed_commit(&name, error))),
         ..StoreOptions::new(config.node.data_dir.clone(), rng.next_u64())
     };
-    Ok(tokio::task::spawn_blocking(move || SqliteStore::open(options)).await??)
+    let data_dir = config.node.data_dir.clone();
+    let task = tokio::task::spawn_blocking(move || {
+        let store = SqliteStore::open(options)?;
+        sole_replicas::copy_back(&data_dir, &store)?;
+        Ok(store)
+    });
+    task.await?
 }
 
 /// The module registry, the worker pool and the built-in modules.
@@ -321,6 +341,12 @@ async fn load_raft_state(
         // Without the cursors, background work only starts over.
         let cursors = store.read_metadata(CURSORS_RECORD).ok().flatten();
         machine.load_cursors(&cursors.unwrap_or_default());
+        let data_loss = store
+            .read_metadata(DATA_LOSS_RECORD)
+            .context("the record of lost data cannot be read")?;
+        if let Some(record) = data_loss {
+            machine.load_data_loss(&record);
+        }
         let effects = machine.load_raft_state(state);
         anyhow::Ok((machine, effects))
     });
@@ -384,7 +410,7 @@ pub(super) async fn start(
         start_with_transport(config, admission, startup_state, &node, &address, initial_effects);
     node.propose_built_ins(built_in_modules).await?;
     let config_applier = Arc::new(reload::start_applier(&node, config).await?);
-    if store.needs_rebuild() {
+    if store.needs_rebuild() || store.has_strict_loss() {
         tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));
     }
     let (name, weak_node) = (config.node.name.to_string(), Arc::downgrade(&node));

@@ -15,6 +15,7 @@
 
 mod checker;
 mod clocks;
+mod data_loss;
 mod delayed_requests;
 mod disk_loss;
 mod disks;

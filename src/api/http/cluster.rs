@@ -4,6 +4,7 @@
 //! is not a primary for. `transfers` gives the source and progress of each inbound data transfer.
 
 mod recover;
+mod storage;
 mod strict;
 mod warnings;
 
@@ -17,6 +18,7 @@ use kinfold_cluster::config_file::Difference;
 use kinfold_cluster::membership::RemoveError;
 use kinfold_node::{AdminError, MemberView, Node, TransferView};
 use kinfold_protocol::message::Rejection;
+use kinfold_protocol::storage_reports::StorageReportRequest;
 use serde_json::{Value, json};
 
 use crate::access::{RequiredPermission, audit};
@@ -26,9 +28,9 @@ use crate::problem::Problem;
 use crate::query::Query;
 use crate::{Api, ApiRequest, ApiResult, path};
 
-/// Time for a peer to report its config drift. A hung peer delays the status by this much, until it
+/// Time for a peer to report its config drift and storage. A hung peer delays the status by this much, until it
 /// is considered down.
-const CONFIG_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Endpoint {
     /// Returns the cluster status as seen by this node.
@@ -71,9 +73,13 @@ impl Endpoint {
         "warnings": {
           "type": "array", "items": {"type": "string"},
           "description": [
-            "Present if repairs keep failing, `n` is changing, `w` cannot be met or a replication",
-            "has failed."
+            "Present if repairs keep failing, `n` is changing, `w` cannot be met, a replication",
+            "has failed, or a reachable member has lost data, has a corrupt file or lacks its index."
           ]
+        },
+        "data_loss": {
+          "type": "array", "items": {"$ref": "DataLoss"},
+          "description": "Present until the losses of the reachable members are acknowledged."
         },
         "config_drift": {
           "type": "array",
@@ -165,6 +171,31 @@ impl Endpoint {
         "transfers"
       ]
     },
+    "DataLoss": {
+      "type": "object", "description": "Data of which a node has lost the last copy.",
+      "properties": {
+        "node": {"type": "string"},
+        "count": {"type": "integer", "description": "Items deleted because every copy was corrupt."},
+        "items": {
+          "type": "array", "description": "Of the first 100, those that the caller may read.",
+          "items": {
+            "type": "object",
+            "properties": {
+              "table": {"type": "string"}, "partition_key": {"type": "string"},
+              "partition_key_base64": {"type": "string"}, "sort_key": {"type": "string"},
+              "sort_key_base64": {"type": "string"}
+            },
+            "required": ["table"]
+          }
+        },
+        "tables": {
+          "type": "array", "items": {"type": "string"},
+          "description": "Tables that may have lost further items, whose keys are unknown."
+        },
+        "unknown": {"type": "boolean", "description": "Whether any table may be affected."}
+      },
+      "required": ["node", "count", "items", "tables", "unknown"]
+    },
     "Lacking": {
       "type": "object",
       "description": [
@@ -192,7 +223,9 @@ impl Endpoint {
 async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     let node = &api.node;
     Query::parse(request.parts.uri.query(), &[])?;
-    let (strict, config_drift) = tokio::join!(node.strict_status(), config_drift(node));
+    let storage = node.storage_reports(StorageReportRequest { acknowledge: false }, REPORT_TIMEOUT);
+    let (strict, config_drift, (storage, _)) =
+        tokio::join!(node.strict_status(), config_drift(node), storage);
     let view = node.cluster_view();
     let members: Vec<Value> = view.members.iter().map(member_to_json).collect();
     let transfers: Vec<Value> = view.transfers.iter().map(transfer_to_json).collect();
@@ -207,10 +240,15 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
-    let mut warnings = warnings::status_warnings(node, view.members.len());
+    let mut warnings = storage::warnings(node, request, &storage);
+    warnings.extend(warnings::status_warnings(node, view.members.len()));
     warnings.extend(api.replicator.failure_warnings(node));
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
+    }
+    let data_loss = storage::losses_to_json(node, request, &storage);
+    if !data_loss.is_empty() {
+        document["data_loss"] = json!(data_loss);
     }
     if !config_drift.is_empty() {
         document["config_drift"] = json!(config_drift);
@@ -230,7 +268,7 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
 
 /// Lists the reachable members whose config file differs from the cluster.
 async fn config_drift(node: &Node) -> Vec<Value> {
-    let (reports, _) = node.config_reports(CONFIG_REPORT_TIMEOUT).await;
+    let (reports, _) = node.config_reports(REPORT_TIMEOUT).await;
     let drifting = reports.iter().filter(|(_, report)| report.difference_count > 0);
     let entries = drifting.map(|(node, report)| {
         let differences: Vec<Value> = report.differences.iter().map(Difference::to_json).collect();

@@ -147,6 +147,7 @@ impl Endpoint {
         Self::JOBS,
         Self::LEAVE,
         Self::DRAIN,
+        Self::ACKNOWLEDGE_LOSS,
         Self::MEMBER,
         Self::RECOVER,
         Self::RING,

@@ -72,8 +72,8 @@ pub enum PlantedBug {
     /// Planted bug: a node deletes a row that belongs on other nodes before those nodes have
     /// acknowledged receiving the row.
     MisplacedRowDroppedEarly,
-    /// Planted bug: a handoff trusts a primary's matching Merkle root although rows have arrived since.
-    HandoffTrustsStaleRoot,
+    /// Planted bug: a primary confirms a handoff from its Merkle tree, without reading its rows.
+    HandoffTrustsMerkleTree,
     /// Planted bug: an interrupted pull of a partition starts again at its first key.
     PullStartsOver,
     /// Planted bug: a node reports its rebuild as complete without transferring data.
@@ -305,6 +305,24 @@ pub enum PlantedBug {
     ReplicationAcceptsStaleRead,
     /// Planted bug: tombstone GC does not wait until linked clusters have applied the delete.
     TombstoneHoldIgnored,
+    /// Planted bug: a failed read from the disk counts as corruption.
+    ReadErrorTakenForCorruption,
+    /// Planted bug: a commit that SQLite rejects after a corrupt read stops the node.
+    CorruptPageIsFatal,
+    /// Planted bug: a corrupt database file is replaced without copying its readable rows.
+    CorruptFileNotSalvaged,
+    /// Planted bug: an old copy of one database file goes unnoticed.
+    OutdatedFileUndetected,
+    /// Planted bug: a corrupt row without another replica is never deleted.
+    LostRowKept,
+    /// Planted bug: a corrupt row is given up although a replica that may have it has not responded.
+    RowGivenUpEarly,
+    /// Planted bug: a Raft group shrinks before a remaining member has verified its rows.
+    GroupShrinksUnverified,
+    /// Planted bug: a rebuild waits until its source can store the rows that the source lacks.
+    RebuildWaitsForFullSource,
+    /// Planted bug: expiry and tombstone GC wait for a leaf index that does not fit on the disk.
+    SweepsNeedLeafIndex,
 }
 
 /// Returns whether the planted bug is enabled.
@@ -345,4 +363,12 @@ pub fn with_bug<T>(bug: PlantedBug, run: impl FnOnce() -> T) -> T {
     let result = run();
     ENABLED_BUG.set(previous_bug);
     result
+}
+
+/// Asserts that a test scenario passes without the planted bug and panics with it.
+pub fn assert_detects(bug: PlantedBug, scenario: fn()) {
+    scenario();
+    let scenario_failed = std::panic::catch_unwind(|| with_bug(bug, scenario)).is_err();
+    clear();
+    assert!(scenario_failed, "{bug:?} was not detected");
 }

@@ -56,6 +56,8 @@ pub const MAX_BATCH_BYTES: usize = 1 << 20;
 pub const MAX_BATCH_ROWS: usize = 512;
 /// Time after which a missing response fails the session.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
+/// The format version that introduced [`RootComparison::NoIndex`].
+pub const NO_INDEX_MIN_VERSION: u32 = 8;
 
 /// A peer, and the Merkle tree (identified by partition and replication factor) to sync with that
 /// peer.
@@ -104,6 +106,9 @@ pub enum RootComparison {
     },
     /// The responder has not built its Merkle tree yet, or is copying the tree's rows from a peer.
     Unknown,
+    /// The responder cannot build its Merkle tree because its disk is full, but it serves `PullRows`.
+    /// Sent only to peers that support format [`NO_INDEX_MIN_VERSION`].
+    NoIndex,
 }
 
 /// A peer request for anti-entropy, handoff of misplaced rows, tombstone GC or expiry.
@@ -308,13 +313,16 @@ impl PeerRpc for AntiEntropyRequest {
     fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {
         let (coordinator, anti_entropy) = (&machine.coordinator, &machine.anti_entropy);
         let (ingest, handoff) = (&machine.ingest, &machine.misplaced_handoff);
+        let corrupt_rows = &machine.corrupt_rows;
         let has_pending_work = |partition: Partition, cutoff_ms: Option<u64>| {
             let has_older_work = |cutoff_ms: u64| {
                 coordinator.has_request_started_by(partition, cutoff_ms)
                     || anti_entropy.has_session_started_by(partition, cutoff_ms)
                     || ingest.has_rows_received_by(partition, cutoff_ms)
             };
-            handoff.is_handing_off(partition) || cutoff_ms.is_some_and(has_older_work)
+            handoff.is_handing_off(partition)
+                || corrupt_rows.is_repairing(partition)
+                || cutoff_ms.is_some_and(has_older_work)
         };
         let trees = &machine.tree_loader.trees;
         let pulled_trees = || anti_entropy.pulled_trees(trees);

@@ -111,6 +111,8 @@ counters! {
             "Completed scrubs of all rows of eventual tables";
         Counter rows_unrecoverable, "kinfold_rows_given_up",
             "Corrupt rows deleted because no other replica had them";
+        Gauge has_data_loss, "kinfold_data_loss",
+            "1 from when this node loses the last copy of some data until an operator acknowledges it";
         Counter misplaced_rows_moved, "kinfold_strays_moved",
             "Misplaced rows handed off to their primaries and deleted locally";
         Counter tombstones_purged, "kinfold_tombstones_reaped",

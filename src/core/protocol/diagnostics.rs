@@ -1,5 +1,5 @@
 //! Routes the peer requests for diagnostics that each node keeps in memory: module logs, hot keys,
-//! the status of jobs and the report on its config file.
+//! the status of jobs and the reports on its config file and storage.
 //!
 //! The runtime owns the data and the timeout. The state machine only routes a request and its
 //! response.
@@ -16,6 +16,7 @@ use crate::machine::{Machine, io};
 use crate::message::MessageId;
 use crate::module_logs::{LogEntry, ModuleLogRequest};
 use crate::rpc::PeerResponse;
+use crate::storage_reports::{StorageReport, StorageReportRequest};
 
 /// The format version that introduced [`DiagnosticsRequest`].
 pub const DIAGNOSTICS_FORMAT_VERSION: u32 = 6;
@@ -27,6 +28,7 @@ pub enum DiagnosticsRequest {
     HotKeys(HotKeysRequest),
     Jobs(JobsRequest),
     ConfigReport(ConfigReportRequest),
+    StorageReport(StorageReportRequest),
 }
 
 impl DiagnosticsRequest {
@@ -37,7 +39,7 @@ impl DiagnosticsRequest {
                 DIAGNOSTICS_FORMAT_VERSION
             }
             DiagnosticsRequest::Jobs(_) => 7,
-            DiagnosticsRequest::ConfigReport(_) => 8,
+            DiagnosticsRequest::ConfigReport(_) | DiagnosticsRequest::StorageReport(_) => 8,
         }
     }
 }
@@ -49,6 +51,7 @@ pub enum DiagnosticsResponse {
     HotKeys(HotKeysReport),
     Jobs(Vec<JobStatus>),
     ConfigReport(ConfigReport),
+    StorageReport(StorageReport),
 }
 
 impl From<DiagnosticsResponse> for PeerResponse {
@@ -58,6 +61,7 @@ impl From<DiagnosticsResponse> for PeerResponse {
             DiagnosticsResponse::HotKeys(report) => PeerResponse::HotKeys(Ok(report)),
             DiagnosticsResponse::Jobs(jobs) => PeerResponse::Jobs(Ok(jobs)),
             DiagnosticsResponse::ConfigReport(report) => PeerResponse::ConfigReport(Ok(report)),
+            DiagnosticsResponse::StorageReport(report) => PeerResponse::StorageReport(Ok(report)),
         }
     }
 }
@@ -77,6 +81,9 @@ impl Machine {
             DiagnosticsRequest::ModuleLogs(query) => io!(self).send_request(peer, request, query),
             DiagnosticsRequest::HotKeys(query) => io!(self).send_request(peer, request, query),
             DiagnosticsRequest::ConfigReport(query) => io!(self).send_request(peer, request, query),
+            DiagnosticsRequest::StorageReport(query) => {
+                io!(self).send_request(peer, request, query)
+            }
             DiagnosticsRequest::Jobs(query) => io!(self).send_request(peer, request, query),
         };
         (id, std::mem::take(&mut self.node_state.effects))

@@ -384,8 +384,8 @@ pub enum StoreRequest {
     /// Deletes rows whose state hash still matches, after a handoff or for tombstone GC. If `hints`
     /// is set, also deletes the hints of rows that were deleted or absent.
     DeleteRows { partition: Partition, items: Vec<(ItemKey, StateHash)>, hints: bool },
-    /// Deletes these rows and their hints if they are still corrupt. Used after repair from all
-    /// primaries has been tried.
+    /// Deletes these rows and their hints if they are still corrupt. Used when no replica has the
+    /// item, or when the row is not needed.
     DeleteCorruptRows { partition: Partition, keys: Vec<ItemKey> },
     /// Counts the hints for items in this partition. Ordered with writes.
     CountPartitionHints { partition: Partition },

@@ -22,6 +22,7 @@ use crate::anti_entropy::{RootComparison, SyncTarget};
 use crate::changes::LogSyncPoint;
 use crate::cluster::ClusterView;
 use crate::counters::Counters;
+use crate::data_loss::DataLossLog;
 use crate::effect::{DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError, StoreRequest};
 use crate::hint::DeliveredHint;
 use crate::item::PendingRequestId;
@@ -51,6 +52,8 @@ pub(super) enum PendingRpc {
     Hint(DeliveredHint),
     /// A read repair write. The response is ignored, but a failure indicates the peer's health.
     ReadRepair,
+    /// A read of a peer's copy of a row that is corrupt on this node.
+    CorruptRow,
     /// A generic peer request; see [`rpc`](crate::rpc).
     PeerRequest(RpcCaller),
 }
@@ -87,7 +90,10 @@ pub(super) enum Job {
     LoadTree,
     /// Scrubs some rows of a store file.
     Scrub,
-    DeleteCorruptRows(Partition),
+    /// Reads, replaces or deletes a corrupt row.
+    CorruptRow,
+    /// Saves the record of lost data.
+    SaveDataLoss,
     /// Lists the rows of dropped tables.
     FindDroppedRows,
     /// Deletes the rows of dropped tables.
@@ -147,6 +153,8 @@ pub(super) enum InternalEvent {
     ReloadTrees(Partition),
     /// These rows were corrupt when the partition's Merkle trees were loaded.
     CorruptRowsFound(Partition, Vec<ItemKey>),
+    /// A full disk prevents this partition's leaf index, so its due rows are unknown.
+    IndexBlocked(Partition),
     /// Rows received from a peer must be stored.
     IngestRows(RowSource, Partition, Vec<(ItemKey, SiblingSet)>),
     /// The queued rows from this source are no longer needed.
@@ -187,6 +195,7 @@ pub(super) struct NodeState {
     /// The time budget that throttles background work.
     pub budget: BackgroundBudget,
     pub counters: Counters,
+    pub data_loss: DataLossLog,
     pub effects: Vec<Effect>,
     internal_events: VecDeque<InternalEvent>,
     pending_rpcs: PendingMap<MessageId, (NodeId, PendingRpc)>,
@@ -208,6 +217,7 @@ impl NodeState {
             repair_settings: RepairSettings::default(),
             budget: BackgroundBudget::default(),
             counters: Counters::default(),
+            data_loss: DataLossLog::default(),
             effects: Vec::new(),
             internal_events: VecDeque::new(),
             pending_rpcs: PendingMap::new(),
@@ -315,7 +325,8 @@ impl NodeState {
 
     /// Records the time of a Merkle root comparison, unless none of the trees could be compared.
     pub fn record_root_comparison(&mut self, comparisons: &[RootComparison]) {
-        if comparisons.iter().any(|comparison| *comparison != RootComparison::Unknown) {
+        let unknown = [RootComparison::Unknown, RootComparison::NoIndex];
+        if comparisons.iter().any(|comparison| !unknown.contains(comparison)) {
             self.counters.last_compared_ms = self.now.monotonic_ms;
         }
     }

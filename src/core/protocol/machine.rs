@@ -22,6 +22,7 @@
 mod admin;
 mod job_results;
 mod messages;
+mod storage;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +51,7 @@ use crate::pages::change_feed::ChangeFeedCoordinator;
 use crate::pages::page::ScanCoordinator;
 use crate::repair::anti_entropy_rounds::AntiEntropy;
 use crate::repair::change_log::ChangeLog;
+use crate::repair::corrupt_rows::CorruptRows;
 use crate::repair::dropped_tables::DroppedTables;
 use crate::repair::expired_items::ExpiredItems;
 use crate::repair::hints::HintedHandoff;
@@ -103,6 +105,7 @@ pub struct Machine {
     hints: HintedHandoff,
     pub(super) tree_loader: TreeLoader,
     scrubber: Scrubber,
+    pub(super) corrupt_rows: CorruptRows,
     dropped_tables: DroppedTables,
     pub(super) anti_entropy: AntiEntropy,
     rebuild: Rebuild,
@@ -159,6 +162,7 @@ impl Machine {
             hints: HintedHandoff::default(),
             tree_loader: TreeLoader::default(),
             scrubber: Scrubber::default(),
+            corrupt_rows: CorruptRows::default(),
             dropped_tables: DroppedTables::default(),
             anti_entropy: AntiEntropy::default(),
             rebuild: Rebuild::default(),
@@ -325,6 +329,8 @@ impl Machine {
         self.node_state.budget.on_tick();
         self.tree_loader.tick(io!(self));
         self.scrubber.tick(io!(self), &self.tree_loader.trees);
+        self.corrupt_rows.tick(io!(self));
+        io!(self).save_data_loss();
         self.dropped_tables.tick(io!(self));
         self.ingest.tick(io!(self));
         self.peer_requests.tick(io!(self));
@@ -391,7 +397,13 @@ impl Machine {
             InternalEvent::HintsStored(targets) => self.hints.on_hints_stored(io!(self), &targets),
             InternalEvent::ReloadTrees(partition) => self.tree_loader.trees.reload(partition),
             InternalEvent::CorruptRowsFound(partition, rows) => {
-                self.rebuild.on_corrupt_rows(io!(self), partition, rows);
+                self.corrupt_rows.on_found(partition, rows);
+            }
+            InternalEvent::IndexBlocked(partition) => {
+                for (table, _) in self.cluster.eventual_tables() {
+                    self.expired_items.note_expiry((partition, table), 0);
+                    self.tombstone_gc.note_tombstone((partition, table), 0);
+                }
             }
             InternalEvent::IngestRows(source, partition, rows) => {
                 self.ingest.enqueue(io!(self), source, partition, rows);

@@ -22,7 +22,7 @@ use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::{
     anti_entropy, changes, config_reports, format, hot_keys, jobs, module_logs, relay,
-    replication_reports, scan,
+    replication_reports, scan, storage_reports,
 };
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
@@ -181,4 +181,7 @@ peer_rpcs! {
     /// to create a table or module from its config file.
     #[serde(serialize_with = "format::only_since::<8, _, _>")]
     ConfigReport(config_reports::ConfigReportRequest) -> kinfold_cluster::config_file::ConfigReport,
+    /// Sent to all members by the node that serves the cluster status or an acknowledgement of data loss.
+    #[serde(serialize_with = "format::only_since::<8, _, _>")]
+    StorageReport(storage_reports::StorageReportRequest) -> storage_reports::StorageReport,
 }

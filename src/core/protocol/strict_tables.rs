@@ -338,6 +338,10 @@ impl StrictTables {
                     self.snapshot_bytes_received += bytes;
                     io.budget.charge_received_rows(item_count, bytes, now_ms);
                 }
+                GroupEffect::ItemLost { key } => {
+                    io.counters.rows_unrecoverable += 1;
+                    io.report_lost_item(key);
+                }
                 GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
             }
         }

@@ -139,6 +139,8 @@ pub struct MerkleTrees {
     pending_moves: BTreeMap<Partition, BTreeSet<TableId>>,
     /// The partitions to load. Any previous trees stay in use until then.
     pending_loads: BTreeSet<Partition>,
+    /// The partitions whose latest load failed because their leaf index does not fit on the disk.
+    blocked: BTreeSet<Partition>,
     /// The partition of the latest load. Partitions take turns, so that a failing one cannot starve
     /// the others.
     last_partition: Option<Partition>,
@@ -213,6 +215,21 @@ impl MerkleTrees {
     /// Returns the number of partitions whose trees are not built.
     pub fn unbuilt_count(&self) -> usize {
         self.partition_count as usize - self.loaded.len() + self.pending_moves.len()
+    }
+
+    /// Returns whether the partition's trees cannot be built until the disk has space.
+    pub fn is_blocked(&self, partition: Partition) -> bool {
+        self.blocked.contains(&partition)
+    }
+
+    /// Returns the partitions for which [`MerkleTrees::is_blocked`] holds.
+    pub fn blocked_partitions(&self) -> impl Iterator<Item = Partition> {
+        self.blocked.iter().copied()
+    }
+
+    /// Records that a full disk has failed the partition's load. Returns whether that is new.
+    pub fn block(&mut self, partition: Partition) -> bool {
+        !self.is_built(partition) && self.blocked.insert(partition)
     }
 
     /// Returns whether the trees of all partitions are built.
@@ -402,6 +419,7 @@ impl MerkleTrees {
                     }
                 }
                 let total_hash = trees.total_hash();
+                self.blocked.remove(&partition);
                 let old_trees = self.loaded.insert(partition, trees);
                 let had_diverged = old_trees.is_some_and(|old| old.total_hash() != total_hash);
                 (partition, Some(LoadedPartition { had_diverged }))

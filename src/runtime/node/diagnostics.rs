@@ -171,6 +171,9 @@ impl Node {
             DiagnosticsRequest::ConfigReport(_) => {
                 DiagnosticsResponse::ConfigReport(self.local_config_report())
             }
+            DiagnosticsRequest::StorageReport(query) => {
+                DiagnosticsResponse::StorageReport(self.local_storage_report(query))
+            }
             DiagnosticsRequest::Jobs(_) => DiagnosticsResponse::Jobs(self.local_jobs()),
             DiagnosticsRequest::ModuleLogs(query) => {
                 DiagnosticsResponse::ModuleLogs(self.local_module_logs(&query.digests))

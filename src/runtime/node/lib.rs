@@ -44,6 +44,7 @@ mod replication_support;
 mod requests;
 mod schema_checks;
 pub mod shards;
+mod storage_health;
 mod strict;
 pub mod strict_client;
 mod strict_scans;

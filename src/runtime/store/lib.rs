@@ -21,6 +21,7 @@
 //! - Every row change is reported exactly once, with the state hashes before and after.
 //! - The stored trees match the rows after any crash; see `leaf_index`.
 
+mod copy;
 mod leaf_index;
 pub mod memory;
 pub mod sqlite;
@@ -30,6 +31,8 @@ use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
 pub use kinfold_protocol::format::row;
 use kinfold_strict::storage::StoredNode;
+
+pub use self::copy::copy_rows;
 
 /// Number of periods into which a table's change log retention is divided. Changes are pruned a
 /// period at a time, so they may be kept up to one period longer.
@@ -131,6 +134,8 @@ pub struct StoreStats {
     pub disk_size_bytes: u64,
     /// Number of times a corrupt row was encountered, including repeated reads of the same row.
     pub corrupt_rows: u64,
+    /// Number of database files in which corruption was found. A restart salvages them.
+    pub corrupt_files: u64,
     /// Number of new rows not yet added to the indexes.
     pub unindexed_rows: u64,
     /// Total size of the WAL files.

@@ -17,7 +17,7 @@ use kinfold_cluster::membership::{
 };
 use kinfold_protocol::effect::{Address, StoreRequest};
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use kinfold_store::Store;
+use kinfold_store::{Store, copy_rows};
 
 use crate::disk::{SimDisk, execute_sync};
 use crate::members::NodeRole;
@@ -137,7 +137,7 @@ impl Simulation {
     fn execute_plan(
         &mut self,
         node: usize,
-        plan: StartupPlan,
+        (plan, decision): (StartupPlan, &AdmissionDecision),
         mut dir_state: DataDirState,
     ) -> Option<MembershipRecord> {
         let name = self.trace_name(node);
@@ -148,6 +148,10 @@ impl Simulation {
                 self.trace_event(None, || format!("{name} discards its outdated data"));
                 let new_disk = SimDisk::new(self.rng.next_u64());
                 let old_disk = std::mem::replace(&mut self.nodes[node].disk, new_disk);
+                if let AdmissionDecision::DiscardAndRebuild { kept, .. } = decision {
+                    copy_rows(&*old_disk.store, &*self.nodes[node].disk.store, kept)
+                        .expect("the in-memory store cannot fail");
+                }
                 if plan.keeps_strict_tables {
                     self.nodes[node].disk.replace_strict_file(&old_disk.store)
                 } else {
@@ -193,7 +197,7 @@ impl Simulation {
             self.nodes[node].identity.seeds.push(address.clone());
         }
         if let Some(plan) = dir_state.plan_startup(&decision) {
-            return Some(self.execute_plan(node, plan, dir_state));
+            return Some(self.execute_plan(node, (plan, &decision), dir_state));
         }
         let name = self.trace_name(node);
         match decision {

@@ -60,6 +60,10 @@ pub(super) struct SimDisk {
     last_reply_ms: u64,
     /// Whether writes fail because the disk is full.
     pub is_full: bool,
+    /// Whether only the store's reserve is left, which serves metadata and deletions but no values.
+    pub has_only_reserve: bool,
+    /// Whether the leaf index is missing and does not fit, as after an upgrade on a full disk.
+    pub lacks_index: bool,
     /// Whether a full disk has made a metadata write fail since the node last persisted its
     /// reservation of heartbeat numbers (the heartbeat lease).
     pub was_full_since_lease: bool,
@@ -90,6 +94,8 @@ impl SimDisk {
             write_queue: VecDeque::new(),
             last_reply_ms: 0,
             is_full: false,
+            has_only_reserve: false,
+            lacks_index: false,
             was_full_since_lease: false,
             is_stalled: false,
             read_error_percent: 0,
@@ -163,6 +169,27 @@ impl SimDisk {
 
     /// Executes a request, and counts its rows and the limit that its reply has reached, if any.
     fn execute(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
+        let stores_value = |mutation: &Mutation| match mutation {
+            Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set.has_versions(),
+            _ => true,
+        };
+        match &request {
+            StoreRequest::Update { mutation, .. }
+                if self.has_only_reserve && stores_value(mutation) =>
+            {
+                return Err(StoreError::Full);
+            }
+            StoreRequest::UpdateMany { rows, .. }
+                if self.has_only_reserve && rows.iter().any(|row| stores_value(&row.1)) =>
+            {
+                return Err(StoreError::Full);
+            }
+            StoreRequest::LoadTree { .. } if self.lacks_index => return Err(StoreError::Full),
+            StoreRequest::ReadDueRows(_) | StoreRequest::ReadChildHashes(_) if self.lacks_index => {
+                return Err(StoreError::Corrupt("the leaf index is missing".to_owned()));
+            }
+            _ => {}
+        }
         let reply = execute_sync(&*self.store, request.clone());
         self.bulk_rows_read += match &reply {
             Ok(StoreReply::MerkleLeaves { leaves, .. }) => leaves.len(),

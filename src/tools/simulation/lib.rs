@@ -89,6 +89,7 @@ use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::{ChangeOutcome, Digest};
 use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_protocol::changes::ChangeFeedPage;
+use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
 use kinfold_protocol::effect::{
     Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreRequest,
 };
@@ -400,6 +401,10 @@ impl Simulation {
         let cursors =
             sim_node.disk.store.read_metadata(CURSORS_RECORD).expect("memory is readable");
         machine.load_cursors(&cursors.unwrap_or_default());
+        let data_loss = sim_node.disk.store.read_metadata(DATA_LOSS_RECORD);
+        if let Some(record) = data_loss.expect("memory is readable") {
+            machine.load_data_loss(&record);
+        }
         let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
         effects.extend(machine.load_raft_state(strict_state));
         if self.declares_tables(node) {
@@ -554,6 +559,7 @@ impl Simulation {
 #[cfg(test)]
 mod tests {
     mod change_of_n;
+    mod disk_errors;
     mod incomplete_node;
     mod maintenance_costs;
     pub(crate) mod model;

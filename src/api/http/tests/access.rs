@@ -95,6 +95,7 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
         "/v1/reconcilers/{name}/logs" => &["read"],
         "/v1/cluster/leave"
         | "/v1/cluster/drain"
+        | "/v1/cluster/acknowledge-loss"
         | "/v1/cluster/recover"
         | "/v1/cluster/members/{node}" => &["operate"],
         _ if is_read => &["observe"],

@@ -68,6 +68,9 @@ pub enum RowDecodeError {
     /// The store's index lists the item, but the row itself is missing from the database.
     #[error("the row is in the index but missing from the table")]
     MissingRow,
+    /// A database page that holds the row, or a part of it, is corrupt.
+    #[error("the row is on a corrupt page")]
+    CorruptPage,
     /// The checksum matches, but the sibling set violates its invariants.
     #[error("the sibling set is not well formed")]
     Malformed,

@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::id::{ClusterId, NodeId, Partition, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +73,13 @@ pub struct MemberReport {
     pub before: Option<(u64, u64)>,
 }
 
+/// The data of which a node holds the only replica: these tables' rows in these partitions.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SoleReplicas {
+    pub tables: BTreeSet<TableId>,
+    pub partitions: BTreeSet<Partition>,
+}
+
 /// A peer's response to a starting node's query about a node name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PeerReport {
@@ -96,6 +103,9 @@ pub struct PeerReport {
     /// Whether other fully synced members hold all data assigned to the queried node.
     #[serde(default)]
     pub could_refill: bool,
+    /// Set if they hold all of it except for the tables with `n = 1`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sole_replicas: Option<SoleReplicas>,
     /// How the responder's cluster was bootstrapped, if the responder knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<ClusterOrigin>,
@@ -132,6 +142,8 @@ pub struct StoredIdentity {
     /// The persisted upper bound on the heartbeat counter that the node has gossiped, if any.
     pub lease: Option<HeartbeatLease>,
     pub origin: Option<ClusterOrigin>,
+    /// By how long one of the directory's database files is older than the others, or 0.
+    pub file_lag_us: u64,
 }
 
 impl StoredIdentity {
@@ -160,6 +172,7 @@ impl StoredIdentity {
             lease: lease.filter(|lease| lease.incarnation == record.incarnation),
             // A forked directory still has the origin of the cluster that it was copied from.
             origin: origin.filter(|origin| Some(origin.cluster) == record.cluster),
+            file_lag_us: 0,
         }
     }
 
@@ -213,8 +226,8 @@ pub enum AdmissionDecision {
     /// before its replicas count toward quorums.
     Start { is_stale: bool },
     /// The directory is so old that tombstones may have been purged since. Move its items aside and
-    /// rebuild from the other members.
-    DiscardAndRebuild { staleness_us: u64 },
+    /// rebuild from the other members. The `kept` items have no other replica, and are copied back.
+    DiscardAndRebuild { staleness_us: u64, kept: SoleReplicas },
     /// Abandon this provisional or single-node cluster and join the one at `address`, keeping the
     /// data that clients wrote.
     Join { address: Address, peer_cluster: ClusterId },
@@ -459,20 +472,30 @@ impl AdmissionCheck<'_> {
                 > (stored_identity.join_incarnation, stored_identity.incarnation)
                 && !self.is_serving
         };
-        if !reported_membership().any(|reported_membership| {
+        let is_dir_stale = reported_membership().any(|reported_membership| {
             has_later_incarnation(reported_membership)
                 || stored_identity.is_older_than(reported_membership)
-        }) || is_planted(PlantedBug::DiskRollbackUndetected)
-        {
+        });
+        // The store itself requests a resync for an old file, which suffices unless it is too old.
+        let is_file_too_old = stored_identity.file_lag_us > self.tombstone_grace_us
+            && reported_membership().next().is_some();
+        if !is_dir_stale && !is_file_too_old || is_planted(PlantedBug::DiskRollbackUndetected) {
             return normal_start;
         }
-        let staleness_us =
-            stored_identity.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
+        let lease = stored_identity.lease.filter(|_| is_dir_stale);
+        let staleness_us = lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
+        let staleness_us = staleness_us.max(stored_identity.file_lag_us);
         if staleness_us <= self.tombstone_grace_us || is_planted(PlantedBug::StaleDiskMerged) {
             return AdmissionDecision::Start { is_stale: true };
         }
-        if relevant_reports().all(|(_, report)| report.could_refill) {
-            AdmissionDecision::DiscardAndRebuild { staleness_us }
+        let mut kept_by_peer = relevant_reports().map(|(_, report)| {
+            report.could_refill.then(SoleReplicas::default).or_else(|| report.sole_replicas.clone())
+        });
+        let kept = kept_by_peer.next().flatten();
+        if let Some(kept) =
+            kept.filter(|kept| kept_by_peer.all(|other| other.as_ref() == Some(kept)))
+        {
+            AdmissionDecision::DiscardAndRebuild { staleness_us, kept }
         } else if self.disk_was_full && !reported_membership().any(has_later_incarnation) {
             // Only the lease is outdated, and no tombstone is purged until this node has stored it.
             // Waiting could deadlock: a peer whose disk was also full must rebuild from this node.

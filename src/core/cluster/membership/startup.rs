@@ -21,6 +21,8 @@ pub struct DataDirState {
     joins_seed_cluster: bool,
     /// Whether the node last ran release 0.4 or earlier with a full disk, and so exceeded its lease.
     pub disk_was_full: bool,
+    /// See [`StoredIdentity::file_lag_us`].
+    pub file_lag_us: u64,
 }
 
 /// What happens to the items of eventual tables at startup.
@@ -67,16 +69,15 @@ impl DataDirState {
             joins_seed_cluster: read_record(JOINS_SEED_CLUSTER_RECORD)
                 .is_some_and(|bytes| bytes == JOINS_SEED_CLUSTER_YES),
             disk_was_full: has_disk_full_marker && lease.is_some_and(HeartbeatLease::is_legacy),
+            file_lag_us: 0,
         }
     }
 
     /// Returns the identity to compare with the peers' records, or `None` for an empty directory.
     pub fn stored_identity(&self) -> Option<StoredIdentity> {
-        Some(StoredIdentity::from_record(
-            self.membership.as_ref()?,
-            self.lease,
-            self.origin.clone(),
-        ))
+        let identity =
+            StoredIdentity::from_record(self.membership.as_ref()?, self.lease, self.origin.clone());
+        Some(StoredIdentity { file_lag_us: self.file_lag_us, ..identity })
     }
 
     /// Returns whether the node must stay in its cluster even if its seeds belong to another one.
@@ -142,6 +143,7 @@ impl Membership {
             peer_addresses: self.peers().map(|member| member.address.clone()).collect(),
             lease: at_startup.and_then(|identity| identity.lease),
             origin: self.origin.clone(),
+            file_lag_us: 0,
         }
     }
 }

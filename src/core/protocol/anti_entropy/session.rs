@@ -1,7 +1,8 @@
 //! An anti-entropy session, which syncs one Merkle tree with one peer.
 //!
 //! A session has one action in flight at a time and ignores unexpected responses. When it
-//! completes, both replicas have the join of their initial states.
+//! completes, both replicas have the join of their initial states. If the peer's disk is full, the
+//! session becomes *one-way*, and only the local replica has it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -123,6 +124,8 @@ pub struct AntiEntropySession {
     is_pulling: bool,
     /// The key up to which those rows are stored.
     pulled_through: Option<ItemKey>,
+    /// Whether the session sends no more rows, because the peer cannot store them.
+    is_one_way: bool,
     /// Set if the peer runs a release that cannot continue after a key.
     unpaged: Option<UnpagedComparison>,
     started_ms: u64,
@@ -155,6 +158,7 @@ impl AntiEntropySession {
             compared_through: None,
             is_pulling: false,
             pulled_through: None,
+            is_one_way: false,
             unpaged: None,
             started_ms: now_ms,
             deadline_ms: now_ms,
@@ -169,6 +173,29 @@ impl AntiEntropySession {
     pub fn pull_first(&mut self, after: Option<ItemKey>) {
         (self.is_pulling, self.pulled_through) = (true, after.clone());
         self.stage = SessionStage::Ready(NextStep::Pull { after });
+    }
+
+    /// Makes a new session copy all of the peer's rows and then end, because the peer has no tree.
+    pub fn pull_only(&mut self) {
+        self.pull_first(None);
+        self.branches.clear();
+        self.is_one_way = true;
+    }
+
+    /// Returns whether the peer may still lack rows after the session has completed.
+    pub fn is_one_way(&self) -> bool {
+        self.is_one_way
+    }
+
+    /// Handles an error of the peer's store. After a failed push the session goes on, because a
+    /// rebuild needs only the peer's rows. Otherwise it fails.
+    pub fn on_peer_store_error(&mut self, trees: &MerkleTrees, now_ms: u64) -> SessionAction {
+        let is_pushing = matches!(self.stage, SessionStage::PushingRows { .. });
+        if !is_pushing || is_planted(PlantedBug::RebuildWaitsForFullSource) {
+            return self.fail();
+        }
+        self.is_one_way = true;
+        self.run_step(NextStep::Compare, trees, now_ms)
     }
 
     /// Returns whether the session has yet to finish [`AntiEntropySession::pull_first`].
@@ -515,7 +542,8 @@ impl AntiEntropySession {
         trees: &MerkleTrees,
         now_ms: u64,
     ) -> SessionAction {
-        if keys_to_push.is_empty() || is_planted(PlantedBug::AntiEntropyPullOnly) {
+        if keys_to_push.is_empty() || self.is_one_way || is_planted(PlantedBug::AntiEntropyPullOnly)
+        {
             self.run_step(next_step, trees, now_ms)
         } else {
             self.run_step(NextStep::Push { keys_to_push }, trees, now_ms)

@@ -139,6 +139,12 @@ impl ClusterView {
         self.tables_by_id.get(&id)
     }
 
+    /// Returns the id and replication factor of each eventual table.
+    pub fn eventual_tables(&self) -> impl Iterator<Item = (TableId, ReplicationFactor)> {
+        let tables = self.tables_by_id.values().filter(|table| !table.definition.is_strict());
+        tables.map(|table| (table.id, table_replication_factor(table)))
+    }
+
     /// Returns the ids of all tables that were ever dropped.
     pub fn dropped_tables(&self) -> &BTreeSet<TableId> {
         &self.dropped_tables
@@ -339,13 +345,9 @@ impl ClusterView {
     /// Reloads the tables from the catalog.
     pub fn on_catalog_changed(&mut self) {
         let tables = self.membership.catalog().resolve();
-        let tables_by_id: BTreeMap<TableId, Arc<Table>> =
-            tables.values().map(|table| (table.id, table.clone())).collect();
-        // Skip strict tables: they are replicated by Raft and take no part in anti-entropy.
-        let eventual_tables = tables_by_id.values().filter(|table| !table.definition.is_strict());
-        self.replication_factors =
-            eventual_tables.map(|table| table_replication_factor(table)).collect();
-        self.tables_by_id = tables_by_id;
+        self.tables_by_id = tables.values().map(|table| (table.id, table.clone())).collect();
+        // Strict tables are replicated by Raft and take no part in anti-entropy.
+        self.replication_factors = self.eventual_tables().map(|(_, factor)| factor).collect();
         self.dropped_tables = self.membership.catalog().dropped_table_ids().collect();
         self.tables = Arc::new(tables);
     }

@@ -2,7 +2,7 @@
 //! the peer's name, and says whether other replicas could rebuild the peer's data.
 
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_cluster::membership::admission::PeerReport;
+use kinfold_cluster::membership::admission::{PeerReport, SoleReplicas};
 
 use super::{ClusterView, primaries};
 
@@ -13,6 +13,7 @@ impl ClusterView {
         let node = NodeId::from_name(name);
         let membership = &self.membership;
         let member_record = membership.member_report(node);
+        let sole_replicas = member_record.as_ref().and_then(|_| self.sole_replicas(node));
         PeerReport {
             name: membership.local_member().name.clone(),
             life: None,
@@ -20,29 +21,38 @@ impl ClusterView {
             cluster: membership.cluster(),
             would_join: membership.joinable_seeds(),
             oldest: membership.catalog().min_format_version(),
-            could_refill: member_record.is_some() && self.can_rebuild(node),
+            could_refill: sole_replicas == Some(SoleReplicas::default()),
+            sole_replicas: sole_replicas.filter(|sole| *sole != SoleReplicas::default()),
             known: member_record,
             origin: membership.cluster().and(membership.origin().cloned()),
             abandoned: membership.abandoned_clusters().to_vec(),
         }
     }
 
-    /// Returns whether every partition assigned to `node` has another primary that is up and fully
-    /// synced, so that its data can be rebuilt.
-    fn can_rebuild(&self, node: NodeId) -> bool {
-        let Some(ring) = self.read_ring() else {
-            return false;
-        };
+    /// Returns the data of tables with `n = 1` that is assigned to `node`. Returns `None` unless all
+    /// of its other data has another primary that is up and fully synced, so that it can be rebuilt.
+    fn sole_replicas(&self, node: NodeId) -> Option<SoleReplicas> {
+        let ring = self.read_ring()?;
         let is_healthy_source = |other_node: &NodeId| {
             *other_node != node && self.membership.is_up_and_synced(*other_node)
         };
-        (0..ring.layout().partitions()).map(Partition).all(|partition| {
-            self.replication_factors.iter().all(|&replication_factor| {
+        let mut sole = SoleReplicas::default();
+        for partition in (0..ring.layout().partitions()).map(Partition) {
+            for &replication_factor in &self.replication_factors {
                 let primaries = primaries(ring, partition, replication_factor);
                 let mut sources =
                     primaries.iter().take(self.filled_primary_count(replication_factor));
-                !primaries.contains(&node) || sources.any(is_healthy_source)
-            })
-        })
+                if replication_factor == 1 && primaries == [node] {
+                    sole.partitions.insert(partition);
+                } else if primaries.contains(&node) && !sources.any(is_healthy_source) {
+                    return None;
+                }
+            }
+        }
+        if !sole.partitions.is_empty() {
+            let tables = self.eventual_tables().filter(|(_, factor)| *factor == 1);
+            sole.tables = tables.map(|(table, _)| table).collect();
+        }
+        Some(sole)
     }
 }

@@ -157,6 +157,7 @@ impl Machine {
             && self.ingest.is_idle()
             && self.peer_requests.len() == 0
             && self.misplaced_handoff.is_idle()
+            && self.corrupt_rows.is_idle()
     }
 
     /// Returns a snapshot of the node's counters and gauges.
@@ -171,6 +172,7 @@ impl Machine {
             expiry_backlog: expiry_backlog as u64,
             failing_repairs: self.anti_entropy.failing_partition_count().into(),
             partitions_without_trees: self.trees().unbuilt_count() as u64,
+            has_data_loss: u64::from(!self.node_state.data_loss.loss().is_empty()),
             expiry_lag_s: lag_us / 1_000_000,
             hints_held: self.hints.total_hint_count(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,

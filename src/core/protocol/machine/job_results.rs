@@ -68,12 +68,10 @@ impl Machine {
             }
             // Ignore a failure: anti-entropy repairs the row later.
             Job::LocalReadRepair => {}
-            // The deletion reports no leaf changes, but it changes the item counts.
-            Job::DeleteCorruptRows(partition) if reply.is_ok() => {
-                self.tree_loader.trees.reload(partition)
-            }
+            Job::CorruptRow => self.corrupt_rows.on_store_reply(io!(self), reply),
+            Job::SaveDataLoss => io!(self).on_data_loss_written(reply.is_ok()),
             Job::DeleteDroppedRows if reply.is_err() => self.dropped_tables.on_failure(io!(self)),
-            Job::DeleteCorruptRows(_) | Job::DeleteDroppedRows => {}
+            Job::DeleteDroppedRows => {}
             Job::FindDroppedRows => {
                 self.dropped_tables.on_leaves(io!(self), reply.map(StoreReply::into_payload))
             }
@@ -92,12 +90,8 @@ impl Machine {
                 let reply = reply.map(StoreReply::into_payload);
                 self.scrubber.on_reply(io!(self), &mut self.tree_loader.trees, reply)
             }
-            Job::ReadDueRows(DueKind::Expiry) => {
-                self.expired_items.on_due_rows(io!(self), reply.map(StoreReply::into_payload))
-            }
-            Job::ReadDueRows(DueKind::Tombstone) => {
-                self.tombstone_gc.on_due_rows(io!(self), reply.map(StoreReply::into_payload))
-            }
+            Job::ReadDueRows(DueKind::Expiry) => self.expired_items.on_due_rows(io!(self), reply),
+            Job::ReadDueRows(DueKind::Tombstone) => self.tombstone_gc.on_due_rows(io!(self), reply),
             Job::Session(id) => {
                 let trees = &self.tree_loader.trees;
                 self.anti_entropy.on_store_reply(
@@ -158,7 +152,6 @@ impl Machine {
         self.note_due_times(change.partition, table, change.due_times);
         if change.new_hash.is_some() {
             self.dropped_tables.on_row_stored(table);
-            self.misplaced_handoff.on_row_stored(change.partition);
         }
         if change.replaced_corrupt_row {
             self.node_state.counters.trees_corrected += 1;

@@ -32,11 +32,15 @@ impl Machine {
                 self.node_state.budget.on_request();
                 peers::on_write(io!(self), (from, id), partition, key, set, hint_for);
             }
-            Message::ReadResponse { id, response } => {
-                if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
+            Message::ReadResponse { id, response } => match self.take_pending_rpc(from, id) {
+                Some(PendingRpc::Read(request_id)) => {
                     self.coordinator.on_read_response(io!(self), request_id, id, from, response);
                 }
-            }
+                Some(PendingRpc::CorruptRow) => {
+                    self.corrupt_rows.on_response(io!(self), id, Some(response));
+                }
+                _ => {}
+            },
             Message::WriteResponse { id, response } => match self.take_pending_rpc(from, id) {
                 Some(PendingRpc::Write(request_id)) => {
                     self.coordinator.on_write_response(io!(self), request_id, id, from, response);
@@ -168,6 +172,7 @@ impl Machine {
             }
             PendingRpc::Hint(delivered_hint) => self.hints.on_lost(node, &delivered_hint),
             PendingRpc::ReadRepair => {}
+            PendingRpc::CorruptRow => self.corrupt_rows.on_response(io!(self), id, None),
             PendingRpc::PeerRequest(caller) => caller.deliver_response(self, (node, id), None),
         }
     }

@@ -68,7 +68,8 @@ struct PendingRootComparison {
 /// A differing tree that waits for a session.
 struct QueuedSession {
     target: SyncTarget,
-    peer_item_count: u64,
+    /// The size of the peer's tree, or `None` if it has no tree.
+    peer_item_count: Option<u64>,
     for_rebuild: bool,
 }
 
@@ -115,7 +116,10 @@ impl AntiEntropy {
     }
 
     fn needs_pull(&self, trees: &MerkleTrees, queued: &QueuedSession) -> bool {
-        self.pulls.is_needed(trees, queued.target.tree(), queued.peer_item_count)
+        let tree = queued.target.tree();
+        queued
+            .peer_item_count
+            .is_none_or(|item_count| self.pulls.is_needed(trees, tree, item_count))
     }
 
     fn running_pulls(&self) -> impl Iterator<Item = SyncTarget> {
@@ -289,13 +293,16 @@ impl AntiEntropy {
                     self.on_synced(io, sync_target);
                     Some(Some(pending_comparison.started_ms))
                 }
-                RootComparison::Unknown => Some(None),
+                RootComparison::NoIndex if pending_comparison.for_rebuild => {
+                    self.enqueue_session(io, sync_target, None, true).then_some(None)
+                }
+                RootComparison::Unknown | RootComparison::NoIndex => Some(None),
                 RootComparison::Differs { items: peer_item_count } => {
                     if self.pulls.is_needed(trees, sync_target.tree(), peer_item_count) {
                         self.pulls.add(sync_target.tree(), peer_item_count);
                     }
                     let for_rebuild = pending_comparison.for_rebuild;
-                    self.enqueue_session(io, sync_target, peer_item_count, for_rebuild)
+                    self.enqueue_session(io, sync_target, Some(peer_item_count), for_rebuild)
                         .then_some(None)
                 }
             };
@@ -313,7 +320,7 @@ impl AntiEntropy {
         &mut self,
         io: &mut Io<'_>,
         sync_target: SyncTarget,
-        peer_item_count: u64,
+        peer_item_count: Option<u64>,
         for_rebuild: bool,
     ) -> bool {
         if self.is_running(sync_target) {
@@ -419,9 +426,12 @@ impl AntiEntropy {
                 continue;
             }
             let session_id = SessionId(io.next_id());
-            let mut session = AntiEntropySession::new(sync_target, trees, peer_item_count, now_ms);
-            if needs_pull {
-                session.pull_first(self.pulls.add(sync_target.tree(), peer_item_count));
+            let item_count = peer_item_count.unwrap_or(0);
+            let mut session = AntiEntropySession::new(sync_target, trees, item_count, now_ms);
+            if peer_item_count.is_none() {
+                session.pull_only();
+            } else if needs_pull {
+                session.pull_first(self.pulls.add(sync_target.tree(), item_count));
             }
             let peer = io.cluster.membership.member(sync_target.peer);
             if peer.is_some_and(|peer| peer.wire_version < LEAF_PAGES_MIN_VERSION) {
@@ -501,7 +511,7 @@ impl AntiEntropy {
         io.queue_event(InternalEvent::CancelIngest(RowSource::Session(id)));
         io.counters.rows_sent += session.rows_sent;
         io.counters.anti_entropy_bytes += session.bytes_transferred;
-        if succeeded {
+        if succeeded && !session.is_one_way() {
             self.on_synced(io, session.target);
         } else {
             io.counters.sessions_failed += 1;
@@ -576,6 +586,7 @@ impl AntiEntropy {
         self.with_session(io, id, |ActiveSession { session, .. }| match response {
             Ok(response) => session.on_response(response, trees, now_ms),
             Err(Rejection::Overloaded) => Some(session.on_overloaded(now_ms)),
+            Err(Rejection::Storage(_)) => Some(session.on_peer_store_error(trees, now_ms)),
             Err(_) => Some(session.fail()),
         });
     }

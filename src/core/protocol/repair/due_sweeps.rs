@@ -4,17 +4,21 @@
 //! that time has come, a *sweep* reads the due rows in pages. The index changes only with the rows,
 //! so a row whose removal fails is found again by the next sweep, on any replica and after a restart.
 //!
-//! Guarantees: a sweep reads only rows that are due. Sweeps take turns page by page, so a large
+//! A full disk can prevent the index, and only these sweeps would free it. They then scan the keys.
+//!
+//! Guarantees: with the index, a sweep reads only rows that are due. Sweeps take turns page by page, so a large
 //! backlog in one table or partition does not block the others.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kinfold_causality::id::{Partition, TableId};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::limits::Limit;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::budget::{BackgroundTask, StepTiming};
 use crate::effect::{
-    DueKind, DuePage, DuePosition, DueQuery, MerkleLeaf, StoreRequest, StoreResult,
+    DueKind, DuePage, DuePosition, DueQuery, LeafBatch, MerkleLeaf, StoreError, StoreRequest,
+    StoreResult,
 };
 use crate::io::{Io, Job};
 
@@ -36,15 +40,49 @@ struct Schedule {
     last_sweep_ms: Option<u64>,
 }
 
+/// The progress of a sweep that reads all rows in key order, for lack of the index.
+struct KeyScan {
+    after: Option<ItemKey>,
+    /// The earliest due time so far that is later than the sweep covers.
+    next_due_us: Option<u64>,
+}
+
 struct Sweep {
     rows: TablePartition,
+    key_scan: Option<KeyScan>,
     /// The first position that has not been read, or `None` at the end of the table.
     next: Option<DuePosition>,
     /// The latest due time that the sweep covers.
     until_us: u64,
-    /// The due time of the first row that was found. The next sweep starts there, in case it remains.
+    /// The earliest due time that was found. The next sweep starts there, in case it remains.
     first_found_us: Option<u64>,
     has_failed: bool,
+}
+
+impl Sweep {
+    /// Converts a page of a key scan to the rows that the index would have returned.
+    fn advance_key_scan(&mut self, kind: DueKind, batch: LeafBatch) -> Vec<(u64, MerkleLeaf)> {
+        let scan = self.key_scan.as_mut().expect("only a key scan lists leaves");
+        scan.after = batch.leaves.last().map(|leaf| leaf.key.clone());
+        let mut rows = Vec::new();
+        for leaf in batch.leaves.into_iter().filter(|leaf| leaf.key.table() == self.rows.1) {
+            let times = match kind {
+                DueKind::Expiry => [true, false].map(|is_lww| leaf.expiry.expires_at_us(is_lww)),
+                DueKind::Tombstone => [leaf.deleted_at_us, None],
+            };
+            for at_us in times.into_iter().flatten().collect::<BTreeSet<u64>>() {
+                if at_us <= self.until_us {
+                    rows.push((at_us, leaf.clone()));
+                } else {
+                    scan.next_due_us = scan.next_due_us.into_iter().chain([at_us]).min();
+                }
+            }
+        }
+        if batch.done || scan.after.as_ref().is_none_or(|key| key.table() != self.rows.1) {
+            self.next = scan.next_due_us.map(|at_us| DuePosition { at_us, row_id: 0 });
+        }
+        rows
+    }
 }
 
 /// Schedules and runs the sweeps of one [`DueKind`].
@@ -97,7 +135,13 @@ impl DueSweeps {
             let ((partition, table), until_us) = (sweep.rows, sweep.until_us);
             let limit = Limit::LeafScanRows.or(PAGE_ROWS);
             let query = DueQuery { partition, table, kind, from, until_us, limit };
-            io.store(Job::ReadDueRows(kind), StoreRequest::ReadDueRows(query));
+            let request = match &sweep.key_scan {
+                None => StoreRequest::ReadDueRows(query),
+                Some(scan) => {
+                    StoreRequest::ScanLeaves { partition, after: scan.after.clone(), limit }
+                }
+            };
+            io.store(Job::ReadDueRows(kind), request);
             self.reading = Some((sweep, now_ms));
         }
     }
@@ -123,7 +167,14 @@ impl DueSweeps {
             if let Some(until_us) = due_until_us(io, rows).filter(|until_us| at_us <= *until_us) {
                 *schedule = Schedule { is_sweeping: true, ..Schedule::default() };
                 let next = Some(DuePosition { at_us, row_id: 0 });
-                let sweep = Sweep { rows, next, until_us, first_found_us: None, has_failed: false };
+                let sweep = Sweep {
+                    rows,
+                    key_scan: None,
+                    next,
+                    until_us,
+                    first_found_us: None,
+                    has_failed: false,
+                };
                 self.sweeps.push_back(sweep);
             }
             true
@@ -134,7 +185,9 @@ impl DueSweeps {
         let schedule = self.schedules.entry(sweep.rows).or_default();
         schedule.is_sweeping = false;
         schedule.last_sweep_ms = sweep.first_found_us.map(|_| now_ms);
-        if let Some(at_us) = sweep.first_found_us.or(sweep.next.map(|next| next.at_us)) {
+        if let Some(at_us) =
+            sweep.first_found_us.into_iter().chain(sweep.next.map(|next| next.at_us)).min()
+        {
             self.note(sweep.rows, at_us);
         }
     }
@@ -144,23 +197,42 @@ impl DueSweeps {
     pub fn on_page(
         &mut self,
         io: &mut Io<'_>,
-        reply: StoreResult<DuePage>,
+        (kind, reply): (DueKind, StoreResult),
         is_due: impl Fn(&Io<'_>, u64, &MerkleLeaf) -> bool,
     ) -> Option<(TablePartition, Vec<(u64, MerkleLeaf)>)> {
         let (mut sweep, started_ms) = self.reading.take()?;
         let timing = StepTiming { started_ms, now_ms: io.now.monotonic_ms };
-        let row_count = reply.as_ref().map_or(0, |page| page.rows.len());
+        let mut row_count = 0;
+        let rows = reply.map(|reply| {
+            if sweep.key_scan.is_some() {
+                let batch: LeafBatch = reply.into_payload();
+                row_count = batch.leaves.len();
+                sweep.advance_key_scan(kind, batch)
+            } else {
+                let DuePage { rows, next } = reply.into_payload();
+                (row_count, sweep.next) = (rows.len(), next);
+                rows
+            }
+        });
         io.budget.finish_step(BackgroundTask::TombstoneGc, row_count, 0, timing);
-        let result = match reply {
-            Ok(DuePage { mut rows, next }) => {
+        let may_scan = io.is_disk_full()
+            && sweep.key_scan.is_none()
+            && !is_planted(PlantedBug::SweepsNeedLeafIndex);
+        let result = match rows {
+            Ok(mut rows) => {
                 rows.retain(|(at_us, leaf)| is_due(io, *at_us, leaf));
-                sweep.next = next;
-                sweep.first_found_us = sweep.first_found_us.or(rows.first().map(|row| row.0));
+                sweep.first_found_us =
+                    rows.iter().map(|row| row.0).chain(sweep.first_found_us).min();
                 Some((sweep.rows, rows))
             }
             Err(error) => {
                 io.reload_trees_if_corrupt(sweep.rows.0, &error);
-                sweep.has_failed = true;
+                if may_scan && matches!(error, StoreError::Corrupt(_)) {
+                    let after = ItemKey::before_table(sweep.rows.1);
+                    sweep.key_scan = Some(KeyScan { after, next_due_us: None });
+                } else {
+                    sweep.has_failed = true;
+                }
                 None
             }
         };

@@ -26,7 +26,7 @@ use crate::anti_entropy::{
     RESPONSE_TIMEOUT_MS, estimate_rows_bytes,
 };
 use crate::cluster::primaries;
-use crate::effect::{DueKind, DuePage, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{DueKind, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
 use crate::io::{Io, Job};
 use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
@@ -97,12 +97,14 @@ impl ExpiredItems {
     }
 
     /// Queues the expired items among a page of due rows.
-    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult<DuePage>) {
+    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult) {
         // The store lists both of an item's expiry times, but only one applies to its table.
         let is_due = |io: &Io<'_>, at_us, leaf: &MerkleLeaf| {
             expires_at_us(io, &leaf.key, leaf.expiry) == Some(at_us)
         };
-        let Some(((partition, _), rows)) = self.sweeps.on_page(io, reply, is_due) else {
+        let Some(((partition, _), rows)) =
+            self.sweeps.on_page(io, (DueKind::Expiry, reply), is_due)
+        else {
             return;
         };
         for (expired_at_us, leaf) in rows {

@@ -9,37 +9,35 @@
 //! - No row is moved during a layout change or while one of its primaries is down.
 //! - One batch is in flight at a time, within the background budget and the transfer rate.
 //!
-//! A primary confirms each item, which costs it a random read. If its Merkle root equals the local one,
-//! as after a join without writes to the partition, that confirms all items at once. Leaf scans are
-//! ordered with writes, so a row that is stored later cancels this before any batch lists it.
+//! A primary confirms each item by reading and verifying its row. Equal Merkle roots would be cheaper,
+//! but they only prove what the primary once wrote, not that its disk still has it.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::budget::{BackgroundTask, StepTiming};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
-    MAX_LEAVES_PER_MESSAGE, MerkleRoot, RESPONSE_TIMEOUT_MS, RootComparison,
+    MAX_LEAVES_PER_MESSAGE, RESPONSE_TIMEOUT_MS,
 };
 use crate::cluster::{ClusterView, primaries};
 use crate::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
+use crate::message::Rejection;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Number of misplaced items offered to the primaries per batch under client load.
 pub const HANDOFF_BATCH_SIZE: usize = 128;
-/// Delay before the next check after a handoff failed or found no misplaced rows.
+/// Delay before the next check after a handoff failed, or after a pass over all misplaced tables.
 const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// The operation that a handoff of misplaced rows is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum HandoffStage {
-    CompareRoots,
     /// The next batch waits for the background budget.
     Throttled,
     ListItems,
@@ -57,17 +55,14 @@ struct PartitionHandoff {
     /// The primaries that have not yet confirmed that they store the current batch. The first in
     /// the queue is being contacted.
     pending_primaries: VecDeque<NodeId>,
-    /// The local Merkle root when the handoff started, or `None` if a row was stored since.
-    initial_root: Option<MerkleHash>,
-    /// The primaries that had that root too, and so have all local rows.
-    matching_primaries: BTreeSet<NodeId>,
-    tree_width: u32,
     cursor: Option<ItemKey>,
     /// Whether the current batch of misplaced items is the table's last in the partition.
     is_last_batch: bool,
     items: Vec<(ItemKey, StateHash)>,
     /// Keys of the items that are missing or outdated on the primary being contacted.
     missing_keys: Vec<ItemKey>,
+    /// Keys of the items in the push that awaits a response.
+    pushed_keys: Vec<ItemKey>,
     stage: HandoffStage,
     /// Id of the handoff's outstanding store or peer request. Responses with an earlier id are
     /// ignored.
@@ -91,6 +86,22 @@ fn misplaced_tables<'a>(
         .filter(|(partition, _, factor, _)| cluster.is_misplaced(*partition, *factor))
 }
 
+/// Returns the tables and partitions that may have misplaced rows, in order. A full disk can prevent
+/// the Merkle trees that would tell, and a handoff is what frees it.
+fn handoff_candidates(
+    cluster: &ClusterView,
+    trees: &MerkleTrees,
+) -> BTreeSet<(Partition, TableId, ReplicationFactor)> {
+    let counted = misplaced_tables(cluster, trees)
+        .map(|(partition, table, factor, _)| (partition, table, factor));
+    let uncounted = trees.blocked_partitions().flat_map(|partition| {
+        let tables =
+            cluster.eventual_tables().map(move |(table, factor)| (partition, table, factor));
+        tables.filter(|(partition, _, factor)| cluster.is_misplaced(*partition, *factor))
+    });
+    counted.chain(uncounted).collect()
+}
+
 /// Hands off this node's misplaced rows, one table and partition at a time.
 #[derive(Default)]
 pub(crate) struct MisplacedHandoff {
@@ -108,17 +119,6 @@ impl MisplacedHandoff {
     pub fn is_handing_off(&self, partition: Partition) -> bool {
         let matches_partition = |handoff: &PartitionHandoff| handoff.partition == partition;
         self.handoff.as_ref().is_some_and(matches_partition)
-    }
-
-    /// Records that a row was stored, which no earlier comparison of Merkle roots covers.
-    pub fn on_row_stored(&mut self, partition: Partition) {
-        if let Some(handoff) = &mut self.handoff
-            && handoff.partition == partition
-            && !is_planted(PlantedBug::HandoffTrustsStaleRoot)
-        {
-            handoff.initial_root = None;
-            handoff.matching_primaries.clear();
-        }
     }
 
     /// Returns whether the store is deleting rows that were handed off.
@@ -147,12 +147,7 @@ impl MisplacedHandoff {
         has_pending_hints: impl FnOnce() -> bool,
     ) {
         let now_ms = io.now.monotonic_ms;
-        if let Some(handoff) = &mut self.handoff {
-            // A primary that went down may return with an empty disk.
-            let membership = &io.cluster.membership;
-            handoff
-                .matching_primaries
-                .retain(|primary| membership.is_up_and_fully_synced(*primary));
+        if let Some(handoff) = &self.handoff {
             if now_ms >= handoff.deadline_ms {
                 self.end_handoff(io);
             } else if handoff.stage == HandoffStage::Throttled {
@@ -168,77 +163,36 @@ impl MisplacedHandoff {
         let Some(ring) = cluster.stable_ring().filter(|_| !has_pending_hints()) else {
             return;
         };
-        let candidates: Vec<(Partition, TableId, ReplicationFactor)> =
-            misplaced_tables(cluster, trees)
-                .map(|(partition, table, replication_factor, _)| {
-                    (partition, table, replication_factor)
-                })
-                .filter(|&(partition, _, replication_factor)| {
-                    let mut primaries = primaries(ring, partition, replication_factor).iter();
-                    primaries.all(|&primary| cluster.is_up(primary))
-                })
-                .collect();
-        if candidates.is_empty() {
+        let mut candidates = handoff_candidates(cluster, trees).into_iter();
+        let next_candidate = candidates.find(|&(partition, table, replication_factor)| {
+            let mut primaries = primaries(ring, partition, replication_factor).iter();
+            Some((partition, table)) > self.last_attempted
+                && primaries.all(|&primary| cluster.is_up(primary))
+        });
+        let Some((partition, table, replication_factor)) = next_candidate else {
+            self.last_attempted = None;
             return;
-        }
+        };
         if !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms) {
             self.not_before_ms = now_ms;
             return;
         }
-        let next_candidate = candidates
-            .iter()
-            .find(|(partition, table, _)| Some((*partition, *table)) > self.last_attempted)
-            .or_else(|| candidates.first());
-        let Some(&(partition, table, replication_factor)) = next_candidate else {
-            return;
-        };
         self.last_attempted = Some((partition, table));
-        // One batch costs no more than the comparison of roots.
-        let root = trees.root(partition, replication_factor).filter(|(_, item_count)| {
-            *item_count > Limit::LeafScanRows.or(HANDOFF_BATCH_SIZE) as u64
-        });
         self.handoff = Some(PartitionHandoff {
             partition,
             table,
             replication_factor,
-            pending_primaries: primaries(ring, partition, replication_factor)
-                .iter()
-                .copied()
-                .collect(),
-            initial_root: root.map(|(hash, _)| hash),
-            matching_primaries: BTreeSet::new(),
-            tree_width: trees.width(),
+            pending_primaries: VecDeque::new(),
             cursor: ItemKey::before_table(table),
             is_last_batch: false,
             items: Vec::new(),
             missing_keys: Vec::new(),
+            pushed_keys: Vec::new(),
             stage: HandoffStage::ListItems,
             step_id: 0,
             deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
         });
-        self.compare_next_root(io);
-    }
-
-    /// Sends the local root to the next primary, or starts on the first batch.
-    fn compare_next_root(&mut self, io: &mut Io<'_>) {
-        let Some(handoff) = &self.handoff else {
-            return;
-        };
-        let (Some(hash), Some(&primary)) =
-            (handoff.initial_root, handoff.pending_primaries.front())
-        else {
-            return self.list_next_batch(io);
-        };
-        let root =
-            MerkleRoot { partition: handoff.partition, class: handoff.replication_factor, hash };
-        let request = AntiEntropyRequest::CompareRoots {
-            width: handoff.tree_width,
-            roots: vec![root],
-            log_positions: None,
-        };
-        if let Some((step_id, _)) = self.enter_stage(io, HandoffStage::CompareRoots) {
-            io.send_request(primary, AntiEntropyCaller::MisplacedHandoff(step_id), request);
-        }
+        self.list_next_batch(io);
     }
 
     /// Ends the current handoff. A later handoff picks up any remaining rows.
@@ -356,14 +310,8 @@ impl MisplacedHandoff {
             == handoff.replication_factor
             && !handoff.pending_primaries.is_empty()
             && !handoff.pending_primaries.contains(&io.me);
-        handoff.pending_primaries.retain(|primary| !handoff.matching_primaries.contains(primary));
-        let (is_batch_empty, is_last_batch) = (handoff.items.is_empty(), handoff.is_last_batch);
         self.handoff = is_misplaced.then_some(handoff);
-        match (is_batch_empty, is_last_batch) {
-            (false, _) => self.query_next_primary(io),
-            (true, false) => self.list_next_batch(io),
-            (true, true) => self.end_handoff(io),
-        }
+        self.query_next_primary(io);
     }
 
     /// Sends the current primary the rows that it is missing.
@@ -392,6 +340,7 @@ impl MisplacedHandoff {
             return self.end_handoff(io);
         };
         let partition = handoff.partition;
+        handoff.pushed_keys = rows.iter().map(|(key, _)| key.clone()).collect();
         io.counters.rows_sent += rows.len() as u64;
         if let Some((step_id, _)) = self.enter_stage(io, HandoffStage::PushRows) {
             let request = AntiEntropyRequest::PushRows { partition, rows };
@@ -412,6 +361,9 @@ impl MisplacedHandoff {
         let Some(handoff) = &self.handoff else {
             return;
         };
+        if handoff.items.is_empty() {
+            return self.finish_batch(io);
+        }
         let partition = handoff.partition;
         // A change of the layout or of `n` may have made this node a primary again.
         let is_misplaced = |(key, _): &(ItemKey, StateHash)| {
@@ -472,13 +424,6 @@ impl MisplacedHandoff {
             return;
         };
         match (stage, response) {
-            (HandoffStage::CompareRoots, Ok(AntiEntropyResponse::RootComparisons(comparisons))) => {
-                let is_same =
-                    comparisons == [RootComparison::Same] && handoff.initial_root.is_some();
-                let primary = handoff.pending_primaries.pop_front();
-                handoff.matching_primaries.extend(primary.filter(|_| is_same));
-                self.compare_next_root(io);
-            }
             (
                 HandoffStage::QueryPrimary,
                 Ok(AntiEntropyResponse::MissingItems(missing_indexes)),
@@ -492,6 +437,14 @@ impl MisplacedHandoff {
             }
             (HandoffStage::PushRows, Ok(AntiEntropyResponse::PushAck)) => {
                 self.read_missing_rows(io)
+            }
+            // Keep only the rows that the primary cannot store. If all disks are full, deleting the
+            // others is what makes space for them.
+            (HandoffStage::PushRows, Err(Rejection::Storage(_))) => {
+                let kept_keys: BTreeSet<ItemKey> =
+                    handoff.pushed_keys.drain(..).chain(handoff.missing_keys.drain(..)).collect();
+                handoff.items.retain(|(key, _)| !kept_keys.contains(key));
+                self.on_primary_confirmed(io);
             }
             _ => self.end_handoff(io),
         }

@@ -3,6 +3,7 @@
 //! - [`hints`]: hinted handoff.
 //! - [`tree_loader`]: loads the Merkle trees from the store.
 //! - [`scrub`]: finds corrupt and lost rows.
+//! - [`corrupt_rows`]: replaces them from other nodes, or reports them as lost.
 //! - [`anti_entropy_rounds`]: Merkle tree comparison with peers.
 //! - [`rebuild`]: fetches the data that this node should hold.
 //! - [`pulls`]: the positions of the partitions that are being copied.
@@ -21,6 +22,7 @@
 pub(super) mod anti_entropy_rounds;
 pub(super) mod budget;
 pub(super) mod change_log;
+pub(super) mod corrupt_rows;
 pub(super) mod dropped_tables;
 mod due_sweeps;
 pub(super) mod expired_items;

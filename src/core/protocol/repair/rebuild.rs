@@ -1,20 +1,20 @@
 //! Rebuild: a node fetches its missing data from other replicas before it reports itself as synced.
 //!
-//! The same mechanism handles four cases: a new layout assigns the node partitions, its disk was
-//! wiped or restored from an old copy, it learned late of a table or of a new replication factor, or
-//! it found corrupt rows. For each affected partition and replication factor, the node must complete
-//! an anti-entropy session with every other primary, started after the need was detected.
+//! The same mechanism handles three cases: a new layout assigns the node partitions, its disk was
+//! wiped or restored from an old copy, or it learned late of a table or of a new replication factor.
+//! For each affected partition and replication factor, the node must complete an anti-entropy session
+//! with every other primary, started after the need was detected.
 //!
 //! Guarantees:
 //!
 //! - A node counts as fully synced only when those sessions have completed, between equal catalogs.
 //! - A synced node also has the uploaded modules that its peers could supply.
 //! - Reads wait for a primary that is down only if no complete replica has supplied the data.
-//! - A corrupt row is discarded only if no other primary has it.
+//! - A table is reported as [lost](crate::data_loss) if every replica of a partition was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::{MemberStatus, SyncGoal};
 use kinfold_cluster::ring::Ring;
@@ -22,9 +22,8 @@ use kinfold_cluster::ring::Ring;
 use crate::anti_entropy::SyncTarget;
 use crate::cluster::modules::ModuleTracker;
 use crate::cluster::{ClusterView, primaries};
-use crate::effect::StoreRequest;
-use crate::io::{InternalEvent, Io, Job};
-use crate::trees::{MerkleTrees, ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
+use crate::io::{InternalEvent, Io};
+use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Delay before retrying a failed rebuild of a partition from the same peer.
 const RETRY_DELAY_MS: u64 = 500;
@@ -38,9 +37,6 @@ struct RebuildTask {
     /// Whether the peer had a complete replica when the attempt started.
     is_source_complete: bool,
     not_before_ms: u64,
-    /// True if the task fetches data that the partition layout assigns to this node, false if the
-    /// task repairs corrupt rows.
-    is_layout_sync: bool,
 }
 
 /// Progress of a rebuild from one peer.
@@ -75,9 +71,33 @@ struct LayoutSync {
     goal: SyncGoal,
     /// The replication factors for which tasks were planned.
     replication_factors: BTreeSet<ReplicationFactor>,
+    /// The trees for which tasks were planned, or would have been if they had another replica.
+    needed_trees: BTreeSet<(Partition, ReplicationFactor)>,
     /// The trees whose rows this node has from a complete replica, possibly its own.
     supplied_trees: BTreeSet<(Partition, ReplicationFactor)>,
     stage: RebuildStage,
+}
+
+impl LayoutSync {
+    /// Reports the tables of the trees that no complete replica has supplied, because this node has lost
+    /// its own or all others were removed. Call it once fetching has ended.
+    fn report_lost_tables(&mut self, io: &mut Io<'_>) {
+        let (cluster, needed_trees) = (io.cluster, std::mem::take(&mut self.needed_trees));
+        let (membership, Some(ring)) = (&cluster.membership, cluster.read_ring()) else {
+            return;
+        };
+        let has_lost_data = membership.local_member().layout_synced == 0;
+        let is_lost = |(partition, replication_factor): &&(Partition, ReplicationFactor)| {
+            let replicas = primaries(ring, *partition, *replication_factor);
+            has_lost_data && replicas.contains(&io.me)
+                || replicas.iter().all(|node| membership.is_removed(*node))
+        };
+        let lost_trees = needed_trees.difference(&self.supplied_trees).filter(is_lost);
+        let lost_factors: BTreeSet<ReplicationFactor> =
+            lost_trees.map(|(_, factor)| *factor).collect();
+        let tables = cluster.eventual_tables().filter(|(_, factor)| lost_factors.contains(factor));
+        io.report_lost_tables(tables.map(|(table, _)| table));
+    }
 }
 
 /// This node's outstanding rebuild tasks.
@@ -87,9 +107,6 @@ pub(crate) struct Rebuild {
     tasks: BTreeMap<SyncTarget, RebuildTask>,
     /// Number of rebuild tasks originally planned per source peer, for progress reporting.
     task_totals: BTreeMap<NodeId, u64>,
-    /// Partitions whose corrupt rows this node has already tried to repair from every other
-    /// primary.
-    repair_attempted_partitions: BTreeSet<Partition>,
 }
 
 /// Returns whether the target's node, which may be this one, has a complete replica of the tree. One
@@ -123,12 +140,8 @@ impl Rebuild {
     /// Returns, for each source peer, the progress of fetching the partitions assigned to this
     /// node.
     pub fn transfers(&self) -> Vec<TransferProgress> {
-        let pending_count = |peer: NodeId| {
-            let tasks = self.tasks.iter();
-            tasks
-                .filter(|(sync_target, task)| task.is_layout_sync && sync_target.peer == peer)
-                .count() as u64
-        };
+        let pending_count =
+            |peer: NodeId| self.tasks.keys().filter(|target| target.peer == peer).count() as u64;
         self.task_totals
             .iter()
             .map(|(&from, &total)| TransferProgress {
@@ -158,70 +171,10 @@ impl Rebuild {
         if attempt_started_ms.is_none_or(|attempt_started_ms| started_ms < attempt_started_ms) {
             return;
         }
-        let RebuildTask { is_layout_sync, is_source_complete, .. } = *task;
+        if let Some(layout_sync) = self.layout_sync.as_mut().filter(|_| task.is_source_complete) {
+            layout_sync.supplied_trees.insert(sync_target.tree());
+        }
         self.tasks.remove(&sync_target);
-        let partition = sync_target.partition;
-        if let Some(layout_sync) =
-            self.layout_sync.as_mut().filter(|_| is_layout_sync && is_source_complete)
-        {
-            layout_sync.supplied_trees.insert((partition, sync_target.replication_factor));
-        }
-        let is_pending_repair = |(other_target, task): (&SyncTarget, &RebuildTask)| {
-            other_target.partition == partition && !task.is_layout_sync
-        };
-        if !is_layout_sync
-            && !self.tasks.iter().any(is_pending_repair)
-            && self.repair_attempted_partitions.insert(partition)
-        {
-            // Load the trees again to check whether the corrupt rows were replaced.
-            io.queue_event(InternalEvent::ReloadTrees(partition));
-        }
-    }
-
-    /// Schedules the repair of corrupt rows from the other primaries. A corrupt row is deleted
-    /// instead if no other primary has a copy or if this node is not a primary for the item.
-    /// Keeping such a row would block all writes to the item.
-    pub fn on_corrupt_rows(
-        &mut self,
-        io: &mut Io<'_>,
-        partition: Partition,
-        corrupt_keys: Vec<ItemKey>,
-    ) {
-        let all_peers_tried = self.repair_attempted_partitions.remove(&partition);
-        let cluster = io.cluster;
-        let is_unrecoverable = |key: &ItemKey| {
-            let replication_factor = cluster.replication_factor_of(key.table());
-            let is_owned = replication_factor == UNKNOWN_REPLICATION_FACTOR
-                || !cluster.is_misplaced(partition, replication_factor);
-            all_peers_tried || !is_owned
-        };
-        let (unrecoverable_keys, repairable_keys): (Vec<_>, Vec<_>) =
-            corrupt_keys.into_iter().partition(is_unrecoverable);
-        if !repairable_keys.is_empty() {
-            self.schedule_repair(io, partition);
-        }
-        if !unrecoverable_keys.is_empty() && cluster.stable_ring().is_some() {
-            io.counters.rows_unrecoverable += unrecoverable_keys.len() as u64;
-            let request = StoreRequest::DeleteCorruptRows { partition, keys: unrecoverable_keys };
-            io.store(Job::DeleteCorruptRows(partition), request);
-        }
-    }
-
-    /// Schedules anti-entropy with every other primary of a partition that has corrupt rows.
-    fn schedule_repair(&mut self, io: &Io<'_>, partition: Partition) {
-        let Some(ring) = io.cluster.ring() else {
-            return;
-        };
-        for &replication_factor in io.cluster.replication_factors() {
-            let primaries = primaries(ring, partition, replication_factor);
-            if !primaries.contains(&io.me) {
-                continue;
-            }
-            for &peer in primaries.iter().filter(|node| **node != io.me) {
-                let sync_target = SyncTarget::new(peer, partition, replication_factor);
-                self.tasks.entry(sync_target).or_default();
-            }
-        }
     }
 
     /// Advances the fetching of this node's missing data. Returns any progress to report.
@@ -250,15 +203,15 @@ impl Rebuild {
         {
             self.layout_sync = self.plan_layout_sync(io);
         }
-        self.drop_obsolete_tasks(io);
+        self.tasks.retain(|sync_target, _| !cluster.membership.is_removed(sync_target.peer));
         self.start_comparisons(io, trees);
-        self.update_progress(cluster, modules)
+        self.update_progress(io, modules)
     }
 
     fn end_layout_sync(&mut self) {
         self.layout_sync = None;
         self.task_totals.clear();
-        self.tasks.retain(|_, task| !task.is_layout_sync);
+        self.tasks.clear();
     }
 
     /// Creates a task for each tree that this node must fetch, and each source peer. Returns `None`
@@ -272,7 +225,7 @@ impl Rebuild {
             .iter()
             .find(|ring| ring.layout().version() == local_member.layout_synced)
             .filter(|_| !local_member.has_pending_transfers());
-        let mut supplied_trees = BTreeSet::new();
+        let (mut needed_trees, mut supplied_trees) = (BTreeSet::new(), BTreeSet::new());
         for partition in (0..newest_ring.layout().partitions()).map(Partition) {
             for &replication_factor in cluster.replication_factors() {
                 let is_primary =
@@ -285,11 +238,11 @@ impl Rebuild {
                 if !must_fetch || is_planted(PlantedBug::RebuildSkipped) {
                     continue;
                 }
+                needed_trees.insert((partition, replication_factor));
                 for &peer in primaries(read_ring, partition, replication_factor) {
                     let sync_target = SyncTarget::new(peer, partition, replication_factor);
                     if peer != io.me {
-                        let task = RebuildTask { is_layout_sync: true, ..RebuildTask::default() };
-                        self.tasks.insert(sync_target, task);
+                        self.tasks.insert(sync_target, RebuildTask::default());
                         *self.task_totals.entry(peer).or_default() += 1;
                     } else if is_complete_source(cluster, sync_target) {
                         supplied_trees.insert((partition, replication_factor));
@@ -300,24 +253,10 @@ impl Rebuild {
         Some(LayoutSync {
             goal: cluster.membership.sync_goal()?,
             replication_factors: cluster.replication_factors().clone(),
+            needed_trees,
             supplied_trees,
             stage: RebuildStage::Fetching,
         })
-    }
-
-    /// Cancels the tasks whose source was removed from the cluster. Also cancels repairs of
-    /// partitions that this node no longer owns, because the fetched rows would be misplaced.
-    fn drop_obsolete_tasks(&mut self, io: &Io<'_>) {
-        let Some(ring) = io.cluster.ring() else {
-            return;
-        };
-        let owns_partition = |sync_target: &SyncTarget| {
-            primaries(ring, sync_target.partition, sync_target.replication_factor).contains(&io.me)
-        };
-        self.tasks.retain(|sync_target, task| {
-            !io.cluster.membership.is_removed(sync_target.peer)
-                && (task.is_layout_sync || owns_partition(sync_target))
-        });
     }
 
     /// Starts a Merkle tree comparison for every due task whose source is available.
@@ -331,7 +270,7 @@ impl Rebuild {
             if is_due
                 && cluster.is_up(peer)
                 && trees.is_built(partition)
-                && (!task.is_layout_sync || cluster.membership.is_catalog_confirmed_by(peer))
+                && cluster.membership.is_catalog_confirmed_by(peer)
             {
                 task.attempt_started_ms = Some(now_ms);
                 task.is_source_complete = is_complete_source(cluster, sync_target);
@@ -347,12 +286,11 @@ impl Rebuild {
     /// or if the node was already readable and is not fully synced yet.
     fn update_progress(
         &mut self,
-        cluster: &ClusterView,
+        io: &mut Io<'_>,
         modules: &ModuleTracker,
     ) -> Option<RebuildProgress> {
-        let layout_sync = self.layout_sync.as_mut()?;
-        let pending_targets =
-            || self.tasks.iter().filter(|(_, task)| task.is_layout_sync).map(|(target, _)| target);
+        let (cluster, layout_sync) = (io.cluster, self.layout_sync.as_mut()?);
+        let pending_targets = || self.tasks.keys();
         let unconfirmed_peers = || cluster.membership.unconfirmed_peers();
         let has_modules =
             || !modules.awaits_modules(cluster) || is_planted(PlantedBug::RebuildSkipsModules);
@@ -362,6 +300,7 @@ impl Rebuild {
             || layout_sync.stage == RebuildStage::Readable
                 && is_planted(PlantedBug::RebuildForgetsDownSource);
         if is_complete {
+            layout_sync.report_lost_tables(io);
             let (goal, stage) = (layout_sync.goal, RebuildStage::Complete);
             self.end_layout_sync();
             return Some(RebuildProgress { goal, incomplete_partitions: BTreeSet::new(), stage });
@@ -382,6 +321,7 @@ impl Rebuild {
             && !unconfirmed_peers().any(|peer| cluster.is_up(peer.node))
             && has_modules()
         {
+            layout_sync.report_lost_tables(io);
             layout_sync.stage = RebuildStage::Readable;
         }
         Some(RebuildProgress {

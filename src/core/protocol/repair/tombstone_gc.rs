@@ -42,7 +42,7 @@ use crate::anti_entropy::{
 };
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use crate::cluster::primaries;
-use crate::effect::{DueKind, DuePage, MerkleLeaf, StoreResult};
+use crate::effect::{DueKind, MerkleLeaf, StoreResult};
 use crate::io::Io;
 use crate::replication_reports::REPLICATION_FORMAT_VERSION;
 use crate::trees::UNKNOWN_REPLICATION_FACTOR;
@@ -118,9 +118,10 @@ impl TombstoneGc {
     }
 
     /// Queues the tombstones among a page of due rows that are ready for their next vote.
-    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult<DuePage>) {
+    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult) {
         let is_due = |_: &Io<'_>, at_us, leaf: &MerkleLeaf| leaf.deleted_at_us == Some(at_us);
-        let Some((rows, tombstones)) = self.sweeps.on_page(io, reply, is_due) else {
+        let Some((rows, tombstones)) = self.sweeps.on_page(io, (DueKind::Tombstone, reply), is_due)
+        else {
             return;
         };
         let (now_ms, grace_ms) = (io.now.monotonic_ms, io.repair_settings.tombstone_grace_ms);

@@ -7,7 +7,7 @@ use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::limits::Limit;
 
 use super::budget::{BackgroundTask, StepTiming};
-use crate::effect::{StoreRequest, StoreResult, TableTree, TreePage};
+use crate::effect::{StoreError, StoreRequest, StoreResult, TableTree, TreePage};
 use crate::io::{InternalEvent, Io, Job};
 use crate::trees::MerkleTrees;
 
@@ -18,6 +18,8 @@ const RECOVERY_STEP_ROWS: usize = 1_024;
 const THROTTLED_RECOVERY_STEP_ROWS: usize = 128;
 /// Delay after a store error, so that a failing store is not retried in a busy loop.
 const RETRY_DELAY_MS: u64 = 100;
+/// Time for which trees may be missing before the status reports it. A normal start needs less.
+const REPORT_DELAY_MS: u64 = 10_000;
 
 /// Owns a node's Merkle trees and the store requests that load them.
 #[derive(Default)]
@@ -28,15 +30,28 @@ pub(crate) struct TreeLoader {
     /// The corrupt rows of the partition that is being loaded.
     corrupt_keys: Vec<ItemKey>,
     not_before_ms: u64,
+    /// Since when some trees have been missing.
+    incomplete_since_ms: Option<u64>,
 }
 
 impl TreeLoader {
+    /// Returns the number of partitions without trees, or 0 while that is expected to be brief.
+    pub fn overdue_count(&self, now_ms: u64) -> usize {
+        let is_overdue = self.trees.blocked_partitions().next().is_some()
+            || self
+                .incomplete_since_ms
+                .is_some_and(|since_ms| now_ms >= since_ms + REPORT_DELAY_MS);
+        if is_overdue { self.trees.unbuilt_count() } else { 0 }
+    }
+
     /// Requests the next tree, if one is needed and the background budget allows.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         if let Some(ring) = io.cluster.ring() {
             self.trees.set_partition_count(ring.layout().partitions());
         }
         let now_ms = io.now.monotonic_ms;
+        self.incomplete_since_ms =
+            self.incomplete_since_ms.or(Some(now_ms)).filter(|_| self.trees.unbuilt_count() > 0);
         if self.request.is_none()
             && now_ms >= self.not_before_ms
             && self.trees.needs_load()
@@ -80,8 +95,11 @@ impl TreeLoader {
                 row_count = rows_read;
                 self.trees.unload(partition);
             }
-            Err(_) => {
+            Err(error) => {
                 self.trees.on_load_failed();
+                if error == StoreError::Full && self.trees.block(partition) {
+                    io.queue_event(InternalEvent::IndexBlocked(partition));
+                }
                 self.not_before_ms = now_ms + RETRY_DELAY_MS;
             }
         }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle::{FANOUT, MerkleHash};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::anti_entropy::{
@@ -204,7 +205,7 @@ impl PeerRequestHandler {
                 let response = changes::compare_roots(
                     io,
                     trees,
-                    width,
+                    (sender.0, width),
                     &roots,
                     log_positions,
                     &pulled_trees(),
@@ -292,6 +293,14 @@ impl PeerRequestHandler {
             }
             AntiEntropyRequest::PushRows { partition, rows } => {
                 self.ingest_rows(io, sender, partition, rows)
+            }
+            AntiEntropyRequest::FindMissing { partition, items }
+                if is_planted(PlantedBug::HandoffTrustsMerkleTree)
+                    && trees.stored_tables().any(|(other, .., item_count)| {
+                        other == partition && item_count >= items.len() as u64
+                    }) =>
+            {
+                send_response(io, sender, Ok(AntiEntropyResponse::MissingItems(Vec::new())));
             }
             AntiEntropyRequest::FindMissing { partition, items } => {
                 let keys = items.iter().map(|(key, _)| key.clone()).collect();
@@ -443,12 +452,13 @@ impl PeerRequestHandler {
         let cluster = io.cluster;
         let ring = cluster.stable_ring()?;
         let unpaused_ms = io.now.monotonic_ms.saturating_sub(self.unpaused_since_ms);
-        let (_, item_count) = trees.root(partition, replication_factor)?;
+        let item_count =
+            trees.root(partition, replication_factor).map(|(_, item_count)| item_count);
         let is_primary = primaries(ring, partition, replication_factor).contains(&io.me);
         let preconditions_hold = ring.layout().version() == layout_version
             && unpaused_ms >= since_first_vote_ms
             && cluster.membership.is_up_and_fully_synced(io.me)
-            && (is_primary || item_count == 0);
+            && (is_primary || item_count == Some(0));
         preconditions_hold.then_some(is_primary)
     }
 

@@ -179,6 +179,8 @@ pub(crate) enum Job {
         group: Partition,
         key: ItemKey,
         to: RequestSender,
+        /// Whether the local replica was incomplete when the read began.
+        is_partial: bool,
     },
     /// Creates a group in the store so that this node can join it.
     Join(Partition),

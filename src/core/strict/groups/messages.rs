@@ -78,7 +78,16 @@ pub(crate) enum SnapshotMessage {
     /// Sent by a replica with a corrupt row to request the item as of index `applied` or later.
     RowRequest { rpc_id: u64, key: ItemKey, applied: Index },
     /// Sent in response to `RowRequest`, with the same id.
-    RowResponse { rpc_id: u64, row: FetchedRow },
+    RowResponse {
+        rpc_id: u64,
+        row: FetchedRow,
+        /// Whether an unavailable row is corrupt on the sender, or missing from its partial replica.
+        #[serde(
+            skip_serializing_if = "format::before::<8, _>",
+            deserialize_with = "format::since::<8, _, _>"
+        )]
+        has_no_copy: bool,
+    },
 }
 
 /// A client request that one node forwards to another.

@@ -184,6 +184,8 @@ pub enum Effect {
     Committed { group: Partition, entries: Vec<Arc<Entry>> },
     /// Charge a received snapshot page to the node's transfer rate.
     SnapshotPageReceived { item_count: usize, bytes: u64 },
+    /// Report an item that the leader is deleting because every copy of it is corrupt.
+    ItemLost { key: ItemKey },
     /// Log a problem for the operator.
     Fault { text: String },
 }

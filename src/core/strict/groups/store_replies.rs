@@ -105,9 +105,9 @@ impl RaftGroups {
                 let group_bytes = self.ctx.store_bytes.checked_div(group_count as u64);
                 on_snapshot_page_read(&mut self.ctx, (group, to, id), group_bytes, reply);
             }
-            Job::ReadRowForPeer { group, to, .. } => {
-                let reply = reply.ok().filter(|_| self.has_full_state(group));
-                row_repair::on_row_read(&mut self.ctx, group, to, reply);
+            Job::ReadRowForPeer { group, to, is_partial, .. } => {
+                let is_partial = is_partial || !self.has_full_state(group);
+                row_repair::on_row_read(&mut self.ctx, (group, is_partial), to, reply);
             }
             Job::FindCorruptRows(partition, step_id) => {
                 self.with_group(partition, |group, ctx| {
@@ -158,8 +158,9 @@ impl RaftGroups {
     fn on_unreadable(&mut self, job_id: u64, job: Job, reason: String) {
         let reply = match job {
             Job::StaleRead(pending) => return self.on_unreadable_stale_read(&pending, reason),
-            Job::ReadRowForPeer { group, key, to } => {
-                row_repair::on_row_read(&mut self.ctx, group, to, None);
+            Job::ReadRowForPeer { group, key, to, is_partial } => {
+                let reply = Ok(StrictStoreReply::Unreadable(reason));
+                row_repair::on_row_read(&mut self.ctx, (group, is_partial), to, reply);
                 return self.on_corruption(group, Some(&key));
             }
             Job::ReadSnapshotPage { group, .. } => return self.on_corruption(group, None),

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kinfold_causality::id::Partition;
+use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
 use kinfold_protocol::changes::ChangeLogPosition;
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 
@@ -71,6 +72,23 @@ impl SqliteStore {
         }
     }
 
+    /// Starts a [round](super::files::generations) if one is due. If it fails, the next lease starts
+    /// another.
+    fn stamp_files_if_due(&self, now_us: u64) {
+        if self.write_queues.len() > 1
+            && let Some(stamp) = self.shared.generation_rounds.start(now_us)
+        {
+            let shared = self.shared.clone();
+            let on_stored = move |reply: StoreResult| {
+                if reply.is_ok() {
+                    shared.generation_rounds.finish(stamp);
+                }
+            };
+            let write_ops = self.write_queues.iter().map(|_| WriteOp::SetStamp(stamp));
+            self.write_to_all_files(write_ops, Box::new(on_stored), |_, _| StoreReply::Done);
+        }
+    }
+
     /// Queues a request for the thread that executes it.
     pub(super) fn dispatch(&self, request: StoreRequest, callback: ReplyCallback) {
         let file_count = self.write_queues.len();
@@ -117,6 +135,11 @@ impl SqliteStore {
                 self.enqueue_read(ReadQuery::CountHints { responder });
             }
             StoreRequest::PutMeta { name, bytes } => {
+                if name == LEASE_RECORD
+                    && let Some(lease) = HeartbeatLease::from_bytes(&bytes)
+                {
+                    self.stamp_files_if_due(lease.alive_us);
+                }
                 let callback = disk_full_marker::track_disk_full(&self.data_dir, name, callback);
                 // Always fsync metadata if the node has strict tables. With stale metadata after a
                 // power loss, the node would appear restored from a backup and would discard its

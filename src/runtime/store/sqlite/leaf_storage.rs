@@ -50,14 +50,25 @@ pub fn open(connection: &Connection, max_buffered_entries: usize) -> rusqlite::R
             "an earlier release or another program has changed this file; rebuilding its leaf index in the background"
         );
         connection.execute_batch("DELETE FROM derived; DELETE FROM leaf_journal")?;
-        connection.execute("DELETE FROM store WHERE name = ?1", [FOREIGN_WRITE_PROPERTY])?;
+        file::delete_property(connection, FOREIGN_WRITE_PROPERTY)?;
     }
     let index = LeafIndex::open(&mut FileStorage::new(connection), max_buffered_entries)?;
     transaction.commit().map(|()| index)
 }
 
-/// A connection to a database file, as the leaf index sees it. Reading rows also needs the store's
-/// state and the file's index, as `C`.
+/// Access to the rows of a database file.
+#[derive(Clone, Copy)]
+pub struct Rows<'c> {
+    /// The connection that reads them, which need not be the one that writes the index.
+    pub connection: &'c Connection,
+    pub shared: &'c SharedStoreState,
+    pub file: u32,
+    /// The id of the next inserted row.
+    pub next_row_id: RowId,
+}
+
+/// A connection to a database file, as the leaf index sees it. Reading rows also needs [`Rows`], as
+/// `C`.
 pub struct FileStorage<'c, C> {
     connection: &'c Connection,
     context: C,
@@ -112,15 +123,15 @@ impl<C> StorageMut for FileStorage<'_, C> {
     }
 }
 
-impl<'c> FileStorage<'c, (&'c SharedStoreState, u32)> {
-    /// Gives access to the rows too. Only the writer of file number `file` may use it.
-    pub fn with_rows(connection: &'c Connection, shared: &'c SharedStoreState, file: u32) -> Self {
-        FileStorage { connection, context: (shared, file) }
+impl<'c> FileStorage<'c, Rows<'c>> {
+    /// Gives access to the rows too. Only the file's writer may use it.
+    pub fn with_rows(connection: &'c Connection, rows: Rows<'c>) -> Self {
+        FileStorage { connection, context: rows }
     }
 
     /// Decodes a result row with the columns of `items`, and records any corruption.
     fn check_row(&self, id: RowId, columns: &rusqlite::Row<'_>) -> ScannedRow {
-        let (shared, file) = self.context;
+        let Rows { shared, file, .. } = self.context;
         let blob = |column| columns.get_ref(column).ok()?.as_blob().ok();
         let item = columns.get(1).ok().map(Partition).zip(blob(2).and_then(ItemKey::decode));
         let Some((partition, key)) = &item else {
@@ -137,7 +148,8 @@ impl<'c> FileStorage<'c, (&'c SharedStoreState, u32)> {
 
     /// Returns whether a row is missing, or fails its checks.
     fn is_corrupt(&self, key: &ItemKey, id: RowId) -> rusqlite::Result<bool> {
-        let mut select = self.connection.prepare_cached("SELECT row FROM items WHERE id = ?1")?;
+        let mut select =
+            self.context.connection.prepare_cached("SELECT row FROM items WHERE id = ?1")?;
         let result = select.query_row([id.cast_signed()], |columns| {
             let bytes = columns.get_ref(0)?.as_blob().unwrap_or_default();
             Ok(row::decode_summary(key, bytes).is_err())
@@ -149,15 +161,15 @@ impl<'c> FileStorage<'c, (&'c SharedStoreState, u32)> {
     }
 }
 
-impl RowStorage for FileStorage<'_, (&SharedStoreState, u32)> {
+impl<'c> RowStorage for FileStorage<'c, Rows<'c>> {
     fn read_rows(
         &mut self,
         from: RowId,
         max_rows: usize,
         max_bytes: usize,
     ) -> rusqlite::Result<Vec<ScannedRow>> {
-        let (shared, file) = self.context;
-        let mut select = self.connection.prepare_cached(
+        let Rows { shared, file, .. } = self.context;
+        let mut select = self.context.connection.prepare_cached(
             "SELECT id, partition, key, row FROM items WHERE id >= ?1 ORDER BY id",
         )?;
         let (mut rows, mut bytes, mut next_id) = (Vec::new(), 0, from);
@@ -190,17 +202,21 @@ impl RowStorage for FileStorage<'_, (&SharedStoreState, u32)> {
     }
 
     fn last_row_id(&self) -> rusqlite::Result<RowId> {
-        let mut select = self.connection.prepare_cached("SELECT ifnull(max(id), 0) FROM items")?;
-        select.query_row([], |row| row.get(0)).map(i64::cast_unsigned)
+        let mut select =
+            self.context.connection.prepare_cached("SELECT ifnull(max(id), 0) FROM items")?;
+        match select.query_row([], |row| row.get(0)) {
+            Err(error) if is_corruption(&error) => Ok(self.context.next_row_id - 1),
+            result => result.map(i64::cast_unsigned),
+        }
     }
 
     fn find_row(&self, partition: Partition, key: &ItemKey) -> rusqlite::Result<Option<RowId>> {
-        let (shared, file) = self.context;
+        let Rows { shared, file, .. } = self.context;
         if let Some(id) = shared.unindexed_rows[file as usize].row_id(partition, key) {
             return Ok(Some(id.cast_unsigned()));
         }
         let sql = "SELECT id FROM places WHERE partition = ?1 AND key = ?2";
-        let mut select = self.connection.prepare_cached(sql)?;
+        let mut select = self.context.connection.prepare_cached(sql)?;
         match select.query_row((partition.0, key.as_bytes()), |row| row.get(0)).optional() {
             Err(error) if is_corruption(&error) => Ok(None),
             result => result.map(|id| id.map(i64::cast_unsigned)),
@@ -208,7 +224,7 @@ impl RowStorage for FileStorage<'_, (&SharedStoreState, u32)> {
     }
 
     fn corrupt_rows(&mut self, partition: Partition) -> rusqlite::Result<Vec<(ItemKey, RowId)>> {
-        let (shared, _) = self.context;
+        let shared = self.context.shared;
         let mut rows = Vec::new();
         for key in shared.unreadable_keys(partition) {
             match self.find_row(partition, &key)? {
@@ -220,17 +236,17 @@ impl RowStorage for FileStorage<'_, (&SharedStoreState, u32)> {
     }
 
     fn size_bytes(&self) -> rusqlite::Result<u64> {
-        let mut select = self.connection.prepare_cached("PRAGMA page_count")?;
+        let mut select = self.context.connection.prepare_cached("PRAGMA page_count")?;
         select.query_row([], |row| row.get(0)).map(|pages: u32| u64::from(pages) * file::PAGE_BYTES)
     }
 
     fn on_unlisted_row(&mut self) {
-        let (shared, file) = self.context;
+        let Rows { shared, file, .. } = self.context;
         shared.count_corrupt_row();
         shared.schedule_integrity_check(file, "a row is missing from the key index");
     }
 
     fn on_large_row(&self, table: TableId, key_hash: u64, size_bytes: u64) {
-        self.context.0.large_rows.record_size(table, key_hash, size_bytes);
+        self.context.shared.large_rows.record_size(table, key_hash, size_bytes);
     }
 }

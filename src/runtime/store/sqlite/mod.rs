@@ -41,9 +41,10 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 
 pub use self::files::archive::{archive_store, archive_strict_store, restore_strict_store};
-use self::files::corruption::CorruptionTracker;
+use self::files::corruption::{CorruptionTracker, is_corruption};
 pub use self::files::disk_full_marker::has_disk_full_marker;
 use self::files::file::{self, Database};
+use self::files::generations::Rounds;
 pub use self::files::open::{
     Durability, FailedCommitCallback, MAX_FILES, MAX_QUEUED_READS, MAX_QUEUED_WRITE_BYTES,
     MAX_QUEUED_WRITES, OpenError, StoreOptions,
@@ -51,14 +52,14 @@ pub use self::files::open::{
 use self::files::open::{
     OpenedFiles, REBUILT_PROPERTY, lock_data_dir, open_files, record_clean_shutdown, record_startup,
 };
-pub use self::files::peek::peek_metadata;
+pub use self::files::peek::{peek_metadata, peek_missed_time_us};
 pub use self::files::vacuum::{VacuumError, VacuumedFile, vacuum_store};
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
 use kinfold_protocol::replica::Row;
 use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
 
-use self::files::prefetch;
+use self::files::{prefetch, repair};
 use self::large_rows::LargeRowTracker;
 use self::queue::{PushError, Queue};
 use self::read_path::inline::InlineReaders;
@@ -131,6 +132,7 @@ pub(crate) struct SharedStoreState {
     /// Per database file: the bytes in free pages, which new writes can reuse.
     free_bytes: Vec<AtomicU64>,
     needs_rebuild: AtomicBool,
+    generation_rounds: Rounds,
     /// Request deduplication table of the Raft groups.
     dedup_table: DedupTable,
     /// Lock file of the data directory, held while the store is open.
@@ -200,11 +202,24 @@ impl SqliteStore {
         SqliteStore::open_with_kind(options, StoreKind::Main)
     }
 
+    /// Opens a store. Loading it reads tables that the inspection of its files does not, so
+    /// corruption can show up late. The files are then checked and salvaged in a second attempt.
     fn open_with_kind(options: StoreOptions, kind: StoreKind) -> Result<Arc<Self>, OpenError> {
+        match SqliteStore::load(options.clone(), kind) {
+            Err(OpenError::Sqlite { path, source }) if is_corruption(&source) => {
+                repair::mark_path_suspect(&path).map_err(|source| OpenError::io(&path, source))?;
+                SqliteStore::load(options, kind)
+            }
+            result => result,
+        }
+    }
+
+    fn load(options: StoreOptions, kind: StoreKind) -> Result<Arc<Self>, OpenError> {
         let dir = &options.data_dir;
         let dir_lock = lock_data_dir(dir)?;
-        let OpenedFiles { files: databases, needs_rebuild } = open_files(&options)?;
-        if needs_rebuild {
+        let OpenedFiles { files: databases, needs_rebuild, corrupt_files, generation } =
+            open_files(&options, kind)?;
+        if needs_rebuild && kind == StoreKind::Main {
             tracing::warn!(
                 "the store has lost items and is incomplete until it is rebuilt from peers"
             );
@@ -250,9 +265,13 @@ impl SqliteStore {
             evicted_key_generations,
             free_bytes: (0..file_count).map(|_| AtomicU64::new(0)).collect(),
             needs_rebuild: AtomicBool::new(needs_rebuild),
+            generation_rounds: Rounds::new(generation),
             dedup_table,
             dir_lock: Mutex::new(Some(dir_lock)),
         });
+        for (file, reason) in corrupt_files {
+            shared.schedule_integrity_check(file, &reason);
+        }
         let executor = Arc::new(QueryExecutor::open(dir, shared.clone())?);
         let inline_readers = Arc::new(InlineReaders::open(dir, file_count, shared.clone())?);
         let checkpoint_readers = inline_readers.clone();
@@ -353,8 +372,8 @@ impl SqliteStore {
     }
 
     /// Returns whether the store has lost items, in this run or an earlier one, and has not been
-    /// rebuilt from peers since. Items are lost when a corrupt file is replaced or a corrupt WAL
-    /// drops commits.
+    /// rebuilt from peers since. Items are lost when a corrupt file cannot be salvaged completely, a
+    /// corrupt WAL drops commits, or a file is replaced by an older copy.
     ///
     /// Lost items read as absent, so the node must be rebuilt as if its disk had been wiped. If
     /// file 0 was lost, the node's metadata records are lost too.
@@ -367,6 +386,17 @@ impl SqliteStore {
         self.set_property(REBUILT_PROPERTY)?;
         self.shared.needs_rebuild.store(false, Ordering::SeqCst);
         Ok(())
+    }
+
+    /// Returns whether the store of strict tables has lost unknown items, and
+    /// [`SqliteStore::clear_strict_loss`] was not called since. Groups with peers restore them.
+    pub fn has_strict_loss(&self) -> bool {
+        self.strict_store.get().is_some_and(|store| store.needs_rebuild())
+    }
+
+    /// Durably records that the node has dealt with the loss of strict items. Blocks until the commit.
+    pub fn clear_strict_loss(&self) -> Result<(), StoreError> {
+        self.strict_store.get().map_or(Ok(()), |store| store.mark_rebuilt())
     }
 
     fn set_property(&self, (name, value): (&'static str, u64)) -> Result<(), StoreError> {

@@ -17,6 +17,8 @@ impl SqliteStore {
             commits: shared.commit_count.load(Ordering::Relaxed),
             committed_writes: shared.committed_changes.load(Ordering::Relaxed),
             corrupt_rows: shared.corrupt_row_count.load(Ordering::Relaxed),
+            corrupt_files: (0..shared.file_count).filter(|file| shared.is_suspect(*file)).count()
+                as u64,
             unindexed_rows: shared.unindexed_rows.iter().map(|rows| rows.count() as u64).sum(),
             reusable_bytes: shared
                 .free_bytes
@@ -67,6 +69,7 @@ fn add_stats(stats: &mut StoreStats, other: &StoreStats) {
         disk_free_bytes: _,
         disk_size_bytes: _,
         corrupt_rows,
+        corrupt_files,
         unindexed_rows,
         wal_bytes,
     } = stats;
@@ -78,6 +81,7 @@ fn add_stats(stats: &mut StoreStats, other: &StoreStats) {
     *file_bytes += other.file_bytes;
     *reusable_bytes += other.reusable_bytes;
     *corrupt_rows += other.corrupt_rows;
+    *corrupt_files += other.corrupt_files;
     *unindexed_rows += other.unindexed_rows;
     *wal_bytes += other.wal_bytes;
     let batch_size_buckets = batch_size_histogram.iter_mut().zip(&other.batch_size_histogram);

@@ -19,6 +19,7 @@ use crate::tests::suite::{
 mod cold_reads;
 mod corruption;
 mod deferred_indexing;
+mod disk_errors;
 mod disk_space;
 mod dropped_tables;
 mod forward_compatibility;

@@ -282,6 +282,17 @@ impl UnindexedRows {
         Some((entries, next_cursor))
     }
 
+    /// Returns all unindexed rows, in key order.
+    pub fn all(&self) -> Vec<UnindexedRow> {
+        let mut all_rows = Vec::new();
+        for (&partition, rows) in &self.read().by_partition {
+            all_rows.extend(rows.iter().map(|(key, &RowPointer { row_id, size_bytes })| {
+                UnindexedRow { partition, key: key.clone(), row_id, size_bytes }
+            }));
+        }
+        all_rows
+    }
+
     /// Returns the ids of the unindexed rows that are not in `excluded`, in ascending order.
     pub fn row_ids(&self, excluded: &[UnindexedRow]) -> Vec<i64> {
         let excluded: BTreeSet<i64> = excluded.iter().map(|entry| entry.row_id).collect();

@@ -128,6 +128,7 @@ fn legacy_report(name: &str) -> PeerReport {
         oldest: format::FIRST_VERSION,
         known: None,
         could_refill: false,
+        sole_replicas: None,
         origin: None,
         abandoned: Vec::new(),
     }

@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::context::Context;
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_cluster::catalog::{CatalogChange, Digest, ModuleInfo, ModuleKind, TableDefinition};
 use kinfold_protocol::machine::Machine;
 use kinfold_protocol::message::{ItemRequest, Response};
 
-use super::repair::{assert_detects, key};
+use super::repair::key;
 use crate::client_requests::put_text;
 use crate::module_runner::Scenario;
 use crate::setup::{Setup, TableSource};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_protocol::effect::StoreRequest;
 use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
@@ -359,15 +359,6 @@ fn rebalancing_works_without_anti_entropy() {
 #[test]
 fn misplaced_rows_move_to_their_primaries() {
     misplaced_rows_scenario();
-}
-
-/// Asserts that a scenario passes without the planted bug and fails with it.
-pub(super) fn assert_detects(bug: PlantedBug, scenario: fn()) {
-    scenario();
-    let scenario_failed =
-        std::panic::catch_unwind(|| planted_bugs::with_bug(bug, scenario)).is_err();
-    planted_bugs::clear();
-    assert!(scenario_failed, "{bug:?} was not detected");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_protocol::anti_entropy::AntiEntropyRequest;
 use kinfold_protocol::effect::{Input, StoreRequest};
 use kinfold_protocol::jobs::JobStatus;
@@ -11,7 +11,7 @@ use kinfold_protocol::message::{Message, MessageId};
 use kinfold_protocol::rpc::PeerRequest;
 
 use super::maintenance_costs::{row_count, single_version};
-use super::repair::{assert_detects, key};
+use super::repair::key;
 use crate::disk::execute_sync;
 use crate::{FAST_REPAIR, NO_REPAIR, RAW_TABLE, SimSettings, Simulation};
 
@@ -153,19 +153,19 @@ fn join_until_handoff(sim: &mut Simulation) -> (usize, usize) {
 }
 
 #[test]
-fn primaries_that_have_the_same_tree_confirm_a_handoff_without_reading_rows() {
+fn handoff_reads_each_row_once_per_primary() {
     let mut sim = filled_cluster(0, 4, NO_REPAIR);
     join_until_handoff(&mut sim);
     sim.run(10_000);
     assert_eq!((0..4).map(|node| row_count(&sim, node)).sum::<usize>(), 3 * ITEMS);
-    // Each moved row is read for the new node, and listed for its deletion.
+    // Each moved row is read for the new node, listed for its deletion, and verified three times.
     let moved_rows = row_count(&sim, 3);
-    assert!(rows_read(&sim) <= moved_rows * 21 / 10, "{} for {moved_rows}", rows_read(&sim));
+    assert!(rows_read(&sim) <= moved_rows * 51 / 10, "{} for {moved_rows}", rows_read(&sim));
 }
 
 #[test]
 fn row_that_arrives_during_a_handoff_reaches_the_primaries() {
-    assert_detects(PlantedBug::HandoffTrustsStaleRoot, || {
+    assert_detects(PlantedBug::HandoffTrustsMerkleTree, || {
         let mut sim = filled_cluster(0, 4, NO_REPAIR);
         let limits = Limits::PRODUCTION.with(Limit::LeafScanRows, 50);
         with_limits(limits, || {

@@ -36,6 +36,7 @@ fn stored_identity() -> StoredIdentity {
         peer_addresses: vec!["10.0.0.2:1".into()],
         lease: Some(HeartbeatLease { incarnation: 5, heartbeat: 100, alive_us: 60_000_000 }),
         origin: None,
+        file_lag_us: 0,
     }
 }
 
@@ -62,6 +63,7 @@ fn report_from_b(member: Option<MemberReport>) -> PeerReport {
         oldest: format::FIRST_VERSION,
         known: member,
         could_refill: true,
+        sole_replicas: None,
         origin: None,
         abandoned: Vec::new(),
     }
@@ -241,6 +243,21 @@ fn stale_directory_is_detected_from_peer_reports() {
 }
 
 #[test]
+fn old_database_file_is_discarded_only_if_it_predates_the_tombstone_grace() {
+    let decide = |file_lag_us, reports| {
+        decide_from_peer_reports(&StoredIdentity { file_lag_us, ..stored_identity() }, reports)
+    };
+    let reports = || vec![("10.0.0.2:1", report_from_b(Some(member_report(5, 100))))];
+    let (staleness_us, kept) = (HOUR_US + 1, SoleReplicas::default());
+    assert_eq!(decide(HOUR_US, reports()), START_UP_TO_DATE);
+    assert_eq!(
+        decide(staleness_us, reports()),
+        AdmissionDecision::DiscardAndRebuild { staleness_us, kept }
+    );
+    assert_eq!(decide(staleness_us, Vec::new()), START_UP_TO_DATE, "it may be the only copy");
+}
+
+#[test]
 fn copy_older_than_tombstone_grace_is_discarded_only_if_rebuildable() {
     let mut outdated_identity = stored_identity();
     outdated_identity.lease =
@@ -250,7 +267,7 @@ fn copy_older_than_tombstone_grace_is_discarded_only_if_rebuildable() {
     let peer_reports = vec![("10.0.0.2:1", newer_report.clone())];
     assert_eq!(
         decide_from_peer_reports(&outdated_identity, peer_reports.clone()),
-        AdmissionDecision::DiscardAndRebuild { staleness_us }
+        AdmissionDecision::DiscardAndRebuild { staleness_us, kept: SoleReplicas::default() }
     );
     let cannot_rebuild_report =
         PeerReport { name: "c".into(), could_refill: false, ..newer_report };

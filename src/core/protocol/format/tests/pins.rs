@@ -18,13 +18,16 @@ use kinfold_causality::id::{ItemKey, NodeId, RingPosition, TableId};
 use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
 use kinfold_cluster::config_file::{ConfigReport, Difference, SectionName};
 
+use crate::anti_entropy::{AntiEntropyResponse, RootComparison};
 use crate::config_reports::ConfigReportRequest;
+use crate::data_loss::DataLoss;
 use crate::format::frame::{self, FrameError};
 use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
 use crate::jobs::{JobProgress, JobState, JobStatus, JobsRequest};
 use crate::message::{Message, MessageId};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
 use crate::rpc::{PeerRequest, PeerResponse};
+use crate::storage_reports::{StorageReport, StorageReportRequest};
 
 /// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
@@ -123,7 +126,26 @@ fn job_messages() -> [Message; 3] {
     ]
 }
 
-/// Returns the messages that need format 8.
+/// Returns the messages about a node's storage, which need format 8.
+fn storage_messages() -> [Message; 3] {
+    let loss = DataLoss {
+        item_count: 2,
+        items: vec![ItemKey::new(TableId(3), b"key", None)],
+        tables: [TableId(4)].into(),
+        is_extent_unknown: true,
+    };
+    let report =
+        StorageReport { loss, corrupt_files: 5, partitions_without_index: 6, is_disk_full: true };
+    let (id, request) = (MessageId(1), StorageReportRequest { acknowledge: true });
+    let comparisons = AntiEntropyResponse::RootComparisons(vec![RootComparison::NoIndex]);
+    [
+        Message::PeerRequest { id, request: PeerRequest::StorageReport(request).into() },
+        Message::PeerResponse { id, response: PeerResponse::StorageReport(Ok(report)) },
+        Message::PeerResponse { id, response: PeerResponse::AntiEntropy(Ok(comparisons)) },
+    ]
+}
+
+/// Returns the messages about a node's config file, which need format 8.
 fn config_report_messages() -> [Message; 2] {
     let section = SectionName::Table("t".into());
     let report = ConfigReport {
@@ -162,6 +184,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     }
     if version >= 8 {
         messages.extend((800..).zip(config_report_messages()));
+        messages.extend((810..).zip(storage_messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

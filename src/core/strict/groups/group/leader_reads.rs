@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_causality::id::TableId;
+use kinfold_causality::id::{ItemKey, TableId};
 
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::group::RaftGroup;
@@ -21,6 +21,8 @@ pub(crate) enum LeaderRead {
     TrimHistory(TableId),
     /// The next items to delete from a dropped table, with the drop request if a client is waiting.
     DroppedTable(TableId, Option<PendingRequest>),
+    /// A corrupt row that no other member has, before it is given up.
+    LostRow(ItemKey),
 }
 
 /// What a leader reads for a client request.
@@ -48,12 +50,12 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         use ClientRead::{Changes, Item, Scan, WriteState};
-        use LeaderRead::{Client, DroppedTable, Outbox, TrimHistory};
+        use LeaderRead::{Client, DroppedTable, LostRow, Outbox, TrimHistory};
 
         if let (TrimHistory(_), Ok(StrictStoreReply::Unreadable(_))) = (&read, &reply) {
             self.on_corruption(ctx, None);
         }
-        let must_propose = matches!(read, Client(_, WriteState) | DroppedTable(..));
+        let must_propose = matches!(read, Client(_, WriteState) | DroppedTable(..) | LostRow(_));
         let is_stale = leadership_epoch != self.core.leadership_epoch
             || (must_propose && !self.core.raft.can_serve());
 
@@ -87,6 +89,7 @@ impl RaftGroup {
                 self.on_write_state_read(ctx, job_id, pending, reply);
                 return self.execute_actions(ctx);
             }
+            (LostRow(key), reply) => self.on_lost_row_read(ctx, key, &reply),
             (Outbox, reply) => self.on_outbox_page_read(ctx, reply),
             (TrimHistory(table), reply) => {
                 let (trimmer, mut proposer) = self.trimmer_and_proposer();

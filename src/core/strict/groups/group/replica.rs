@@ -3,6 +3,7 @@
 use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
+use crate::groups::Effect;
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::features::audit;
 use crate::groups::features::derived::PendingDerivations;
@@ -97,8 +98,9 @@ impl RaftGroup {
                     );
                 }
             }
-            SnapshotMessage::RowResponse { rpc_id, row } => {
-                self.row_repair.on_row_fetched(&self.core, &mut self.commits, ctx, rpc_id, row)
+            SnapshotMessage::RowResponse { rpc_id, row, has_no_copy } => {
+                let (sender, response) = ((from, rpc_id), (row, has_no_copy));
+                self.row_repair.on_row_fetched(&self.core, &mut self.commits, ctx, sender, response)
             }
         }
         self.execute_actions(ctx);
@@ -132,14 +134,35 @@ impl RaftGroup {
     /// Starts or extends a repair after a corrupt row was detected. `key` identifies the row, if
     /// known.
     pub fn on_corruption(&mut self, ctx: &mut GroupContext, key: Option<&ItemKey>) {
-        let has_others = self.core.nodes().any(|node| node != ctx.me.node);
-        if self.snapshot.is_active() || !has_others {
-            // Skip the repair: a snapshot is replacing all rows anyway, or there is no other
-            // replica.
+        if self.snapshot.is_active() {
+            // Skip the repair: a snapshot is replacing all rows anyway.
             return;
         }
         self.row_repair.record_corruption(&self.core, ctx, key);
         self.advance_row_repair(ctx);
+    }
+
+    /// Returns whether this member has recently read all of its rows and found them intact. Otherwise
+    /// it starts to, and repairs those that are not.
+    pub fn verify_rows(&mut self, ctx: &mut GroupContext) -> bool {
+        let is_verified = self.row_repair.verify_rows(ctx.now_ms());
+        self.advance_row_repair(ctx);
+        self.execute_actions(ctx);
+        is_verified
+    }
+
+    /// Deletes and reports an item if this read confirms that every copy of it is corrupt.
+    pub(super) fn on_lost_row_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        key: ItemKey,
+        reply: &StorageResult,
+    ) {
+        if self.row_repair.on_lost_row_read(&self.core, ctx, &key, reply)
+            && self.proposer().propose_deletes(ctx, std::slice::from_ref(&key))
+        {
+            ctx.effects.push(Effect::ItemLost { key });
+        }
     }
 
     /// Returns true if a repair of this row is pending and has not stalled.
@@ -160,7 +183,7 @@ impl RaftGroup {
 
     /// Runs the next step of the row repair if it is due.
     pub(super) fn advance_row_repair(&mut self, ctx: &mut GroupContext) {
-        for pending in self.row_repair.advance(&self.core, &self.commits, ctx) {
+        for pending in self.row_repair.advance(&mut self.core, &self.commits, ctx) {
             self.dispatch_request(ctx, pending);
         }
     }

@@ -10,12 +10,16 @@
 //! This rebalances the load after a rolling restart. [`leader_load`](super::leader_load) overrides
 //! that for busy groups.
 //!
+//! A new member reads every row as it fetches its snapshot. A group that only shrinks has no such
+//! check, so a remaining member must lead it and verify its own rows before a live replica is removed.
+//!
 //! A member's identity includes its store id, which only its node knows. Nodes therefore exchange
 //! hello messages at startup, and every message carries the sender's store id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Member, Membership};
 use crate::groups::context::{GroupContext, Job};
@@ -335,7 +339,8 @@ impl PlacementState {
             return false;
         };
         let (leader, voters) = (group.core.raft.leader(), group.core.raft.members().voters.clone());
-        let is_removed = group.is_deleting_replica();
+        let (is_removed, witnesses) =
+            (group.is_deleting_replica(), group.core.raft.members().witnesses.clone());
         let is_silent =
             ctx.now_ms() > groups.running[&partition].last_used_ms() + CAMPAIGN_FALLBACK_MS;
         let (down_nodes, store_ids) = (&ctx.down_nodes, &self.store_ids);
@@ -357,11 +362,26 @@ impl PlacementState {
         let is_first = voters.iter().find(is_up) == Some(&me) || is_silent;
         let should_campaign = !has_leader && is_first && can_elect;
         let is_in_target = target.all_members().any(|member| member == me);
+        let is_kept = |member: &Member| target.all_members().any(|other| other == *member);
+        let mut live_replicas =
+            voters.iter().filter(is_up).filter(|voter| !witnesses.contains(voter));
+        let is_shrinking = target.voters.iter().all(|member| voters.contains(member))
+            && live_replicas.clone().any(|member| !is_kept(member))
+            && !is_planted(PlantedBug::GroupShrinksUnverified);
+        let successor = live_replicas.find(|member| is_kept(member)).copied();
         // Report a failed leader to Raft: a quiescent follower does not notice by itself that the
         // leader is down or has lost its disk.
         let failed_leader = leader.filter(|_| !has_leader).map(|leader| leader.node);
         let is_reachable = failed_leader.is_some_and(|node| !down_nodes.contains(&node));
         groups.with_group(ctx, partition, |group, ctx| {
+            if is_leader && is_shrinking && !is_in_target {
+                return group.with_raft(ctx, |raft, now_ms, actions| {
+                    raft.transfer_leadership(now_ms, successor, actions);
+                });
+            }
+            if is_leader && is_shrinking && !group.verify_rows(ctx) {
+                return;
+            }
             group.with_raft(ctx, |raft, now_ms, actions| {
                 if let Some(node) = failed_leader {
                     raft.on_node_down(now_ms, node, actions);

@@ -8,10 +8,13 @@
 //! repair each other. A repaired item may be newer than the local applied index. That is safe: the
 //! entries in between are replayed onto it, and until then a leader reads them from its overlay.
 //!
+//! If no member has an intact copy, the leader reports the item as lost and logs its deletion.
+//! Otherwise it would fail every write, scan and snapshot that reaches it.
+//!
 //! Guarantees: a repair never replaces an item with an older version or resurrects a deleted one. A
-//! corrupt row is never treated as absent.
+//! corrupt row is never treated as absent, and is given up only after every member has responded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
@@ -20,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::entry::{Change, Command, Index};
 use crate::groups::commits::CommitPipeline;
 use crate::groups::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
+use crate::groups::group::leader_reads::LeaderRead;
 use crate::groups::group_core::GroupCore;
 use crate::groups::messages::{MemberReply, SnapshotMessage};
 use crate::groups::requests::reject;
@@ -43,6 +47,8 @@ const RECURRENCE_WINDOW_MS: u64 = 10_000;
 /// The minimum time between the end of a full corruption scan and the start of the next, in
 /// milliseconds.
 const RESCAN_COOLDOWN_MS: u64 = 2_000;
+/// For how long a full scan counts as proof that the rows are intact, in milliseconds.
+const VERIFICATION_VALIDITY_MS: u64 = 60_000;
 
 /// A replica's response to a request for one row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -69,11 +75,15 @@ struct RowRepair {
     /// that index can supply the row, because a later write removes the row from this map. The
     /// current commit index would not do: under constant writes, no follower ever reaches it.
     corrupt_keys: BTreeMap<ItemKey, Index>,
+    /// For the first of those rows, the peers that have responded that they have no copy.
+    peers_without_copy: Option<(ItemKey, BTreeSet<NodeId>)>,
     /// The key after which the corruption scan continues. The outer `None` means that the scan is
     /// complete.
     scan_cursor: Option<Option<ItemKey>>,
     /// When the last corruption scan batch completed.
     last_scan_ms: u64,
+    /// Whether that batch reached the last row.
+    is_scan_complete: bool,
     /// The recently repaired keys, with the time of each repair.
     recently_repaired: BTreeMap<ItemKey, u64>,
     step: RepairStep,
@@ -91,8 +101,10 @@ impl RowRepair {
     fn new(now_ms: u64) -> Box<Self> {
         Box::new(RowRepair {
             corrupt_keys: BTreeMap::new(),
+            peers_without_copy: None,
             scan_cursor: Some(None),
             last_scan_ms: now_ms,
+            is_scan_complete: false,
             recently_repaired: BTreeMap::new(),
             step: RepairStep::Idle,
             due_ms: now_ms,
@@ -108,6 +120,25 @@ impl RowRepair {
         for key in keys.into_iter().filter(|key| !self.recently_repaired.contains_key(key)) {
             self.corrupt_keys.entry(key).or_insert(commit_index);
         }
+    }
+
+    /// Returns whether the row awaits repair, and no other member has a copy of it.
+    fn is_lost(&self, core: &GroupCore, me: NodeId, key: &ItemKey) -> bool {
+        let responses = self.peers_without_copy.as_ref().filter(|(other, _)| other == key);
+        let has_no_copy = |node| {
+            responses.is_some_and(|(_, peers)| {
+                peers.contains(&node) || is_planted(PlantedBug::RowGivenUpEarly)
+            })
+        };
+        self.corrupt_keys.contains_key(key)
+            && core.nodes().all(|node| node == me || has_no_copy(node))
+            && !is_planted(PlantedBug::LostRowKept)
+    }
+
+    /// Removes a row from the queue, together with what its fetches have found.
+    fn remove_row(&mut self, key: &ItemKey) {
+        self.corrupt_keys.remove(key);
+        self.peers_without_copy.take_if(|(other, _)| other == key);
     }
 
     fn is_finished(&self) -> bool {
@@ -142,7 +173,7 @@ impl RowRepair {
             _ => &[],
         };
         for key in item_writes.map(|write| &write.key).chain(dropped) {
-            self.corrupt_keys.remove(key);
+            self.remove_row(key);
             // Cancel the fetch of this row from another replica: the fetched copy may predate this
             // log entry, and must never overwrite the entry's write.
             if matches!(&self.step, RepairStep::Fetching(_, requested_key) if requested_key == key)
@@ -221,6 +252,17 @@ impl RowRepairer {
         }
     }
 
+    /// Returns whether a recent scan has read every row, and all of them are intact now. Otherwise
+    /// makes sure that such a scan is running.
+    pub fn verify_rows(&mut self, now_ms: u64) -> bool {
+        let repair = self.repair.get_or_insert_with(|| RowRepair::new(now_ms));
+        let is_recent = now_ms < repair.last_scan_ms + VERIFICATION_VALIDITY_MS;
+        if repair.scan_cursor.is_none() && !(repair.is_scan_complete && is_recent) {
+            repair.scan_cursor = Some(None);
+        }
+        repair.scan_cursor.is_none() && repair.corrupt_keys.is_empty()
+    }
+
     /// Returns true if the row with item key `key` awaits repair and the repair has not stalled. If
     /// `key` is `None`, checks for any row.
     pub fn expects_repair(&self, ctx: &GroupContext, key: Option<&ItemKey>) -> bool {
@@ -260,7 +302,7 @@ impl RowRepairer {
                 .last_corruption_transfer_ms
                 .is_none_or(|at_ms| now_ms >= at_ms + RECURRENCE_WINDOW_MS)
         {
-            // Transfer leadership to a replica that can read the row. The corrupt file is replaced
+            // Transfer leadership to a replica that can read the row. The corrupt file is salvaged
             // when this node restarts.
             self.last_corruption_transfer_ms = Some(now_ms);
             core.raft.transfer_leadership(now_ms, None, &mut core.actions);
@@ -270,7 +312,7 @@ impl RowRepairer {
     /// Runs the next step of the row repair if it is due. Returns the requests to dispatch again.
     pub fn advance(
         &mut self,
-        core: &GroupCore,
+        core: &mut GroupCore,
         commits: &CommitPipeline,
         ctx: &mut GroupContext,
     ) -> Vec<PendingRequest> {
@@ -283,8 +325,11 @@ impl RowRepairer {
             return Vec::new();
         }
         let source = core.choose_source_replica(ctx, repair.fetch_attempts);
+        let first_key = repair.corrupt_keys.keys().next();
+        let is_lost = core.raft.can_serve()
+            && first_key.is_some_and(|key| repair.is_lost(core, ctx.me.node, key));
         let cannot_repair =
-            source.is_none() || now_ms >= repair.last_progress_ms + MAX_REPAIR_WAIT_MS;
+            source.is_none() && !is_lost || now_ms >= repair.last_progress_ms + MAX_REPAIR_WAIT_MS;
         if cannot_repair && !repair.corrupt_keys.is_empty() {
             let reason = repair.last_error.clone();
             for pending_request in repair.take_waiting_requests(None) {
@@ -299,6 +344,12 @@ impl RowRepairer {
         let group = core.id;
         match (repair.corrupt_keys.first_key_value(), repair.scan_cursor.clone(), source) {
             _ if is_store_failing => repair.pause(ctx, FETCH_TIMEOUT_MS),
+            (Some((key, _)), ..) if is_lost => {
+                let key = key.clone();
+                let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
+                core.submit_read(ctx, read, LeaderRead::LostRow(key));
+                repair.pause(ctx, FETCH_TIMEOUT_MS);
+            }
             (Some((key, &applied)), _, Some(source)) => {
                 repair.fetch_attempts += 1;
                 repair.step = RepairStep::Fetching(rpc_id, key.clone());
@@ -317,11 +368,38 @@ impl RowRepairer {
         Vec::new()
     }
 
+    /// Handles the leader's last read of a row that no other member has. Returns true if the row is
+    /// still corrupt and has no pending write, so that the leader must delete it.
+    pub fn on_lost_row_read(
+        &mut self,
+        core: &GroupCore,
+        ctx: &GroupContext,
+        key: &ItemKey,
+        reply: &StorageResult,
+    ) -> bool {
+        let repair = self.repair.as_mut();
+        let Some(repair) = repair.filter(|repair| repair.is_lost(core, ctx.me.node, key)) else {
+            return false;
+        };
+        if repair.step == RepairStep::Idle && reply.is_ok() {
+            repair.pause(ctx, REPAIR_STEP_DELAY_MS);
+            repair.last_progress_ms = ctx.now_ms();
+        }
+        match reply {
+            Ok(StrictStoreReply::Unreadable(_)) => core.overlay.item(key, Index::MAX).is_none(),
+            Ok(_) => {
+                repair.remove_row(key);
+                false
+            }
+            Err(_) => false,
+        }
+    }
+
     /// Handles a batch of results from the corruption scan. Returns false for a stale reply.
     pub fn on_corruption_scan(
         &mut self,
         core: &GroupCore,
-        ctx: &GroupContext,
+        ctx: &mut GroupContext,
         step_id: u64,
         reply: StorageResult,
     ) -> bool {
@@ -332,6 +410,10 @@ impl RowRepairer {
         };
         repair.pause(ctx, REPAIR_STEP_DELAY_MS);
         repair.last_scan_ms = ctx.now_ms();
+        repair.is_scan_complete =
+            matches!(reply, Ok(StrictStoreReply::CorruptRows { resume_after: None, .. }));
+        // A membership change may be waiting for this scan.
+        ctx.needs_membership_check |= repair.is_scan_complete;
         repair.scan_cursor = match reply {
             Ok(StrictStoreReply::CorruptRows { keys, resume_after, .. }) => {
                 repair.queue_rows(keys, core.commit_index);
@@ -349,8 +431,8 @@ impl RowRepairer {
         core: &GroupCore,
         commits: &mut CommitPipeline,
         ctx: &mut GroupContext,
-        rpc_id: u64,
-        row: FetchedRow,
+        (from, rpc_id): (NodeId, u64),
+        (row, has_no_copy): (FetchedRow, bool),
     ) {
         let Some(repair) = &mut self.repair else {
             return;
@@ -366,7 +448,13 @@ impl RowRepairer {
         match row {
             FetchedRow::Present(item) => update.items.push((key.clone(), *item)),
             FetchedRow::Absent => update.deleted_keys.push(key.clone()),
-            FetchedRow::Unavailable => return repair.pause(ctx, REPAIR_STEP_DELAY_MS),
+            FetchedRow::Unavailable => {
+                repair.peers_without_copy.take_if(|(other, _)| *other != key);
+                if has_no_copy {
+                    repair.peers_without_copy.get_or_insert((key, BTreeSet::new())).1.insert(from);
+                }
+                return repair.pause(ctx, REPAIR_STEP_DELAY_MS);
+            }
         }
         let step_id = (ctx.rng)();
         repair.step = RepairStep::Writing(step_id, key);
@@ -394,7 +482,7 @@ impl RowRepairer {
         };
         repair.pause(ctx, 0);
         (repair.last_progress_ms, repair.fetch_attempts) = (ctx.now_ms(), 0);
-        repair.corrupt_keys.remove(&key);
+        repair.remove_row(&key);
         let released_requests = repair.take_waiting_requests(Some(&key));
         repair.recently_repaired.insert(key, repair.last_progress_ms);
         Some(released_requests)
@@ -431,35 +519,44 @@ pub(crate) fn on_row_request(
 ) {
     let is_recent_enough =
         core.store_applied_position.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
-    if is_receiving_snapshot || !is_recent_enough {
-        let row = FetchedRow::Unavailable;
-        return ctx.send_snapshot_message(
-            from,
-            core.id,
-            SnapshotMessage::RowResponse { rpc_id, row },
-        );
-    }
-    let group = core.id;
-    let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
     let to = RequestSender { node: from, rpc_id };
-    ctx.submit_to_store(read, Job::ReadRowForPeer { group, key, to });
+    if !is_receiving_snapshot && !is_recent_enough {
+        return send_row(ctx, core.id, to, (FetchedRow::Unavailable, false));
+    }
+    let (group, is_partial) = (core.id, is_receiving_snapshot);
+    let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
+    ctx.submit_to_store(read, Job::ReadRowForPeer { group, key, to, is_partial });
 }
 
-/// Sends the result of a row read to the repairing replica. `reply` is `None` if the result is
-/// unusable.
+/// Sends the result of a row read to the repairing replica. A replica that `is_partial` cannot supply
+/// rows, but it can tell that it has no copy.
 pub(crate) fn on_row_read(
     ctx: &mut GroupContext,
-    group: Partition,
+    (group, is_partial): (Partition, bool),
     to: RequestSender,
-    reply: Option<StrictStoreReply>,
+    reply: StorageResult,
 ) {
-    let row = match reply {
-        Some(StrictStoreReply::Item { item: None, .. }) => FetchedRow::Absent,
-        Some(StrictStoreReply::Item { item: Some(item), .. }) => {
-            FetchedRow::Present(Box::new(item))
+    let response = match reply {
+        Ok(StrictStoreReply::Item { item, .. }) if is_partial => {
+            (FetchedRow::Unavailable, item.is_none())
         }
-        _ => FetchedRow::Unavailable,
+        Ok(StrictStoreReply::Item { item, .. }) => {
+            (item.map_or(FetchedRow::Absent, |item| FetchedRow::Present(Box::new(item))), false)
+        }
+        reply => (FetchedRow::Unavailable, matches!(reply, Ok(StrictStoreReply::Unreadable(_)))),
     };
-    let rpc_id = to.rpc_id;
-    ctx.send_snapshot_message(to.node, group, SnapshotMessage::RowResponse { rpc_id, row });
+    send_row(ctx, group, to, response);
+}
+
+fn send_row(
+    ctx: &mut GroupContext,
+    group: Partition,
+    RequestSender { node, rpc_id }: RequestSender,
+    (row, has_no_copy): (FetchedRow, bool),
+) {
+    ctx.send_snapshot_message(
+        node,
+        group,
+        SnapshotMessage::RowResponse { rpc_id, row, has_no_copy },
+    );
 }

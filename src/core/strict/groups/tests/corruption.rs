@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
@@ -163,18 +163,65 @@ fn two_corrupt_replicas_repair_each_other() {
     assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
 }
 
+/// Moves the group to these nodes, and waits until only they have it.
+fn change_layout(cluster: &mut TestCluster, nodes: &[usize]) {
+    cluster.layout_nodes = nodes.to_vec();
+    (0..3).for_each(|node| cluster.send_layout(node));
+    cluster.run_until(cluster.now_ms + 20_000);
+    assert_eq!(cluster.check_placement(), Ok(()));
+}
+
 #[test]
-fn client_gets_error_when_all_replicas_are_corrupt() {
+fn item_without_intact_copy_is_reported_and_can_be_written_again() {
+    assert_detects(PlantedBug::LostRowKept, || {
+        for nodes in [&[0, 1, 2][..], &[0, 1], &[0]] {
+            let mut cluster = three_node_cluster();
+            change_layout(&mut cluster, nodes);
+            nodes.iter().for_each(|node| cluster.corrupt_row(*node, GROUP, &key(0)));
+            assert_eq!(call_node(&mut cluster, 0, &RequestKind::Get, 20_000), Response::Item(None));
+            assert_eq!(cluster.lost_items, [key(0)]);
+            assert!(is_success(&call_node(&mut cluster, 0, &put("second"), 20_000)));
+        }
+    });
+}
+
+#[test]
+fn item_is_not_given_up_while_a_replica_is_down() {
+    assert_detects(PlantedBug::RowGivenUpEarly, || {
+        let mut cluster = three_node_cluster();
+        cluster.run_until(cluster.now_ms + 1_000);
+        cluster.crash(2);
+        (0..2).for_each(|node| cluster.corrupt_row(node, GROUP, &key(0)));
+        let response = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
+        assert!(matches!(response, Response::Rejected(Rejection::Storage(_))), "{response:?}");
+        cluster.start(2);
+        cluster.run_until(cluster.now_ms + 10_000);
+        let response = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
+        assert_eq!((item_value(response), cluster.lost_items.len()), (Some("first".into()), 0));
+    });
+}
+
+#[test]
+fn lost_item_does_not_block_new_replicas() {
     let mut cluster = three_node_cluster();
-    cluster.run_until(cluster.now_ms + 1_000);
-    for node in 0..3 {
-        cluster.corrupt_row(node, GROUP, &key(0));
-    }
-    let read_response = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
-    let is_storage_error = matches!(read_response, Response::Rejected(Rejection::Storage(_)));
-    assert!(is_storage_error, "{read_response:?}");
-    let write_response = call_node(&mut cluster, 1, &put("second"), 20_000);
-    assert!(!is_success(&write_response), "a write cannot be evaluated against a corrupt row");
+    change_layout(&mut cluster, &[0]);
+    cluster.corrupt_row(0, GROUP, &key(0));
+    change_layout(&mut cluster, &[0, 1, 2]);
+    assert_eq!(cluster.lost_items, [key(0)]);
+}
+
+#[test]
+fn group_shrinks_only_after_a_remaining_member_has_verified_its_rows() {
+    assert_detects(PlantedBug::GroupShrinksUnverified, || {
+        for remaining in 0..3 {
+            let mut cluster = three_node_cluster();
+            cluster.run_until(cluster.now_ms + 1_000);
+            cluster.corrupt_row(remaining, GROUP, &key(0));
+            change_layout(&mut cluster, &[remaining]);
+            let response = call_node(&mut cluster, remaining, &RequestKind::Get, 20_000);
+            assert_eq!(item_value(response), Some("first".into()), "node {remaining}");
+        }
+    });
 }
 
 /// A simulation configuration that corrupts stored rows in addition to injecting the default

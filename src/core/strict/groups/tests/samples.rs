@@ -81,7 +81,7 @@ fn snapshot_messages() -> Vec<SnapshotMessage> {
         SnapshotMessage::PageRequest { rpc_id: 31, from: snapshot_cursor(), applied: 10 },
         SnapshotMessage::PageResponse { rpc_id: 31, page: Box::new(page()), group_bytes: None },
         SnapshotMessage::RowRequest { rpc_id: 32, key: key(), applied: 10 },
-        SnapshotMessage::RowResponse { rpc_id: 32, row: FetchedRow::Absent },
+        SnapshotMessage::RowResponse { rpc_id: 32, row: FetchedRow::Absent, has_no_copy: false },
     ]
 }
 

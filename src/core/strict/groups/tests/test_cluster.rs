@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kinfold_causality::event_queue::EventQueue;
-use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::random::Rng;
 use kinfold_causality::time::Now;
 
@@ -189,6 +189,8 @@ pub struct TestCluster {
     /// Whether the test made replicas diverge on purpose. Otherwise a divergence report fails the
     /// test.
     pub allows_divergence: bool,
+    /// The items that leaders have reported as lost.
+    pub lost_items: Vec<ItemKey>,
     /// Mutates messages in flight, if set.
     pub mutator: Option<Mutator>,
     pub trace: Option<Vec<String>>,
@@ -224,6 +226,7 @@ impl TestCluster {
             message_count: 0,
             logged_faults: Vec::new(),
             allows_divergence: false,
+            lost_items: Vec::new(),
             mutator: None,
             trace: std::env::var_os("KINFOLD_TRACE").map(|_| Vec::new()),
         };
@@ -387,6 +390,7 @@ impl TestCluster {
                     self.on_response(client_request_id, response)
                 }
                 Effect::Committed { .. } | Effect::SnapshotPageReceived { .. } => {}
+                Effect::ItemLost { key } => self.lost_items.push(key),
                 Effect::Fault { text } => {
                     self.log_trace(|| format!("node {node} reports: {text}"));
                     assert!(self.allows_divergence || !text.contains("items differ"), "{text}");

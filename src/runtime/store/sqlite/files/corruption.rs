@@ -1,8 +1,8 @@
 //! Tracks corruption detected at runtime.
 //!
 //! A row with a bad checksum is logged once and repaired from another replica. Corrupt SQLite pages
-//! cannot be repaired row by row, so the store creates the empty marker file `items-NN.suspect`,
-//! which triggers an integrity check at the next startup.
+//! cannot be repaired in place, so the store creates the empty marker file `items-NN.suspect`,
+//! which triggers an integrity check and a salvage at the next startup.
 //!
 //! Guarantees: a file is marked only once, before its corruption is reported to any caller.
 
@@ -65,6 +65,11 @@ pub fn is_corruption(error: &rusqlite::Error) -> bool {
 impl SharedStoreState {
     pub fn file_count(&self) -> usize {
         self.corruption_tracker.needs_integrity_check.len()
+    }
+
+    /// Returns whether a database file is marked for an integrity check.
+    pub fn is_suspect(&self, file: u32) -> bool {
+        self.corruption_tracker.needs_integrity_check[file as usize].load(Ordering::SeqCst)
     }
 
     /// Records a row that failed to decode, because it is corrupt or was written by a newer
@@ -145,7 +150,7 @@ impl SharedStoreState {
         tracing::error!(
             path = %path.display(),
             damage = reason,
-            "a database file is corrupt; readable rows are still served. Restart this node while its peers are healthy: the file will be checked and, if necessary, quarantined and rebuilt"
+            "a database file is corrupt; readable rows are still served. Restart this node, which checks the file and copies its readable rows into a new one"
         );
         if let Err(error) = mark_result {
             tracing::error!(

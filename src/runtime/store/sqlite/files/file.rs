@@ -29,7 +29,7 @@ use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
 
-use super::vfs::{checkpoint_pacing, wal_buffer};
+use super::vfs::{checkpoint_pacing, read_errors, wal_buffer};
 use crate::sqlite::{Durability, OpenError};
 
 /// Schema version of newly created files. Older files are migrated when opened.
@@ -50,7 +50,7 @@ const APPLICATION_ID: i64 = 0x6b6e_6664;
 pub const PAGE_BYTES: u64 = 4096;
 
 /// Permissions of a new database file before the umask, matching SQLite's default.
-const FILE_MODE: u32 = 0o644;
+pub const FILE_MODE: u32 = 0o644;
 
 /// Page cache size of a writer connection: enough for the interior B-tree pages of about ten
 /// million rows.
@@ -148,6 +148,7 @@ impl Database {
         path: &Path,
         open: impl FnOnce() -> rusqlite::Result<Connection>,
     ) -> Result<Self, OpenError> {
+        read_errors::install();
         let connection = open().map_err(|source| OpenError::sqlite_error(path, source))?;
         Ok(Database { connection, descriptor })
     }
@@ -203,9 +204,8 @@ pub fn open_writer(
     configure_connection(&connection).map_err(sqlite_error)?;
     let mut status = schema_status(&connection, path)?;
     if let SchemaStatus::Empty = status {
-        // Both settings are fixed once the first page is written, which enabling the WAL does.
-        let layout = format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL;");
-        connection.execute_batch(&layout).map_err(sqlite_error)?;
+        // Enabling the WAL writes the first page.
+        set_page_layout(&connection).map_err(sqlite_error)?;
     }
     connection
         .execute_batch(&format!(
@@ -230,6 +230,13 @@ pub fn open_writer(
         status = SchemaStatus::Current;
     }
     Ok((connection, status))
+}
+
+/// Applies the settings that are fixed once the first page of a new database is written.
+pub fn set_page_layout(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch(&format!(
+        "PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL;"
+    ))
 }
 
 /// Opens a read-only connection with a page cache of at most `cache_kib`. The file must already be
@@ -373,6 +380,11 @@ pub fn set_property(connection: &Connection, name: &str, value: u64) -> rusqlite
             (name, value.cast_signed()),
         )
         .map(drop)
+}
+
+/// Removes a property from the `store` table, if it is set.
+pub fn delete_property(connection: &Connection, name: &str) -> rusqlite::Result<()> {
+    connection.execute("DELETE FROM store WHERE name = ?1", [name]).map(drop)
 }
 
 /// The result of a WAL checkpoint.

@@ -2,8 +2,9 @@
 //!
 //! - [`file`]: schema and connection settings. [`vfs`]: SQLite VFS shims.
 //! - [`open`]: startup validation and clean shutdown. [`prefetch`]: read-ahead after startup.
-//! - [`repair`] and [`wal`]: handling of corrupt files at startup. [`corruption`]: tracking of
-//!   corruption found at runtime.
+//! - [`repair`], [`salvage`] and [`wal`]: handling of corrupt files at startup. [`corruption`]:
+//!   tracking of corruption found at runtime.
+//! - [`generations`]: detection of a file that was replaced by an older copy.
 //! - [`page_cache`]: eviction of cached pages that a previous process failed to persist.
 //! - [`peek`]: reading metadata without side effects. [`archive`]: moving a store into a
 //!   subdirectory.
@@ -14,11 +15,13 @@ pub mod archive;
 pub mod corruption;
 pub mod disk_full_marker;
 pub mod file;
+pub mod generations;
 pub mod open;
 pub mod page_cache;
 pub mod peek;
 pub mod prefetch;
 pub mod repair;
+pub mod salvage;
 pub mod vacuum;
 pub mod vfs;
 pub mod wal;

@@ -4,8 +4,8 @@
 //! - Only one process opens a data directory at a time.
 //! - A file that is missing, belongs to another store or has a newer schema causes an error that
 //!   names it.
-//! - Only an unrecoverably corrupt file is replaced. The store then reports the loss and gets a new
-//!   incarnation.
+//! - Only a corrupt file is replaced. A store that may lack rows or commits reports the loss, and gets
+//!   a new incarnation.
 //! - Interrupted store creation is completed at the next startup.
 //! - The clean-shutdown flag is durably cleared before the first write and set after the last.
 
@@ -19,9 +19,11 @@ use kinfold_protocol::effect::StoreError;
 use rusqlite::{Connection, ErrorCode};
 
 use super::file::{self, Database, SchemaStatus};
-use super::repair::{self, FileStatus};
+use super::generations::{self, Stamp};
+use super::repair::{self, FileStatus, Loss, SALVAGED_PROPERTY};
 use crate::leaf_index::{self, LeafIndex};
 use crate::sqlite::leaf_storage;
+use crate::sqlite::strict::{StoreKind, raft_log};
 use crate::sqlite::unindexed::{self, RecoveredIndexState, UnindexedLimits};
 
 /// Maximum number of database files. Each costs a writer thread and one page cache per reader.
@@ -125,6 +127,19 @@ pub enum OpenError {
     MissingFile { path: PathBuf, mark: PathBuf },
     #[error("{path} belongs to another store than the files beside it")]
     WrongStore { path: PathBuf },
+    #[error(
+        "{path} is corrupt, and salvaging its rows needs {} MiB of free disk space; free that space, \
+         then start again. If other replicas have its data, you can instead delete the file and \
+         create the empty file {}",
+        needed_bytes.div_ceil(1 << 20), path.with_extension("suspect").display()
+    )]
+    NoSpaceToSalvage { path: PathBuf, needed_bytes: u64 },
+    #[error(
+        "{path} is corrupt, its Raft state is unreadable, and no other node is known to have its \
+         strict tables; nothing was changed. Restore the file from a disk snapshot, or start with an \
+         empty data directory and restore a backup"
+    )]
+    RaftStateLost { path: PathBuf },
     #[error("a store has 1 to {MAX_FILES} files, not {0}")]
     InvalidFileCount(u32),
 }
@@ -193,33 +208,42 @@ pub struct OpenedFiles {
     pub files: Vec<(Database, RecoveredIndexState, LeafIndex)>,
     /// Whether the store has lost items and must be rebuilt from peers.
     pub needs_rebuild: bool,
+    /// The files that are in use although they are corrupt, with the reason.
+    pub corrupt_files: Vec<(u32, String)>,
+    /// The [generation](generations) of all files.
+    pub generation: u64,
 }
 
-/// Opens all database files, replacing unrecoverably corrupt ones with empty files.
+/// Opens all database files, replacing corrupt ones.
 ///
 /// Store creation starts and ends with a write to file 0, so an interrupted creation is detected.
 /// Repeating it is safe because the store has no items yet.
-pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
+pub fn open_files(options: &StoreOptions, kind: StoreKind) -> Result<OpenedFiles, OpenError> {
     let dir = &options.data_dir;
     let file_count = repair::file_count_from_names(dir);
     let mut file_status = Vec::new();
     for file in 0..file_count.unwrap_or(0) {
-        file_status.push(repair::inspect_file(options, file)?);
+        file_status.push(repair::inspect_file(options, file, kind)?);
     }
     // Create a new store if there are no files, or only one empty file left by an interrupted
     // creation.
     if matches!(file_status[..], [] | [FileStatus::Empty]) {
         create_first_file(options)?;
-        file_status = vec![repair::inspect_file(options, 0)?];
+        file_status = vec![repair::inspect_file(options, 0, kind)?];
     }
     let manifest = read_manifest(options, &file_status)?;
     file_status.resize_with(manifest.file_count as usize, || FileStatus::Missing);
     check_file_identities(dir, &manifest, &file_status)?;
-    let (lost_commits, files_to_replace) = assess_data_loss(dir, &manifest, &file_status)?;
-    if lost_commits || !files_to_replace.is_empty() {
-        replace_files(options, &mut file_status, &files_to_replace)?;
+    let (loss, files_to_replace) = assess_data_loss(dir, &manifest, &file_status)?;
+    if loss > Loss::None {
+        record_loss(options, kind, &file_status[0], loss)?;
     }
-    let mut files = Vec::new();
+    for (file, reason) in &files_to_replace {
+        file_status[*file as usize] = FileStatus::Missing;
+        repair::mark_suspect(dir, *file).map_err(|source| OpenError::io(dir, source))?;
+        repair::quarantine_file(dir, *file, options.fresh_incarnation, reason)?;
+    }
+    let (mut files, mut corrupt_files) = (Vec::new(), Vec::new());
     for (file_status, file) in file_status.into_iter().zip(0u32..) {
         let properties = [
             ("store", manifest.store_id),
@@ -233,7 +257,9 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
         let properties = if file == 0 { &properties } else { &properties[..3] };
         let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
         let (connection, index_state, leaf_index) = match file_status {
-            FileStatus::Intact { connection, unindexed_rows, leaf_index, .. } => {
+            FileStatus::Intact { connection, corruption, unindexed_rows, leaf_index, .. } => {
+                corrupt_files.extend(corruption.map(|reason| (file, reason)));
+                finish_salvage(&connection, properties).map_err(sqlite_error)?;
                 (connection, *unindexed_rows, *leaf_index)
             }
             _ => {
@@ -255,26 +281,59 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
     let sqlite_error = |source| OpenError::sqlite_error(&first_file_path, source);
     let needs_rebuild =
         file::get_property(&files[0].0, "replaced").map_err(sqlite_error)? == Some(1);
+    let generation =
+        generations::stamp_all(files.iter().map(|file| &file.0)).map_err(sqlite_error)?;
     repair::clear_suspect_markers(dir, manifest.file_count)?;
-    Ok(OpenedFiles { files, needs_rebuild })
+    Ok(OpenedFiles { files, needs_rebuild, corrupt_files, generation })
 }
 
-/// Assesses the database files at startup. Returns (whether any acknowledged durable commit was
-/// lost, the files that must be replaced and why).
+/// Returns the connection to an intact file, unless it was salvaged without the properties that
+/// identify it.
+fn identified_file(file_status: &FileStatus) -> Option<&Connection> {
+    file_status.connection().filter(|connection| {
+        !matches!(Loss::of_salvage(connection), Ok(Some(_)))
+            || file::get_property(connection, "store") != Ok(None)
+    })
+}
+
+/// Makes a salvaged file an ordinary one, by adding those of a new file's `properties` that it has
+/// lost. Call it once its loss is recorded. Does nothing to other files.
+fn finish_salvage(connection: &Connection, properties: &[(&str, u64)]) -> rusqlite::Result<()> {
+    if Loss::of_salvage(connection)?.is_none() {
+        return Ok(());
+    }
+    let transaction = connection.unchecked_transaction()?;
+    for (name, value) in properties.iter().filter(|(name, _)| *name != "replaced") {
+        if file::get_property(connection, name)?.is_none() {
+            file::set_property(connection, name, *value)?;
+        }
+    }
+    file::delete_property(connection, SALVAGED_PROPERTY)?;
+    transaction.commit()
+}
+
+/// Assesses the database files at startup. Returns (what the store has lost, the files that must be
+/// replaced and why).
 fn assess_data_loss(
     dir: &Path,
     manifest: &StoreManifest,
     file_status: &[FileStatus],
-) -> Result<(bool, Vec<(u32, String)>), OpenError> {
-    let mut any_lost_commits = false;
-    let mut files_to_replace = Vec::new();
+) -> Result<(Loss, Vec<(u32, String)>), OpenError> {
+    // If the store ran without fsync, lost commits are expected, and anti-entropy restores them.
+    let was_durable = manifest.lifecycle_state != state::OPEN_WITHOUT_FSYNC;
+    let (mut loss, mut stamps, mut files_to_replace) = (Loss::None, Vec::new(), Vec::new());
     for (file_status, file) in file_status.iter().zip(0u32..) {
+        let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
         let reason = match file_status {
-            FileStatus::Intact { lost_commits, .. } => {
-                // Ignore lost commits if the store ran without fsync: such losses are expected, and
-                // anti-entropy restores the data from peers.
-                any_lost_commits |=
-                    *lost_commits && manifest.lifecycle_state != state::OPEN_WITHOUT_FSYNC;
+            FileStatus::Intact { connection, lost_commits, .. } => {
+                if *lost_commits && was_durable {
+                    loss = Loss::Rows;
+                }
+                loss =
+                    loss.max(Loss::of_salvage(connection).map_err(sqlite_error)?.unwrap_or(loss));
+                if was_durable && identified_file(file_status).is_some() {
+                    stamps.push(Stamp::read(connection).map_err(sqlite_error)?);
+                }
                 continue;
             }
             FileStatus::Missing | FileStatus::Empty
@@ -294,7 +353,17 @@ fn assess_data_loss(
         };
         files_to_replace.push((file, reason));
     }
-    Ok((any_lost_commits, files_to_replace))
+    let has_outdated_file = generations::missed_time_us(&stamps).is_some();
+    if has_outdated_file {
+        tracing::error!(
+            data_dir = %dir.display(),
+            "a database file is older than the others, as if it had been restored on its own"
+        );
+    }
+    if has_outdated_file || !files_to_replace.is_empty() {
+        loss = Loss::Rows;
+    }
+    Ok((loss, files_to_replace))
 }
 
 /// The store's id, file count and lifecycle state, as recorded in its database files.
@@ -345,7 +414,7 @@ fn read_manifest(
     let dir = &options.data_dir;
     let mut candidates = file_status.iter().zip(0u32..);
     let Some((connection, file)) =
-        candidates.find_map(|(file_status, file)| Some((file_status.connection()?, file)))
+        candidates.find_map(|(file_status, file)| Some((identified_file(file_status)?, file)))
     else {
         return Ok(StoreManifest {
             store_id: options.fresh_incarnation,
@@ -389,7 +458,7 @@ fn check_file_identities(
     file_status: &[FileStatus],
 ) -> Result<(), OpenError> {
     for (file_status, file) in file_status.iter().zip(0u32..) {
-        let Some(connection) = file_status.connection() else {
+        let Some(connection) = identified_file(file_status) else {
             continue;
         };
         let path = file::path(dir, file);
@@ -406,31 +475,29 @@ fn check_file_identities(
     Ok(())
 }
 
-/// Persists a new incarnation, then quarantines the corrupt files.
-fn replace_files(
+/// Persists a loss in file 0, with a new incarnation. If that file is not intact, its replacement
+/// records the loss instead.
+fn record_loss(
     options: &StoreOptions,
-    file_status: &mut [FileStatus],
-    files_to_replace: &[(u32, String)],
+    kind: StoreKind,
+    first_file: &FileStatus,
+    loss: Loss,
 ) -> Result<(), OpenError> {
-    let dir = &options.data_dir;
-    for (file, _) in files_to_replace {
-        repair::mark_suspect(dir, *file).map_err(|source| OpenError::io(dir, source))?;
-    }
-    if let Some(first_file) = file_status[0].connection() {
-        let renew_incarnation = || {
-            let transaction = first_file.unchecked_transaction()?;
-            file::set_property(first_file, "incarnation", options.fresh_incarnation)?;
-            file::set_property(first_file, "replaced", 1)?;
-            transaction.commit()
-        };
-        renew_incarnation()
-            .map_err(|source| OpenError::sqlite_error(&file::path(dir, 0), source))?;
-    }
-    for (file, reason) in files_to_replace {
-        file_status[*file as usize] = FileStatus::Missing;
-        repair::quarantine_file(dir, *file, options.fresh_incarnation, reason)?;
-    }
-    Ok(())
+    let Some(connection) = first_file.connection() else {
+        return Ok(());
+    };
+    let record = || {
+        let transaction = connection.unchecked_transaction()?;
+        // A new incarnation makes a strict store a new Raft member, which only peers could admit.
+        if kind == StoreKind::Main || raft_log::has_peers(connection)? {
+            file::set_property(connection, "incarnation", options.fresh_incarnation)?;
+        }
+        if loss == Loss::Rows {
+            file::set_property(connection, "replaced", 1)?;
+        }
+        transaction.commit()
+    };
+    record().map_err(|source| OpenError::sqlite_error(&file::path(&options.data_dir, 0), source))
 }
 
 /// Returns one database file per two cores, which leaves half of the cores for serving requests.
@@ -470,6 +537,7 @@ pub fn record_startup(
 /// Checkpoints and truncates every WAL, then sets the clean-shutdown flag, so that all data is
 /// durable before the flag is.
 pub fn record_clean_shutdown(connections: &[Database]) -> rusqlite::Result<()> {
+    generations::stamp_all(connections.iter())?;
     for connection in connections {
         file::checkpoint(connection, true)?;
     }

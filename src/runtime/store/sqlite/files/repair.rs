@@ -1,10 +1,11 @@
-//! Replaces unrecoverably corrupt database files at startup. The corrupt file is quarantined
-//! (renamed), and its empty replacement is rebuilt from peers.
+//! Replaces corrupt database files at startup. The readable rows are [salvaged](super::salvage) into
+//! a new file, and the corrupt one is quarantined (renamed). If nothing is readable, the new file is
+//! empty.
 //!
 //! Guarantees: only corruption leads to quarantine, and nothing is deleted. I/O errors, a full disk
-//! and permission errors abort startup instead. A new incarnation is persisted before any file is
-//! quarantined, so that lost dots are never reused. An interrupted replacement resumes at the next
-//! startup. The store is incomplete until `SqliteStore::mark_rebuilt` is called.
+//! and permission errors abort startup instead. An interrupted replacement resumes at the next
+//! startup. If unknown rows may be missing, the store gets a new incarnation, and is incomplete until
+//! `SqliteStore::mark_rebuilt` is called.
 //!
 //! A file is quarantined if:
 //! - SQLite reports on open that it is corrupt or not a database;
@@ -20,18 +21,50 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kinfold_base::shared_file::sync_dir;
+use kinfold_base::shared_file::{SharedFile, sync_dir};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use rusqlite::Connection;
 
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
+use super::salvage::{Damage, Source};
+use super::vfs::read_errors;
 use super::{page_cache, vacuum, wal};
 use crate::leaf_index::LeafIndex;
-use crate::sqlite::strict::unlinked_rows;
+use crate::sqlite::strict::salvage::{Verdict, repair_copy};
+use crate::sqlite::strict::{StoreKind, unlinked_rows};
 use crate::sqlite::unindexed::{
     self, FileCorruption, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };
 use crate::sqlite::{MAX_FILES, OpenError, StoreOptions, leaf_storage};
+
+/// Suffix of a salvaged copy while it is being written.
+const PARTIAL_SUFFIX: &str = ".salvaging";
+/// Suffix of a complete salvaged copy, until it has replaced the corrupt file.
+const SALVAGED_SUFFIX: &str = ".salvaged";
+/// The store property of a salvaged file that holds its [`Loss`], until startup has dealt with that.
+pub const SALVAGED_PROPERTY: &str = "salvaged";
+
+/// What a usable file has lost, in order of severity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Loss {
+    /// Nothing, except rows that read as corrupt.
+    None,
+    /// Its change log, so positions in that log are invalid.
+    ChangeLog,
+    /// Rows or commits, which now read as absent or outdated.
+    Rows,
+}
+
+impl Loss {
+    /// Returns what the file lost when it was salvaged, or `None` if it was not just salvaged.
+    pub fn of_salvage(connection: &Connection) -> rusqlite::Result<Option<Loss>> {
+        let decode =
+            |number| [Loss::None, Loss::ChangeLog].into_iter().find(|l| *l as u64 == number);
+        let number = file::get_property(connection, SALVAGED_PROPERTY)?;
+        Ok(number.map(|number| decode(number).unwrap_or(Loss::Rows)))
+    }
+}
 
 /// The condition of a database file at startup.
 pub enum FileStatus {
@@ -43,6 +76,8 @@ pub enum FileStatus {
     Intact {
         connection: Database,
         lost_commits: bool,
+        /// The corruption that remains, because a salvaged copy did not fit on the disk.
+        corruption: Option<String>,
         /// The rows that are not in the on-disk key index yet.
         unindexed_rows: Box<RecoveredIndexState>,
         leaf_index: Box<LeafIndex>,
@@ -77,9 +112,14 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// Opens a database file and returns its status. Runs an integrity check if a marker file requests
-/// one or if the WAL is corrupt.
-pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, OpenError> {
+/// Opens a database file and returns its status. Salvages the file if it is corrupt, and runs an
+/// integrity check first if a marker file requests one or if the WAL is corrupt.
+pub fn inspect_file(
+    options: &StoreOptions,
+    file: u32,
+    kind: StoreKind,
+) -> Result<FileStatus, OpenError> {
+    install_salvaged_copy(options, file, "its salvage was interrupted")?;
     let dir = &options.data_dir;
     let path = file::path(dir, file);
     let io_error = |source| OpenError::io(&path, source);
@@ -113,7 +153,49 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         );
     }
     let lost_commits = wal_corruption.is_some();
-    let (connection, schema_status) = match file::open_writer(&path, options.max_file_bytes) {
+    let needs_check = lost_commits || file::suspect_marker_path(dir, file).exists();
+    let load = |needs_check| {
+        read_errors::without_failures(|| load_file(options, &path, lost_commits, needs_check))
+            .map_err(io_error)?
+    };
+    let reason = match load(needs_check)? {
+        FileStatus::Corrupt(reason) if !is_planted(PlantedBug::CorruptFileNotSalvaged) => reason,
+        status => return Ok(status),
+    };
+
+    tracing::warn!(path = %path.display(), damage = reason, "salvaging a corrupt database file");
+    let result = write_salvaged_copy(options, &path, kind, lost_commits);
+    remove_if_present(&with_suffix(&path, PARTIAL_SUFFIX))?;
+    match result {
+        Ok(true) => install_salvaged_copy(options, file, &reason).and_then(|()| load(false)),
+        Ok(false) => Ok(FileStatus::Corrupt(reason)),
+        // Serving most of the rows is better than serving none.
+        Err(error @ OpenError::NoSpaceToSalvage { .. }) => match load(false)? {
+            FileStatus::Intact { connection, lost_commits, unindexed_rows, leaf_index, .. } => {
+                tracing::error!("{error}");
+                let corruption = Some(reason);
+                Ok(FileStatus::Intact {
+                    connection,
+                    lost_commits,
+                    corruption,
+                    unindexed_rows,
+                    leaf_index,
+                })
+            }
+            _ => Err(error),
+        },
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens a file that is not empty, and loads its indexes.
+fn load_file(
+    options: &StoreOptions,
+    path: &Path,
+    lost_commits: bool,
+    needs_integrity_check: bool,
+) -> Result<FileStatus, OpenError> {
+    let (connection, schema_status) = match file::open_writer(path, options.max_file_bytes) {
         Ok(opened_database) => opened_database,
         Err(OpenError::Sqlite { source, .. }) if is_corruption(&source) => {
             return Ok(FileStatus::Corrupt(source.to_string()));
@@ -123,7 +205,6 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
     if let SchemaStatus::Empty = schema_status {
         return Ok(FileStatus::Empty);
     }
-    let needs_integrity_check = lost_commits || file::suspect_marker_path(dir, file).exists();
     let check_and_load = || -> rusqlite::Result<Result<_, FileCorruption>> {
         if needs_integrity_check {
             tracing::warn!(path = %path.display(), "running a full integrity check");
@@ -140,12 +221,106 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         Ok(Ok((unindexed_rows, leaf_index))) => Ok(FileStatus::Intact {
             connection,
             lost_commits,
+            corruption: None,
             unindexed_rows: Box::new(unindexed_rows),
             leaf_index: Box::new(leaf_index),
         }),
         Ok(Err(corruption)) => Ok(FileStatus::Corrupt(corruption.to_string())),
         Err(error) if is_corruption(&error) => Ok(FileStatus::Corrupt(error.to_string())),
-        Err(error) => Err(OpenError::sqlite_error(&path, error)),
+        Err(error) => Err(OpenError::sqlite_error(path, error)),
+    }
+}
+
+/// Writes a complete, durable copy of a corrupt file's readable contents beside it. Returns false if
+/// the file must be replaced by an empty one instead.
+fn write_salvaged_copy(
+    options: &StoreOptions,
+    path: &Path,
+    kind: StoreKind,
+    lost_commits: bool,
+) -> Result<bool, OpenError> {
+    let io_error = |source| OpenError::io(path, source);
+    let needed_bytes = fs::metadata(path).map_err(io_error)?.len();
+    let no_space_error = || OpenError::NoSpaceToSalvage { path: path.to_owned(), needed_bytes };
+    let sqlite_error = |source: rusqlite::Error| match source.sqlite_error_code() {
+        Some(rusqlite::ErrorCode::DiskFull) => no_space_error(),
+        _ => OpenError::sqlite_error(path, source),
+    };
+    let source = read_errors::without_failures(|| Source::open(path)).map_err(io_error)?;
+    let Some(source) = source.map_err(sqlite_error)? else {
+        return Ok(false);
+    };
+    let partial_path = with_suffix(path, PARTIAL_SUFFIX);
+    remove_if_present(&partial_path)?;
+    let disk = rustix::fs::statvfs(&options.data_dir).ok().filter(|disk| disk.f_blocks > 0);
+    if disk.is_some_and(|disk| disk.f_bavail * disk.f_frsize < needed_bytes) {
+        return Err(no_space_error());
+    }
+
+    let descriptor =
+        SharedFile::open_or_create(&partial_path, file::FILE_MODE).map_err(io_error)?;
+    let copy = Connection::open(&partial_path).map_err(sqlite_error)?;
+    let damage = read_errors::without_failures(|| source.copy_to(&copy));
+    let damage = damage.map_err(io_error)?.map_err(sqlite_error)?;
+    let loss = match kind {
+        StoreKind::Main => repair_main_copy(&copy, &damage).map_err(sqlite_error)?,
+        StoreKind::Strict => match repair_copy(&copy, &damage).map_err(sqlite_error)? {
+            Verdict::Keep { has_lost_items: true } => Loss::Rows,
+            Verdict::Keep { has_lost_items: false } => Loss::None,
+            Verdict::Discard => return Ok(false),
+            Verdict::Unusable => return Err(OpenError::RaftStateLost { path: path.to_owned() }),
+        },
+    };
+    let loss = if lost_commits { Loss::Rows } else { loss };
+    file::set_property(&copy, SALVAGED_PROPERTY, loss as u64).map_err(sqlite_error)?;
+    drop((copy, source));
+
+    descriptor.sync_all().map_err(io_error)?;
+    fs::rename(&partial_path, with_suffix(path, SALVAGED_SUFFIX)).map_err(io_error)?;
+    tracing::warn!(
+        path = %path.display(),
+        unreadable_rows = damage.unreadable_rows,
+        may_lack_other_rows = damage.has_unknown_keys,
+        "salvaged the readable rows"
+    );
+    Ok(true)
+}
+
+/// Empties the change log of a salvaged copy if it has gaps, and returns what the copy has lost.
+fn repair_main_copy(copy: &Connection, damage: &Damage) -> rusqlite::Result<Loss> {
+    let has_lost_change_log = damage.affects(&["changes", "turns", "agreed", "store"]);
+    if has_lost_change_log {
+        copy.execute_batch(
+            "DROP TABLE IF EXISTS changes; DROP TABLE IF EXISTS turns; DROP TABLE IF EXISTS agreed",
+        )?;
+    }
+    Ok(if damage.has_unknown_keys || damage.affects(&["meta"]) {
+        Loss::Rows
+    } else if has_lost_change_log {
+        Loss::ChangeLog
+    } else {
+        Loss::None
+    })
+}
+
+/// Replaces a corrupt file by its salvaged copy, if there is one.
+fn install_salvaged_copy(options: &StoreOptions, file: u32, reason: &str) -> Result<(), OpenError> {
+    let dir = &options.data_dir;
+    let path = file::path(dir, file);
+    let io_error = |source| OpenError::io(&path, source);
+    let copy_path = with_suffix(&path, SALVAGED_SUFFIX);
+    if !copy_path.try_exists().map_err(io_error)? {
+        return Ok(());
+    }
+    mark_suspect(dir, file).map_err(io_error)?;
+    quarantine_file(dir, file, options.fresh_incarnation, reason)?;
+    fs::rename(copy_path, &path).and_then(|()| sync_dir(dir)).map_err(io_error)
+}
+
+fn remove_if_present(path: &Path) -> Result<(), OpenError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(OpenError::io(path, error)),
+        _ => Ok(()),
     }
 }
 
@@ -189,8 +364,13 @@ pub fn file_count_from_names(dir: &Path) -> Option<u32> {
 
 /// Durably marks a database file for an integrity check at the next startup.
 pub fn mark_suspect(dir: &Path, file: u32) -> io::Result<()> {
-    File::create(file::suspect_marker_path(dir, file))?.sync_all()?;
-    sync_dir(dir)
+    mark_path_suspect(&file::path(dir, file))
+}
+
+/// Like [`mark_suspect`], for the database file at `path`.
+pub fn mark_path_suspect(path: &Path) -> io::Result<()> {
+    File::create(path.with_extension("suspect"))?.sync_all()?;
+    sync_dir(path.parent().expect("a database file is in a directory"))
 }
 
 /// Removes the marker files that request integrity checks. Called once every database file has been
@@ -231,7 +411,7 @@ pub fn quarantine_file(
         path = %path.display(),
         aside = %quarantine_path.display(),
         damage = corruption_reason,
-        "a database file is beyond repair and was quarantined; delete it once the node is rebuilt from peers"
+        "a corrupt database file was quarantined; delete it once `kinfold cluster status` shows neither data loss nor under-replicated partitions"
     );
     Ok(())
 }

@@ -7,9 +7,10 @@
 
 pub mod checkpoint_pacing;
 pub mod nonblocking_reads;
+pub mod read_errors;
 pub mod wal_buffer;
 
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, c_int, c_void};
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -25,6 +26,36 @@ pub fn take_written_pages(connection: &Connection) -> u64 {
         ffi::sqlite3_db_status(handle, counter, &raw mut pages, &raw mut high_water_mark, reset);
     }
     pages.cast_unsigned().into()
+}
+
+/// Signature of the `pread` system call.
+type PreadFn = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
+
+/// Makes the default VFS call `replacement` instead of `pread`, and saves the function that it has
+/// called so far in `original`. Returns `None` if the VFS does not use `pread`.
+fn replace_pread(replacement: PreadFn, original: &OnceLock<PreadFn>) -> Option<()> {
+    type SystemCallFn = unsafe extern "C" fn();
+    // SAFETY: SQLite never unregisters its default VFS. It casts the pointers of these system calls to
+    // `PreadFn`. A concurrent read calls either function, and both work.
+    unsafe {
+        let vfs = ffi::sqlite3_vfs_find(std::ptr::null());
+        let (get, set) = (vfs.as_ref()?.xGetSystemCall?, vfs.as_ref()?.xSetSystemCall?);
+        let mut names = [c"pread", c"pread64"].into_iter();
+        let (name, current) = names.find_map(|name| Some((name, get(vfs, name.as_ptr())?)))?;
+        original.get_or_init(|| std::mem::transmute::<SystemCallFn, PreadFn>(current));
+        let replacement = std::mem::transmute::<PreadFn, SystemCallFn>(replacement);
+        (set(vfs, name.as_ptr(), Some(replacement)) == ffi::SQLITE_OK).then_some(())
+    }
+}
+
+/// Sets the calling thread's `errno`, by which SQLite classifies a failed system call.
+fn set_errno(code: c_int) {
+    #[cfg(not(target_os = "macos"))]
+    use libc::__errno_location as errno_location;
+    #[cfg(target_os = "macos")]
+    use libc::__error as errno_location;
+    // SAFETY: the pointer is valid for the life of the thread.
+    unsafe { *errno_location() = code };
 }
 
 /// Signature of the VFS method `xOpen`.

@@ -9,6 +9,7 @@ use super::scanner::{PartitionScanner, RowLocation};
 use crate::index_unavailable_error;
 use crate::leaf_index::{IndexError, RowId, View, max_bucket_rows};
 use crate::sqlite::file_for_partition;
+use crate::sqlite::files::corruption::is_corruption;
 use crate::sqlite::leaf_storage::FileStorage;
 
 type QueryResult<T> = Result<T, IndexError<rusqlite::Error>>;
@@ -39,7 +40,7 @@ impl PartitionScanner<'_> {
         }
     }
 
-    /// Returns the key of one of the partition's rows, or `None` if it is missing or invalid.
+    /// Returns the key of one of the partition's rows, or `None` if it is missing or corrupt.
     fn key_of(&self, row_id: RowId) -> QueryResult<Option<ItemKey>> {
         let read_key = || {
             self.connection
@@ -48,7 +49,14 @@ impl PartitionScanner<'_> {
                     Ok(columns.get_ref(0)?.as_blob().ok().and_then(ItemKey::decode))
                 })
         };
-        read_key().optional().map(Option::flatten).map_err(IndexError::Storage)
+        match read_key().optional() {
+            Err(error) if is_corruption(&error) => {
+                let file = file_for_partition(self.partition, self.shared.file_count());
+                self.shared.mark_suspect_if_corrupt(file, &error);
+                Ok(None)
+            }
+            result => result.map(Option::flatten).map_err(IndexError::Storage),
+        }
     }
 
     /// Returns the keys in these buckets, in order. Returns `None` if the caller should walk the key

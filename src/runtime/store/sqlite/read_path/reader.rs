@@ -29,6 +29,7 @@ use super::connections::ConnectionPool;
 use super::scanner::PartitionScanner;
 use super::threads::MAX_CLIENT_THREADS;
 use crate::row;
+use crate::sqlite::files::corruption::is_corruption;
 use crate::sqlite::files::file::{self, Database, to_store_error};
 use crate::sqlite::{
     OpenError, Responder, SharedStoreState, evicted_keys as keys, file_for_partition,
@@ -532,7 +533,13 @@ impl SharedStoreState {
                 })),
             }
         };
-        let row = read().map_err(|error| self.handle_sqlite_error(file, &error))?;
+        let row = read().map_err(|error| {
+            let store_error = self.handle_sqlite_error(file, &error);
+            if is_corruption(&error) {
+                self.record_corrupt_row(partition, key, &error);
+            }
+            store_error
+        })?;
         row.transpose().map_err(|corruption| {
             if matches!(corruption, row::RowDecodeError::MissingRow) {
                 self.schedule_integrity_check(file, "an index entry points to a missing row");

@@ -426,15 +426,15 @@ impl<'c> PartitionScanner<'c> {
                 Ok((state_hash, Some(set), visible_until_us, bytes))
             })?;
             match lookup {
+                // The page ends at the first corrupt row. Reading on finds its neighbours, so that
+                // they are repaired together instead of failing one scan each.
+                RowLookup::Row((.., value_bytes)) if corrupt_key.is_some() => bytes += value_bytes,
                 RowLookup::Row((state_hash, set, visible_until_us, value_bytes)) => {
                     bytes += value_bytes;
                     live_row_count += usize::from(visible_until_us != Some(0));
                     rows.push(scan::ScanRow { key, state_hash, set, visible_until_us });
                 }
-                RowLookup::Corrupt => {
-                    corrupt_key = Some(key);
-                    return Ok(ControlFlow::Break(()));
-                }
+                RowLookup::Corrupt => corrupt_key = corrupt_key.take().or(Some(key)),
                 RowLookup::Deleted => {}
             }
             Ok(ControlFlow::Continue(()))
@@ -452,7 +452,10 @@ impl<'c> PartitionScanner<'c> {
             // Every visited row was deleted concurrently, so the scan made no progress and must be
             // retried.
             None if rows.is_empty() && !done => Err(StoreError::Overloaded),
-            _ => Ok(StoreReply::ScanBatch(scan::ScanResponse { rows, done })),
+            _ => {
+                let done = done && corrupt_key.is_none();
+                Ok(StoreReply::ScanBatch(scan::ScanResponse { rows, done }))
+            }
         })
     }
 

@@ -18,6 +18,7 @@ pub mod gc;
 pub mod group_commit;
 pub mod ordered_reads;
 pub mod raft_log;
+pub mod salvage;
 pub mod unlinked_rows;
 pub mod writes;
 
@@ -127,8 +128,16 @@ fn open_or_replace(
     data_dir: PathBuf,
     options: &StoreOptions,
 ) -> Result<Arc<SqliteStore>, OpenError> {
-    let store = open_strict_store(data_dir.clone(), options)?;
-    let Err(StoreError::Corrupt(corruption)) = store.load_stored_node() else {
+    let mut store = open_strict_store(data_dir.clone(), options)?;
+    let mut stored_node = store.load_stored_node();
+    if stored_node.is_err() && store.shared.is_suspect(0) {
+        // Loading the groups has found a corrupt page. Opening the store again salvages it.
+        store.shut_down(false);
+        drop(store);
+        store = open_strict_store(data_dir.clone(), options)?;
+        stored_node = store.load_stored_node();
+    }
+    let Err(StoreError::Corrupt(corruption)) = stored_node else {
         return Ok(store);
     };
     let path = file::path(&data_dir, 0);
@@ -152,23 +161,13 @@ fn open_strict_store(
     data_dir: PathBuf,
     options: &StoreOptions,
 ) -> Result<Arc<SqliteStore>, OpenError> {
-    let store = SqliteStore::open_with_kind(
-        StoreOptions {
-            data_dir,
-            file_count: Some(1),
-            durability: Durability::Commit,
-            ..options.clone()
-        },
-        StoreKind::Strict,
-    )?;
-    // Clear the rebuild flag: a replaced store has a new store id, so the Raft groups restore its
-    // data by snapshot transfer.
-    if store.needs_rebuild()
-        && let Err(error) = store.mark_rebuilt()
-    {
-        tracing::error!(%error, "failed to clear the strict store's rebuild flag");
-    }
-    Ok(store)
+    let options = StoreOptions {
+        data_dir,
+        file_count: Some(1),
+        durability: Durability::Commit,
+        ..options.clone()
+    };
+    SqliteStore::open_with_kind(options, StoreKind::Strict)
 }
 
 /// Distinguishes the main store from the nested store for strict tables.

@@ -232,6 +232,9 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, St
 
 /// Returns whether any Raft group with readable metadata has more than one voter.
 pub fn has_peers(connection: &Connection) -> rusqlite::Result<bool> {
+    if !connection.table_exists(None, "groups")? {
+        return Ok(false);
+    }
     let mut select = connection.prepare("SELECT partition, state FROM groups")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
@@ -374,6 +377,52 @@ impl RaftLogStore {
             self.persist_metadata(connection, *group, &mut Vec::new())?;
         }
         Ok(true)
+    }
+
+    /// Makes every group that has another voter fetch all items again, without deleting its rows.
+    /// Returns false if any group has a single voter.
+    pub fn mark_items_missing(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
+        let mut is_replicated = true;
+        for log in self.groups.values_mut() {
+            let GroupRecord { state, missing_state, .. } = &mut log.group_record;
+            let catch_up_index = match missing_state {
+                Some(MissingState::Everything) => continue,
+                _ if state.members.voters.len() == 1 => {
+                    is_replicated = false;
+                    continue;
+                }
+                None => state.applied.0,
+                Some(
+                    MissingState::Items { catch_up_index, .. }
+                    | MissingState::DedupRecords { catch_up_index }
+                    | MissingState::Entries { catch_up_index },
+                ) => *catch_up_index,
+            };
+            *missing_state = Some(MissingState::Items { after: None, catch_up_index });
+        }
+        for group in self.groups.keys() {
+            self.persist_metadata(connection, *group, &mut Vec::new())?;
+        }
+        Ok(is_replicated)
+    }
+
+    /// Reduces each log, which may have gaps, to the consecutive entries that follow the applied one.
+    /// Only a group without peers may forget entries like this.
+    pub fn drop_incomplete_logs(&self, connection: &Connection) -> rusqlite::Result<()> {
+        let mut next_indexes: BTreeMap<u32, Index> =
+            self.groups.iter().map(|(group, log)| (group.0, log.first_index)).collect();
+        let entries: Vec<(i64, u32, i64)> = connection
+            .prepare("SELECT id, partition, place FROM log ORDER BY id")?
+            .query_map([], |row| row.try_into())?
+            .collect::<rusqlite::Result<_>>()?;
+        let mut dropped_ids = Vec::new();
+        for (id, group, index) in entries {
+            match next_indexes.get_mut(&group) {
+                Some(next_index) if *next_index == index.cast_unsigned() => *next_index += 1,
+                _ => dropped_ids.push(id),
+            }
+        }
+        delete_rows(connection, &dropped_ids).map(drop)
     }
 
     /// Appends entries to a group's log, first truncating any conflicting suffix (Ongaro's thesis,

@@ -401,7 +401,7 @@ impl StrictBatch {
         }
         self.write_change_records(writer)?;
         for ((partition, key), update) in std::mem::take(&mut self.item_updates) {
-            let row_id = match unindexed_rows.row_id(partition, &key) {
+            let mut row_id = match unindexed_rows.row_id(partition, &key) {
                 None if unindexed_rows.is_absent_from_index(partition, &key) => None,
                 None => {
                     let statement = writer.statements.select_row_id.get()?;
@@ -426,6 +426,15 @@ impl StrictBatch {
                 continue;
             };
             update.record_repair(shared, partition, &key);
+            if let Some(id) = row_id
+                && writer.is_on_corrupt_page(shared, partition, id)?
+            {
+                writer.abandon_row(partition, &key)?;
+                if let Some(strict_state) = &mut writer.strict_state {
+                    strict_state.expiry_index.set(writer.statements.connection, id, None)?;
+                }
+                row_id = None;
+            }
             let id = row_id.unwrap_or(writer.next_row_id);
             if let Some(strict_state) = &mut writer.strict_state {
                 let connection = writer.statements.connection;

@@ -1,5 +1,5 @@
-//! Tests that corrupt SQLite pages and files are detected, and quarantined at the next startup,
-//! without losing other data or reusing dots.
+//! Tests that corrupt SQLite pages and files are detected, and salvaged or replaced at the next
+//! startup, without losing other data or reusing dots.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,14 +11,14 @@ use kinfold_protocol::scan::StoreScan;
 use super::*;
 
 /// Number of items per partition. Partition 0 is in file 0, and partition 1 in file 1.
-const ITEMS_PER_PARTITION: u32 = 200;
+pub(super) const ITEMS_PER_PARTITION: u32 = 200;
 
-fn item_name(number: u32) -> String {
+pub(super) fn item_name(number: u32) -> String {
     format!("item {number:03}0")
 }
 
 /// Creates and closes a two-file store with items and one metadata record.
-fn populated_store_dir() -> TempDir {
+pub(super) fn populated_store_dir() -> TempDir {
     let (dir, store) = new_store(2);
     let requests = (0..2 * ITEMS_PER_PARTITION).map(|number| {
         let value = format!("{number}").repeat(200);
@@ -41,11 +41,11 @@ fn populated_store_dir() -> TempDir {
 
 /// Reopens the store, which was created with incarnation id 7. The store switches to incarnation id
 /// 8 if it detects data loss.
-fn reopen(dir: &TempDir) -> Arc<SqliteStore> {
+pub(super) fn reopen(dir: &TempDir) -> Arc<SqliteStore> {
     SqliteStore::open(store_options(dir.path(), 2, 8)).expect("opens")
 }
 
-fn path(dir: &TempDir, file: u32) -> PathBuf {
+pub(super) fn path(dir: &TempDir, file: u32) -> PathBuf {
     file::path(dir.path(), file)
 }
 
@@ -54,7 +54,7 @@ fn is_marked_suspect(dir: &TempDir, file: u32) -> bool {
 }
 
 /// Returns the sorted names of the quarantined files.
-fn quarantined_files(dir: &TempDir) -> Vec<String> {
+pub(super) fn quarantined_files(dir: &TempDir) -> Vec<String> {
     let mut names: Vec<String> = fs::read_dir(dir.path())
         .expect("lists")
         .map(|entry| entry.expect("an entry").file_name())
@@ -66,14 +66,14 @@ fn quarantined_files(dir: &TempDir) -> Vec<String> {
 }
 
 /// Modifies the bytes of a closed database or WAL file.
-fn corrupt_file(path: &Path, modify_bytes: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn corrupt_file(path: &Path, modify_bytes: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).expect("reads");
     modify_bytes(&mut bytes);
     fs::write(path, bytes).expect("writes");
 }
 
 /// Returns the numbers of readable and corrupt items in a partition.
-fn count_items(store: &SqliteStore, partition: u32) -> (u32, u32) {
+pub(super) fn count_items(store: &SqliteStore, partition: u32) -> (u32, u32) {
     let mut counts = (0, 0);
     for number in 0..ITEMS_PER_PARTITION {
         match read(store, partition, &item_name(number)) {
@@ -110,7 +110,7 @@ fn assert_replaced(dir: &TempDir, store: &SqliteStore) {
 }
 
 #[test]
-fn corrupt_pages_are_detected_and_file_is_quarantined_on_restart() {
+fn corrupt_pages_are_detected_and_file_is_salvaged_on_restart() {
     let dir = populated_store_dir();
     corrupt_file(&path(&dir, 1), |bytes| {
         let middle_offset = bytes.len() / 2 / 4096 * 4096;
@@ -138,11 +138,16 @@ fn corrupt_pages_are_detected_and_file_is_quarantined_on_restart() {
     store.close();
     drop(store);
     let store = reopen(&dir);
-    assert_replaced(&dir, &store);
+    assert_eq!(count_items(&store, 1), (readable_count, corrupt_count));
+    assert!(!store.needs_rebuild() && !is_marked_suspect(&dir, 1));
     assert_eq!(quarantined_files(&dir), ["items-01.db.damaged-0000000000000008"]);
-    // The rebuild flag survives restarts until the store is marked as rebuilt.
-    store.close();
-    drop(store);
+}
+
+#[test]
+fn rebuild_flag_survives_restarts_until_the_store_is_rebuilt() {
+    let dir = populated_store_dir();
+    corrupt_file(&path(&dir, 1), Vec::clear);
+    reopen(&dir).close();
     let store = SqliteStore::open(store_options(dir.path(), 2, 9)).expect("opens");
     assert!(store.needs_rebuild());
     assert_eq!(store.incarnation(), 8);
@@ -299,7 +304,7 @@ fn index_corruption_is_detected_by_merkle_scan() {
         assert!(is_marked_suspect(&dir, 1));
         store.close();
         drop(store);
-        assert_replaced(&dir, &reopen(&dir));
+        assert_eq!(count_items(&reopen(&dir), 1), (ITEMS_PER_PARTITION, 0));
     }
 }
 

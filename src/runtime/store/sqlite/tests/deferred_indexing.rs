@@ -117,6 +117,7 @@ impl TestDatabase {
                 evicted_key_generations: vec![AtomicU64::new(0)],
                 free_bytes: vec![AtomicU64::new(0)],
                 needs_rebuild: AtomicBool::new(false),
+                generation_rounds: Default::default(),
                 dedup_table: DedupTable::default(),
                 dir_lock: Mutex::new(None),
             },

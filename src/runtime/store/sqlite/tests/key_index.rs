@@ -226,7 +226,9 @@ fn integrity_check_detects_missing_index_entry() {
         .expect("corrupt index");
     assert!(!open_store(&dir, 1).needs_rebuild());
     repair::mark_suspect(dir.path(), 0).expect("marks");
-    assert!(open_store(&dir, 1).needs_rebuild());
+    let store = open_store(&dir, 1);
+    assert!(!store.needs_rebuild());
+    assert_eq!(values(&*store, 0, &item_name(76)).len(), 1, "the salvage has indexed the row");
 }
 
 #[test]

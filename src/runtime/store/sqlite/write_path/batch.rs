@@ -197,6 +197,10 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 file::set_property(self.connection(), name, *number)?;
                 Ok(Ok(StoreReply::Done))
             }
+            WriteOp::SetStamp(stamp) => {
+                stamp.write(self.connection())?;
+                Ok(Ok(StoreReply::Done))
+            }
             WriteOp::EnableStrictTables => {
                 file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_STRICT_TABLES)?;
                 Ok(Ok(StoreReply::Done))
@@ -214,6 +218,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         &mut self,
         partition: Partition,
         key: &ItemKey,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<Result<&mut CachedRow, UnreadableRow>> {
         let vacant_entry = match self.row_cache.entry((partition, key.clone())) {
             Entry::Occupied(cached_row) => return Ok(Ok(cached_row.into_mut())),
@@ -232,6 +237,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 old_row: OldRow::Absent,
                 change_sequence: None,
             })));
+        }
+        if let Some(id) =
+            self.writer.find_on_corrupt_page(shared, (partition, key), unindexed_row_id)?
+        {
+            return Ok(Err(UnreadableRow { id, corruption: RowDecodeError::CorruptPage }));
         }
         let statements = &mut self.writer.statements;
         let (id, bytes_column) = (0, 1);
@@ -290,7 +300,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         hint_targets: &[NodeId],
         shared: &SharedStoreState,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
-        let cached_row = match self.load_row(partition, key)? {
+        let cached_row = match self.load_row(partition, key, shared)? {
             Ok(cached_row) => cached_row,
             Err(unreadable_row) => {
                 shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
@@ -458,22 +468,29 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let mut leaf_index = shared.lock_leaf_index(self.file_index);
         let (mut storage, mut row_changes) =
             (FileStorage::new(self.connection()), std::mem::take(&mut self.row_changes));
-        for ((partition, key), cached_row) in std::mem::take(&mut self.row_cache) {
+        for ((partition, key), mut cached_row) in std::mem::take(&mut self.row_cache) {
             if !cached_row.is_dirty {
                 continue;
             }
-            let mut record_change = |row_id: i64, new_row| {
+            let mut record_change = |row_id: i64, old_row, new_row| {
                 let item = (partition, &key, row_id.cast_unsigned());
-                leaf_index.record(&storage, &mut row_changes, item, cached_row.old_row, new_row)
+                leaf_index.record(&storage, &mut row_changes, item, old_row, new_row)
             };
             let Some((row, state_hash)) = &cached_row.row else {
                 shared.large_rows.record_write(&key, 0);
                 if let Some(id) = cached_row.id {
-                    self.delete_row(id, partition, &key)?;
-                    record_change(id, None)?;
+                    self.delete_row(id, partition, &key, shared)?;
+                    record_change(id, cached_row.old_row, None)?;
                 }
                 continue;
             };
+            if let (Some(id), OldRow::Corrupt) = (cached_row.id, cached_row.old_row)
+                && self.writer.is_on_corrupt_page(shared, partition, id)?
+            {
+                self.writer.abandon_row(partition, &key)?;
+                record_change(id, OldRow::Corrupt, None)?;
+                (cached_row.id, cached_row.old_row) = (None, OldRow::Absent);
+            }
             let WriterState { statements, encode_buffer, next_row_id, .. } = &mut *self.writer;
             row::encode(&key, row, *state_hash, encode_buffer);
             has_new_format_rows |= !row::is_legacy_format(encode_buffer);
@@ -481,7 +498,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             let row_id = cached_row.id.unwrap_or(*next_row_id);
             let is_update = cached_row.id.is_some();
             upsert_row(statements, (row_id, is_update), (partition, &key), encode_buffer)?;
-            record_change(row_id, Some(RowFacts::new(&row.set, *state_hash, encode_buffer.len())))?;
+            let facts = RowFacts::new(&row.set, *state_hash, encode_buffer.len());
+            record_change(row_id, cached_row.old_row, Some(facts))?;
             if let Some(sequence) = cached_row.change_sequence {
                 change_log::append(statements, sequence, row_id, (partition, &key, *state_hash))?;
             }
@@ -501,7 +519,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let strict_changes = self.strict_batch.flush(self.writer, self.unindexed_rows, shared)?;
         inserted_rows.extend(strict_changes.inserted_rows);
         for (id, partition, key) in strict_changes.deleted_rows {
-            self.delete_row(id, partition, &key)?;
+            self.delete_row(id, partition, &key, shared)?;
         }
         self.remove_dropped_rows(strict_changes.dropped_rows, first_new_row_id, shared)?;
         if has_new_format_rows {

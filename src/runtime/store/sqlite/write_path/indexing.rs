@@ -32,6 +32,8 @@ pub fn index_pending_rows(
         bloom_filter.add(row.partition, row.key.as_bytes());
     }
     drop(bloom_filter);
+    // Advance first, so that a corrupt page of the index fails only this transaction.
+    writer.indexing_cursor = cursor;
     let (chunks, remainder) = batch.as_chunks::<INDEX_ROWS_PER_STATEMENT>();
     for rows in chunks {
         let statement = writer.statements.insert_index_entries.get()?;
@@ -49,7 +51,6 @@ pub fn index_pending_rows(
     for row in remainder {
         index_row(writer, row, shared)?;
     }
-    writer.indexing_cursor = cursor;
     writer.indexed_since_watermark += batch.len();
     if writer.indexed_since_watermark >= unindexed_rows.limits().rows_per_watermark_update() {
         // Rows inserted by this transaction get ids of at least `next_row_id`.
@@ -58,6 +59,16 @@ pub fn index_pending_rows(
         writer.indexed_since_watermark = 0;
     }
     Ok(batch)
+}
+
+/// Adds all remaining rows to the on-disk key index, for a store that is closing.
+pub fn index_all_rows(
+    writer: &mut WriterState<'_>,
+    unindexed_rows: &UnindexedRows,
+    shared: &SharedStoreState,
+) -> rusqlite::Result<()> {
+    unindexed_rows.all().iter().try_for_each(|row| index_row(writer, row, shared))?;
+    unindexed::save_progress(writer.statements.connection, &[], writer.next_row_id)
 }
 
 fn index_row(

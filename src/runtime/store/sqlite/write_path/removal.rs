@@ -22,7 +22,7 @@ impl WriteBatch<'_, '_> {
         state_hash: StateHash,
         shared: &SharedStoreState,
     ) -> rusqlite::Result<(Option<LeafChange>, bool)> {
-        let cached_row = match self.load_row(partition, key)? {
+        let cached_row = match self.load_row(partition, key, shared)? {
             Ok(cached_row) => cached_row,
             // Do not delete an unreadable row: it cannot match the expected hash, which was
             // computed from a readable row.
@@ -58,7 +58,7 @@ impl WriteBatch<'_, '_> {
         shared: &SharedStoreState,
     ) -> rusqlite::Result<Option<LeafChange>> {
         if let Some(expected_hash) = delivered_hash {
-            match self.load_row(partition, key)? {
+            match self.load_row(partition, key, shared)? {
                 Ok(cached_row) => {
                     if cached_row.row.as_ref().is_some_and(|row| row.1 != expected_hash) {
                         return Ok(None);
@@ -117,11 +117,11 @@ impl WriteBatch<'_, '_> {
         key: &ItemKey,
         shared: &SharedStoreState,
     ) -> rusqlite::Result<()> {
-        if let Err(UnreadableRow { id, corruption }) = self.load_row(partition, key)?
+        if let Err(UnreadableRow { id, corruption }) = self.load_row(partition, key, shared)?
             && !corruption.is_newer_format()
         {
-            tracing::error!(partition = partition.0, ?key, damage = %corruption, "data loss: deleted a corrupt row that has no other replica");
-            self.delete_row(id, partition, key)?;
+            tracing::warn!(partition = partition.0, ?key, damage = %corruption, "deleted a corrupt row");
+            self.delete_row(id, partition, key, shared)?;
             let (storage, item) =
                 (FileStorage::new(self.connection()), (partition, key, id.cast_unsigned()));
             let mut leaf_index = shared.lock_leaf_index(self.file_index);
@@ -139,8 +139,11 @@ impl WriteBatch<'_, '_> {
         id: i64,
         partition: Partition,
         key: &ItemKey,
+        shared: &SharedStoreState,
     ) -> rusqlite::Result<()> {
-        self.connection().prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
+        if !self.writer.is_on_corrupt_page(shared, partition, id)? {
+            self.connection().prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
+        }
         self.remove_from_key_index(partition, key)
     }
 
@@ -166,7 +169,10 @@ impl WriteBatch<'_, '_> {
         shared: &SharedStoreState,
     ) -> rusqlite::Result<()> {
         let connection = self.connection();
-        let may_defer = !rows.is_empty() && !shared.disk_space.is_nearly_full();
+        // Deferring a deletion reads the row's neighbours, which may be on a corrupt page.
+        let may_defer = !rows.is_empty()
+            && !shared.disk_space.is_nearly_full()
+            && !shared.is_suspect(self.file_index);
         let mut unlinked_ids = BTreeSet::new();
         for (id, partition, key) in rows {
             if may_defer
@@ -176,7 +182,7 @@ impl WriteBatch<'_, '_> {
                 self.remove_from_key_index(partition, &key)?;
                 unlinked_ids.insert(id);
             } else {
-                self.delete_row(id, partition, &key)?;
+                self.delete_row(id, partition, &key, shared)?;
             }
         }
 

@@ -11,6 +11,7 @@ use kinfold_protocol::effect::StoreError;
 use rusqlite::{Connection, Statement};
 
 use super::batch::MAX_BATCH_BYTES;
+use super::corrupt_pages::Probe;
 use crate::sqlite::evicted_keys::{self, EvictedKeysState};
 use crate::sqlite::strict::raft_log;
 use crate::sqlite::strict::writes::StrictWriterState;
@@ -136,6 +137,7 @@ pub struct WriterState<'c> {
     pub evicted_keys: Option<EvictedKeysState>,
     /// The Raft group state, in the strict store only. `None` until first use.
     pub strict_state: Option<StrictWriterState>,
+    pub probe: Probe,
 }
 
 impl<'c> WriterState<'c> {
@@ -158,6 +160,7 @@ impl<'c> WriterState<'c> {
             last_change_sequence,
             evicted_keys: None,
             strict_state: None,
+            probe: Probe::default(),
         }
     }
     /// Returns the Raft group state, loading it on first use. The inner error reports corruption.

@@ -9,6 +9,7 @@ use kinfold_protocol::effect::{HintId, StoreError};
 use kinfold_protocol::replica::{Mutation, MutationOutcome};
 
 use crate::leaf_index::RowChanges;
+use crate::sqlite::files::generations::Stamp;
 use crate::sqlite::strict::writes::StrictWrite;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 
@@ -65,6 +66,8 @@ pub enum WriteOp {
     ExpireEvictedKeys {
         rotate: bool,
     },
+    /// Stores the stamp of a [round](crate::sqlite::files::generations).
+    SetStamp(Stamp),
     /// Sets a store property. Runs in its own transaction, which is always fsynced.
     SetProperty(&'static str, u64),
     /// Raises the schema version to record that the node has strict tables. Runs in its own fsynced
@@ -101,6 +104,7 @@ impl WriteOp {
             WriteOp::Strict(strict_write) => strict_write.size_bytes(),
             WriteOp::AddHints { .. }
             | WriteOp::SetProperty(..)
+            | WriteOp::SetStamp(_)
             | WriteOp::EnableStrictTables
             | WriteOp::SetChangeRetention(_)
             | WriteOp::ExpireEvictedKeys { .. } => 0,

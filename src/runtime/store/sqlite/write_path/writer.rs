@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_protocol::effect::{StoreError, StoreReply};
 use rusqlite::Connection;
 
@@ -30,6 +31,7 @@ use self::reclaim::Reclaimer;
 use super::batch::{MAX_BATCH_BYTES, WriteBatch};
 use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
 use super::disk_reserve::{WriteBudget, adds_values};
+use super::indexing;
 use super::statements::WriterState;
 use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
 use crate::leaf_index::Task;
@@ -61,6 +63,10 @@ const FORCED_CHECKPOINT_PAGES: u64 = 4 * CHECKPOINT_THRESHOLD_PAGES;
 /// Maximum time that a checkpoint, and therefore writes, wait for readers. The store's own readers
 /// finish quickly, but an external process may hold a snapshot for hours while the WAL grows.
 const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A file is small if it has at most this many times the rows that may be unindexed. Indexing those
+/// then rewrites only a few megabytes.
+const SMALL_FILE_FACTOR: u64 = 4;
 
 /// A request executed by a writer thread.
 #[allow(clippy::large_enum_variant, reason = "nearly all requests are writes, the large variant")]
@@ -201,7 +207,30 @@ impl<'c> Writer<'c> {
             self.load_bloom_filter_if_needed();
             self.checkpoint_if_due();
         }
+        if let Err(failure) = self.index_before_closing() {
+            self.handle_failure(failure);
+        }
         self.fatal_error.is_none()
+    }
+
+    /// Completes the key index of a corrupt or small file. An unindexed row has the only copy of its
+    /// key, so a salvage could not tell which items a corrupt page has cost.
+    fn index_before_closing(&mut self) -> Result<(), TransactionError> {
+        let (shared, file) = (self.ctx.shared.clone(), self.ctx.file_index);
+        let unindexed_rows = &shared.unindexed_rows[file as usize];
+        let is_small = self.state.next_row_id.cast_unsigned()
+            <= SMALL_FILE_FACTOR * unindexed_rows.limits().max_rows as u64;
+        if unindexed_rows.count() == 0
+            || !is_small && !shared.is_suspect(file)
+            || self.fatal_error.is_some()
+            || shared.disk_space.is_nearly_full()
+        {
+            return Ok(());
+        }
+        self.begin().map_err(TransactionError::BeforeCommit)?;
+        indexing::index_all_rows(&mut self.state, unindexed_rows, &shared)
+            .map_err(TransactionError::BeforeCommit)?;
+        self.commit_step().map(drop)
     }
 
     /// Executes as many jobs from the front of the queue as fit in one transaction, and sends their
@@ -226,7 +255,8 @@ impl<'c> Writer<'c> {
         };
         let error = self.handle_failure(failure);
         let skip_retry = self.fatal_error.is_some()
-            || jobs.len() == 1
+            // The first corruption enables the probe, so a retry can succeed.
+            || jobs.len() == 1 && !matches!(error, StoreError::Corrupt(_))
             || matches!(error, StoreError::Full | StoreError::Overloaded);
         for job in jobs.drain(..) {
             let reply = if skip_retry { Err(error.clone()) } else { self.retry_individually(&job) };
@@ -267,6 +297,7 @@ impl<'c> Writer<'c> {
             _ => return,
         };
         for leaf_change in leaf_changes {
+            self.ctx.shared.generation_rounds.on_row_changed();
             let cache = &self.ctx.shared.state_hash_cache;
             cache.set(leaf_change.partition, &leaf_change.key, leaf_change.new_hash);
         }
@@ -306,8 +337,13 @@ impl<'c> Writer<'c> {
         } else {
             tracing::error!(file = self.ctx.file_index, %error, at_commit, "a transaction failed");
         }
-        let outcome_unknown =
-            at_commit && matches!(store_error, StoreError::Io(_) | StoreError::Corrupt(_));
+        // SQLite rejects the COMMIT of a transaction that has met corruption, and writes nothing.
+        let outcome_unknown = at_commit
+            && match store_error {
+                StoreError::Io(_) => true,
+                StoreError::Corrupt(_) => is_planted(PlantedBug::CorruptPageIsFatal),
+                StoreError::Full | StoreError::Overloaded => false,
+            };
         if outcome_unknown || !rolled_back || file::is_fsync_failure(error) {
             self.enter_read_only_mode(error);
         }

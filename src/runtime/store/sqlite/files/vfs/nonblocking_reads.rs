@@ -13,10 +13,8 @@ use std::os::fd::AsRawFd;
 use std::sync::OnceLock;
 
 use kinfold_base::shared_file::SharedFile;
-use rusqlite::ffi;
 
-type PreadFn = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
-type SystemCallFn = unsafe extern "C" fn();
+use super::{PreadFn, read_errors, replace_pread, set_errno};
 
 /// The system call that [`pread`] has replaced.
 static BLOCKING_PREAD: OnceLock<PreadFn> = OnceLock::new();
@@ -91,17 +89,9 @@ impl Drop for RestoreMode {
 }
 
 fn install() -> Option<()> {
-    // SAFETY: SQLite never unregisters its default VFS. It casts the pointers of these system calls to
-    // `PreadFn`. A concurrent read calls either function, and both work.
-    unsafe {
-        let vfs = ffi::sqlite3_vfs_find(std::ptr::null());
-        let (get, set) = (vfs.as_ref()?.xGetSystemCall?, vfs.as_ref()?.xSetSystemCall?);
-        let mut names = [c"pread", c"pread64"].into_iter();
-        let (name, original) = names.find_map(|name| Some((name, get(vfs, name.as_ptr())?)))?;
-        BLOCKING_PREAD.get_or_init(|| std::mem::transmute::<SystemCallFn, PreadFn>(original));
-        let replacement = std::mem::transmute::<PreadFn, SystemCallFn>(pread);
-        (set(vfs, name.as_ptr(), Some(replacement)) == ffi::SQLITE_OK).then_some(())
-    }
+    // This comes first, because two replacements must not run concurrently.
+    read_errors::install();
+    replace_pread(pread, &BLOCKING_PREAD)
 }
 
 // SAFETY (both functions below): `buffer` must have room for `length` bytes.
@@ -116,10 +106,7 @@ unsafe extern "C" fn pread(file: c_int, buffer: *mut c_void, length: usize, offs
     }
     MODE.set(Mode::Missed);
     // SQLite inspects `errno`, which a partial read does not set.
-    #[cfg(target_os = "linux")]
-    unsafe {
-        *libc::__errno_location() = libc::EAGAIN;
-    }
+    set_errno(libc::EAGAIN);
     -1
 }
 

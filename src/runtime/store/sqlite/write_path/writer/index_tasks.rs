@@ -10,7 +10,7 @@ use super::{TransactionError, Writer};
 use crate::index_unavailable_error;
 use crate::leaf_index::{IndexError, Task};
 use crate::sqlite::files::file;
-use crate::sqlite::leaf_storage::FileStorage;
+use crate::sqlite::leaf_storage::{FileStorage, Rows};
 
 /// Delay after a failed flush or merge, since a full or failing disk rarely recovers sooner.
 const RETRY_DELAY_MS: u64 = 1_000;
@@ -31,8 +31,16 @@ impl Writer<'_> {
         // Hold the lock through the commit, so that no query combines the runs from after the task
         // with the buffer from before it.
         let mut index = shared.lock_leaf_index(file);
-        let mut storage = FileStorage::with_rows(self.connection, &shared, file);
         let result = self.begin().map_err(IndexError::Storage);
+        // The first corrupt page fails the commit. The next task reads past it, through the probe.
+        let probe = self.state.probe.get(self.connection, &shared, file);
+        let rows = Rows {
+            connection: probe.unwrap_or(self.connection),
+            shared: &shared,
+            file,
+            next_row_id: self.state.next_row_id.cast_unsigned(),
+        };
+        let mut storage = FileStorage::with_rows(self.connection, rows);
         let (reply, effects) = match result.and_then(|()| index.run_task(&mut storage, task)) {
             Ok(outcome) => outcome,
             Err(error) => {

@@ -1,0 +1,202 @@
+//! Lost data and storage problems in the cluster status, and the acknowledgement of a loss.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::data_loss::DataLoss;
+use kinfold_protocol::storage_reports::{StorageReport, StorageReportRequest};
+use serde_json::{Value, json};
+
+use crate::access::{RequiredPermission, audit};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::query::Query;
+use crate::{ApiRequest, ApiResult};
+
+/// Time for a peer to respond to an acknowledgement.
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of items or tables named in a warning. `data_loss` lists more.
+const MAX_NAMES_IN_WARNING: usize = 8;
+
+/// Each member's report, by node name.
+type Reports = BTreeMap<Arc<str>, StorageReport>;
+
+/// A node's loss, with the names that the caller may see.
+struct NamedLoss<'a> {
+    items: Vec<(Arc<Table>, &'a ItemKey)>,
+    tables: Vec<Arc<str>>,
+}
+
+impl<'a> NamedLoss<'a> {
+    fn new(node: &Node, request: &ApiRequest<'_>, loss: &'a DataLoss) -> Self {
+        let tables = node.tables();
+        let tables: BTreeMap<TableId, &Arc<Table>> =
+            tables.values().map(|table| (table.id, table)).collect();
+        let items = loss.items.iter().filter_map(|key| {
+            let table = *tables.get(&key.table())?;
+            let may_read = request
+                .caller
+                .is_allowed(Action::Read, Scope::Items(&table.name, &key.partition_key()));
+            may_read.then(|| (table.clone(), key))
+        });
+        let lost_tables = loss.tables.iter().filter_map(|id| tables.get(id));
+        NamedLoss {
+            items: items.collect(),
+            tables: lost_tables.map(|table| table.name.clone()).collect(),
+        }
+    }
+}
+
+/// Lists the first of `total` names.
+fn list_names(names: impl Iterator<Item = String>, total: u64) -> String {
+    let mut names: Vec<String> = names.take(MAX_NAMES_IN_WARNING).collect();
+    let omitted = total.saturating_sub(names.len() as u64);
+    names.extend((omitted > 0).then(|| format!("{omitted} not shown")));
+    names.join(", ")
+}
+
+fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
+    let items = named.items.iter().map(|(table, key)| {
+        let (_, partition_key, sort_key) = key.parts();
+        let keys = [Some(partition_key), sort_key].into_iter().flatten();
+        keys.fold(table.name.to_string(), |name, key| format!("{name}/{}", key.escape_ascii()))
+    });
+    let (items, tables) = (
+        list_names(items, loss.item_count),
+        list_names(named.tables.iter().map(ToString::to_string), loss.tables.len() as u64),
+    );
+    let parts = [
+        (loss.item_count > 0)
+            .then(|| format!("items without an intact copy were deleted ({items})")),
+        (!loss.tables.is_empty()).then(|| format!("tables may have lost unknown items ({tables})")),
+        loss.is_extent_unknown.then(|| "any table may have lost items".to_owned()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", and ")
+}
+
+/// Describes each member's lost data, corrupt files and missing index.
+pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, report) in reports {
+        let StorageReport { loss, corrupt_files, partitions_without_index, is_disk_full } = report;
+        if !loss.is_empty() {
+            warnings.push(format!(
+                "data loss on {name}: {}; restore them from a backup, then run `kinfold cluster \
+                 acknowledge-loss`",
+                describe_loss(loss, &NamedLoss::new(node, request, loss))
+            ));
+        }
+        if *corrupt_files > 0 {
+            warnings.push(format!(
+                "{name} has corrupt pages in {corrupt_files} of its database files; check its disk, \
+                 and restart it to copy the intact rows to new files"
+            ));
+        }
+        if *partitions_without_index > 0 {
+            let remedy = if *is_disk_full {
+                "its disk is too full to build it; free disk space or add a node"
+            } else {
+                "it is being built"
+            };
+            warnings.push(format!(
+                "{name} has no leaf index for {partitions_without_index} partitions, so anti-entropy \
+                 skips them: {remedy}"
+            ));
+        }
+    }
+    warnings
+}
+
+/// Lists the members that have lost data.
+pub(super) fn losses_to_json(
+    node: &Node,
+    request: &ApiRequest<'_>,
+    reports: &Reports,
+) -> Vec<Value> {
+    let losses = reports.iter().filter(|(_, report)| !report.loss.is_empty());
+    let entries = losses.map(|(name, StorageReport { loss, .. })| {
+        let named = NamedLoss::new(node, request, loss);
+        let items: Vec<Value> =
+            named.items.iter().map(|(table, key)| item_to_json(table, key)).collect();
+        json!({
+            "node": name,
+            "count": loss.item_count,
+            "items": items,
+            "tables": named.tables,
+            "unknown": loss.is_extent_unknown,
+        })
+    });
+    entries.collect()
+}
+
+fn item_to_json(table: &Table, key: &ItemKey) -> Value {
+    let (_, partition_key, sort_key) = key.parts();
+    let mut item = json!({"table": table.name});
+    for (field, key) in [("partition_key", Some(partition_key)), ("sort_key", sort_key)] {
+        match key.map(String::from_utf8) {
+            Some(Ok(text)) => item[field] = json!(text),
+            Some(Err(error)) => {
+                item[format!("{field}_base64")] = json!(STANDARD.encode(error.as_bytes()))
+            }
+            None => {}
+        }
+    }
+    item
+}
+
+impl Endpoint {
+    /// Acknowledges the data loss of all members.
+    pub const ACKNOWLEDGE_LOSS: Self = Endpoint {
+        methods: "POST",
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Operate),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, _, request| buffered(acknowledge(&api.node, request))),
+        paths: &[(
+            "/v1/cluster/acknowledge-loss",
+            r#"{
+  "post": {
+    "tags": ["cluster"], "operationId": "acknowledgeLoss",
+    "summary": "Acknowledge lost data, which ends its warning and alert",
+    "responses": {
+      "200": {
+        "description": "The losses that were cleared. Unreachable members keep theirs.",
+        "content": {
+          "application/json": {
+            "type": "object",
+            "properties": {
+              "acknowledged": {"type": "array", "items": {"$ref": "DataLoss"}},
+              "unreachable_nodes": {"type": "array", "items": {"type": "string"}}
+            },
+            "required": ["acknowledged", "unreachable_nodes"]
+          }
+        }
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden"
+    }
+  }
+}"#,
+        )],
+    };
+}
+
+/// Handles `POST /v1/cluster/acknowledge-loss`.
+async fn acknowledge(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let query = StorageReportRequest { acknowledge: true };
+    let (reports, missing) = node.storage_reports(query, ACKNOWLEDGE_TIMEOUT).await;
+    for (name, _) in reports.iter().filter(|(_, report)| !report.loss.is_empty()) {
+        let change = format!("members: the data loss on {name} is acknowledged");
+        audit::record_change(request, node.name(), &change);
+    }
+    let acknowledged = losses_to_json(node, request, &reports);
+    let document = json!({"acknowledged": acknowledged, "unreachable_nodes": missing.unreachable});
+    Ok(crate::json_response(StatusCode::OK, &document))
+}

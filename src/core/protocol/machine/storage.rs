@@ -1,0 +1,64 @@
+//! The runtime's access to the health of the node's storage, and to its record of lost data.
+
+use kinfold_causality::id::Partition;
+use kinfold_causality::time::Now;
+
+use super::{Effect, Machine, io};
+use crate::storage_reports::{StorageReport, StorageReportRequest};
+
+impl Machine {
+    /// Loads the stored [`DATA_LOSS_RECORD`](crate::data_loss::DATA_LOSS_RECORD). Must be called before
+    /// the first [`Machine::step`].
+    pub fn load_data_loss(&mut self, record: &[u8]) {
+        self.node_state.data_loss.load(record);
+    }
+
+    /// Returns whether every loss that was reported so far is durably recorded.
+    pub fn is_data_loss_saved(&self) -> bool {
+        self.node_state.data_loss.is_saved()
+    }
+
+    /// Reports that the store lost its catalog along with items, and that no peer has replaced it.
+    pub fn on_catalog_lost(&mut self, now: Now) -> Vec<Effect> {
+        self.node_state.now = now;
+        io!(self).report_unknown_loss();
+        std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Reports that the store of strict tables has lost unknown items. That is data loss if a group
+    /// has no other member to restore them.
+    pub fn on_strict_items_lost(&mut self, now: Now) -> Vec<Effect> {
+        self.node_state.now = now;
+        let is_sole_replica = self.cluster.read_ring().is_some_and(|ring| {
+            let (layout, me) = (ring.layout(), self.node_state.me);
+            let mut partitions = (0..layout.partitions()).map(Partition);
+            partitions
+                .any(|partition| ring.primaries(partition, layout.replicas() as usize) == [me])
+        });
+        let tables = self.cluster.tables().values();
+        let lost_tables = tables.filter(|table| is_sole_replica && table.definition.is_strict());
+        io!(self).report_lost_tables(lost_tables.map(|table| table.id));
+        std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Serves a request for the state of the storage. The runtime adds the count of corrupt files.
+    pub fn storage_report(
+        &mut self,
+        now: Now,
+        request: &StorageReportRequest,
+    ) -> (StorageReport, Vec<Effect>) {
+        self.node_state.now = now;
+        let loss = if request.acknowledge {
+            io!(self).acknowledge_data_loss()
+        } else {
+            self.node_state.data_loss.loss().clone()
+        };
+        let report = StorageReport {
+            loss,
+            corrupt_files: 0,
+            partitions_without_index: self.tree_loader.overdue_count(now.monotonic_ms) as u64,
+            is_disk_full: self.node_state.is_disk_full(),
+        };
+        (report, std::mem::take(&mut self.node_state.effects))
+    }
+}
