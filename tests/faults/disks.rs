@@ -11,7 +11,7 @@ use super::isolation::{enable_loopback, enter_namespaces, run_command};
 use super::shim::{DISK_FULL_ERRORS, FaultShim, shim_available};
 use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
 use crate::common::{
-    Cluster, ClusterConfig, HttpClient, Request, ResponseExt, eventually, item_url,
+    Cluster, ClusterConfig, HttpClient, Request, ResponseExt, concurrently, eventually, item_url,
     wait_for_response, wait_until,
 };
 
@@ -227,6 +227,37 @@ fn deletes_free_space_on_full_disk() {
         let path = item_url("other", format!("k{rewritten_count}"));
         rewritten_count += usize::from(http.put(&path, value.clone()).status == 204);
         rewritten_count == stored_count / 2
+    });
+    run_command("umount", &["-l", mount_point]);
+}
+
+#[test]
+fn strict_table_that_large_writes_have_filled_can_be_deleted() {
+    let name = "disks::strict_table_that_large_writes_have_filled_can_be_deleted";
+    let mount = ["mount", "-t", "tmpfs", "none", "/mnt"];
+    if !enter_namespaces(name, &[&mount, &["ip", "link"]]) {
+        return;
+    }
+    enable_loopback();
+    let toml = "[tables.big]\nconsistency = \"strict\"\n[tables.other]\nn = 1\n";
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(toml));
+    cluster.expect_errors(DISK_FULL_ERRORS);
+    let data_dir = cluster.nodes[0].data_dir();
+    fs::create_dir_all(&data_dir).expect("a directory");
+    let mount_point = data_dir.to_str().expect("a UTF-8 path");
+    run_command("mount", &["-t", "tmpfs", "-o", "size=64m", "none", mount_point]);
+    cluster.start_all();
+    let (http, value) = (cluster.client(0), "x".repeat(200_000));
+    concurrently(0..32, |writer| {
+        let put = |number| http.put(&item_url("big", format!("{writer}-{number}")), value.clone());
+        (0..).take_while(|number| put(*number).status.is_success()).count()
+    });
+    http.delete("/v1/tables/big?confirm=big").assert_status(204);
+    let mut rewritten_count = 0;
+    wait_until("the freed space is reused", || {
+        let path = item_url("other", format!("k{rewritten_count}"));
+        rewritten_count += usize::from(http.put(&path, value.clone()).status == 204);
+        rewritten_count == 100
     });
     run_command("umount", &["-l", mount_point]);
 }

@@ -323,6 +323,8 @@ pub enum PlantedBug {
     RebuildWaitsForFullSource,
     /// Planted bug: expiry and tombstone GC wait for a leaf index that does not fit on the disk.
     SweepsNeedLeafIndex,
+    /// Planted bug: a Raft member cannot free disk space until it has stored its pending writes.
+    RemedyWaitsForSpace,
 }
 
 /// Returns whether the planted bug is enabled.

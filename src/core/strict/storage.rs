@@ -277,6 +277,9 @@ pub struct Commit {
     /// True if the commit may wait some tens of milliseconds to share a later fsync. Set for
     /// commits that only apply entries.
     pub can_defer_sync: bool,
+    /// True if a later commit that frees space waits for this one, so that a nearly full disk should
+    /// accept its values.
+    pub may_use_reserve: bool,
     /// The store may delete the log entries before this index.
     pub compact_before: Index,
 }

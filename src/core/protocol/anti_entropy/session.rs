@@ -175,7 +175,7 @@ impl AntiEntropySession {
         self.stage = SessionStage::Ready(NextStep::Pull { after });
     }
 
-    /// Makes a new session copy all of the peer's rows and then end, because the peer has no tree.
+    /// Makes a new session copy all of the peer's rows and then end, because a tree is missing.
     pub fn pull_only(&mut self) {
         self.pull_first(None);
         self.branches.clear();
@@ -187,7 +187,7 @@ impl AntiEntropySession {
         self.is_one_way
     }
 
-    /// Handles an error of the peer's store. After a failed push the session goes on, because a
+    /// Handles an error of the peer's store. After a failed push the session continues, because a
     /// rebuild needs only the peer's rows. Otherwise it fails.
     pub fn on_peer_store_error(&mut self, trees: &MerkleTrees, now_ms: u64) -> SessionAction {
         let is_pushing = matches!(self.stage, SessionStage::PushingRows { .. });

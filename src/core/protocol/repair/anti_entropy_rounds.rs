@@ -68,7 +68,7 @@ struct PendingRootComparison {
 /// A differing tree that waits for a session.
 struct QueuedSession {
     target: SyncTarget,
-    /// The size of the peer's tree, or `None` if it has no tree.
+    /// The size of the peer's tree, or `None` if either node has no tree.
     peer_item_count: Option<u64>,
     for_rebuild: bool,
 }
@@ -229,6 +229,16 @@ impl AntiEntropy {
         tree_ids: &[(Partition, ReplicationFactor)],
         for_rebuild: bool,
     ) {
+        // A full disk may prevent the local tree, but a rebuild must not wait for it.
+        for &(partition, replication_factor) in tree_ids {
+            let sync_target = SyncTarget::new(peer, partition, replication_factor);
+            if for_rebuild
+                && trees.is_blocked(partition)
+                && self.enqueue_session(io, sync_target, None, true)
+            {
+                io.queue_event(InternalEvent::TreeSyncFinished(sync_target, None));
+            }
+        }
         let tree_width = trees.width();
         let root = |&(partition, replication_factor): &(Partition, ReplicationFactor)| {
             let (hash, _) = trees.root(partition, replication_factor)?;

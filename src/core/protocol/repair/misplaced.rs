@@ -87,7 +87,7 @@ fn misplaced_tables<'a>(
 }
 
 /// Returns the tables and partitions that may have misplaced rows, in order. A full disk can prevent
-/// the Merkle trees that would tell, and a handoff is what frees it.
+/// the Merkle trees that would list them, and a handoff is what frees it.
 fn handoff_candidates(
     cluster: &ClusterView,
     trees: &MerkleTrees,

@@ -269,7 +269,7 @@ impl Rebuild {
             let is_due = task.attempt_started_ms.is_none() && now_ms >= task.not_before_ms;
             if is_due
                 && cluster.is_up(peer)
-                && trees.is_built(partition)
+                && (trees.is_built(partition) || trees.is_blocked(partition))
                 && cluster.membership.is_catalog_confirmed_by(peer)
             {
                 task.attempt_started_ms = Some(now_ms);

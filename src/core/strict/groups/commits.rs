@@ -1,7 +1,8 @@
 //! Pipelines a member's commits to the store, and retries them after a failure.
 //!
 //! A member submits commits without waiting for earlier ones. If one fails, the store rejects its
-//! successors, and all of them are retried in order after a delay.
+//! successors, and all of them are retried in order after a delay. On a full disk that would block
+//! the remedies too, so the commits before one may use the store's reserve.
 //!
 //! Guarantees: the store always holds a prefix of the submitted commits, and no commit takes effect
 //! twice.
@@ -10,12 +11,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::Partition;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group_core::GroupCore;
 use super::membership::status::StoreFault;
 use crate::entry::{Command, Entry, Index};
-use crate::storage::{Commit, HardState, StorageError, StrictStoreRequest};
+use crate::storage::{Commit, HardState, MissingState, StorageError, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
 /// faster, and the other members continue meanwhile.
@@ -141,10 +143,30 @@ impl CommitPipeline {
     pub fn retry(&mut self, ctx: &mut GroupContext) {
         let is_due = |retry_ms: &mut u64| *retry_ms <= ctx.now_ms();
         if self.in_flight_count == 0 && self.retry_at_ms.take_if(is_due).is_some() {
-            for batch in std::mem::take(&mut self.retry_queue).into_values() {
+            let batches = std::mem::take(&mut self.retry_queue);
+            let last_remedy = batches.iter().rev().find(|(_, batch)| batch.frees_space());
+            let last_remedy = last_remedy.map(|(sequence, _)| *sequence);
+            for (sequence, mut batch) in batches {
+                batch.commit.may_use_reserve =
+                    Some(sequence) <= last_remedy && !is_planted(PlantedBug::RemedyWaitsForSpace);
                 self.send_commit(ctx, batch);
             }
         }
+    }
+
+    /// Drops the failed commits and all later changes, except for Raft's hard state. Only a member that
+    /// will never send another message may do so. Returns false if there are none to drop now.
+    pub fn abandon_failed(&mut self, group: Partition) -> bool {
+        if self.in_flight_count > 0 || self.retry_at_ms.take().is_none() {
+            return false;
+        }
+        let batches =
+            std::mem::take(&mut self.retry_queue).into_values().chain(self.pending_commit.take());
+        let mut batch = PendingCommit::new(group);
+        batch.commit.hard_state = batches.filter_map(|batch| batch.commit.hard_state).next_back();
+        self.pending_commit = Some(batch);
+        self.deferred_entries.clear();
+        true
     }
 
     /// Returns true if failed commits are awaiting a retry.
@@ -264,11 +286,22 @@ impl PendingCommit {
                 entries_to_append: Vec::new(),
                 entries_to_apply: Vec::new(),
                 can_defer_sync: true,
+                may_use_reserve: false,
                 compact_before: 0,
             },
             raft_write_id: None,
             snapshot_step_id: 0,
         })
+    }
+
+    /// Returns true if the commit drops a table, changes the members or discards the replica.
+    fn frees_space(&self) -> bool {
+        let is_remedy = |entry: &Arc<Entry>| {
+            matches!(entry.command, Command::DropTable(_) | Command::SetMembership(_))
+        };
+        let update = self.commit.snapshot_update.as_ref();
+        self.commit.entries_to_append.iter().any(is_remedy)
+            || update.is_some_and(|update| update.missing_state == Some(MissingState::Everything))
     }
 
     /// Returns true if the entries in `append` directly follow the log entries in this commit.

@@ -410,6 +410,7 @@ impl RaftGroup {
     /// Runs all of the group's timers after its registered deadline has passed.
     pub fn on_deadline(&mut self, ctx: &mut GroupContext, due_ms: u64) {
         self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
+        self.with_snapshot(|snapshot, env| snapshot.abandon_failed_commits(env, ctx));
         self.commits.retry(ctx);
         self.fail_stalled_writes(ctx);
         self.time_out_parked(ctx);

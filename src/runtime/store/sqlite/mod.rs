@@ -258,7 +258,7 @@ impl SqliteStore {
             corruption_tracker: CorruptionTracker::new(dir, file_count as usize),
             state_hash_cache: StateHashCache::default(),
             large_rows: LargeRowTracker::default(),
-            disk_space: DiskSpaceMonitor::new(dir),
+            disk_space: DiskSpaceMonitor::new(dir, kind),
             unindexed_rows,
             leaf_indexes,
             last_change_sequences,

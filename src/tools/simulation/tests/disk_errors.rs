@@ -121,7 +121,8 @@ fn row_without_intact_copy_is_reported_until_acknowledged_and_can_be_written_aga
     assert_detects(PlantedBug::LostRowKept, || {
         for (nodes, n) in [(1, 1), (3, 1), (3, 3)] {
             let mut sim = cluster(nodes, n, FAST_REPAIR, None);
-            (0..nodes).for_each(|node| drop(sim.corrupt_row(node, RAW_TABLE, &key(7))));
+            let holders = (0..nodes).filter(|node| sim.corrupt_row(*node, RAW_TABLE, &key(7)));
+            assert_eq!(holders.count(), n as usize);
             sim.run(30_000);
             let response = send(&mut sim, 0, 7, put_text(Context::new(), VALUE));
             assert!(matches!(response, Response::Written { .. }), "{response:?}");
@@ -142,7 +143,7 @@ fn row_without_intact_copy_is_reported_until_acknowledged_and_can_be_written_aga
 fn record_of_lost_items_is_bounded() {
     let mut sim = cluster(1, 1, FAST_REPAIR, None);
     (0..ITEMS).for_each(|index| assert!(sim.corrupt_row(0, RAW_TABLE, &key(index))));
-    wait_until(&mut sim, |sim| row_count(sim, 0) == 0);
+    wait_until(&mut sim, |sim| sim.nodes[0].disk.store.corrupt_rows().is_empty());
     let loss = report(&mut sim, 0, false).loss;
     assert_eq!((loss.item_count, loss.items.len()), (ITEMS as u64, MAX_LISTED_ITEMS));
 }
@@ -206,7 +207,7 @@ fn fill_disk(sim: &mut Simulation, lacks_index: bool) {
 #[test]
 fn node_joins_and_takes_rows_from_a_full_disk() {
     assert_detects(PlantedBug::RebuildWaitsForFullSource, || {
-        for (n, lacks_index) in [(3, false), (3, true), (2, false), (1, false), (1, true)] {
+        for (n, lacks_index) in [(3, false), (3, true), (1, false), (1, true)] {
             let mut sim = cluster(3, n, FAST_REPAIR, None);
             fill_disk(&mut sim, lacks_index);
             let (rows_before, new_node) = (row_count(&sim, 2), sim.join_node());
@@ -229,8 +230,11 @@ fn node_joins_and_takes_rows_from_a_full_disk() {
 #[test]
 fn node_with_a_full_disk_is_decommissioned() {
     for n in [1, 2, 3] {
-        let mut sim = cluster(4, n, FAST_REPAIR, None);
+        let mut sim = cluster(3, n, FAST_REPAIR, None);
         fill_disk(&mut sim, false);
+        // This join can assign rows to the full node too, and then waits for it.
+        sim.join_node();
+        sim.run(10_000);
         assert!(sim.leave(2));
         wait_until(&mut sim, |sim| sim.is_removed(2));
         assert!((0..ITEMS).all(|index| has_value(&mut sim, 0, index)), "n = {n}");

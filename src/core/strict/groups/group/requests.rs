@@ -43,7 +43,8 @@ impl RaftGroup {
     /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
     pub(super) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         let is_write = !pending.request.kind.is_read();
-        if is_write && self.core.is_log_stalled(ctx) {
+        let frees_space = matches!(pending.request.kind, RequestKind::DropTable);
+        if is_write && !frees_space && self.core.is_log_stalled(ctx) {
             return reject(ctx, &pending, StallCause::DiskFull.into());
         }
         if !self.core.is_leader || !self.core.raft.can_serve() {

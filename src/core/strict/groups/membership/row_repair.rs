@@ -529,7 +529,7 @@ pub(crate) fn on_row_request(
 }
 
 /// Sends the result of a row read to the repairing replica. A replica that `is_partial` cannot supply
-/// rows, but it can tell that it has no copy.
+/// rows, but it can report that it has no copy.
 pub(crate) fn on_row_read(
     ctx: &mut GroupContext,
     (group, is_partial): (Partition, bool),

@@ -264,6 +264,8 @@ pub(crate) struct SnapshotReceiver {
     transfer: Option<Box<SnapshotTransfer>>,
     /// True if this member is leaving the group and must send no more messages.
     is_leaving: bool,
+    /// True once it has submitted its last commit.
+    has_left: bool,
 }
 
 impl SnapshotReceiver {
@@ -273,7 +275,7 @@ impl SnapshotReceiver {
             .missing_state
             .clone()
             .map(|missing| SnapshotTransfer::new(missing, stored.applied.0));
-        SnapshotReceiver { transfer, is_leaving: false }
+        SnapshotReceiver { transfer, is_leaving: false, has_left: false }
     }
 
     /// Returns true if a transfer is in progress, which is always the case on a witness.
@@ -354,6 +356,21 @@ impl SnapshotReceiver {
                 transfer.needs_state_only |= is_witness;
             }
             self.advance(env, ctx);
+        }
+    }
+
+    /// Lets a removed member delete its replica although earlier commits keep failing, as on a full
+    /// disk. Raft believes that it has their entries, so the member sends no more messages.
+    pub fn abandon_failed_commits(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
+        if env.core.raft.is_removed()
+            && !is_planted(PlantedBug::RemedyWaitsForSpace)
+            && env.commits.abandon_failed(env.core.id)
+        {
+            (self.transfer, self.is_leaving, self.has_left) = (None, true, false);
+            self.discard_replica(env, ctx);
+            let transfer = self.transfer.as_mut().expect("the replica was just discarded");
+            let applied_index = env.core.store_applied_position.0;
+            (transfer.submitted_index, transfer.max_apply_index) = (applied_index, applied_index);
         }
     }
 
@@ -508,7 +525,7 @@ impl SnapshotReceiver {
             dedup_horizon_us: u64::MAX,
             ..GroupState::default()
         };
-        self.is_leaving = true;
+        (self.is_leaving, self.has_left) = (true, true);
         self.commit_snapshot_update(
             env,
             ctx,
@@ -734,7 +751,7 @@ impl SnapshotReceiver {
             return false;
         };
         transfer.pause(ctx, 0);
-        if self.is_leaving {
+        if self.has_left {
             ctx.snapshot_slots.release(env.core.id);
             ctx.departed_groups.push(env.core.id);
         } else if transfer.missing_state.is_none() {

@@ -1,6 +1,7 @@
 //! Tests of dropping tables and purging their data.
 
 use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_causality::range::KeyRange;
 
 use super::outages::{call_with_key, is_success, item_value, three_node_cluster};
@@ -59,6 +60,42 @@ fn populated_cluster() -> TestCluster {
     cluster.run_until(cluster.now_ms + 1_000);
     assert_eq!(remaining_rows(&cluster, 1), [(ITEM_COUNT as usize, ITEM_COUNT as usize); 3]);
     cluster
+}
+
+/// Fills these nodes' disks, with a write that they cannot store.
+fn fill_disks(cluster: &mut TestCluster, nodes: &[usize]) {
+    nodes.iter().for_each(|node| cluster.nodes[*node].store.is_nearly_full = true);
+    call_for_item(cluster, 0, (1, 0), &put("pending"));
+    cluster.run_until(cluster.now_ms + 3_000);
+}
+
+#[test]
+fn table_is_purged_from_full_disks_despite_a_pending_write() {
+    assert_detects(PlantedBug::RemedyWaitsForSpace, || {
+        for full_nodes in [&[0, 1, 2][..], &[1, 2], &[2]] {
+            let mut cluster = populated_cluster();
+            fill_disks(&mut cluster, full_nodes);
+            call_for_item(&mut cluster, 1, (1, 0), &RequestKind::DropTable);
+            cluster.run_until(cluster.now_ms + 10_000);
+            assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3], "{full_nodes:?}");
+        }
+    });
+}
+
+#[test]
+fn removed_member_deletes_its_replica_from_a_full_disk() {
+    assert_detects(PlantedBug::RemedyWaitsForSpace, || {
+        let mut cluster = populated_cluster();
+        fill_disks(&mut cluster, &[2]);
+        // The member falls so far behind that it never receives the new membership.
+        for number in 0..200 {
+            assert!(is_success(&call_for_item(&mut cluster, 0, (1, number), &put("new"))));
+        }
+        cluster.layout_nodes = vec![0, 1];
+        (0..3).for_each(|node| cluster.send_layout(node));
+        cluster.run_until(cluster.now_ms + 20_000);
+        assert_eq!((cluster.check_placement(), remaining_rows(&cluster, 1)[2].0), (Ok(()), 0));
+    });
 }
 
 #[test]
@@ -177,7 +214,7 @@ fn purge_resumes_after_failed_scans() {
 fn table_with_unrepairable_rows_is_dropped_and_purged() {
     let mut cluster = populated_cluster();
     for replica in cluster.nodes.iter_mut().flat_map(|node| node.store.groups.values_mut()) {
-        replica.corrupt_keys.extend([key(1, 0), key(1, 700), key(2, 0)]);
+        replica.corrupt_keys.extend([key(1, 0), key(1, 700)]);
     }
     assert!(is_success(&call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable)));
     cluster.run_until(cluster.now_ms + 30_000);

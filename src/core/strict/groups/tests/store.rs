@@ -426,5 +426,5 @@ fn unknown_group() -> StorageError {
 fn appends_values(request: &StrictStoreRequest) -> bool {
     let StrictStoreRequest::Commit(commit) = request else { return false };
     let mut writes = commit.entries_to_append.iter().flat_map(|entry| entry.command.writes());
-    writes.any(|write| adds_value(write))
+    !commit.may_use_reserve && writes.any(|write| adds_value(write))
 }

@@ -166,6 +166,10 @@ pub fn inspect_file(
     tracing::warn!(path = %path.display(), damage = reason, "salvaging a corrupt database file");
     let result = write_salvaged_copy(options, &path, kind, lost_commits);
     remove_if_present(&with_suffix(&path, PARTIAL_SUFFIX))?;
+    if fs::metadata(&wal_path).is_ok_and(|wal| wal.len() == 0) {
+        // Reading the file has created these.
+        database_paths(&path)[1..].iter().try_for_each(|path| remove_if_present(path))?;
+    }
     match result {
         Ok(true) => install_salvaged_copy(options, file, &reason).and_then(|()| load(false)),
         Ok(false) => Ok(FileStatus::Corrupt(reason)),

@@ -59,6 +59,17 @@ impl StrictWrite {
         StrictWrite::Commit { commit, size_bytes }
     }
 
+    /// Returns the size of the log entries that the write appends, minus those that it applies.
+    pub fn unapplied_bytes(&self) -> i64 {
+        let StrictWrite::Commit { commit, .. } = self else {
+            return 0;
+        };
+        let size = |entries: &[Arc<Entry>]| {
+            entries.iter().map(|entry| entry_size_bytes(entry) as i64).sum::<i64>()
+        };
+        size(&commit.entries_to_append) - size(&commit.entries_to_apply)
+    }
+
     /// Returns the write's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         match self {

@@ -105,7 +105,7 @@ impl TestDatabase {
                 committed_changes: AtomicU64::new(0),
                 corrupt_row_count: AtomicU64::new(0),
                 large_rows: LargeRowTracker::default(),
-                disk_space: DiskSpaceMonitor::new(dir.path()),
+                disk_space: DiskSpaceMonitor::new(dir.path(), StoreKind::Main),
                 batch_size_histogram: Default::default(),
                 commit_latencies: Default::default(),
                 on_failed_commit: None,

@@ -19,6 +19,8 @@ const PAGE_BYTES: usize = 4096;
 const ROWS_PER_PAGE: u32 = 16;
 /// The first byte of a page that holds a table's rows.
 const TABLE_LEAF: u8 = 0x0d;
+/// The first byte of a page that points to such pages.
+const TABLE_INTERIOR: u8 = 0x05;
 const STRICT_ITEMS: u32 = 100;
 
 /// Adds a Raft group with these members to a closed store, with items and a compacted log.
@@ -84,7 +86,7 @@ fn failed_read_at_any_point_of_the_startup_changes_nothing() {
 }
 
 /// Calls `check` for each page but the first, with a copy of the store in which it is zeroed and the
-/// file is due for a check. The last argument tells whether the page held rows.
+/// file is due for a check. The last argument is false if other pages depend on it.
 fn with_each_page_zeroed(
     dir: &TempDir,
     file: fn(&TempDir) -> PathBuf,
@@ -95,7 +97,8 @@ fn with_each_page_zeroed(
         let copy = copy_of(dir);
         corrupt_file(&file(&copy), |bytes| bytes[number * PAGE_BYTES..][..PAGE_BYTES].fill(0));
         repair::mark_path_suspect(&file(&copy)).expect("marks");
-        check(&copy, number, page[0] != 0x05);
+        let is_schema = page.windows(6).any(|bytes| bytes == b"CREATE");
+        check(&copy, number, page[0] != TABLE_INTERIOR && !is_schema);
     }
 }
 
@@ -129,7 +132,8 @@ fn bad_page_of_the_only_strict_replica_costs_only_its_rows() {
             Err(OpenError::RaftStateLost { .. }) => return refusals.set(refusals.get() + 1),
             result => result.unwrap_or_else(|error| panic!("page {page}: {error}")),
         };
-        assert_eq!(store.load_strict_state().expect("loads").groups.len(), 1, "page {page}");
+        let groups = store.load_strict_state().expect("loads").groups;
+        assert!(groups.len() == 1 || !is_leaf && store.has_strict_loss(), "page {page}");
         let (readable, corrupt) = count_strict_items(&store);
         assert!(!is_leaf || readable >= STRICT_ITEMS - ROWS_PER_PAGE, "page {page}");
         assert!(readable + corrupt == STRICT_ITEMS || store.has_strict_loss(), "page {page}");

@@ -17,12 +17,17 @@ use kinfold_base::clock::Stopwatch;
 use kinfold_protocol::replica::Mutation;
 
 use super::write_op::WriteOp;
+use crate::sqlite::strict::StoreKind;
+use crate::sqlite::strict::writes::StrictWrite;
 
 /// The reserve for deletions is 1/16 of the disk size, up to `MAX_RESERVE_BYTES`.
 const RESERVE_DIVISOR: u64 = 16;
 /// Maximum disk space reserved for deletions: enough for about ten thousand deletions between two
 /// checkpoints.
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
+/// The minimum reserve of the strict store, up to a quarter of the disk. It must also fit a batch of
+/// applied log entries, twice, and the WAL's preallocated space.
+const MIN_STRICT_RESERVE_BYTES: u64 = 8 << 20;
 /// Maximum number of bytes written before free space is checked again, since other processes also
 /// use the disk.
 const MAX_BYTES_BETWEEN_CHECKS: u64 = 8 << 20;
@@ -33,9 +38,12 @@ const DISK_FULL_RECOVERY_DELAY: Duration = Duration::from_secs(10);
 /// Tracks the disk space available to all writers of a store.
 pub struct DiskSpaceMonitor {
     dir: PathBuf,
+    kind: StoreKind,
     /// Total size of the pages in all WALs. Checkpoints may grow the database files by up to this
     /// amount.
     wal_bytes: AtomicU64,
+    /// Size of the Raft log entries whose items remain to be written. Those writes cannot be rejected.
+    unapplied_bytes: AtomicU64,
     /// Time of the last disk-full error, or `None` once the disk has recovered.
     since_last_full: Mutex<Option<Stopwatch>>,
 }
@@ -63,10 +71,12 @@ impl WriteBudget {
 
 impl DiskSpaceMonitor {
     /// Creates a monitor for the file system that contains `dir`.
-    pub fn new(dir: &Path) -> Self {
+    pub fn new(dir: &Path, kind: StoreKind) -> Self {
         DiskSpaceMonitor {
             dir: dir.to_owned(),
+            kind,
             wal_bytes: AtomicU64::new(0),
+            unapplied_bytes: AtomicU64::new(0),
             since_last_full: Mutex::default(),
         }
     }
@@ -100,6 +110,32 @@ impl DiskSpaceMonitor {
         self.wal_bytes.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
     }
 
+    /// Records a change in the size of the unapplied log entries. Call it from one thread only.
+    pub fn add_unapplied_bytes(&self, bytes: i64) {
+        let total = self.unapplied_bytes.load(Ordering::Relaxed).saturating_add_signed(bytes);
+        self.unapplied_bytes.store(total.min(MAX_RESERVE_BYTES), Ordering::Relaxed);
+    }
+
+    /// Returns the space that accepted writes will still take. Overwritten log entries are never
+    /// applied, so those count for at most the reserve.
+    fn pending_bytes(&self, reserve_bytes: u64) -> u64 {
+        let unapplied_bytes = self.unapplied_bytes.load(Ordering::Relaxed);
+        self.wal_bytes.load(Ordering::Relaxed) + 2 * unapplied_bytes.min(reserve_bytes)
+    }
+
+    /// Returns the free disk space and the size of the reserve, or `None` if they are unknown.
+    fn free_and_reserve_bytes(&self) -> Option<(u64, u64)> {
+        let stats = rustix::fs::statvfs(&self.dir).ok().filter(|stats| stats.f_blocks > 0)?;
+        let disk_size_bytes = stats.f_blocks * stats.f_frsize;
+        let min_reserve_bytes = match self.kind {
+            StoreKind::Main => 0,
+            StoreKind::Strict => MIN_STRICT_RESERVE_BYTES.min(disk_size_bytes / 4),
+        };
+        let reserve_bytes =
+            (disk_size_bytes / RESERVE_DIVISOR).clamp(min_reserve_bytes, MAX_RESERVE_BYTES);
+        Some((stats.f_bavail * stats.f_frsize, reserve_bytes))
+    }
+
     /// Returns the total size of the pages in all WALs.
     #[cfg(test)]
     pub fn wal_bytes(&self) -> u64 {
@@ -116,17 +152,21 @@ impl DiskSpaceMonitor {
         self.check_budget(0) != WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS)
     }
 
+    /// Returns whether a transaction of this size and its checkpoint leave half of the reserve. If they
+    /// filled the disk, the WAL could not be emptied, and not even a deletion would commit.
+    pub fn can_fit(&self, bytes: u64) -> bool {
+        self.free_and_reserve_bytes().is_none_or(|(free_bytes, reserve_bytes)| {
+            free_bytes >= reserve_bytes / 2 + self.pending_bytes(reserve_bytes) + 2 * bytes
+        })
+    }
+
     /// Computes the write budget from the free disk space and the free pages in the database file.
     pub fn check_budget(&self, free_page_bytes: u64) -> WriteBudget {
         // If free space is unknown, allow writes and rely on SQLite's disk-full error.
-        let disk_stats = rustix::fs::statvfs(&self.dir);
-        let Some(disk_stats) = disk_stats.ok().filter(|disk_stats| disk_stats.f_blocks > 0) else {
+        let Some((free_bytes, reserve_bytes)) = self.free_and_reserve_bytes() else {
             return WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS);
         };
-        let wal_bytes = self.wal_bytes.load(Ordering::Relaxed);
-        let (free_bytes, disk_size_bytes) =
-            (disk_stats.f_bavail * disk_stats.f_frsize, disk_stats.f_blocks * disk_stats.f_frsize);
-        write_budget(free_bytes, disk_size_bytes, wal_bytes, free_page_bytes)
+        write_budget(free_bytes, reserve_bytes, self.pending_bytes(reserve_bytes), free_page_bytes)
     }
 }
 
@@ -134,11 +174,10 @@ impl DiskSpaceMonitor {
 /// deletions and the space needed to checkpoint the WALs.
 fn write_budget(
     free_bytes: u64,
-    disk_size_bytes: u64,
+    reserve_bytes: u64,
     wal_bytes: u64,
     free_page_bytes: u64,
 ) -> WriteBudget {
-    let reserve_bytes = (disk_size_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
     // Halve the required free disk space if the database file's free pages exceed the space
     // reserved for deletions. New rows reuse those pages, so only the WAL grows.
     let (min_free_bytes, pending_growth_bytes) = if free_page_bytes > reserve_bytes {
@@ -174,6 +213,20 @@ pub fn adds_values(write_op: &WriteOp) -> bool {
     }
 }
 
+/// Estimates the bytes that a write stores, including the items of the log entries that it appends.
+pub fn stored_bytes(write_op: &WriteOp) -> u64 {
+    let item_bytes = match write_op {
+        WriteOp::Strict(write) => write.unapplied_bytes().max(0).cast_unsigned(),
+        _ => 0,
+    };
+    write_op.size_bytes() as u64 + item_bytes
+}
+
+/// Returns whether a write's values may use the reserve, because a write that frees space waits for it.
+pub fn may_use_reserve(write_op: &WriteOp) -> bool {
+    matches!(write_op, WriteOp::Strict(StrictWrite::Commit { commit, .. }) if commit.may_use_reserve)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -183,7 +236,7 @@ mod tests {
     #[test]
     fn all_writers_together_leave_the_reserve() {
         for writer_count in 1..=8 {
-            let budget = write_budget(MAX_RESERVE_BYTES + 32 * MIB, 1 << 40, 0, 0);
+            let budget = write_budget(MAX_RESERVE_BYTES + 32 * MIB, MAX_RESERVE_BYTES, 0, 0);
             let WriteBudget::Available(bytes) = budget.per_writer(writer_count) else {
                 panic!("the disk has space")
             };
@@ -195,7 +248,7 @@ mod tests {
     #[test]
     fn budget_preserves_reserve_and_accounts_for_free_pages() {
         let budget_for = |free_mib, wal_mib, free_page_mib| {
-            write_budget(free_mib * MIB, 160 * MIB, wal_mib * MIB, free_page_mib * MIB)
+            write_budget(free_mib * MIB, 10 * MIB, wal_mib * MIB, free_page_mib * MIB)
         };
         assert_eq!(budget_for(100, 0, 0), WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS));
         assert_eq!(budget_for(18, 0, 0), WriteBudget::Available(2 * MIB));
@@ -204,12 +257,13 @@ mod tests {
         assert_eq!(budget_for(10, 0, 2), WriteBudget::Exhausted);
         assert_eq!(budget_for(9, 8, 20), WriteBudget::Available(MIB), "free pages are reused");
         assert_eq!(budget_for(5, 0, 20), WriteBudget::Exhausted);
-        // On a large disk, the reserve is capped at `MAX_RESERVE_BYTES`.
-        let large_disk_bytes = 1 << 40;
         assert_ne!(
-            write_budget(MAX_RESERVE_BYTES + 4 * MIB, large_disk_bytes, 0, 0),
+            write_budget(MAX_RESERVE_BYTES + 4 * MIB, MAX_RESERVE_BYTES, 0, 0),
             WriteBudget::Exhausted
         );
-        assert_eq!(write_budget(MAX_RESERVE_BYTES, large_disk_bytes, 0, 0), WriteBudget::Exhausted);
+        assert_eq!(
+            write_budget(MAX_RESERVE_BYTES, MAX_RESERVE_BYTES, 0, 0),
+            WriteBudget::Exhausted
+        );
     }
 }

@@ -30,7 +30,7 @@ use rusqlite::Connection;
 use self::reclaim::Reclaimer;
 use super::batch::{MAX_BATCH_BYTES, WriteBatch};
 use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
-use super::disk_reserve::{WriteBudget, adds_values};
+use super::disk_reserve::{WriteBudget, adds_values, may_use_reserve, stored_bytes};
 use super::indexing;
 use super::statements::WriterState;
 use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
@@ -177,6 +177,11 @@ enum TransactionError {
 
 type Replies = Vec<Result<StoreReply, StoreError>>;
 
+/// Returns whether the disk has room for these values. Within the writer's budget, that is known.
+fn can_fit(shared: &SharedStoreState, budget_bytes: u64, bytes: u64) -> bool {
+    bytes <= budget_bytes || shared.disk_space.can_fit(bytes)
+}
+
 impl<'c> Writer<'c> {
     /// Creates a writer for the given write connection.
     pub fn new(ctx: WriterContext, connection: &'c Connection) -> Self {
@@ -214,7 +219,7 @@ impl<'c> Writer<'c> {
     }
 
     /// Completes the key index of a corrupt or small file. An unindexed row has the only copy of its
-    /// key, so a salvage could not tell which items a corrupt page has cost.
+    /// key, so a salvage could not report which items a corrupt page has cost.
     fn index_before_closing(&mut self) -> Result<(), TransactionError> {
         let (shared, file) = (self.ctx.shared.clone(), self.ctx.file_index);
         let unindexed_rows = &shared.unindexed_rows[file as usize];
@@ -363,12 +368,6 @@ impl<'c> Writer<'c> {
             }
             self.is_low_on_space = self.refresh_disk_budget() == WriteBudget::Exhausted;
         }
-        if self.is_low_on_space {
-            self.ctx
-                .shared
-                .disk_space
-                .report_full(&"the remaining space is reserved for deletions");
-        }
         !self.is_low_on_space
     }
 
@@ -424,6 +423,13 @@ impl<'c> Writer<'c> {
         let needs_space = |job: &WriterJob| matches!(&job.request, WriterRequest::Write(write_op) if adds_values(write_op));
         let has_disk_space =
             self.disk_budget_bytes > 0 || !jobs.iter().any(needs_space) || self.has_disk_space();
+        if has_disk_space
+            && self.wal_pages >= MIN_RECLAIMABLE_WAL_PAGES
+            && adds_values(first_write)
+            && !can_fit(&self.ctx.shared, self.disk_budget_bytes, stored_bytes(first_write))
+        {
+            self.checkpoint(true);
+        }
         let (connection, configured_durability) = (self.connection, self.ctx.durability);
         let set_durability = |durability| {
             if force_fsync && configured_durability != Durability::Commit {
@@ -438,6 +444,7 @@ impl<'c> Writer<'c> {
         let unindexed_rows = &shared.unindexed_rows[self.ctx.file_index as usize];
         let mut batch = WriteBatch::new(&mut self.state, unindexed_rows, self.ctx.file_index);
         let mut replies = Vec::with_capacity(jobs.len());
+        let (mut value_bytes, mut unapplied_bytes) = (0, 0);
         for WriterJob { request, .. } in jobs {
             let is_batch_full = batch.size_bytes() > MAX_BATCH_BYTES;
             let WriterRequest::Write(write_op) = request else { break };
@@ -446,16 +453,32 @@ impl<'c> Writer<'c> {
             {
                 break;
             }
-            if !has_disk_space && adds_values(write_op) {
-                replies.push(Err(StoreError::Full));
-                continue;
+            if adds_values(write_op) {
+                let is_allowed = has_disk_space || may_use_reserve(write_op);
+                value_bytes += stored_bytes(write_op);
+                if !is_allowed || !can_fit(shared, self.disk_budget_bytes, value_bytes) {
+                    if is_allowed && !replies.is_empty() {
+                        // It may fit in the next transaction, once the WAL is truncated.
+                        break;
+                    }
+                    shared.disk_space.report_full(&"the remaining space is reserved for deletions");
+                    replies.push(Err(StoreError::Full));
+                    continue;
+                }
             }
             let result = batch.execute(write_op, shared);
-            replies.push(result.map_err(TransactionError::BeforeCommit)?);
+            let reply = result.map_err(TransactionError::BeforeCommit)?;
+            if let (WriteOp::Strict(write), Ok(_)) = (write_op, &reply) {
+                unapplied_bytes += write.unapplied_bytes();
+            }
+            replies.push(reply);
         }
         let effects = batch.flush(shared).map_err(TransactionError::BeforeCommit)?;
         self.commit().map_err(TransactionError::DuringCommit)?;
         self.ctx.shared.disk_space.report_commit();
+        if unapplied_bytes != 0 {
+            self.ctx.shared.disk_space.add_unapplied_bytes(unapplied_bytes);
+        }
         let written_pages = self.count_written_pages();
         self.reclaimer.record_commit(written_pages);
         let written_bytes = written_pages * file::PAGE_BYTES;
@@ -524,6 +547,10 @@ impl<'c> Writer<'c> {
     /// Starts or completes a checkpoint if the WAL is large enough. Runs after the responses are
     /// sent; the checkpoint thread does most of the work.
     fn checkpoint_if_due(&mut self) {
+        // Deletions need no budget, but their WAL can fill the disk too.
+        if self.disk_budget_bytes == 0 && !self.is_low_on_space {
+            self.is_low_on_space = self.refresh_disk_budget() == WriteBudget::Exhausted;
+        }
         // Checkpoint when enough WAL pages have accumulated, not counting pages pinned by a
         // long-running reader. Block on such a reader again only once the WAL has doubled in size.
         let threshold_pages = if self.is_low_on_space {

@@ -95,6 +95,7 @@ pub fn commit(group: u32, append: &[Arc<Entry>], apply: &[Arc<Entry>]) -> Commit
         entries_to_append: append.to_vec(),
         entries_to_apply: apply.to_vec(),
         can_defer_sync: append.is_empty(),
+        may_use_reserve: false,
         compact_before: 0,
     }
 }

@@ -117,6 +117,7 @@ fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
         entries_to_append,
         entries_to_apply: reapplied_entry.into_iter().chain(entries_to_apply).collect(),
         can_defer_sync: false,
+        may_use_reserve: false,
         compact_before: *compact_before,
         ..commit(*group, &[], &[])
     })
