@@ -153,7 +153,7 @@ fn cluster_keeps_acknowledged_writes_across_kills() {
 #[test]
 fn node_discards_corrupt_store_and_rejoins() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    cluster.expect_errors(&["is beyond repair", "corrupt WAL"]);
+    cluster.expect_errors(&["file was quarantined", "corrupt WAL"]);
     let victim = &cluster.nodes[2];
     // With `w=2`, losing one replica loses no acknowledged write.
     let targets: Vec<(HttpClient, usize)> =
@@ -179,7 +179,7 @@ fn node_discards_corrupt_store_and_rejoins() {
     cluster.wait_no_hints();
     let log = victim.log_text();
     assert_eq!(
-        log.matches("is beyond repair").count(),
+        log.matches("file was quarantined").count(),
         KILL_COUNT * victim.database_files().len(),
         "{log}"
     );

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use super::copy_dir;
 use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
 
@@ -72,9 +74,12 @@ fn restore_copy_older_than_gc(cluster: &Cluster) -> std::path::PathBuf {
 }
 
 #[test]
-fn directory_older_than_tombstone_gc_resurrects_nothing() {
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    cluster.expect_errors(&["may have been purged"]);
+fn directory_older_than_tombstone_gc_resurrects_nothing_and_keeps_sole_replicas() {
+    let tables = format!("{TABLE_CONFIG}[tables.single]\nn = 1\n");
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(&tables));
+    cluster.expect_errors(&["may have been purged", "data loss"]);
+    let sole_items = || (0..30).map(|key| item_url("single", format!("k{key}")));
+    sole_items().for_each(|url| drop(cluster.client(0).write(&url, "v")));
     write_items(&cluster, "old");
     write_items(&cluster, "kept");
     restore_copy_older_than_gc(&cluster);
@@ -82,6 +87,13 @@ fn directory_older_than_tombstone_gc_resurrects_nothing() {
     node.start();
     node.wait_for_log("set aside");
     assert!(cluster.wait_healthy());
+    sole_items().for_each(|url| assert_eq!(cluster.client(0).get_text(&url), "v"));
+    // The node cannot know whether it had later writes.
+    let loss =
+        json!({"node": "c", "count": 0, "items": [], "tables": ["single"], "unknown": false});
+    wait_until("a peer reports the possible loss", || {
+        cluster.nodes[0].try_cluster_status().is_ok_and(|status| status["data_loss"][0] == loss)
+    });
     wait_until("the node is rebuilt", || {
         let key = |key| format!("{}?r=1", item_url("raw", format!("kept{key}")));
         (0..10).all(|n| node.http().get(&key(n)).status == 200)
@@ -105,13 +117,15 @@ fn directory_older_than_tombstone_gc_resurrects_nothing() {
 }
 
 #[test]
-fn outdated_directory_with_unreplicated_table_needs_operator() {
-    let tables = format!("{TABLE_CONFIG}[tables.single]\nn = 1\n");
+fn outdated_directory_whose_other_replica_is_down_needs_operator() {
+    let tables = format!("{TABLE_CONFIG}[tables.pair]\nn = 2\n");
     let cluster = Cluster::start(3, ClusterConfig::from_toml(&tables));
     cluster.expect_errors(&["may have been purged"]);
     write_items(&cluster, "old");
     restore_copy_older_than_gc(&cluster);
     let node = &cluster.nodes[2];
+    cluster.nodes[1].stop();
+    cluster.wait_for_peer_status(0, 1, false);
     let before = super::dir_contents(&node.data_dir());
     node.start();
     node.wait_for_readiness_error("restore a newer copy");

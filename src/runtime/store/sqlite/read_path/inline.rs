@@ -46,7 +46,8 @@ impl Reader {
         // Commit only if the read transaction is still open: an earlier error may have rolled it
         // back.
         match self.snapshot_epoch.take() {
-            Some(_) if !self.connection.is_autocommit() => self.execute("COMMIT"),
+            // After a read has met a corrupt page, COMMIT would fail the next read too.
+            Some(_) if !self.connection.is_autocommit() => self.execute("ROLLBACK"),
             _ => Ok(()),
         }
     }
