@@ -8,6 +8,9 @@ use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url, retry_s
 
 const ITEMS: usize = 200;
 const PAGE_BYTES: usize = 4096;
+/// The first byte of a page of rows, and of a page of index entries.
+const TABLE_LEAF: u8 = 0x0d;
+const INDEX_LEAF: u8 = 0x0a;
 
 fn url(table: &str, number: usize) -> String {
     item_url(table, format!("k{number}"))
@@ -17,14 +20,14 @@ fn value(number: usize) -> String {
     format!("value {number:03} {}", "x".repeat(900))
 }
 
-/// Zeroes the pages that contain an item's value.
-fn zero_pages(files: &[PathBuf], number: usize) {
-    let text = format!("value {number:03} ");
+/// Zeroes the B-tree pages of this type that contain `text`.
+fn zero_pages(files: &[PathBuf], page_type: u8, text: &str) {
     for file in files {
         let mut bytes = fs::read(file).expect("a database file");
-        let has_value =
-            |page: &&mut [u8]| page.windows(text.len()).any(|part| part == text.as_bytes());
-        bytes.chunks_mut(PAGE_BYTES).filter(has_value).for_each(|page| page.fill(0));
+        let is_match = |page: &&mut [u8]| {
+            page[0] == page_type && page.windows(text.len()).any(|part| part == text.as_bytes())
+        };
+        bytes.chunks_mut(PAGE_BYTES).filter(is_match).for_each(|page| page.fill(0));
         fs::write(file, bytes).expect("a database file");
     }
 }
@@ -44,8 +47,20 @@ fn check_bad_page_on_a_single_node(settings: &str, files: fn(&Node) -> Vec<PathB
     cluster.expect_errors(&["corrupt", "malformed", "fails its checksum"]);
     let (node, http) = (&cluster.nodes[0], cluster.client(0));
     (0..ITEMS).for_each(|number| drop(http.write(&url("t", number), value(number))));
+
+    // A bad page of the key index hides rows until the next start, but costs none.
     node.stop();
-    zero_pages(&files(node), 70);
+    zero_pages(&files(node), INDEX_LEAF, "k70");
+    node.start_and_wait();
+    assert!(http.get(&url("t", 70)).status.is_server_error());
+    assert!(node.cli(&["cluster", "status"]).text().contains("corrupt pages"));
+    node.stop();
+    node.start_and_wait();
+    (0..ITEMS).for_each(|number| assert_eq!(http.get_text(&url("t", number)), value(number)));
+    assert_eq!(node.metric("kinfold_data_loss"), 0.0);
+
+    node.stop();
+    zero_pages(&files(node), TABLE_LEAF, "value 070 ");
     node.start_and_wait();
 
     // A read of a lost item fails until the node has given it up.

@@ -456,6 +456,8 @@ pub enum StrictStoreReply {
     },
     /// The reply to any read that hit locally corrupt data which other replicas can supply.
     Unreadable(String),
+    /// The reply to a `Read` that hit corruption on the way to its row, which may itself be intact.
+    Unreachable(String),
     StoredNode(Box<StoredNode>),
     ScanPage(RangeScanPage),
     /// The reply to `ReadChanges`. `None` if some change records after the cursor are no longer

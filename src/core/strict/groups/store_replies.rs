@@ -15,6 +15,14 @@ use crate::storage::{StorageError, StorageFailure, StorageResult, StrictStoreRep
 use crate::transactions::intent;
 
 impl Job {
+    /// Returns whether this job's result can make a leader give up an item.
+    fn checks_for_loss(&self) -> bool {
+        matches!(
+            self,
+            Job::LeaderRead { read: LeaderRead::LostRow(_), .. } | Job::ReadRowForPeer { .. }
+        )
+    }
+
     /// Returns the group and table if this job reads items for a client, and `None` otherwise.
     fn client_read_target(&self) -> Option<(Partition, TableId)> {
         match self {
@@ -61,7 +69,13 @@ impl RaftGroups {
             }
         }
         match reply {
-            Ok(StrictStoreReply::Unreadable(reason)) => self.on_unreadable(job_id, job, reason),
+            // This is no evidence that the item is lost.
+            Ok(StrictStoreReply::Unreachable(reason)) if job.checks_for_loss() => {
+                self.on_job_done(job_id, job, Err(StorageError::Corrupt(reason)))
+            }
+            Ok(StrictStoreReply::Unreadable(reason) | StrictStoreReply::Unreachable(reason)) => {
+                self.on_unreadable(job_id, job, reason)
+            }
             reply => self.on_job_done(job_id, job, reply),
         }
     }

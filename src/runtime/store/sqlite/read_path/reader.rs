@@ -535,7 +535,9 @@ impl SharedStoreState {
         };
         let row = read().map_err(|error| {
             let store_error = self.handle_sqlite_error(file, &error);
-            if is_corruption(&error) {
+            if is_corruption(&error)
+                && can_locate_row(connection, (partition, key, unindexed_row_id))
+            {
                 self.record_corrupt_row(partition, key, &error);
             }
             store_error
@@ -548,6 +550,17 @@ impl SharedStoreState {
             StoreError::unreadable(key, &corruption)
         })
     }
+}
+
+/// Returns whether an item's row id is readable. If not, a failed read says nothing about its row.
+pub fn can_locate_row(
+    connection: &Connection,
+    (partition, key, unindexed_row_id): (Partition, &ItemKey, Option<i64>),
+) -> bool {
+    let select =
+        connection.prepare_cached("SELECT id FROM places WHERE partition = ?1 AND key = ?2");
+    unindexed_row_id.is_some()
+        || select.and_then(|mut select| select.exists((partition.0, key.as_bytes()))) == Ok(true)
 }
 
 /// Returns all rows of a partition in key order. Fails if any row is corrupt.

@@ -44,6 +44,7 @@ use super::{
     Durability, OpenError, Responder, SharedStoreState, SqliteStore, StoreOptions, closed_error,
 };
 use crate::ReplyCallback;
+use crate::sqlite::read_path::reader::can_locate_row;
 use crate::strict::unknown_group_error;
 
 /// Maximum number of requests queued while the store for strict tables is being created. Few are
@@ -511,7 +512,12 @@ impl SharedStoreState {
         if !self.dedup_table.has_group(group) {
             return Err(unknown_group_error(group));
         }
-        let item = self.read_row(connection, item, encoding::decode_item)?;
+        let item = match self.read_row(connection, item, encoding::decode_item) {
+            Err(error @ StoreError::Corrupt(_)) if !can_locate_row(connection, item) => {
+                return Ok(StoreReply::Strict(StrictStoreReply::Unreachable(error.to_string())));
+            }
+            result => result?,
+        };
         // Read the deduplication table after the item, so that any write visible in the item is
         // also found in the table.
         let dedup_record = match request_id

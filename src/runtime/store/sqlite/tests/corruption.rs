@@ -302,6 +302,11 @@ fn index_corruption_is_detected_by_merkle_scan() {
         assert_eq!(unreadable_count, usize::from(preserves_order));
         assert!(leaves.len() as u32 >= ITEMS_PER_PARTITION - 1);
         assert!(is_marked_suspect(&dir, 1));
+        // Giving up the key that no replica has must not delete the row behind it.
+        let keys = leaves.into_iter().filter(|leaf| leaf.hash.is_none()).map(|leaf| leaf.key);
+        let request =
+            StoreRequest::DeleteCorruptRows { partition: Partition(1), keys: keys.collect() };
+        execute(&*store, request).expect("deletes");
         store.close();
         drop(store);
         assert_eq!(count_items(&reopen(&dir), 1), (ITEMS_PER_PARTITION, 0));

@@ -142,7 +142,10 @@ impl WriteBatch<'_, '_> {
         shared: &SharedStoreState,
     ) -> rusqlite::Result<()> {
         if !self.writer.is_on_corrupt_page(shared, partition, id)? {
-            self.connection().prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
+            // A corrupt index entry can point to the intact row of another item.
+            self.connection()
+                .prepare_cached("DELETE FROM items WHERE id = ?1 AND key = ?2")?
+                .execute((id, key.as_bytes()))?;
         }
         self.remove_from_key_index(partition, key)
     }
