@@ -211,6 +211,10 @@ fn node_joins_and_takes_rows_from_a_full_disk() {
             let mut sim = cluster(3, n, FAST_REPAIR, None);
             fill_disk(&mut sim, lacks_index);
             let (rows_before, new_node) = (row_count(&sim, 2), sim.join_node());
+            // The new node first receives the rows that the full one lacks.
+            sim.cut_link(new_node, 2);
+            sim.run(10_000);
+            sim.restore_links();
             wait_until(&mut sim, |sim| {
                 let is_ready = sim.machine(new_node).is_some_and(|node| node.readiness().is_ok());
                 is_ready && sim.machine(0).expect("up").write_rings().len() == 1

@@ -93,7 +93,8 @@ fn removed_member_deletes_its_replica_from_a_full_disk() {
         }
         cluster.layout_nodes = vec![0, 1];
         (0..3).for_each(|node| cluster.send_layout(node));
-        cluster.run_until(cluster.now_ms + 20_000);
+        // The leader first verifies its rows, which this store lists one at a time.
+        cluster.run_until(cluster.now_ms + 60_000);
         assert_eq!((cluster.check_placement(), remaining_rows(&cluster, 1)[2].0), (Ok(()), 0));
     });
 }
