@@ -169,21 +169,7 @@ impl SimDisk {
 
     /// Executes a request, and counts its rows and the limit that its reply has reached, if any.
     fn execute(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
-        let stores_value = |mutation: &Mutation| match mutation {
-            Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set.has_versions(),
-            _ => true,
-        };
         match &request {
-            StoreRequest::Update { mutation, .. }
-                if self.has_only_reserve && stores_value(mutation) =>
-            {
-                return Err(StoreError::Full);
-            }
-            StoreRequest::UpdateMany { rows, .. }
-                if self.has_only_reserve && rows.iter().any(|row| stores_value(&row.1)) =>
-            {
-                return Err(StoreError::Full);
-            }
             StoreRequest::LoadTree { .. } if self.lacks_index => return Err(StoreError::Full),
             StoreRequest::ReadDueRows(_) | StoreRequest::ReadChildHashes(_) if self.lacks_index => {
                 return Err(StoreError::Corrupt("the leaf index is missing".to_owned()));
@@ -419,6 +405,13 @@ impl Simulation {
         let StoreRequest::Update { partition, key, mutation, .. } = &request else {
             return self.nodes[node].disk.execute(request);
         };
+        let stores_value = match mutation {
+            Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set.has_versions(),
+            _ => true,
+        };
+        if stores_value && self.nodes[node].disk.has_only_reserve {
+            return Err(StoreError::Full);
+        }
         let (file, key) = (file_for_partition(*partition), key.clone());
         let written = &mut self.nodes[node].disk.last_written_rows;
         written.insert(file, (*partition, key.clone()));

@@ -202,6 +202,7 @@ fn fill_disk(sim: &mut Simulation, lacks_index: bool) {
     restart(sim, 2..3);
     (ITEMS..ITEMS + 40)
         .for_each(|index| drop(send(sim, 0, index, put_text(Context::new(), VALUE))));
+    assert!(!(ITEMS..ITEMS + 40).any(|index| sim.has_row(2, RAW_TABLE, &key(index))));
 }
 
 #[test]
