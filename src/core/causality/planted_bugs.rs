@@ -325,6 +325,17 @@ pub enum PlantedBug {
     SweepsNeedLeafIndex,
     /// Planted bug: a Raft member cannot free disk space until it has stored its pending writes.
     RemedyWaitsForSpace,
+    /// Planted bug: a group commit stores only the idempotency keys that fit in the item's context.
+    GroupKeysDropped,
+    /// Planted bug: a group commit includes a write whose deadline has passed.
+    GroupIgnoresDeadlines,
+    /// Planted bug: a request joins a group whose quorum read has begun.
+    LateRequestSharesRead,
+    /// Planted bug: a retry whose first attempt may be stored elsewhere is recorded among the node's
+    /// ordinary operations, which soon evict it.
+    ContestedRetryUsesMainActor,
+    /// Planted bug: a write is merged without asking other replicas for its idempotency key.
+    MergeSkipsKeyLookup,
 }
 
 /// Returns whether the planted bug is enabled.
