@@ -21,6 +21,7 @@ mod disk_loss;
 mod disks;
 mod external_readers;
 pub mod heal;
+mod hot_items;
 mod isolation;
 mod kills;
 mod latency;

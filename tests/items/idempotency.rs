@@ -59,6 +59,20 @@ fn concurrent_operation_retries_apply_once() {
     }
 }
 
+#[test]
+fn minimal_operation_and_its_retries_return_only_a_context() {
+    let cluster = shared_cluster();
+    let path = item_url("counters", "minimal");
+    for node in &cluster.nodes {
+        let add = Request::post(format!("{path}/operations"), r#"{"add":1}"#);
+        let add = with_header(with_idempotency_key(add, "add"), "prefer", "return=minimal");
+        let response = node.http().send(add).assert_status(204);
+        assert_eq!(response.headers["preference-applied"], "return=minimal");
+        assert!(!response.context_token().is_empty());
+        assert_eq!(node.http().get_text(&path), "1");
+    }
+}
+
 /// Number of writes between an attempt and its retry: enough to evict the idempotency key from the
 /// item's context.
 const INTERVENING_WRITES: usize = 40;

@@ -377,7 +377,7 @@ impl BatchUsage {
             let cost = match &entry.node_request {
                 NodeRequest::Eventual(item) => match &item.operation {
                     ItemOperation::Put { value, .. } => usage::for_write(value.len()),
-                    ItemOperation::ApplyOperation { operation } => {
+                    ItemOperation::ApplyOperation { operation, .. } => {
                         usage::for_write(operation.len())
                     }
                     ItemOperation::Edit(edit) => usage::for_write(edit.body.len()),

@@ -421,26 +421,19 @@ async fn apply_operation(
     } else {
         None
     };
-    let is_minimal =
-        client_context.is_some() && prefers_return(header_flags, &parts.headers, "minimal");
-    let omit_view = is_minimal || (client_context.is_some() && !target.may_read(request));
+    let is_minimal = prefers_return(header_flags, &parts.headers, "minimal");
+    let omit_view = is_minimal || !target.may_read(request);
     let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
-    let mut result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
     if omit_view {
-        return edits::edit_response(
-            target,
-            request,
-            result,
-            is_minimal.then_some("return=minimal"),
-        );
-    }
-    if !target.may_read(request) {
-        result = without_view(result);
+        // A coordinator of an older release returns the value anyway.
+        let preference = is_minimal.then_some("return=minimal");
+        return edits::edit_response(target, request, without_view(result), preference);
     }
     to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)
 }
 
-/// Strips the value from a write's result, for a client without read permission.
+/// Strips the value from a write's result, for a client that does not want it or may not read it.
 pub fn without_view(result: NodeResponse) -> NodeResponse {
     match result {
         NodeResponse::Value(value) => NodeResponse::Written { context: value.context },

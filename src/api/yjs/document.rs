@@ -173,7 +173,9 @@ impl Document {
             _ => self.call(SyncCall::Combine { operations }).await?,
         };
         self.node.record_key_access(table.id, &self.room, KeyAccess::Write);
-        let response = self.execute(ItemOperation::ApplyOperation { operation }, false).await?;
+        let response = self
+            .execute(ItemOperation::ApplyOperation { operation, minimal_response: false }, false)
+            .await?;
         write_checks::ensure_still_writable(&self.node, &table)?;
         to_snapshot(response)
     }

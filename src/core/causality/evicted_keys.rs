@@ -57,6 +57,11 @@ pub fn needs_lookup(set: &SiblingSet, idempotency: IdempotencyRecord) -> bool {
     may_have_evicted_keys(set) && !idempotency.is_key_in(set.context())
 }
 
+/// Returns the hashes of the `keys` that [need a lookup](needs_lookup).
+pub fn hashes_to_look_up(set: &SiblingSet, keys: &[IdempotencyRecord]) -> Vec<u64> {
+    keys.iter().filter(|key| needs_lookup(set, **key)).map(|key| key.key_hash()).collect()
+}
+
 /// Returns the hashes of the idempotency keys that the store must look up before it applies
 /// `mutation`.
 pub fn keys_to_look_up(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {

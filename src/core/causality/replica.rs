@@ -39,6 +39,14 @@ pub struct LastMintedDot {
     incarnation: u64,
 }
 
+impl LastMintedDot {
+    /// Returns the dot, given the node that issued it.
+    pub fn dot(self, node: NodeId) -> Dot {
+        let actor = Actor { node, epoch: Epoch(u64::from_be_bytes(self.epoch)) };
+        Dot { actor, counter: self.counter }
+    }
+}
+
 /// The inputs for generating a dot (write id): node id, store incarnation, current time and a
 /// random actor epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -159,8 +167,7 @@ pub struct AppliedWrite {
 /// a dot would silently lose a write (Riak issue kv679).
 fn mint_dot(row: &mut Row, client_context: &Context, mint_params: &MintParams) -> (Dot, u64) {
     let resumable_dot = row.last_minted.filter(|last_minted| {
-        let actor =
-            Actor { node: mint_params.node, epoch: Epoch(u64::from_be_bytes(last_minted.epoch)) };
+        let actor = last_minted.dot(mint_params.node).actor;
         let max_seen_counter =
             row.set.context().max_counter(actor).max(client_context.max_counter(actor));
         is_planted(PlantedBug::EpochReused)

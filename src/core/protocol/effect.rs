@@ -413,14 +413,14 @@ pub enum StoreRequest {
         period_index: u64,
         sync_points: Vec<LogSyncPoint>,
     },
-    /// Reads a row and looks up an idempotency key, to detect a retried write. If the idempotency
+    /// Reads a row and looks up idempotency keys, to detect retried writes. If an idempotency
     /// key was used before, the returned causal context includes it, even after
     /// [eviction](kinfold_causality::evicted_keys). Otherwise, `hash_only` limits the reply to the
     /// state hash.
     ReadForDedup {
         partition: Partition,
         key: ItemKey,
-        idempotency: IdempotencyRecord,
+        keys: Arc<[IdempotencyRecord]>,
         hash_only: bool,
     },
     /// Deletes a batch of expired [evicted idempotency keys](kinfold_causality::evicted_keys), and returns the

@@ -77,6 +77,8 @@ pub(super) enum Job {
         from: NodeId,
         id: MessageId,
         partition: Partition,
+        /// Hashes of the idempotency keys that another coordinator has claimed.
+        contested_keys: Vec<u64>,
     },
     PeerWrite {
         from: NodeId,

@@ -29,6 +29,10 @@ use crate::format;
 use crate::replica::MAX_SIBLING_SET_BYTES;
 use crate::rpc::{PeerRequest, PeerResponse};
 
+/// Maximum number of writes to one item that share a commit. A few groups must fit in the 256
+/// operation ids that the built-in data types remember per actor.
+pub const MAX_GROUP_SIZE: usize = 32;
+
 /// Correlates a peer request with its response. A node never reuses an id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct MessageId(pub u64);
@@ -91,7 +95,15 @@ pub enum ItemOperation {
     /// siblings that a quorum read finds.
     Delete { client_context: Option<Context> },
     /// Applies a CRDT operation.
-    ApplyOperation { operation: Bytes },
+    ApplyOperation {
+        operation: Bytes,
+        /// Whether the client needs only the context. Older coordinators return the value anyway.
+        #[serde(
+            skip_serializing_if = "format::before::<8, _>",
+            deserialize_with = "format::since::<8, _, _>"
+        )]
+        minimal_response: bool,
+    },
     /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,
     /// Stores an item from a backup; see [`restore`](kinfold_causality::restore). Idempotent.
@@ -108,11 +120,16 @@ impl ItemOperation {
     pub fn size_bytes(&self) -> usize {
         match self {
             ItemOperation::Put { value, .. } => value.len(),
-            ItemOperation::ApplyOperation { operation } => operation.len(),
+            ItemOperation::ApplyOperation { operation, .. } => operation.len(),
             ItemOperation::Edit(edit) => edit.body.len(),
             ItemOperation::Restore { set } => set.max_encoded_bytes(),
             ItemOperation::Get { .. } | ItemOperation::Delete { .. } | ItemOperation::Explain => 0,
         }
+    }
+
+    /// Returns whether a data type's module applies this to the item's state.
+    pub(crate) fn is_operation(&self) -> bool {
+        matches!(self, ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_))
     }
 
     /// Returns whether the operation is read-only.
@@ -426,6 +443,26 @@ pub enum Message {
         id: MessageId,
         message: Box<groups::Message>,
     },
+    /// Sent by a coordinator instead of `Read`, to look up or claim the idempotency keys of up to
+    /// [`MAX_GROUP_SIZE`] writes.
+    GroupRead {
+        #[serde(serialize_with = "format::only_since::<8, _, _>")]
+        id: MessageId,
+        partition: Partition,
+        key: ItemKey,
+        hash_only: bool,
+        keys: Vec<IdempotencyRecord>,
+        /// Whether the replica must remember that the sender is about to apply these keys.
+        claims_keys: bool,
+    },
+    /// Sent by a replica instead of `ReadResponse`, if another coordinator has claimed a key of the
+    /// `GroupRead`.
+    ContestedReadResponse {
+        #[serde(serialize_with = "format::only_since::<8, _, _>")]
+        id: MessageId,
+        response: Box<ReadResponse>,
+        key_hashes: Vec<u64>,
+    },
 }
 
 impl Message {
@@ -434,10 +471,12 @@ impl Message {
     pub(super) fn pending_request_id(&self) -> Option<MessageId> {
         match self {
             Message::Read { id, .. }
+            | Message::GroupRead { id, .. }
             | Message::Write { id, .. }
             | Message::Forward { id, .. }
             | Message::PeerRequest { id, .. } => Some(*id),
             Message::ReadResponse { .. }
+            | Message::ContestedReadResponse { .. }
             | Message::WriteResponse { .. }
             | Message::ForwardResponse { .. }
             | Message::Probe { .. }

@@ -239,10 +239,10 @@ impl MemoryStoreState {
                 let row = check_readable(entry, &key, corruption_count)?;
                 return Ok(StoreReply::StateHash(row.map(|entry| entry.state_hash)));
             }
-            StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => {
+            StoreRequest::ReadForDedup { partition, key, keys, hash_only } => {
                 let entry = contents.rows.get(&(partition, key.clone()));
                 let row = check_readable(entry, &key, corruption_count)?;
-                return Ok(contents.read_with_evicted_keys(partition, row, idempotency, hash_only));
+                return Ok(contents.read_with_evicted_keys(partition, row, &keys, hash_only));
             }
             StoreRequest::ReadHints { target, limit } => {
                 return Ok(StoreReply::Hints(contents.hints_for_target(

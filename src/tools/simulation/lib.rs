@@ -91,10 +91,11 @@ use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_protocol::changes::ChangeFeedPage;
 use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
 use kinfold_protocol::effect::{
-    Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreRequest,
+    Address, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage, StoreRequest,
 };
 use kinfold_protocol::machine::{CURSORS_RECORD, Machine, PublishError};
 use kinfold_protocol::message::{ItemRequest, Rejection, Response};
+use kinfold_reconcile::native::NativeModuleRunner;
 use kinfold_store::Store;
 use kinfold_strict::request::Response as StrictResponse;
 
@@ -208,6 +209,8 @@ pub struct Simulation {
     /// Enabled when the simulation injects node identity faults, such as cloned nodes.
     rechecks_admission: bool,
     scenario: Scenario,
+    /// Executes module calls, unless the scenario has a module under test.
+    execute_module: fn(&ModuleRequest) -> ModuleResponse,
     tracer: Option<Tracer>,
     trace_hasher: DefaultHasher,
 }
@@ -259,6 +262,7 @@ impl Simulation {
             audit: StoreAudit::default(),
             rechecks_admission: false,
             scenario,
+            execute_module: NativeModuleRunner::execute,
             tracer: None,
             trace_hasher: DefaultHasher::new(),
         };
@@ -560,6 +564,7 @@ impl Simulation {
 mod tests {
     mod change_of_n;
     mod disk_errors;
+    mod hot_items;
     mod incomplete_node;
     mod maintenance_costs;
     pub(crate) mod model;

@@ -1,13 +1,12 @@
 //! Runs merge modules in the simulation and injects module failures.
 //!
-//! Nodes use [`NativeModuleRunner`] or the user's module under test. During a module fault, all of
+//! Nodes use the native reconcilers or the user's module under test. During a module fault, all of
 //! one node's module calls trap, decline to merge or report a missing module.
 
 use std::rc::Rc;
 
 use kinfold_cluster::catalog::Catalog;
 use kinfold_protocol::effect::{JobId, ModuleRequest, ModuleResponse};
-use kinfold_reconcile::native::NativeModuleRunner;
 
 use crate::module_simulation::ledger::VersionLedger;
 use crate::random::Choose;
@@ -59,7 +58,7 @@ impl Simulation {
                 Some(ledger) => {
                     ledger.handle_module_request(node, incarnation, at_ms, job, request)
                 }
-                None => NativeModuleRunner::execute(request),
+                None => (self.execute_module)(request),
             },
             ModuleBehavior::Trap => ModuleResponse::Failed("a simulated trap".to_owned(), None),
             ModuleBehavior::Decline => ModuleResponse::Unresolved,

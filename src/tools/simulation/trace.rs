@@ -60,7 +60,8 @@ impl Tracer {
             self.item_by_message.insert((from, *id), key.clone());
         };
         match message {
-            Message::Read { id, key, hash_only, .. } => {
+            Message::Read { id, key, hash_only, .. }
+            | Message::GroupRead { id, key, hash_only, .. } => {
                 track_request(id, key);
                 let requested_data = if *hash_only { "the hash" } else { "the state" };
                 Some((key.clone(), format!("requests {requested_data}")))
@@ -124,7 +125,7 @@ pub(super) fn describe_operation(operation: &ItemOperation) -> String {
             format!("a write of {} over {client_context:?}", value.escape_ascii())
         }
         ItemOperation::Delete { client_context } => format!("a deletion of {client_context:?}"),
-        ItemOperation::ApplyOperation { operation } => {
+        ItemOperation::ApplyOperation { operation, .. } => {
             format!("the operation {}", operation.escape_ascii())
         }
         ItemOperation::Restore { set } => format!("a restore of {set:?}"),

@@ -277,7 +277,10 @@ impl WorkloadRun {
                 let line = format!("{client_index}.{}", self.operation_count);
                 self.items[item_index].lines_sent.insert(line.clone());
                 let body = Bytes::from(line.clone());
-                (ItemOperation::ApplyOperation { operation: body }, OperationKind::AddLine { line })
+                (
+                    ItemOperation::ApplyOperation { operation: body, minimal_response: false },
+                    OperationKind::AddLine { line },
+                )
             }
             WorkloadKind::Counter => self.next_counter_operation(),
         };
@@ -450,7 +453,7 @@ impl WorkloadRun {
         let kind = OperationKind::Increment { amount, duplicate_id };
         match self.rng.index(4) {
             0 => (ItemOperation::Get { raw: false }, OperationKind::Read),
-            _ => (ItemOperation::ApplyOperation { operation }, kind),
+            _ => (ItemOperation::ApplyOperation { operation, minimal_response: false }, kind),
         }
     }
 

@@ -535,7 +535,7 @@ impl EntryFields<'_> {
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
                 let idempotency = idempotency(&[b"POST", &operation]);
-                (ItemOperation::ApplyOperation { operation }, idempotency)
+                (ItemOperation::ApplyOperation { operation, minimal_response: false }, idempotency)
             }
         };
         Ok((item_operation, idempotency.transpose()?))

@@ -59,7 +59,7 @@ pub fn build_operation(
             client_context,
             minimal_response: omit_view,
         }),
-        None => ItemOperation::ApplyOperation { operation },
+        None => ItemOperation::ApplyOperation { operation, minimal_response: omit_view },
     }
 }
 

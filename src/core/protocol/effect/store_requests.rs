@@ -8,20 +8,18 @@ use super::{StoreReply, StoreRequest, StoreResult};
 use crate::replica::Mutation;
 
 impl StoreRequest {
-    /// Builds a request to read a row, or only the row's state hash. If `idempotency` is set, the
-    /// store also looks up that idempotency key.
+    /// Builds a request to read a row, or only the row's state hash. The store also looks up the
+    /// idempotency keys in `keys`.
     pub fn read(
         partition: Partition,
         key: ItemKey,
-        idempotency: Option<IdempotencyRecord>,
+        keys: &[IdempotencyRecord],
         hash_only: bool,
     ) -> Self {
-        match idempotency {
-            Some(idempotency) => {
-                StoreRequest::ReadForDedup { partition, key, idempotency, hash_only }
-            }
-            None if hash_only => StoreRequest::ReadStateHash { partition, key },
-            None => StoreRequest::Read { partition, key },
+        match keys {
+            [] if hash_only => StoreRequest::ReadStateHash { partition, key },
+            [] => StoreRequest::Read { partition, key },
+            _ => StoreRequest::ReadForDedup { partition, key, keys: keys.into(), hash_only },
         }
     }
 

@@ -58,7 +58,7 @@ fn context() -> Context {
     context
 }
 
-fn sibling_set(value: &[u8]) -> SiblingSet {
+pub(super) fn sibling_set(value: &[u8]) -> SiblingSet {
     let version = Version {
         origin_dot: Some(dot(7)),
         ..Version::new(Some(Bytes::copy_from_slice(value)), Arc::from("text/plain"), 30)
@@ -372,7 +372,13 @@ pub fn all_message_kinds() -> Vec<Message> {
             },
         ),
         forward_message(3, ItemOperation::Delete { client_context: Some(context()) }),
-        forward_message(4, ItemOperation::ApplyOperation { operation: Bytes::from_static(b"{}") }),
+        forward_message(
+            4,
+            ItemOperation::ApplyOperation {
+                operation: Bytes::from_static(b"{}"),
+                minimal_response: false,
+            },
+        ),
         forward_response(
             5,
             Response::Value(ValueResponse {

@@ -1,7 +1,7 @@
 //! Validates decoded messages. Checksums catch corruption in transit, while these checks catch a
 //! faulty sender.
 
-use crate::message::{ItemOperation, Message, ReadResponse, Response};
+use crate::message::{ItemOperation, MAX_GROUP_SIZE, Message, ReadResponse, Response};
 
 /// Maximum timeout of a forwarded request, in milliseconds. Far above the client limit, but small
 /// enough that deadlines cannot overflow.
@@ -28,6 +28,11 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::PeerRequest { request, .. } => request.is_well_formed(),
         Message::PeerResponse { response, .. } => response.is_well_formed(),
         Message::Strict { message, .. } => message.is_well_formed(),
+        Message::GroupRead { keys, .. } => keys.len() <= MAX_GROUP_SIZE,
+        Message::ContestedReadResponse { response, key_hashes, .. } => {
+            key_hashes.len() <= MAX_GROUP_SIZE
+                && !matches!(&**response, ReadResponse::State(set) if !set.is_well_formed())
+        }
         Message::Read { .. }
         | Message::ReadResponse { .. }
         | Message::WriteResponse { .. }

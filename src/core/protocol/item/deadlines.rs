@@ -33,14 +33,16 @@ fn process_paused_rejection() -> Rejection {
 
 impl PendingRequest {
     /// Returns whether a local or remote store may already have the write.
-    fn may_be_stored(&self) -> bool {
+    pub(super) fn may_be_stored(&self) -> bool {
         self.delta.is_some()
             || matches!(
                 self.stage,
                 RequestStage::Forwarded
                     | RequestStage::WritingLocally
-                    | RequestStage::StoringMerge { .. }
-                    | RequestStage::StoringOperation { .. }
+                    | RequestStage::StoringGroup
+                    // A write reads its response after it is stored.
+                    | RequestStage::MergingForRead { .. }
+                    | RequestStage::InGroup { is_submitted: true, .. }
                     | RequestStage::SyncingLocalRow { .. }
             )
     }

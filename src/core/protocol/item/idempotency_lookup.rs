@@ -1,20 +1,22 @@
-//! Queries other primaries for an idempotency key that this node may have missed.
+//! Queries other primaries for idempotency keys that this node may have missed.
 //!
-//! Every primary normally retains each write's key ([`evicted_keys`]). One that was down receives
-//! only the item's current state, which has just the latest keys, so it could apply a retry again.
-//! Replication removes such a duplicate, unless a module has already merged it with other versions.
+//! An attempt can reach a node before the replication of another attempt does, for example after a
+//! short pause. A node that was down receives only the item's latest keys, not the
+//! [evicted ones](kinfold_causality::evicted_keys). Either would apply the write again. Replication
+//! removes such a duplicate, unless a module has already merged it with other versions.
 //!
-//! Operations and deletes without a context therefore look up the key in their initial quorum read.
-//! A write that triggers a merge does an extra read if this node may have missed keys.
+//! Operations and deletes without a context therefore look up the key in their initial quorum read,
+//! and a write that triggers a merge does an extra read.
 
 use kinfold_causality::evicted_keys::{self, RETENTION_MS};
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
+use super::group_commit::GROUP_READ_MIN_VERSION;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
-use crate::effect::StoreRequest;
-use crate::io::{Io, Job};
-use crate::replica::Row;
+use crate::io::Io;
+use crate::message::{Message, MessageId};
 
 /// Interval between checks that all peers are reachable.
 const CHECK_INTERVAL_MS: u64 = 1_000;
@@ -55,49 +57,119 @@ impl OutageTracker {
 }
 
 impl PendingRequest {
-    /// Returns the idempotency key that replica reads should look up, or `None` if there is none or
-    /// the write is already applied.
-    pub(super) fn idempotency_to_look_up(&self) -> Option<IdempotencyRecord> {
-        let is_before_write = self.success_response.is_none() && !self.is_duplicate;
-        self.item.idempotency.filter(|_| is_before_write)
+    /// Returns the idempotency keys that replica reads should look up: none once the write is
+    /// applied.
+    pub(super) fn keys_to_look_up(&self) -> &[IdempotencyRecord] {
+        match &self.group {
+            Some(group) => &group.keys,
+            None if self.success_response.is_some() || self.is_duplicate => &[],
+            None => self.item.idempotency.as_slice(),
+        }
+    }
+
+    /// Returns whether the request's quorum read [claims](super::retries) its keys.
+    pub(super) fn claims_keys(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| group.module_deduplicates && !group.keys.is_empty())
+    }
+
+    /// Returns a function that builds the message to read a replica.
+    pub(super) fn read_message(
+        &self,
+        io: &Io<'_>,
+        hash_only: bool,
+    ) -> impl FnOnce(MessageId) -> Message + use<> {
+        let (partition, key) = (self.item.partition, self.item.key.clone());
+        let keys = self.keys_to_look_up().to_vec();
+        let claims_keys =
+            self.claims_keys() && io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION);
+        // The replicas of a contended item differ, so a hash would only add a round trip.
+        let is_contended = self.group.as_ref().is_some_and(|group| group.is_contended);
+        let hash_only = hash_only && !is_contended && self.allows_digest_reads();
+        move |id| {
+            if claims_keys || keys.len() > 1 {
+                Message::GroupRead { id, partition, key, hash_only, keys, claims_keys }
+            } else {
+                Message::Read { id, partition, key, hash_only, idempotency: keys.first().copied() }
+            }
+        }
     }
 }
 
 impl ItemCoordinator {
-    /// Starts a quorum read to check whether other replicas have already seen the write's
-    /// idempotency key. Returns false if the lookup is unnecessary or was already done.
-    pub(super) fn start_idempotency_lookup(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        base_row: &Row,
-    ) -> bool {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return false;
-        };
-        let needs_lookup = |idempotency| evicted_keys::needs_lookup(&base_row.set, idempotency);
-        if pending_request.checked_idempotency_key
-            || !pending_request.item.idempotency.is_some_and(needs_lookup)
+    /// Starts the lookup of a group's idempotency keys before a merge, or else reads the local row.
+    /// Writes with W = 1 wait for no other replica unless [`Self::look_up_missed_keys`] finds a
+    /// reason.
+    pub(super) fn read_for_merge(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(request) = self.requests.get(&id) else { return };
+        if request.item.w > 1
+            && request.item.r > 1
+            && !request.keys_to_look_up().is_empty()
+            && !is_planted(PlantedBug::MergeSkipsKeyLookup)
         {
+            self.start_idempotency_lookup(io, id);
+        } else {
+            self.load_row(io, id, SiblingSet::new());
+        }
+    }
+
+    /// Starts a lookup if the item has evicted keys that this node may never have received. Returns
+    /// false if the lookup is unnecessary or was already done.
+    pub(super) fn look_up_missed_keys(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        let Some(request) = self.requests.get_mut(&id) else { return false };
+        let group = request.group_mut();
+        let needs_lookup = |key: &_| evicted_keys::needs_lookup(&group.base_row.set, *key);
+        if group.has_looked_up_keys || !group.keys.iter().any(needs_lookup) {
             return false;
         }
-        let n = pending_request.table.replicas.read() as usize;
-        let ring = io.cluster.read_ring();
-        let preference_list = ring.map(|ring| ring.preference_list(pending_request.item.partition));
-        let is_primary = preference_list.is_some_and(|preference_list| {
-            preference_list.iter().take(n).any(|node| *node == io.me)
+        let n = request.table.replicas.read() as usize;
+        let is_primary = io.cluster.read_ring().is_some_and(|ring| {
+            ring.preference_list(request.item.partition).iter().take(n).any(|node| *node == io.me)
         });
         if is_primary && !self.outage_tracker.had_recent_outage(io.now.monotonic_ms) {
             return false;
         }
-        pending_request.checked_idempotency_key = true;
-        pending_request.stage = RequestStage::CheckingIdempotencyKey;
-        self.start_quorum_read(io, id);
+        self.start_idempotency_lookup(io, id);
         true
     }
 
-    /// Abandons a slow or failed idempotency key lookup and stores the write as an unmerged
-    /// sibling, which replication can still deduplicate. Returns false if no lookup is running or
+    fn start_idempotency_lookup(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        request.group_mut().has_looked_up_keys = true;
+        request.stage = RequestStage::CheckingIdempotencyKey;
+        self.start_quorum_read(io, id);
+    }
+
+    /// Records a replica's report that other coordinators have claimed some keys of a group.
+    pub fn on_contested_keys(&mut self, id: PendingRequestId, key_hashes: Vec<u64>) {
+        if let Some(group) = self.requests.get_mut(&id).and_then(|request| request.group.as_mut()) {
+            group.contested_keys.extend(key_hashes);
+        }
+    }
+
+    /// Removes the members of a group whose key the item has seen. Returns each with the key's
+    /// status and the item's state.
+    pub(super) fn take_repeated_keys(
+        &mut self,
+        id: PendingRequestId,
+    ) -> Vec<(PendingRequestId, IdempotencyStatus, SiblingSet)> {
+        let Some(group) = self.requests.get(&id).and_then(|request| request.group.as_ref()) else {
+            return Vec::new();
+        };
+        let repeated = group.waiting.iter().filter_map(|member| {
+            let key = self.requests.get(member)?.item.idempotency?;
+            let status = key.status_in(group.row.set.context());
+            (status != IdempotencyStatus::New).then(|| (*member, status, group.row.set.clone()))
+        });
+        let repeated: Vec<_> = repeated.collect();
+        if let Some(request) = self.requests.get_mut(&id) {
+            let is_new = |member: &_| repeated.iter().all(|(other, ..)| other != member);
+            request.group_mut().waiting.retain(is_new);
+        }
+        repeated
+    }
+
+    /// Abandons a slow or failed idempotency key lookup and stores the writes as unmerged
+    /// siblings, which replication can still deduplicate. Returns false if no lookup is running or
     /// the deadline has passed.
     pub(super) fn abandon_idempotency_lookup(
         &mut self,
@@ -113,37 +185,7 @@ impl ItemCoordinator {
         {
             return false;
         }
-        pending_request.quorum_read = None;
-        self.store_unmerged(io, id);
+        self.store_members_unmerged(io, id);
         true
-    }
-
-    /// Continues a write after the quorum read for its idempotency key.
-    pub(super) fn on_idempotency_lookup(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        set: SiblingSet,
-    ) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.stage = RequestStage::AwaitingReplicas;
-        let idempotency_status = pending_request
-            .item
-            .idempotency
-            .map(|idempotency| idempotency.status_in(set.context()));
-        if idempotency_status
-            .is_some_and(|idempotency_status| idempotency_status != IdempotencyStatus::New)
-        {
-            // Merge the quorum read result into the local row first, so that the store sees the
-            // idempotency key and does not apply the write again.
-            let (partition, key) =
-                (pending_request.item.partition, pending_request.item.key.clone());
-            let max_actors = io.cluster.max_actors(&key);
-            let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
-            io.store(Job::LocalReadRepair, request);
-        }
-        self.start_write(io, id);
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
 use crate::io::{InternalEvent, Io};
-use crate::message::{ItemOperation, Rejection};
+use crate::message::Rejection;
 
 /// Maximum number of requests queued for one item's lock.
 pub const MAX_LOCK_WAITERS: usize = 1_024;
@@ -71,17 +71,12 @@ impl ItemCoordinator {
         }
     }
 
-    /// Continues a queued request that has acquired its item lock.
-    pub fn on_lock_acquired(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.stage = RequestStage::AwaitingReplicas;
-        match pending_request.item.operation {
-            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
-                self.start_operation(io, id)
-            }
-            _ => self.start_write(io, id),
+    /// Returns members of the group that holds the lock to the front of the queue, in this order.
+    pub(super) fn requeue(&mut self, members: Vec<PendingRequestId>) {
+        for id in members.into_iter().rev() {
+            let Some(member) = self.requests.get_mut(&id) else { continue };
+            member.stage = RequestStage::AwaitingItemLock;
+            self.item_locks.get_mut(&member.item.key).expect("the item is locked").push_front(id);
         }
     }
 }

@@ -2,15 +2,14 @@
 //! writes that exceed the sibling threshold.
 //!
 //! Modules run outside the store's writer, with optimistic concurrency control: read the row, call
-//! the module, then compare-and-swap. A per-item lock serializes such updates on this node, so
-//! conflicts come only from other coordinators.
+//! the module, then store the result unless it conflicts. Writes that wait for the item's lock are
+//! merged in one call; see [`group_commit`](super::group_commit).
 //!
 //! Guarantees: only a write stores a merge result, and a module failure affects only its own
 //! request.
 
 use std::sync::Arc;
 
-use kinfold_causality::idempotency::IdempotencyStatus;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::catalog::ModuleInfo;
 
@@ -21,15 +20,8 @@ use super::rendering::{
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::effect::{ModuleCost, ModuleRequest, ModuleResponse, RenderedView, StoreRequest};
 use crate::io::{Io, Job};
-use crate::message::{Rejection, Response, ValueResponse};
-use crate::replica::{Mutation, Row, plan_merge, plan_write};
-
-/// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
-/// coordinators. After that, the write or the operation's result is stored as a sibling.
-const MAX_MERGE_ATTEMPTS: u32 = 8;
-/// Maximum number of compare-and-swap attempts before a CRDT operation is rejected. Rarely reached,
-/// because the request usually times out first.
-const MAX_OPERATION_ATTEMPTS: u32 = 256;
+use crate::message::{Response, ValueResponse};
+use crate::replica::{MintParams, Row, plan_merge, plan_write};
 
 impl ItemCoordinator {
     /// Responds with the result of a read, first merging its siblings through the module if needed.
@@ -55,42 +47,77 @@ impl ItemCoordinator {
         }
     }
 
-    /// Merges a write with the existing siblings, because it would exceed the table's sibling
-    /// threshold.
-    pub(super) fn merge_for_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, base_row: Row) {
-        if !self.check_deadline(io, id) || !self.lock_item(io, id) {
-            return;
+    /// Merges the writes of a group with the existing siblings, if together they exceed the table's
+    /// sibling threshold.
+    pub(super) fn merge_writes(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        // The store responds to retries, once it has seen their keys.
+        let retries = self.take_repeated_keys(id);
+        if !retries.is_empty() {
+            self.store_quorum_state(io, id);
         }
-        if self.start_idempotency_lookup(io, id, &base_row) {
-            return;
+        for (member, ..) in retries {
+            self.store_unmerged(io, member);
         }
-        let mint_params = io.mint_params();
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
+
+        let Some(planned_row) = self.plan_writes(io, id) else {
+            return self.remove_request(io, id);
         };
-        let (Some(client_write), Some(module)) =
-            (pending_request.client_write(io), pending_request.table.module.clone())
-        else {
-            return self.store_unmerged(io, id);
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let threshold = request.table.limits().merge_threshold;
+        let needs_merge = threshold.is_some_and(|limit| planned_row.set.len() > limit.max(1));
+        let Some(module) = request.table.module.as_ref().filter(|_| needs_merge) else {
+            self.store_quorum_state(io, id);
+            return self.store_members_unmerged(io, id);
         };
-        if client_write.idempotency.is_some_and(|idempotency| {
-            idempotency.status_in(base_row.set.context()) != IdempotencyStatus::New
-        }) {
-            // Skip the merge and let the store detect the duplicate: the write's idempotency key
-            // has meanwhile arrived from a peer.
-            return self.store_unmerged(io, id);
-        }
-        let (planned_row, applied_write) =
-            plan_write(base_row.clone(), &client_write, &mint_params);
-        let request = pending_request.module_request(&module, &planned_row.set);
-        pending_request.start_job(RequestStage::MergingForWrite {
-            base_row,
-            planned_row,
-            applied_write,
-            mint_params,
-        });
+        let call = request.module_request(module, &planned_row.set);
+        request.start_job(RequestStage::MergingForWrite { planned_row });
         io.counters.write_merges += 1;
-        io.run_module(Job::CoordinatorModuleCall(id), request);
+        io.run_module(Job::CoordinatorModuleCall(id), call);
+    }
+
+    /// Returns a group's row with the write of each member as a sibling, or `None` if no member is
+    /// left.
+    fn plan_writes(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> Option<Row> {
+        let group = self.requests.get_mut(&id)?.group_mut();
+        let (mut row, mut members) = (group.row.clone(), std::mem::take(&mut group.waiting));
+        // A retry may have completed elsewhere since the lookup, and a later write must win.
+        let now_us = group.started_at_us;
+        members.retain(|member| self.check_deadline(io, *member));
+        let mut applied_keys = Vec::new();
+        for member in &members {
+            let member = self.requests.get_mut(member).expect("its deadline was just checked");
+            let write = member.client_write(io).expect("only puts and deletes are merged");
+            let applied_write;
+            (row, applied_write) =
+                plan_write(row, &write, &MintParams { now_us, ..io.mint_params() });
+            let context = member.response_context(&applied_write);
+            member.success_response = Some(Response::Written { context });
+            applied_keys.extend(write.idempotency.map(|key| (key, row.set.newest_us())));
+        }
+        let group = self.requests.get_mut(&id)?.group_mut();
+        group.planned = members.into();
+        group.applied_keys = applied_keys;
+        (!group.planned.is_empty()).then_some(row)
+    }
+
+    /// Merges what a group has read from other replicas into the local row.
+    fn store_quorum_state(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let (partition, key) = (request.item.partition, request.item.key.clone());
+        let group = request.group_mut();
+        if group.row != group.base_row {
+            let (set, max_actors) = (group.row.set.clone(), io.cluster.max_actors(&key));
+            let sync = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
+            io.store(Job::LocalReadRepair, sync);
+        }
+    }
+
+    /// Ends a group, and stores each of its writes separately.
+    pub(super) fn store_members_unmerged(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        for member in self.take_members(id) {
+            self.store_unmerged(io, member);
+        }
+        self.remove_request(io, id);
     }
 
     /// Stores the write as an additional sibling without merging. Accepting the write takes
@@ -134,111 +161,25 @@ impl ItemCoordinator {
                 self.respond_once(io, id, response);
                 self.remove_if_finished(io, id);
             }
-            RequestStage::MergingForWrite { base_row, planned_row, applied_write, mint_params } => {
-                match reply {
-                    ModuleResponse::Done { value, .. } => {
-                        let siblings = module_siblings(&planned_row.set);
-                        let content_type = match &value {
-                            Some(value) => merged_content_type(&siblings, value),
-                            None => Arc::from(""),
-                        };
-                        let max_actors = pending_request.table.definition.max_actors as usize;
-                        let expires = merged_expiry(&pending_request.table, &planned_row.set);
-                        let value = (value, content_type);
-                        let (row, _) =
-                            plan_merge(planned_row, value, expires, &mint_params, max_actors);
-                        self.compare_and_swap(
-                            io,
-                            id,
-                            base_row,
-                            row.clone(),
-                            RequestStage::StoringMerge { applied_write, row },
-                        );
-                    }
-                    _ => self.store_unmerged(io, id),
-                }
+            RequestStage::MergingForWrite { planned_row } => {
+                let ModuleResponse::Done { value, .. } = reply else {
+                    return self.store_members_unmerged(io, id);
+                };
+                let content_type = match &value {
+                    Some(value) => merged_content_type(&module_siblings(&planned_row.set), value),
+                    None => Arc::from(""),
+                };
+                let max_actors = pending_request.table.definition.max_actors as usize;
+                let expires = merged_expiry(&pending_request.table, &planned_row.set);
+                let value = (value, content_type);
+                (pending_request.group_mut().row, _) =
+                    plan_merge(planned_row, value, expires, &io.mint_params(), max_actors);
+                self.commit_group(io, id);
             }
-            RequestStage::ApplyingOperation {
-                base_row,
-                planned_row,
-                dot_and_timestamp,
-                expires,
-            } => self.on_operation_applied(
-                io,
-                id,
-                base_row,
-                planned_row,
-                (dot_and_timestamp, expires),
-                reply,
-            ),
+            RequestStage::ApplyingOperation(operation) => {
+                self.on_operation_applied(io, id, *operation, reply)
+            }
             stage => unreachable!("unexpected module response in stage {stage:?}"),
-        }
-    }
-
-    /// Replaces the stored row with `row`, provided that the stored row still equals `base_row`.
-    pub(super) fn compare_and_swap(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        base_row: Row,
-        row: Row,
-        stage: RequestStage,
-    ) {
-        if !self.check_deadline(io, id) {
-            return;
-        }
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        // After `MAX_MERGE_ATTEMPTS` attempts, join the operation's result with the current row
-        // instead of using compare-and-swap, so that writes from peers cannot starve the operation.
-        // Concurrent writes remain as siblings.
-        let is_operation = matches!(stage, RequestStage::StoringOperation { .. });
-        let mutation = if is_operation && pending_request.cas_attempts + 1 >= MAX_MERGE_ATTEMPTS {
-            Mutation::Join {
-                last_minted: base_row.last_minted,
-                planned: row,
-                max_actors: pending_request.table.definition.max_actors as usize,
-            }
-        } else {
-            Mutation::Replace { expected: base_row.set.hash(), row }
-        };
-        pending_request.start_job(stage);
-        let request = StoreRequest::Update {
-            partition: pending_request.item.partition,
-            key: pending_request.item.key.clone(),
-            mutation,
-            hints: pending_request.hint_targets.clone(),
-        };
-        io.store(Job::CoordinatorWrite(id), request);
-    }
-
-    /// Retries a merge or an operation after its compare-and-swap failed. `row` is the current row.
-    pub(super) fn on_conflict(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        row: Row,
-        stage: &RequestStage,
-    ) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.cas_attempts += 1;
-        let attempts = pending_request.cas_attempts;
-        match stage {
-            RequestStage::StoringMerge { .. } if attempts >= MAX_MERGE_ATTEMPTS => {
-                self.store_unmerged(io, id)
-            }
-            RequestStage::StoringMerge { .. } => self.merge_for_write(io, id, row),
-            _ if attempts >= MAX_OPERATION_ATTEMPTS => {
-                self.reject(io, id, Rejection::Overloaded);
-            }
-            _ => {
-                // Restart the operation from its quorum read.
-                pending_request.quorum_read = None;
-                self.start_operation(io, id);
-            }
         }
     }
 }

@@ -3,7 +3,8 @@
 //! A read is coordinated by the node that receives it ([`read`]). A write, delete or operation is
 //! coordinated by one of the first N reachable nodes in the preference list, so that only replicas
 //! mint dots; other nodes [`forward`] it. [`write`] replicates writes, [`merge`] merges siblings
-//! through modules, [`operations`] applies CRDT operations, and [`explain`] traces reads.
+//! through modules, [`operations`] applies CRDT operations, [`group_commit`] lets both share their
+//! I/O, and [`explain`] traces reads.
 //!
 //! Guarantees: each request gets exactly one response. A write that was stored anywhere is
 //! replicated regardless of that response, and every replica that does not acknowledge it gets a
@@ -13,12 +14,14 @@ mod deadlines;
 mod deferred;
 mod explain;
 mod forward;
+mod group_commit;
 mod idempotency_lookup;
 mod locks;
 mod merge;
 mod operations;
 mod read;
 pub(super) mod rendering;
+mod retries;
 mod timers;
 mod validation;
 mod write;
@@ -26,8 +29,6 @@ mod write;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::Expiry;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::SiblingSet;
@@ -35,15 +36,17 @@ use kinfold_cluster::catalog::Table;
 
 use self::deferred::DeferredRequest;
 use self::forward::{FORWARD_HEDGE_MS, ForwardingState};
+use self::group_commit::Group;
 use self::idempotency_lookup::OutageTracker;
+use self::operations::{PlannedOperation, RunningOperation};
+use self::retries::{KeyClaims, RetryActors};
 use self::timers::{HedgeQueue, RequestTimers};
-use self::validation::PlannedOperation;
 use crate::effect::{RequestId, StoreError};
 use crate::get::QuorumRead;
 use crate::io::{InternalEvent, Io, PendingRpc};
 use crate::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
 use crate::put::QuorumWrite;
-use crate::replica::{AppliedWrite, MintParams, Row};
+use crate::replica::Row;
 use crate::write_validation::WriteChecks;
 
 /// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
@@ -78,7 +81,12 @@ impl From<PendingRequestId> for u64 {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RequestOrigin {
     Client(RequestId),
-    Peer { node: NodeId, id: MessageId },
+    Peer {
+        node: NodeId,
+        id: MessageId,
+    },
+    /// The request runs a group commit, whose members respond.
+    Group,
 }
 
 impl RequestOrigin {
@@ -96,38 +104,27 @@ enum RequestStage {
     Forwarded,
     /// The request is queued behind others on the same item.
     AwaitingItemLock,
+    /// The request is a member of a group commit. Once that `is_submitted`, the store may have it.
+    InGroup { group: PendingRequestId, is_submitted: bool },
     /// The module is merging or rendering the result of a read.
     MergingForRead { set: SiblingSet },
-    /// Other primaries are being queried for the write's idempotency key, before a merge.
+    /// Other primaries are being queried for a group's idempotency keys, before a merge.
     CheckingIdempotencyKey,
     /// A module is validating a put, a delete, or the result of `operation`.
     Validating { checks: Box<WriteChecks>, operation: Option<Box<PlannedOperation>> },
     /// The local store is assigning the write a dot (write id) and storing it.
     WritingLocally,
-    /// The module is merging the write with the existing siblings.
-    MergingForWrite {
-        base_row: Row,
-        planned_row: Row,
-        applied_write: AppliedWrite,
-        mint_params: MintParams,
-    },
-    /// The store is replacing the row with the merge result by compare-and-swap.
-    StoringMerge { applied_write: AppliedWrite, row: Row },
-    /// The store is reading the row that an operation applies to.
+    /// The store is reading the row that a group updates.
     LoadingRow { quorum_state: SiblingSet },
-    /// The module is applying the operation.
-    ApplyingOperation {
-        base_row: Row,
-        planned_row: Row,
-        dot_and_timestamp: (Dot, u64),
-        /// The item's expiry after the operation.
-        expires: Option<Expiry>,
-    },
+    /// The module is merging a group's writes with the existing siblings.
+    MergingForWrite { planned_row: Row },
+    /// The module is applying one operation of a group.
+    ApplyingOperation(Box<RunningOperation>),
     /// The store is merging `set` into the local row. `set` is an item restored from a backup, or
     /// the quorum read result for a retried operation.
     SyncingLocalRow { set: SiblingSet },
-    /// The store is replacing the row with the operation's result by compare-and-swap.
-    StoringOperation { row: Row, response: Response },
+    /// The store is writing a group's row.
+    StoringGroup,
 }
 
 /// The state of an in-flight item request.
@@ -159,11 +156,8 @@ struct PendingRequest {
     last_rpc_at_ms: u64,
     /// Whether a node that the request was forwarded to may have applied it without responding.
     may_be_applied: bool,
-    /// Whether the table's module deduplicates the operation; see
-    /// [`ClusterView::deduplicates_operations`].
-    ///
-    /// [`ClusterView::deduplicates_operations`]: crate::cluster::ClusterView::deduplicates_operations
-    module_deduplicates: bool,
+    /// The state of the group commit that this request runs; `None` for a client's request.
+    group: Option<Box<Group>>,
     cas_attempts: u32,
     started_ms: u64,
     holds_item_lock: bool,
@@ -171,8 +165,6 @@ struct PendingRequest {
     skips_merge: bool,
     /// The store error that prevents this node from coordinating the request.
     local_store_error: Option<StoreError>,
-    /// Whether other primaries were already queried for the idempotency key.
-    checked_idempotency_key: bool,
     /// Whether the request is a retry of an operation that was already applied.
     is_duplicate: bool,
     /// Whether a node rejected the forwarded request because its disk was full.
@@ -187,6 +179,42 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
+    fn new(io: &Io<'_>, origin: RequestOrigin, item: ItemRequest, table: Arc<Table>) -> Box<Self> {
+        let now_ms = io.now.monotonic_ms;
+        let deadline_ms = now_ms + item.timeout_ms;
+        let trace = matches!(item.operation, ItemOperation::Explain).then(Box::default);
+        Box::new(PendingRequest {
+            origin,
+            item,
+            table,
+            deadline_ms,
+            next_timer_at_ms: deadline_ms,
+            stage: RequestStage::AwaitingReplicas,
+            has_responded: false,
+            success_response: None,
+            delta: None,
+            quorum_read: None,
+            quorum_write: None,
+            hint_targets: Vec::new(),
+            pending_rpcs: Vec::new(),
+            forwarded_to: Vec::new(),
+            forwarded_at_ms: 0,
+            last_rpc_at_ms: now_ms,
+            may_be_applied: false,
+            group: None,
+            cas_attempts: 0,
+            started_ms: now_ms,
+            holds_item_lock: false,
+            skips_merge: false,
+            local_store_error: None,
+            is_duplicate: false,
+            peer_disk_full: false,
+            has_pending_job: false,
+            payload_bytes: 0,
+            trace,
+        })
+    }
+
     /// Returns a later time for hedging, if network latency explains why responses are still
     /// outstanding. Returns `None` if the fixed hedge delay applies or that time has passed.
     fn postponed_hedge_ms(&self, io: &Io<'_>) -> Option<u64> {
@@ -216,6 +244,8 @@ pub(super) struct ItemCoordinator {
     item_locks: BTreeMap<ItemKey, VecDeque<PendingRequestId>>,
     forwarding_state: ForwardingState,
     outage_tracker: OutageTracker,
+    pub key_claims: KeyClaims,
+    retry_actors: RetryActors,
 }
 
 impl ItemCoordinator {
@@ -226,7 +256,7 @@ impl ItemCoordinator {
 
     /// Returns the number of requests that have not been responded to.
     pub fn pending_count(&self) -> usize {
-        let requests = self.requests.values();
+        let requests = self.requests.values().filter(|request| request.group.is_none());
         self.deferred_requests.len()
             + requests.filter(|pending_request| !pending_request.has_responded).count()
     }
@@ -297,50 +327,29 @@ impl ItemCoordinator {
         {
             item.idempotency = None;
         }
-        let payload_bytes = item.operation.size_bytes();
-        self.payload_bytes += payload_bytes;
         let id = PendingRequestId(io.next_id());
-        let now_ms = io.now.monotonic_ms;
-        let deadline_ms = now_ms + item.timeout_ms;
-        let (hedge_queue, hedge_delay_ms) = match item.operation {
-            ItemOperation::Get { .. } | ItemOperation::Explain => {
-                (HedgeQueue::ReadHedge, READ_HEDGE_MS)
-            }
-            _ => (HedgeQueue::WriteHedge, WRITE_HEDGE_MS),
+        let mut pending_request = PendingRequest::new(io, origin, item, table);
+        pending_request.payload_bytes = pending_request.item.operation.size_bytes();
+        self.payload_bytes += pending_request.payload_bytes;
+        self.insert_request(io, id, pending_request);
+        self.start_request(io, id);
+    }
+
+    /// Tracks a new request, and sets its first timer.
+    fn insert_request(
+        &mut self,
+        io: &Io<'_>,
+        id: PendingRequestId,
+        mut pending_request: Box<PendingRequest>,
+    ) {
+        let (hedge_queue, hedge_delay_ms) = if pending_request.item.operation.is_read() {
+            (HedgeQueue::ReadHedge, READ_HEDGE_MS)
+        } else {
+            (HedgeQueue::WriteHedge, WRITE_HEDGE_MS)
         };
-        let timer_ms = now_ms + hedge_delay_ms;
-        let trace = matches!(item.operation, ItemOperation::Explain).then(Box::default);
-        let pending_request = Box::new(PendingRequest {
-            origin,
-            item,
-            table,
-            deadline_ms,
-            next_timer_at_ms: timer_ms.min(deadline_ms),
-            stage: RequestStage::AwaitingReplicas,
-            has_responded: false,
-            success_response: None,
-            delta: None,
-            quorum_read: None,
-            quorum_write: None,
-            hint_targets: Vec::new(),
-            pending_rpcs: Vec::new(),
-            forwarded_to: Vec::new(),
-            forwarded_at_ms: 0,
-            last_rpc_at_ms: now_ms,
-            may_be_applied: false,
-            module_deduplicates: false,
-            cas_attempts: 0,
-            started_ms: now_ms,
-            holds_item_lock: false,
-            skips_merge: false,
-            local_store_error: None,
-            checked_idempotency_key: false,
-            is_duplicate: false,
-            peer_disk_full: false,
-            has_pending_job: false,
-            payload_bytes,
-            trace,
-        });
+        let timer_ms = io.now.monotonic_ms + hedge_delay_ms;
+        let deadline_ms = pending_request.deadline_ms;
+        pending_request.next_timer_at_ms = timer_ms.min(deadline_ms);
         if timer_ms <= deadline_ms {
             let requests = &self.requests;
             let is_finished = |pending_request| requests.get(&pending_request).is_none();
@@ -349,7 +358,6 @@ impl ItemCoordinator {
             self.timers.set((deadline_ms, id));
         }
         self.requests.insert(id, pending_request);
-        self.start_request(io, id);
     }
 
     /// Starts or restarts processing of a request. Called twice for a delete without a causal
@@ -375,7 +383,7 @@ impl ItemCoordinator {
             }
             ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
                 if self.coordinate_or_forward(io, id) {
-                    self.start_operation(io, id);
+                    self.start_group(io, id);
                 }
             }
             ItemOperation::Restore { .. } => {
@@ -388,6 +396,14 @@ impl ItemCoordinator {
 
     fn on_timer(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let now_ms = io.now.monotonic_ms;
+        // Let a group time out before its member, because it knows how many replicas responded.
+        if let Some(&RequestStage::InGroup { group, .. }) = self.stage(id)
+            && let Some(request) = self.requests.get(&group)
+            && now_ms >= request.deadline_ms
+        {
+            self.timers.cancel((request.next_timer_at_ms, group));
+            self.on_timer(io, group);
+        }
         let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
@@ -402,7 +418,8 @@ impl ItemCoordinator {
                 return;
             };
             self.timers.set((pending_request.next_timer_at_ms, id));
-            io.counters.hedged += 1;
+            io.counters.hedged +=
+                u64::from(!matches!(pending_request.stage, RequestStage::InGroup { .. }));
             if self.abandon_idempotency_lookup(io, id) {
                 return;
             }
@@ -435,10 +452,8 @@ impl ItemCoordinator {
             return;
         };
         if !pending_request.has_responded && !has_responded {
-            let may_be_stored = is_write
-                && (pending_request.has_pending_job
-                    || is_stored_locally
-                    || matches!(pending_request.stage, RequestStage::Forwarded));
+            let may_be_stored =
+                is_write && (pending_request.has_pending_job || pending_request.may_be_stored());
             let is_merging = matches!(pending_request.stage, RequestStage::MergingForRead { .. });
             let rejection = if is_merging && pending_request.origin.is_client() {
                 Rejection::MergeTimedOut
@@ -469,6 +484,9 @@ impl ItemCoordinator {
         };
         if !pending_request.has_responded {
             pending_request.has_responded = true;
+            if pending_request.group.is_some() {
+                return self.respond_to_members(io, id, &response);
+            }
             let origin = pending_request.origin;
             let response = match pending_request.trace {
                 Some(_) => self.attach_explanation(io, id, response),
@@ -497,6 +515,7 @@ impl ItemCoordinator {
                 let response = Box::new(response);
                 io.send(node, Message::ForwardResponse { id, response });
             }
+            RequestOrigin::Group => unreachable!("a group responds through its members"),
         }
     }
 

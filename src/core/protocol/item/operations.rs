@@ -1,5 +1,5 @@
-//! Applies CRDT operations: a quorum read, a module call on the local row joined with the result,
-//! and a compare-and-swap.
+//! Applies the CRDT operations of a [group](super::group_commit), with one module call each, to the
+//! local row joined with a quorum read.
 //!
 //! A retry of an applied operation returns the item's current state. See
 //! [`idempotency`](kinfold_causality::idempotency) for how retries are detected.
@@ -12,151 +12,116 @@ use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
+use super::group_commit::Group;
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry};
-use super::validation::PlannedOperation;
 use super::write::sync_local_row;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::editing::DocumentEdit;
-use crate::effect::{ModuleRequest, ModuleResponse, Operation, StoreError, StoreRequest};
+use crate::effect::{ModuleRequest, ModuleResponse, Operation};
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection, Response};
 use crate::replica::{
-    MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
+    LastMintedDot, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
 };
 use crate::write_validation::has_rules;
 
+/// How long a group keeps starting module calls. It then commits what it has, so that slow
+/// operations do not make the earlier ones miss their deadlines.
+const MAX_APPLY_MS: u64 = 50;
+
+/// The operation of a group's first waiting member, while the module applies it.
+#[derive(Debug)]
+pub(super) struct RunningOperation {
+    row: Row,
+    retry_dot: Option<LastMintedDot>,
+    dot_and_timestamp: (Dot, u64),
+    /// The item's expiry after the operation.
+    expires: Option<Expiry>,
+}
+
+/// The result of an operation, which its group stores if the view is valid.
+#[derive(Debug)]
+pub(super) struct PlannedOperation {
+    row: Row,
+    retry_dot: Option<LastMintedDot>,
+    applied_key: Option<(IdempotencyRecord, u64)>,
+    response: Response,
+}
+
 impl ItemCoordinator {
-    /// Locks the item and starts a CRDT operation's quorum read. With R = 1, reads only the local
-    /// row, unless the local replica is still being rebuilt.
-    pub(super) fn start_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if !self.lock_item(io, id) {
-            return;
+    /// Starts the quorum read for a group of operations. With R = 1, reads only the local row,
+    /// unless the local replica is incomplete or there are keys to [claim](super::retries).
+    pub(super) fn read_for_operations(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(request) = self.requests.get(&id) else { return };
+        if request.item.r > 1
+            || request.claims_keys()
+            || request.table.replicas.is_copying()
+            || !io.cluster.has_complete_replica(request.item.table, request.item.partition)
+        {
+            self.start_quorum_read(io, id);
+        } else {
+            self.load_row(io, id, SiblingSet::new());
         }
-        match self.requests.get(&id) {
-            Some(pending_request)
-                if pending_request.item.r > 1
-                    || pending_request.table.replicas.is_copying()
-                    || !io.cluster.has_complete_replica(
-                        pending_request.item.table,
-                        pending_request.item.partition,
-                    ) =>
-            {
-                self.start_quorum_read(io, id);
+    }
+
+    /// Removes the retries of applied operations from a group, and starts to apply the others.
+    pub(super) fn apply_operations(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        for (member, status, set) in self.take_repeated_keys(id) {
+            if status == IdempotencyStatus::KeyReused {
+                self.reject(io, member, Rejection::KeyReused);
+            } else {
+                self.handle_duplicate_operation(io, member, set);
             }
-            Some(_) => self.load_row(io, id, SiblingSet::new()),
-            None => {}
+        }
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let key = request.item.key.clone();
+        let group = request.group_mut();
+        group.retry_dot = self.retry_actors.resume(&key, io.me, group.row.set.context());
+        self.apply_next_operation(io, id);
+    }
+
+    /// Calls the module for a group's first waiting member, or commits the group.
+    fn apply_next_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let group = request.group_mut();
+        let has_time = io.now.monotonic_ms < group.loaded_at_ms + MAX_APPLY_MS;
+        let Some(member) = group.waiting.front().copied().filter(|_| has_time) else {
+            return self.commit_group(io, id);
+        };
+        let is_in_time = self.check_deadline(io, member);
+        let (Some(request), Some(member), true) =
+            (self.requests.get(&id), self.requests.get(&member), is_in_time)
+        else {
+            return self.skip_operation(io, id);
+        };
+        let group = request.group.as_deref().expect("only a group applies operations");
+        match member.operation_call(io, group) {
+            Ok((call, operation)) => {
+                let Some(request) = self.requests.get_mut(&id) else { return };
+                request.start_job(RequestStage::ApplyingOperation(Box::new(operation)));
+                io.run_module(Job::CoordinatorModuleCall(id), call);
+            }
+            Err(rejection) => self.finish_operation(io, id, Err(rejection)),
         }
     }
 
-    /// Reads the local row for an operation. `quorum_state` is the result of the quorum read.
-    pub(super) fn load_row(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        quorum_state: SiblingSet,
-    ) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.start_job(RequestStage::LoadingRow { quorum_state });
-        let (partition, key) = (pending_request.item.partition, pending_request.item.key.clone());
-        let request = StoreRequest::read(partition, key, pending_request.item.idempotency, false);
-        io.store(Job::CoordinatorRead(id), request);
-    }
-
-    pub(super) fn on_operation_row(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        base_row: Row,
-    ) {
-        if !self.check_deadline(io, id) {
-            return;
+    /// Continues a group without its first waiting member, which has timed out.
+    fn skip_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if let Some(request) = self.requests.get_mut(&id) {
+            request.group_mut().waiting.pop_front();
+            self.apply_next_operation(io, id);
         }
-        let mint_params = io.mint_params();
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.module_deduplicates = pending_request.document_edit().is_none()
-            && io.cluster.deduplicates_operations(&pending_request.table);
-        pending_request.has_pending_job = false;
-        let RequestStage::LoadingRow { quorum_state } =
-            std::mem::replace(&mut pending_request.stage, RequestStage::AwaitingReplicas)
-        else {
-            return;
-        };
-        let Some(module) = pending_request.table.module.clone() else {
-            let definition = &pending_request.table.definition;
-            let name = definition.reconciler.as_deref().unwrap_or("none");
-            let rejection = Rejection::NotReady(format!("reconciler {name} is not loaded yet"));
-            return self.reject(io, id, rejection);
-        };
-        let (ItemOperation::ApplyOperation { operation: body }
-        | ItemOperation::Edit(DocumentEdit { body, .. })) = &pending_request.item.operation
-        else {
-            return;
-        };
-        let mut joined_row = base_row.clone();
-        joined_row.set.sync(&quorum_state);
-        let idempotency_status = pending_request
-            .item
-            .idempotency
-            .map(|idempotency| idempotency.status_in(joined_row.set.context()));
-        if idempotency_status == Some(IdempotencyStatus::KeyReused) {
-            return self.reject(io, id, Rejection::KeyReused);
-        }
-        if idempotency_status == Some(IdempotencyStatus::AlreadyApplied) {
-            return self.handle_duplicate_operation(io, id, joined_row.set);
-        }
-        let max_actors = pending_request.table.definition.max_actors as usize;
-        let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
-        let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
-        let expires = pending_request.operation_expiry(io, &joined_row.set);
-        let created_at_us = expires.map_or(0, |expiry| expiry.created_at_us);
-        let edit_base = pending_request.document_edit().map(|edit| {
-            edit.resolve_base(joined_row.set.context(), created_at_us, max_actors, purge_horizon_us)
-        });
-        let edit_base = match edit_base.transpose() {
-            Ok(edit_base) => edit_base,
-            Err(rejection) => return self.reject(io, id, rejection),
-        };
-        let (planned_row, dot, written_at_us) =
-            prepare_operation(joined_row, expires, mint_params, io.cluster_time_us());
-        let passes_operation_id =
-            pending_request.module_deduplicates && !is_planted(PlantedBug::OperationIdsOmitted);
-        let request = ModuleRequest {
-            operation: Some(Operation {
-                body: body.clone(),
-                edit_base,
-                dot,
-                written_at_us,
-                operation_id: pending_request
-                    .item
-                    .idempotency
-                    .filter(|_| passes_operation_id)
-                    .map(IdempotencyRecord::operation_id),
-            }),
-            render: true,
-            ..pending_request.module_request(&module, &planned_row.set)
-        };
-        pending_request.start_job(RequestStage::ApplyingOperation {
-            base_row,
-            planned_row,
-            dot_and_timestamp: (dot, written_at_us),
-            expires,
-        });
-        io.run_module(Job::CoordinatorModuleCall(id), request);
     }
 
     /// Handles a retry of an applied operation: replicates the state to W nodes, and then responds
     /// with the current state.
-    pub(super) fn handle_duplicate_operation(
+    fn handle_duplicate_operation(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
         set: SiblingSet,
     ) {
-        if !self.plan_operation_replication(io, id) {
+        if !self.plan_replication_or_fail(io, id) {
             return;
         }
         let Some(pending_request) = self.requests.get_mut(&id) else {
@@ -173,97 +138,171 @@ impl ItemCoordinator {
             }
             None => pending_request.is_duplicate = true,
         }
-        pending_request.quorum_read = None;
         sync_local_row(io, id, pending_request, set);
     }
 
-    pub(super) fn plan_operation_replication(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-    ) -> bool {
-        // Select the target replicas only now, since nodes may have gone up or down while the
-        // module ran.
-        if self.plan_replication(io, id) {
-            return true;
-        }
-        self.fail_write(io, id, StoreError::Io("the ring is not known any more".to_owned()));
-        false
-    }
-
-    /// Stores the module's result of an operation, or rejects the request if the module failed.
+    /// Validates the module's result for a group's first waiting member.
     pub(super) fn on_operation_applied(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        base_row: Row,
-        planned_row: Row,
-        (dot_and_timestamp, expires): ((Dot, u64), Option<Expiry>),
+        operation: RunningOperation,
         reply: ModuleResponse,
     ) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let group = request.group_mut();
+        let module_deduplicates = group.module_deduplicates;
+        let member = group.waiting.front().copied();
+        let Some(member) = member.and_then(|member| self.requests.get(&member)) else {
+            return self.skip_operation(io, id);
+        };
         let (state, view) = match reply {
-            ModuleResponse::Done { value: Some(state), view: Some(view) } => (state, view),
-            reply => {
-                return self.reject(io, id, to_rejection(reply));
+            ModuleResponse::Done { value: Some(state), view }
+                if view.is_some() || !member.needs_view() =>
+            {
+                ((state, Arc::from(STATE_CONTENT_TYPE)), view)
             }
+            reply => return self.finish_operation(io, id, Err(to_rejection(reply))),
         };
-        let Some(pending_request) = self.requests.get(&id) else {
-            return;
-        };
-        let max_actors = pending_request.table.definition.max_actors as usize;
-        let state = (state, Arc::from(STATE_CONTENT_TYPE));
-        let row = match pending_request.item.idempotency {
-            Some(idempotency) if pending_request.module_deduplicates => {
-                plan_deduplicated_operation(
-                    planned_row,
-                    dot_and_timestamp,
-                    state,
-                    expires,
-                    idempotency,
-                    max_actors,
-                )
+
+        let RunningOperation { row, retry_dot, dot_and_timestamp, expires } = operation;
+        let max_actors = member.table.definition.max_actors as usize;
+        let row = match member.item.idempotency {
+            Some(key) if module_deduplicates => {
+                plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, max_actors)
             }
-            idempotency => plan_operation(
-                planned_row,
-                dot_and_timestamp,
-                state,
-                expires,
-                idempotency,
-                max_actors,
-            ),
+            key => plan_operation(row, dot_and_timestamp, state, expires, key, max_actors),
         };
-        let validation = has_rules(&pending_request.table).then(|| view.clone());
-        let response = match pending_request.document_edit().filter(|edit| edit.minimal_response) {
-            Some(edit) => Response::Written { context: edit.context_after(dot_and_timestamp) },
-            None => pending_request.view_response(&row.set, view),
+        let view_to_validate = view.clone().filter(|_| has_rules(&member.table));
+        let response = match (view.filter(|_| member.returns_view()), member.document_edit()) {
+            (Some(view), _) => member.view_response(&row.set, view),
+            (None, Some(edit)) => {
+                Response::Written { context: edit.context_after(dot_and_timestamp) }
+            }
+            (None, None) => Response::Written { context: row.set.context().clone() },
         };
-        let operation = PlannedOperation { base_row, row, response };
-        match validation {
+        let applied_key = member.item.idempotency.map(|key| (key, dot_and_timestamp.1));
+        let operation = PlannedOperation { row, retry_dot, applied_key, response };
+
+        match view_to_validate {
             Some(view) => {
                 let new = Some((view.body, view.content_type));
                 let expires_at_us = expires.map(|expiry| expiry.at_us);
                 self.start_validation(io, id, new, expires_at_us, Some(Box::new(operation)));
             }
-            None => self.store_operation(io, id, operation),
+            None => self.finish_operation(io, id, Ok(operation)),
         }
     }
 
-    /// Stores the result of an operation by compare-and-swap.
-    pub(super) fn store_operation(
+    /// Records the outcome for a group's first waiting member, and continues with the next.
+    pub(super) fn finish_operation(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        operation: PlannedOperation,
+        outcome: Result<PlannedOperation, Rejection>,
     ) {
-        let PlannedOperation { base_row, row, response } = operation;
-        if self.plan_operation_replication(io, id) {
-            let stage = RequestStage::StoringOperation { row: row.clone(), response };
-            self.compare_and_swap(io, id, base_row, row, stage);
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let group = request.group_mut();
+        let Some(member) = group.waiting.pop_front() else {
+            // The whole group has timed out.
+            return self.commit_group(io, id);
+        };
+        let response = match outcome {
+            Ok(operation) => {
+                group.row = operation.row;
+                group.retry_dot = operation.retry_dot;
+                group.applied_keys.extend(operation.applied_key);
+                operation.response
+            }
+            Err(rejection) if group.planned.is_empty() => {
+                self.reject(io, member, rejection);
+                return self.apply_next_operation(io, id);
+            }
+            // The rejection may depend on earlier operations, so it waits for their commit.
+            Err(rejection) => Response::Rejected(rejection),
+        };
+        group.planned.push(member);
+        if let Some(member) = self.requests.get_mut(&member) {
+            member.success_response = Some(response);
         }
+        self.apply_next_operation(io, id);
     }
 }
 
 impl PendingRequest {
+    /// Returns whether this is an operation whose retries the table's module detects; see
+    /// [`ClusterView::deduplicates_operations`](crate::cluster::ClusterView::deduplicates_operations).
+    pub(super) fn is_deduplicated_by_module(&self, io: &Io<'_>) -> bool {
+        matches!(self.item.operation, ItemOperation::ApplyOperation { .. })
+            && io.cluster.deduplicates_operations(&self.table)
+    }
+
+    /// Builds the module call that applies this request's operation to the row of its group.
+    fn operation_call(
+        &self,
+        io: &mut Io<'_>,
+        group: &Group,
+    ) -> Result<(ModuleRequest, RunningOperation), Rejection> {
+        let (ItemOperation::ApplyOperation { operation: body, .. }
+        | ItemOperation::Edit(DocumentEdit { body, .. })) = &self.item.operation
+        else {
+            unreachable!("operations are not grouped with other writes");
+        };
+        let Some(module) = &self.table.module else {
+            let name = self.table.definition.reconciler.as_deref().unwrap_or("none");
+            return Err(Rejection::NotReady(format!("reconciler {name} is not loaded yet")));
+        };
+        let max_actors = self.table.definition.max_actors as usize;
+        let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
+        let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
+        let expires = self.operation_expiry(io, &group.row.set);
+        let created_at_us = expires.map_or(0, |expiry| expiry.created_at_us);
+        let edit_base = self.document_edit().map(|edit| {
+            edit.resolve_base(group.row.set.context(), created_at_us, max_actors, purge_horizon_us)
+        });
+        let edit_base = edit_base.transpose()?;
+
+        // Mint the dot, for a contested key under the retry actor.
+        let key = self.item.idempotency.filter(|_| group.module_deduplicates);
+        let is_contested = key.is_some_and(|key| group.contested_keys.contains(&key.key_hash()))
+            && !is_planted(PlantedBug::ContestedRetryUsesMainActor);
+        let (mut row, mut other_dot) = (group.row.clone(), group.retry_dot);
+        if is_contested {
+            std::mem::swap(&mut row.last_minted, &mut other_dot);
+        }
+        let (mut row, dot, written_at_us) =
+            prepare_operation(row, expires, io.mint_params(), io.cluster_time_us());
+        if is_contested {
+            std::mem::swap(&mut row.last_minted, &mut other_dot);
+        }
+
+        let operation_id = key
+            .filter(|_| !is_planted(PlantedBug::OperationIdsOmitted))
+            .map(IdempotencyRecord::operation_id);
+        let body = body.clone();
+        let call = ModuleRequest {
+            operation: Some(Operation { body, edit_base, dot, written_at_us, operation_id }),
+            render: self.needs_view(),
+            ..self.module_request(module, &row.set)
+        };
+        let dot_and_timestamp = (dot, written_at_us);
+        Ok((call, RunningOperation { row, retry_dot: other_dot, dot_and_timestamp, expires }))
+    }
+
+    /// Returns whether the client wants the item's value in the response to its operation.
+    fn returns_view(&self) -> bool {
+        !matches!(
+            self.item.operation,
+            ItemOperation::ApplyOperation { minimal_response: true, .. }
+                | ItemOperation::Edit(DocumentEdit { minimal_response: true, .. })
+        )
+    }
+
+    /// Returns whether the operation's result must be rendered.
+    fn needs_view(&self) -> bool {
+        self.returns_view() || has_rules(&self.table)
+    }
+
     fn document_edit(&self) -> Option<&DocumentEdit> {
         match &self.item.operation {
             ItemOperation::Edit(edit) => Some(edit),

@@ -62,8 +62,7 @@ impl ItemCoordinator {
             let key = pending_request.item.key.clone();
             let (quorum_size, may_be_stored) =
                 (pending_request.item.r, pending_request.success_response.is_some());
-            let allows_digest_reads = pending_request.allows_digest_reads();
-            let idempotency = pending_request.idempotency_to_look_up();
+            let is_group = pending_request.group.is_some();
             if let GetAction::ReadReplica { node, .. } = &action {
                 pending_request.trace_request(*node);
             }
@@ -77,13 +76,12 @@ impl ItemCoordinator {
                     is_rebuilding = true;
                 }
                 GetAction::ReadReplica { node, .. } if node == io.me => {
-                    let request = StoreRequest::read(partition, key, idempotency, false);
+                    let keys = pending_request.keys_to_look_up();
+                    let request = StoreRequest::read(partition, key, keys, false);
                     io.store(Job::CoordinatorRead(id), request);
                 }
                 GetAction::ReadReplica { node, hash_only } => {
-                    let hash_only = hash_only && allows_digest_reads;
-                    let build_message =
-                        |id| Message::Read { id, partition, key, hash_only, idempotency };
+                    let build_message = pending_request.read_message(io, hash_only);
                     self.send_rpc(io, node, PendingRpc::Read(id), id, build_message);
                 }
                 GetAction::Respond { set, hash } => self.on_read_quorum(io, id, set, hash),
@@ -93,6 +91,8 @@ impl ItemCoordinator {
                     let rejection = Rejection::quorum_unmet(quorum_size, responses, may_be_stored);
                     self.respond_once(io, id, Response::Rejected(rejection));
                 }
+                // A group replicates the joined state with its own write.
+                GetAction::Repair { .. } if is_group => {}
                 GetAction::Repair { node, set } => {
                     io.counters.read_repairs += 1;
                     self.read_repair(io, node, id, set);
@@ -147,7 +147,7 @@ impl ItemCoordinator {
         match reply {
             Ok(row) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
                 let row = row.map(|(row, _)| row);
-                self.on_operation_row(io, id, row.unwrap_or_default());
+                self.on_row_loaded(io, id, row.unwrap_or_default());
             }
             Ok(row) => {
                 let local_node = io.me;
@@ -254,8 +254,8 @@ impl ItemCoordinator {
         let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        if matches!(pending_request.stage, RequestStage::CheckingIdempotencyKey) {
-            return self.on_idempotency_lookup(io, id, set);
+        if pending_request.group.is_some() {
+            return self.load_row(io, id, set);
         }
         match &pending_request.item.operation {
             ItemOperation::Get { raw: true } => {
@@ -299,13 +299,12 @@ impl ItemCoordinator {
             }
             // Restores do not perform a quorum read.
             ItemOperation::Restore { .. } => {}
-            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_)
-                if pending_request.is_duplicate =>
-            {
-                self.respond_with_item(io, id, set, hash)
+            // Only the retry of an applied operation reads outside a group.
+            ItemOperation::ApplyOperation { minimal_response: true, .. } => {
+                self.respond_once(io, id, Response::Written { context: set.context().clone() })
             }
             ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
-                self.load_row(io, id, set)
+                self.respond_with_item(io, id, set, hash)
             }
         }
     }

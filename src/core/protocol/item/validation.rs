@@ -7,19 +7,11 @@ use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_strict::request::Rejection as StrictRejection;
 use kinfold_strict::validation::{ValidationResult, ValueChange, ValueExpiry};
 
+use super::operations::PlannedOperation;
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
 use crate::io::{Io, Job};
-use crate::message::{ItemOperation, Rejection, Response};
-use crate::replica::Row;
+use crate::message::{ItemOperation, Rejection};
 use crate::write_validation::{CheckStep, WriteChecks, has_rules};
-
-/// The result of an operation, to be stored if its view is valid.
-#[derive(Debug)]
-pub(super) struct PlannedOperation {
-    pub base_row: Row,
-    pub row: Row,
-    pub response: Response,
-}
 
 impl ItemCoordinator {
     /// Validates a put or a delete, and stores it if it is valid.
@@ -65,28 +57,29 @@ impl ItemCoordinator {
         step: CheckStep,
         operation: Option<Box<PlannedOperation>>,
     ) {
-        match step {
+        let verdict = match step {
             CheckStep::Call(checks, call) => {
                 let Some(pending_request) = self.requests.get_mut(&id) else { return };
                 pending_request.start_job(RequestStage::Validating { checks, operation });
-                io.run_check(Job::CoordinatorModuleCall(id), call);
+                return io.run_check(Job::CoordinatorModuleCall(id), call);
             }
-            CheckStep::Finished(ValidationResult::Accepted) => match operation {
-                Some(operation) => self.store_operation(io, id, *operation),
-                None => self.start_write(io, id),
-            },
+            CheckStep::Finished(ValidationResult::Accepted) => Ok(()),
             CheckStep::Finished(ValidationResult::Rejected(reason)) => {
-                self.reject(io, id, Rejection::ValueRejected(reason))
+                Err(Rejection::ValueRejected(reason))
             }
-            CheckStep::Finished(ValidationResult::Failed(failure)) => {
-                let rejection = match failure {
-                    StrictRejection::NotReady(reason) => Rejection::NotReady(reason),
-                    StrictRejection::Quarantined(reason) => Rejection::Quarantined(reason),
-                    StrictRejection::ModuleFailed(reason) => Rejection::ReconcileFailed(reason),
-                    _ => Rejection::Overloaded,
-                };
-                self.reject(io, id, rejection);
+            CheckStep::Finished(ValidationResult::Failed(failure)) => Err(match failure {
+                StrictRejection::NotReady(reason) => Rejection::NotReady(reason),
+                StrictRejection::Quarantined(reason) => Rejection::Quarantined(reason),
+                StrictRejection::ModuleFailed(reason) => Rejection::ReconcileFailed(reason),
+                _ => Rejection::Overloaded,
+            }),
+        };
+        match (operation, verdict) {
+            (Some(operation), verdict) => {
+                self.finish_operation(io, id, verdict.map(|()| *operation))
             }
+            (None, Ok(())) => self.start_write(io, id),
+            (None, Err(rejection)) => self.reject(io, id, rejection),
         }
     }
 }

@@ -64,6 +64,20 @@ impl ItemCoordinator {
         true
     }
 
+    /// Plans the replication of a module's result. Fails the write and returns false if no layout is
+    /// known.
+    pub(super) fn plan_replication_or_fail(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+    ) -> bool {
+        if self.plan_replication(io, id) {
+            return true;
+        }
+        self.fail_write(io, id, StoreError::Io("the ring is not known any more".to_owned()));
+        false
+    }
+
     /// Submits the write to the local store. The store either applies the write or reports that the
     /// item's siblings must be merged first.
     pub(super) fn start_write(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
@@ -78,6 +92,13 @@ impl ItemCoordinator {
         let mut limits = pending_request.table.limits();
         if pending_request.skips_merge {
             limits.merge_threshold = None;
+        }
+        // A write without a context adds a sibling to an item that is being merged already.
+        if limits.merge_threshold.is_some()
+            && client_write.client_context.is_empty()
+            && self.item_locks.contains_key(&pending_request.item.key)
+        {
+            return self.start_group(io, id);
         }
         pending_request.start_job(RequestStage::WritingLocally);
         let request = StoreRequest::Update {
@@ -133,8 +154,8 @@ impl ItemCoordinator {
                 pending_request.success_response = Some(Response::Written { context });
                 self.replicate(io, id, applied_write.delta);
             }
-            (MutationOutcome::NeedsMerge(row), RequestStage::WritingLocally) => {
-                self.merge_for_write(io, id, row)
+            (MutationOutcome::NeedsMerge(_), RequestStage::WritingLocally) => {
+                self.start_group(io, id)
             }
             (MutationOutcome::Synced { .. }, RequestStage::SyncingLocalRow { set }) => {
                 self.replicate(io, id, set)
@@ -146,25 +167,17 @@ impl ItemCoordinator {
                 let rejection = Rejection::TooManySiblings { siblings: siblings as u32 };
                 self.reject(io, id, rejection);
             }
-            (MutationOutcome::Replaced, RequestStage::StoringMerge { applied_write, row }) => {
-                let context = pending_request.response_context(&applied_write);
-                pending_request.success_response = Some(Response::Written { context });
-                self.replicate(io, id, row.set);
-            }
-            (MutationOutcome::Replaced, RequestStage::StoringOperation { row, response }) => {
-                pending_request.success_response = Some(response);
-                self.replicate(io, id, row.set);
-            }
-            (MutationOutcome::Conflict(row), stage) => {
+            (MutationOutcome::Replaced, RequestStage::StoringGroup) => self.on_group_stored(io, id),
+            (MutationOutcome::Conflict(_), RequestStage::StoringGroup) => {
                 io.counters.cas_conflicts += 1;
-                self.on_conflict(io, id, row, &stage);
+                self.on_conflict(io, id);
             }
             (outcome, stage) => unreachable!("unexpected outcome {outcome:?} in stage {stage:?}"),
         }
     }
 
     /// Sends a locally durable write to the other replicas.
-    fn replicate(&mut self, io: &mut Io<'_>, id: PendingRequestId, delta: SiblingSet) {
+    pub(super) fn replicate(&mut self, io: &mut Io<'_>, id: PendingRequestId, delta: SiblingSet) {
         self.unlock_item(io, id);
         let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
@@ -214,22 +227,10 @@ impl ItemCoordinator {
                     let request = StoreRequest::sync(partition, key, set, max_actors, hints);
                     io.store(Job::CoordinatorHint(primary), request);
                 }
-                PutAction::RespondSuccess => {
-                    io.counters.quorum_met += 1;
-                    if pending_request.has_responded {
-                        continue;
-                    }
-                    let returns_item = matches!(
-                        pending_request.item.operation,
-                        ItemOperation::Put { return_item: true, .. }
-                    );
-                    if returns_item || pending_request.is_duplicate {
-                        self.start_quorum_read(io, id);
-                    } else if let Some(success_response) = pending_request.success_response.clone()
-                    {
-                        self.respond_once(io, id, success_response);
-                    }
+                PutAction::RespondSuccess if pending_request.group.is_some() => {
+                    self.complete_members(io, id)
                 }
+                PutAction::RespondSuccess => self.on_write_quorum(io, id),
                 PutAction::QuorumUnmet { acks } => {
                     io.counters.quorum_unmet += 1;
                     let rejection = Rejection::quorum_unmet(pending_request.item.w, acks, true);
@@ -238,6 +239,21 @@ impl ItemCoordinator {
             }
         }
         self.remove_if_finished(io, id);
+    }
+
+    /// Responds to a write that has reached its quorum, or starts the read for its response.
+    pub(super) fn on_write_quorum(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        io.counters.quorum_met += 1;
+        let Some(request) = self.requests.get(&id).filter(|request| !request.has_responded) else {
+            return;
+        };
+        let returns_item =
+            matches!(request.item.operation, ItemOperation::Put { return_item: true, .. });
+        if returns_item || request.is_duplicate {
+            self.start_quorum_read(io, id);
+        } else if let Some(success_response) = request.success_response.clone() {
+            self.respond_once(io, id, success_response);
+        }
     }
 
     /// Handles a replica's acknowledgement or rejection of a write.
@@ -289,10 +305,12 @@ impl ItemCoordinator {
     /// Handles a local store failure in which nothing was written. Forwards the request to another
     /// replica if possible, and otherwise rejects the request.
     pub(super) fn fail_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, error: StoreError) {
-        self.unlock_item(io, id);
         let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
+        if pending_request.group.is_some() {
+            return self.fail_group(io, id, &error);
+        }
         pending_request.quorum_write = None;
         pending_request.quorum_read = None;
         pending_request.hint_targets.clear();
@@ -367,7 +385,7 @@ impl PendingRequest {
 
     /// Returns the causal context for a write's response: the client's context plus this write. The
     /// result must never cover a concurrent sibling.
-    fn response_context(&self, applied_write: &AppliedWrite) -> Context {
+    pub(super) fn response_context(&self, applied_write: &AppliedWrite) -> Context {
         let mut context = self.client_context();
         let AppliedWrite { dot, delta } = applied_write;
         for covered_dot in

@@ -57,10 +57,11 @@ impl Machine {
                     self.hints.on_hints_stored(io!(self), &[target]);
                 }
             }
-            Job::PeerRead { from, id, partition } => peers::on_row_read(
+            Job::PeerRead { from, id, partition, contested_keys } => peers::on_row_read(
                 io!(self),
                 (from, id),
                 partition,
+                contested_keys,
                 reply.map(StoreReply::into_payload),
             ),
             Job::PeerWrite { from, id, partition, hint_for } => {

@@ -24,11 +24,26 @@ impl Machine {
                 // Count a replica read as client load. Unlike a replica write, a read never comes
                 // from a backup restore.
                 self.node_state.budget.on_client_request();
-                let job = Job::PeerRead { from, id, partition };
-                let request = StoreRequest::read(partition, key, idempotency, hash_only);
+                let job = Job::PeerRead { from, id, partition, contested_keys: Vec::new() };
+                let request = StoreRequest::read(partition, key, idempotency.as_slice(), hash_only);
                 io!(self).store(job, request);
             }
+            Message::GroupRead { id, partition, key, hash_only, keys, claims_keys } => {
+                self.node_state.budget.on_client_request();
+                let claimed_keys = if claims_keys { &keys[..] } else { &[] };
+                let contested_keys = self.coordinator.key_claims.claim(from, claimed_keys);
+                let job = Job::PeerRead { from, id, partition, contested_keys };
+                io!(self).store(job, StoreRequest::read(partition, key, &keys, hash_only));
+            }
+            Message::ContestedReadResponse { id, response, key_hashes } => {
+                if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
+                    self.coordinator.on_contested_keys(request_id, key_hashes);
+                    let response = Ok(*response);
+                    self.coordinator.on_read_response(io!(self), request_id, id, from, response);
+                }
+            }
             Message::Write { id, partition, key, set, hint_for } => {
+                self.coordinator.key_claims.release(set.context());
                 self.node_state.budget.on_request();
                 peers::on_write(io!(self), (from, id), partition, key, set, hint_for);
             }

@@ -20,6 +20,7 @@ pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<
     let not_ready_rejection = |reason: &str| Rejection::NotReady(reason.to_owned());
     match message {
         Message::Read { id, partition, key, .. }
+        | Message::GroupRead { id, partition, key, .. }
             if !can_serve || !io.cluster.has_complete_replica(key.table(), *partition) =>
         {
             let response = Err(not_ready_rejection("the replica does not hold its data yet"));
@@ -46,6 +47,7 @@ pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     partition: Partition,
+    contested_keys: Vec<u64>,
     reply: StoreResult<RowOrHash>,
 ) {
     let response = match reply {
@@ -63,7 +65,14 @@ pub(crate) fn on_row_read(
         }
         Err(error) => Err(rejection_for(io, partition, error)),
     };
-    io.send(from, Message::ReadResponse { id, response });
+    let message = match response {
+        Ok(response) if !contested_keys.is_empty() => {
+            let response = Box::new(response);
+            Message::ContestedReadResponse { id, response, key_hashes: contested_keys }
+        }
+        response => Message::ReadResponse { id, response },
+    };
+    io.send(from, message);
 }
 
 /// Stores a write from a coordinator. If `hint_for` is set, this node is a fallback for that

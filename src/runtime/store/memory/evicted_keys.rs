@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::evicted_keys::{
-    EvictedKey, RETENTION_PERIODS, needs_lookup, with_evicted_keys,
+    EvictedKey, RETENTION_PERIODS, hashes_to_look_up, with_evicted_keys,
 };
 use kinfold_causality::id::Partition;
 use kinfold_causality::idempotency::IdempotencyRecord;
@@ -74,21 +74,17 @@ impl EvictedIdempotencyKeys {
 }
 
 impl StoreSnapshot {
-    /// Reads a row to deduplicate a write. Also looks up the write's idempotency key among the keys
+    /// Reads a row to deduplicate writes. Also looks up their idempotency keys among the keys
     /// evicted from the row.
     pub(super) fn read_with_evicted_keys(
         &self,
         partition: Partition,
         row: Option<&StoredRow>,
-        idempotency: IdempotencyRecord,
+        keys: &[IdempotencyRecord],
         hash_only: bool,
     ) -> StoreReply {
-        let evicted_keys = match row {
-            Some(entry) if needs_lookup(&entry.row.set, idempotency) => {
-                self.evicted_keys.find(partition, &[idempotency.key_hash()])
-            }
-            _ => Vec::new(),
-        };
+        let hashes = row.map(|entry| hashes_to_look_up(&entry.row.set, keys));
+        let evicted_keys = self.evicted_keys.find(partition, &hashes.unwrap_or_default());
         if hash_only && evicted_keys.is_empty() {
             return StoreReply::StateHash(row.map(|entry| entry.state_hash));
         }

@@ -106,13 +106,14 @@ impl SqliteStore {
                 projection: RowProjection::StateHash,
                 responder: Responder(Some(callback)),
             }),
-            StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => self
-                .enqueue_read(ReadQuery::Read {
+            StoreRequest::ReadForDedup { partition, key, keys, hash_only } => {
+                self.enqueue_read(ReadQuery::Read {
                     partition,
                     key,
-                    projection: self.shared.projection_for_write(partition, idempotency, hash_only),
+                    projection: self.shared.projection_for_write(partition, keys, hash_only),
                     responder: Responder(Some(callback)),
-                }),
+                })
+            }
             StoreRequest::Update { partition, key, mutation, hints } => {
                 let write_op = WriteOp::Update { partition, key, mutation, hints };
                 self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);

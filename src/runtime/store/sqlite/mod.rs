@@ -562,10 +562,10 @@ impl Store for SqliteStore {
             StoreRequest::ReadStateHash { partition, key } => {
                 (*partition, key, RowProjection::StateHash)
             }
-            StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => (
+            StoreRequest::ReadForDedup { partition, key, keys, hash_only } => (
                 *partition,
                 key,
-                self.shared.projection_for_write(*partition, *idempotency, *hash_only),
+                self.shared.projection_for_write(*partition, keys.clone(), *hash_only),
             ),
             _ => return None,
         };

@@ -374,7 +374,7 @@ impl SimulationRound<'_> {
         let operation = match (self.rng.index(8), self.module_under_test.kind) {
             (0 | 1, _) => ItemOperation::Get { raw: false },
             (_, kind) if kind.takes_operations() => {
-                ItemOperation::ApplyOperation { operation: sample }
+                ItemOperation::ApplyOperation { operation: sample, minimal_response: false }
             }
             (2, _) => ItemOperation::Delete { client_context: Some(context) },
             _ => ItemOperation::Put {

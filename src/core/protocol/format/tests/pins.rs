@@ -14,7 +14,8 @@ use std::path::Path;
 use bytes::{Bytes, BytesMut};
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Epoch;
-use kinfold_causality::id::{ItemKey, NodeId, RingPosition, TableId};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
 use kinfold_cluster::config_file::{ConfigReport, Difference, SectionName};
 
@@ -24,7 +25,7 @@ use crate::data_loss::DataLoss;
 use crate::format::frame::{self, FrameError};
 use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
 use crate::jobs::{JobProgress, JobState, JobStatus, JobsRequest};
-use crate::message::{Message, MessageId};
+use crate::message::{Message, MessageId, ReadResponse};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::storage_reports::{StorageReport, StorageReportRequest};
@@ -145,6 +146,23 @@ fn storage_messages() -> [Message; 3] {
     ]
 }
 
+/// Returns the messages of a group commit, which need format 8.
+fn group_commit_messages() -> [Message; 2] {
+    let id = MessageId(1);
+    let response = Box::new(ReadResponse::State(samples::sibling_set(b"value")));
+    [
+        Message::GroupRead {
+            id,
+            partition: Partition(2),
+            key: ItemKey::new(TableId(3), b"key", None),
+            hash_only: false,
+            keys: vec![IdempotencyRecord::from_hashes(4, 5), IdempotencyRecord::from_hashes(6, 7)],
+            claims_keys: true,
+        },
+        Message::ContestedReadResponse { id, response, key_hashes: vec![6] },
+    ]
+}
+
 /// Returns the messages about a node's config file, which need format 8.
 fn config_report_messages() -> [Message; 2] {
     let section = SectionName::Table("t".into());
@@ -185,6 +203,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     if version >= 8 {
         messages.extend((800..).zip(config_report_messages()));
         messages.extend((810..).zip(storage_messages()));
+        messages.extend((820..).zip(group_commit_messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

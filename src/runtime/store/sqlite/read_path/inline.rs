@@ -148,7 +148,7 @@ impl InlineReaders {
             },
         };
         let reply = self.with_reader(partition, key, |connection, item| {
-            self.shared.read(connection, item, projection)
+            self.shared.read(connection, item, &projection)
         })?;
         if let (Some(cache_miss), Ok(StoreReply::StateHash(Some(state_hash)))) =
             (cache_miss, &reply)

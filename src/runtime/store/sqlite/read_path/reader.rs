@@ -12,7 +12,6 @@ use std::sync::mpsc::SyncSender;
 use kinfold_causality::evicted_keys;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes;
 use kinfold_protocol::effect::{
     BucketSet, DueQuery, Hint, HintId, StoreError, StoreReply, StoreResult,
@@ -111,7 +110,7 @@ impl ReadQuery {
 }
 
 /// The part of a row that a read returns.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RowProjection {
     Full,
     /// Only the state hash from the row header (a digest read).
@@ -120,7 +119,7 @@ pub enum RowProjection {
     /// record if that was evicted from the row. Used only if the database file stores evicted
     /// idempotency keys.
     ForIdempotentWrite {
-        idempotency: IdempotencyRecord,
+        keys: Arc<[IdempotencyRecord]>,
         hash_only: bool,
     },
 }
@@ -220,7 +219,7 @@ impl QueryExecutor {
         match query {
             ReadQuery::Read { partition, key, projection, responder } => {
                 responder.send(self.with_item(partition, &key, |connection, item| {
-                    shared.read(connection, item, projection)
+                    shared.read(connection, item, &projection)
                 }));
             }
             ReadQuery::StrictRead { group, key, request_id, responder } => {
@@ -431,7 +430,7 @@ impl SharedStoreState {
         &self,
         connection: &Connection,
         item: (Partition, &ItemKey, Option<i64>),
-        projection: RowProjection,
+        projection: &RowProjection,
     ) -> Result<StoreReply, StoreError> {
         match projection {
             RowProjection::Full => {
@@ -440,8 +439,8 @@ impl SharedStoreState {
             RowProjection::StateHash => {
                 self.read_row(connection, item, row::state_hash).map(StoreReply::StateHash)
             }
-            RowProjection::ForIdempotentWrite { idempotency, hash_only } => {
-                self.read_for_idempotent_write(connection, item, idempotency, hash_only)
+            RowProjection::ForIdempotentWrite { keys, hash_only } => {
+                self.read_for_idempotent_write(connection, item, keys, *hash_only)
             }
         }
     }
@@ -451,14 +450,14 @@ impl SharedStoreState {
     pub fn projection_for_write(
         &self,
         partition: Partition,
-        idempotency: IdempotencyRecord,
+        keys: Arc<[IdempotencyRecord]>,
         hash_only: bool,
     ) -> RowProjection {
         let file = file_for_partition(partition, self.file_count as usize);
         match (self.evicted_key_generations[file as usize].load(Ordering::SeqCst), hash_only) {
             (0, true) => RowProjection::StateHash,
             (0, false) => RowProjection::Full,
-            _ => RowProjection::ForIdempotentWrite { idempotency, hash_only },
+            _ => RowProjection::ForIdempotentWrite { keys, hash_only },
         }
     }
 
@@ -466,23 +465,20 @@ impl SharedStoreState {
         &self,
         connection: &Connection,
         item: (Partition, &ItemKey, Option<i64>),
-        idempotency: IdempotencyRecord,
+        keys: &[IdempotencyRecord],
         hash_only: bool,
     ) -> Result<StoreReply, StoreError> {
         // Read the row before the evicted idempotency keys, so that a key evicted in between is not
         // missed.
         let row = self.read_row(connection, item, row::decode_with_hash)?;
-        let needs_lookup =
-            |(row, _): &(Row, StateHash)| evicted_keys::needs_lookup(&row.set, idempotency);
+        let hashes = row.as_ref().map(|(row, _)| evicted_keys::hashes_to_look_up(&row.set, keys));
         let mut evicted_records = Vec::new();
-        if row.as_ref().is_some_and(needs_lookup) {
+        if let Some(hashes) = hashes.filter(|hashes| !hashes.is_empty()) {
             let file = file_for_partition(item.0, self.file_count as usize);
             let generation = self.evicted_key_generations[file as usize].load(Ordering::SeqCst);
             let statement = connection.prepare_cached(keys::SELECT_KEY_SQL);
             evicted_records = statement
-                .and_then(|mut statement| {
-                    keys::find_keys(&mut statement, generation, &[idempotency.key_hash()])
-                })
+                .and_then(|mut statement| keys::find_keys(&mut statement, generation, &hashes))
                 .map_err(|error| self.handle_sqlite_error(file, &error))?;
         }
         if hash_only && evicted_records.is_empty() {

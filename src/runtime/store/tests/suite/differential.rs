@@ -253,7 +253,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             StoreRequest::ReadForDedup {
                 partition: Partition(*p),
                 key: key(&item_name(*k)),
-                idempotency: idempotency_record(*p, *k, *number),
+                keys: [*number, *number / 2].map(|n| idempotency_record(*p, *k, n)).into(),
                 hash_only: *hash_only,
             }
         }

@@ -35,7 +35,7 @@ fn read_for_retry(store: &impl Store, record: IdempotencyRecord, hash_only: bool
     let request = StoreRequest::ReadForDedup {
         partition: Partition(0),
         key: key("a"),
-        idempotency: record,
+        keys: [record].into(),
         hash_only,
     };
     execute(store, request).expect("reads")
@@ -109,7 +109,7 @@ pub fn digest_read_returns_row_only_for_evicted_keys(store: &impl TestStore) {
     let absent_item_request = StoreRequest::ReadForDedup {
         partition: Partition(0),
         key: key("b"),
-        idempotency: idempotency_record(0),
+        keys: [idempotency_record(0)].into(),
         hash_only: true,
     };
     assert_eq!(execute(store, absent_item_request), Ok(StoreReply::StateHash(None)));
