@@ -336,6 +336,10 @@ pub enum PlantedBug {
     ContestedRetryUsesMainActor,
     /// Planted bug: a write is merged without asking other replicas for its idempotency key.
     MergeSkipsKeyLookup,
+    /// Planted bug: a Raft leader executes a retry whose earlier attempt is not committed yet.
+    UncommittedAttemptIgnored,
+    /// Planted bug: a Raft leader sends a rejection before the write that caused it is committed.
+    RejectionPrecedesCommit,
 }
 
 /// Returns whether the planted bug is enabled.

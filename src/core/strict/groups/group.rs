@@ -29,6 +29,7 @@ use super::membership::snapshot::SnapshotReceiver;
 use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::dedup::DedupUsage;
 use super::requests::dedup_horizon::DedupHorizon;
+use super::requests::group_commit::GroupCommit;
 use super::requests::operations::OperationQueues;
 use super::requests::overlay::WriteOverlay;
 use super::requests::proposer::Proposer;
@@ -67,6 +68,7 @@ pub(crate) struct RaftGroup {
     pub audit_comparison: Option<Box<PageComparison>>,
     read_index: GroupReadIndex,
     operations: OperationQueues,
+    group_commit: GroupCommit,
     transactions: SingleGroupTransactions,
     row_repair: RowRepairer,
     snapshot: SnapshotReceiver,
@@ -116,6 +118,7 @@ impl RaftGroup {
             audit_comparison: None,
             read_index: GroupReadIndex::default(),
             operations: OperationQueues::default(),
+            group_commit: GroupCommit::default(),
             transactions: SingleGroupTransactions::default(),
             row_repair: RowRepairer::default(),
             snapshot: SnapshotReceiver::new(stored_group),
@@ -195,6 +198,7 @@ impl RaftGroup {
         while !self.core.actions.is_empty()
             || self.core.responses.needs_round()
             || self.serve_waiters(ctx)
+            || self.group_commit.release_if_due(&mut self.core, &self.operations, ctx.now_ms())
         {
             // Take the queued Raft actions; any new actions run in the next iteration. The vector
             // is dropped instead of reused, because it would be out of the CPU cache by this
@@ -427,6 +431,7 @@ impl RaftGroup {
         let deadlines = [
             self.core.raft.next_deadline_ms(),
             self.commits.due_ms(),
+            self.group_commit.due_ms(),
             self.snapshot.due_ms(),
             self.row_repair.due_ms(),
             self.intents.due_ms(),

@@ -146,6 +146,11 @@ impl GroupCore {
         // from an uncommitted expiry of deduplication records.
         let required_index = match response {
             Response::Rejected(Rejection::DedupRecordExpired) => self.last_proposed_index,
+            Response::Written { ref outcome, .. }
+                if is_planted(PlantedBug::RejectionPrecedesCommit) && outcome.is_rejection() =>
+            {
+                0
+            }
             _ => observed_index,
         };
         let pending_response = PendingResponse { sender, response, is_logged: false };

@@ -45,6 +45,8 @@ pub struct LeaderState {
     pub target_membership: Option<Membership>,
     /// The leadership transfer in progress, if any.
     pub transfer: Option<LeadershipTransfer>,
+    /// True between [`Raft::hold_entries`] and [`Raft::release_entries`].
+    pub is_holding_entries: bool,
 }
 
 /// A leadership transfer in progress (thesis §3.10).
@@ -167,14 +169,16 @@ impl AppendHeader {
         log: &RaftLog,
         actions: &mut Vec<Action>,
     ) -> Option<Index> {
-        while follower.next_index <= log.last_index_and_term().0 && follower.can_send() {
+        let first_held_index = log.first_unwritten_index();
+        while follower.next_index < first_held_index && follower.can_send() {
             let Some(prev_log) = follower.prev_log(log) else {
                 return Some(follower.next_index - 1);
             };
             if !log.is_in_memory(follower.next_index) {
                 return Some(follower.next_index);
             }
-            let entries = log.entries_from(follower.next_index, MAX_APPEND_BYTES);
+            let mut entries = log.entries_from(follower.next_index, MAX_APPEND_BYTES);
+            entries.retain(|entry| entry.index < first_held_index);
             self.send(follower, prev_log, entries, actions);
         }
         None
@@ -208,6 +212,7 @@ impl Raft {
             catch_up_index: self.log.commit_index(),
             target_membership: None,
             transfer: None,
+            is_holding_entries: false,
         };
         self.become_role(Role::Leader(Box::new(leader_state)), actions);
         self.deadline_ms = None;
@@ -278,7 +283,9 @@ impl Raft {
             None if member == self.me => persisted_index,
             None => 0,
         };
-        let index = quorum_value(self.members(), match_index);
+        // Never commit a held entry, whatever followers report: the store must append it first.
+        let last_written_index = self.log.first_unwritten_index() - 1;
+        let index = quorum_value(self.members(), match_index).min(last_written_index);
         if index > self.log.commit_index()
             && (self.log.term(index) == Some(self.hard_state.term)
                 || is_planted(PlantedBug::OldTermCounted))

@@ -219,6 +219,18 @@ impl RaftLog {
         self.first_unwritten_index <= self.last_index_and_term().0
     }
 
+    /// Returns the index of the first entry that has not been submitted for persistence.
+    pub fn first_unwritten_index(&self) -> Index {
+        self.first_unwritten_index
+    }
+
+    /// Returns the total size of the entries that have not been submitted for persistence.
+    pub fn unwritten_bytes(&self) -> usize {
+        let newest_first = self.entries.iter().rev();
+        let unwritten = newest_first.take_while(|entry| entry.index >= self.first_unwritten_index);
+        unwritten.map(|entry| entry_size_bytes(entry)).sum()
+    }
+
     /// Marks this disk write and all earlier ones as complete.
     pub fn on_persisted(&mut self, write_id: u64) {
         while let Some((_, last_index)) =

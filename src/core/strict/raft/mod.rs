@@ -439,6 +439,29 @@ impl Raft {
         Some(index)
     }
 
+    /// Makes a leader neither persist nor replicate new entries until [`Raft::release_entries`] or
+    /// the end of its leadership, so that they form one batch. Earlier entries,
+    /// heartbeats and ReadIndex rounds proceed.
+    pub fn hold_entries(&mut self) {
+        if let Role::Leader(leader_state) = &mut self.role {
+            leader_state.is_holding_entries = true;
+        }
+    }
+
+    /// Returns the total size of the entries that wait for [`Raft::release_entries`].
+    pub fn held_bytes(&self) -> usize {
+        self.log.unwritten_bytes()
+    }
+
+    /// Persists and replicates the entries that were appended since [`Raft::hold_entries`].
+    pub fn release_entries(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
+        self.now_ms = now_ms;
+        if let Role::Leader(leader_state) = &mut self.role {
+            leader_state.is_holding_entries = false;
+            self.advance(actions);
+        }
+    }
+
     /// Starts confirming with a quorum that this member is still the leader (ReadIndex, thesis
     /// §6.4). A response without a log entry, such as a read result or a failed condition, must
     /// wait for that. Returns a round number: leadership is confirmed once [`Action::ReadReady`]
@@ -621,7 +644,8 @@ impl Raft {
 
     /// Requests one disk write for the changed hard state and all new entries.
     fn persist(&mut self, actions: &mut Vec<Action>) {
-        if !self.is_hard_state_dirty && !self.log.has_unwritten_entries() {
+        let is_holding = matches!(&self.role, Role::Leader(leader) if leader.is_holding_entries);
+        if !self.is_hard_state_dirty && (is_holding || !self.log.has_unwritten_entries()) {
             return;
         }
         self.pending_writes.last_requested_write_id += 1;

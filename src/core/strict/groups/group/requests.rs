@@ -441,8 +441,10 @@ impl RaftGroup {
                 Some((index, dedup_record)) => (index, Some(dedup_record)),
                 None => (0, loaded_request.dedup_record.as_ref()),
             };
-        let skips_dedup =
-            request.attempt.is_first && is_planted(PlantedBug::LateFirstAttemptApplied);
+        let skips_dedup = (request.attempt.is_first
+            && is_planted(PlantedBug::LateFirstAttemptApplied))
+            || (index > self.core.commit_index
+                && is_planted(PlantedBug::UncommittedAttemptIgnored));
         let has_expired = |dedup_record: &DedupRecord| {
             is_planted(PlantedBug::DedupExpiredLocally)
                 && dedup_record.sent_us < ctx.cluster_time_us - DEDUP_RETENTION_US
@@ -468,7 +470,16 @@ impl RaftGroup {
             return self.execute_actions(ctx);
         }
         if loaded_request.pending_request.deadline_ms > ctx.now_ms() {
+            let is_held = self.group_commit.hold_if_hot(
+                &mut self.core,
+                ctx.now_ms(),
+                &loaded_request.pending_request,
+                !queued_operations.is_empty(),
+            );
             self.evaluate_request(ctx, loaded_request, module_run);
+            if is_held {
+                self.group_commit.extend_batch(&self.core);
+            }
         } else {
             queued_operations.push_front(loaded_request);
         }

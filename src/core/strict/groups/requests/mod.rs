@@ -10,11 +10,13 @@
 //! | `dedup` | expiry and size limit of deduplication tables |
 //! | `dedup_horizon` | which requests are too old to deduplicate |
 //! | `operations` | operations that run in a data type module |
+//! | `group_commit` | batching of the log entries of a hot item's operations |
 //! | `scan` | range scans |
 //! | `wait_queue` | FIFO queues of the writes to contended items |
 
 pub(super) mod dedup;
 pub(super) mod dedup_horizon;
+pub(super) mod group_commit;
 pub(super) mod operations;
 pub(super) mod overlay;
 pub(super) mod proposer;

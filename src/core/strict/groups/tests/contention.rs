@@ -34,7 +34,7 @@ pub fn transaction(parts: [(u32, RequestKind); 2]) -> RequestKind {
 }
 
 /// Sends a request without waiting, and returns the id of its response.
-fn send(
+pub fn send(
     cluster: &mut TestCluster,
     node: usize,
     (item, kind): (u32, RequestKind),

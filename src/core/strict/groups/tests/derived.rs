@@ -128,7 +128,7 @@ fn scan_range(
 
 /// Rebuilds a partition's items by replaying its change history. Fails if a record's old item
 /// differs from the item replayed so far.
-fn replay_history(
+pub fn replay_history(
     cluster: &mut TestCluster,
     partition: Partition,
 ) -> Result<BTreeMap<ItemKey, Item>, String> {

@@ -73,6 +73,10 @@ fn run_concurrent_increments(seed: u64) -> Result<(), String> {
     const CLIENTS: u64 = 40;
     let config = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
     let mut cluster = TestCluster::new(config, seed);
+    if seed % 2 == 1 {
+        // A slow module lets the store apply all earlier operations while later ones are queued.
+        cluster.operation_latency_ms = (0, 40);
+    }
     cluster.run_until(500);
     let mut returned_sums = BTreeSet::new();
     let mut pending_clients: BTreeSet<u64> = (1..=CLIENTS).collect();

@@ -92,7 +92,7 @@ impl SimulationConfig {
 }
 
 /// Simulates a counter module that adds the operand to the state and rejects a negative result.
-fn apply_counter_operation(call: &OperationCall) -> OperationResult {
+fn apply_counter_operation(call: &OperationCall, state_bytes: Option<usize>) -> OperationResult {
     let parse_number = |bytes: &Bytes| -> i64 {
         let text = std::str::from_utf8(bytes).expect("value is UTF-8");
         text.parse().expect("value is an integer")
@@ -108,7 +108,7 @@ fn apply_counter_operation(call: &OperationCall) -> OperationResult {
         OperationResult::Item {
             value: sum.to_string().into(),
             content_type: "text/plain".into(),
-            state: None,
+            state: state_bytes.map(|width| format!("{sum:0width$}").into()),
         }
     }
 }
@@ -185,6 +185,12 @@ pub struct TestCluster {
     /// Responses to requests that the test sent directly, not through a simulated client.
     pub responses: BTreeMap<u64, Response>,
     pub message_count: u64,
+    /// The number of entries in each store commit that appended to a log, on any node.
+    pub append_sizes: Vec<usize>,
+    /// The shortest and longest duration of an operation in the module.
+    pub operation_latency_ms: (u64, u64),
+    /// The width to which the module pads the counter's state, or `None` if it stores only a value.
+    pub state_bytes: Option<usize>,
     pub logged_faults: Vec<String>,
     /// Whether the test made replicas diverge on purpose. Otherwise a divergence report fails the
     /// test.
@@ -224,6 +230,9 @@ impl TestCluster {
             blocked_links: BTreeSet::new(),
             responses: BTreeMap::new(),
             message_count: 0,
+            append_sizes: Vec::new(),
+            operation_latency_ms: (0, 4),
+            state_bytes: None,
             logged_faults: Vec::new(),
             allows_divergence: false,
             lost_items: Vec::new(),
@@ -373,11 +382,12 @@ impl TestCluster {
                 Effect::Send { to, message } => self.send(node, to.0 as usize - 1, &message),
                 Effect::Store { job, request } => self.submit_store_request(node, job, request),
                 Effect::RunOperation { job, call } => {
-                    let delay_ms = self.rng.below(5);
+                    let (min_ms, max_ms) = self.operation_latency_ms;
+                    let delay_ms = min_ms + self.rng.below(max_ms - min_ms + 1);
                     let output = if self.mutator.is_some() {
                         OperationResult::Rejected { reason: "no".into(), is_invalid: false }
                     } else {
-                        apply_counter_operation(&call)
+                        apply_counter_operation(&call, self.state_bytes)
                     };
                     self.schedule_event(delay_ms, node, NodeEvent::ModuleDone { job, output });
                 }
@@ -470,6 +480,11 @@ impl TestCluster {
             let read_done_event =
                 NodeEvent::StoreReadDone { job, request: Box::new(request), result };
             return self.schedule_event(delay_ms, node, read_done_event);
+        }
+        if let StrictStoreRequest::Commit(commit) = &request
+            && !commit.entries_to_append.is_empty()
+        {
+            self.append_sizes.push(commit.entries_to_append.len());
         }
         let is_urgent = self.nodes[node].store.submit(job, request);
         let delay_ms = self.rng.between(1, if is_urgent { 4 } else { 20 });

@@ -39,6 +39,8 @@ pub enum Fault {
     Wake,
     /// The target membership changes to a random set of nodes.
     MembershipChange,
+    /// A leader holds its new entries during one of [`ALL_FAULTS`].
+    HeldEntries,
 }
 
 const ALL_FAULTS: [Fault; 12] = [
@@ -85,6 +87,22 @@ fn inject_fault(sim: &mut RaftSimulation, target_nodes: &mut Vec<usize>, fault: 
         }),
         Fault::DiskLoss => sim.wipe_disk(node_index),
         Fault::Wake => sim.with_raft(node_index, |raft, now, actions| raft.wake(now, actions)),
+        Fault::HeldEntries => {
+            for node in 0..sim.nodes.len() {
+                sim.with_raft(node, |raft, _, _| raft.hold_entries());
+                sim.propose(node);
+            }
+            let fault = ALL_FAULTS[sim.random_below(ALL_FAULTS.len() as u64) as usize];
+            inject_fault(sim, target_nodes, fault);
+            run_workload(sim, target_nodes);
+            let hold_ms = sim.random_below(1_500);
+            // A paused node would miss the release.
+            let pause_ends_ms = sim.nodes.iter().map(|node| node.paused_until_ms);
+            sim.run_until(pause_ends_ms.fold(sim.now + hold_ms, u64::max));
+            for node in 0..sim.nodes.len() {
+                sim.with_raft(node, |raft, now, actions| raft.release_entries(now, actions));
+            }
+        }
         Fault::MembershipChange => {
             let voter_count = 1 + sim.random_node();
             let all_nodes = 0..sim.nodes.len();
@@ -209,3 +227,11 @@ fn invariants_hold_under_random_faults(seeds: Range<u64>) {
     }
 }
 seeded_tests!(invariants_hold_under_random_faults, quick: 100, full: 1000);
+
+fn invariants_hold_with_held_entries(seeds: Range<u64>) {
+    for seed in seeds {
+        let plan = FaultPlan { faults: vec![Fault::HeldEntries], ..FaultPlan::from_seed(seed) };
+        assert_eq!(run_simulation(seed, &plan, false), None, "seed {seed}");
+    }
+}
+seeded_tests!(invariants_hold_with_held_entries, quick: 25, full: 200);
