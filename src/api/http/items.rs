@@ -607,7 +607,11 @@ pub(super) fn prefers_representation(
 }
 
 /// Returns true if the request's `Prefer` header sets `return` to `expected`.
-fn prefers_return(header_flags: HeaderFlags, request_headers: &HeaderMap, expected: &str) -> bool {
+pub(super) fn prefers_return(
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
+    expected: &str,
+) -> bool {
     if !header_flags.has(HeaderFlags::PREFERENCE) {
         return false;
     }

@@ -276,7 +276,7 @@ async fn apply_operation(
     let write = options.apply_operation(&target.table, &target.key, operation)?;
     let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
     let warning = index_warnings::for_operation(&target.table, &result);
-    response::for_write(target, request, &write.precondition, None, result)
+    response::for_operation(target, request, &write.precondition, result)
         .map(|response| index_warnings::attach(response, warning))
 }
 

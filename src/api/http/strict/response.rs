@@ -21,7 +21,7 @@ use super::should_return_item;
 use crate::etag::EntityTag;
 use crate::headers::{self, HeaderFlags};
 use crate::item_json::{self, ItemJson as JsonItem};
-use crate::items::{ItemTarget, not_found};
+use crate::items::{ItemTarget, not_found, prefers_return};
 use crate::problem::{ErrorCode, Problem};
 use crate::siblings::rfc3339;
 use crate::{ApiRequest, ApiResult, Body, accept, context_token};
@@ -178,6 +178,22 @@ pub fn for_write(
     }
 }
 
+/// Builds the response to an operation. With `Prefer: return=minimal`, a success has no body.
+pub fn for_operation(
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    precondition: &Precondition,
+    result: NodeResponse,
+) -> ApiResult {
+    if !prefers_return(request.header_flags, &request.parts.headers, "minimal") {
+        return for_write(target, request, precondition, None, result);
+    }
+    let mut response = for_write(target, request, precondition, None, without_view(result))?;
+    let preference = HeaderValue::from_static("return=minimal");
+    response.headers_mut().insert(headers::PREFERENCE_APPLIED, preference);
+    Ok(response)
+}
+
 /// Builds the response to a successful write: 200 with `returned_value`, or 204 without it.
 fn write_success(
     target: &ItemTarget<'_>,
@@ -216,7 +232,7 @@ fn validation_error(reason: &str) -> Problem {
     )
 }
 
-/// Strips the value from a write's result, for a client without read permission.
+/// Strips the value from a write's result, for a client that may not or need not read it.
 pub fn without_view(result: NodeResponse) -> NodeResponse {
     match result {
         NodeResponse::Written {

@@ -48,3 +48,21 @@ async fn concurrent_operations_are_applied_serially() {
     assert_eq!(server.delete(item, &[]).await.status, 204);
     assert_eq!(server.post(&operations, "3").await.body, "3");
 }
+
+#[tokio::test]
+async fn minimal_response_has_the_version_and_no_body() {
+    let server = serve_strict_table().await;
+    let definition = r#"{"consistency":"strict","reconciler":"sum"}"#;
+    server.put("/v1/tables/orders", &[], definition).await.assert_status(201);
+    let operations = "/v1/tables/orders/items/k/operations";
+    let (key, prefer) = (("idempotency-key", "a"), ("prefer", "return=minimal"));
+    let minimal = server.send(Method::POST, operations, &[key, prefer], "1").await;
+    assert_eq!((minimal.status.as_u16(), minimal.body.len()), (204, 0));
+    assert!(minimal.has_header("preference-applied"));
+
+    let retry = server.send(Method::POST, operations, &[key], "1").await;
+    assert_eq!(retry.body, "1");
+    assert_eq!(version_headers(&retry), version_headers(&minimal));
+    let rejected = server.send(Method::POST, operations, &[prefer], "{}").await;
+    rejected.assert_problem(409, "operation_refused");
+}
