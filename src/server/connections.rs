@@ -31,6 +31,7 @@ use hyper_util::rt::TokioIo;
 use kinfold_api::Api;
 use kinfold_net::{Acceptor, ChannelBinding, IncomingConnection, ReceiveAge, Stream};
 use kinfold_node::metrics::max_open_files;
+use kinfold_reconcile::wasm::{INLINE_STACK_BYTES, allow_inline_calls};
 use kinfold_transport::http;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -75,6 +76,8 @@ pub const SHUTDOWN_LINGER: Duration = Duration::from_millis(250);
 
 /// The name of the threads that serve clients and peers.
 const THREAD_NAME: &str = "serving";
+/// Stack size of a serving thread: Rust's default, plus room for inline module calls.
+const THREAD_STACK_BYTES: usize = (2 << 20) + INLINE_STACK_BYTES;
 
 /// The Tokio runtime that serves clients and peers. On drop, the runtime shuts down in the
 /// background, because the dropping thread may not be allowed to block.
@@ -99,11 +102,16 @@ impl ServerRuntime {
     /// its OS scheduling policy.
     pub fn new(config: &ServingConfig) -> io::Result<Self> {
         let scheduling = config.scheduling;
+        let init_thread = move || {
+            scheduling::apply(scheduling);
+            allow_inline_calls();
+        };
         if config.thread_count() > 1 {
             let runtime = Builder::new_multi_thread()
                 .worker_threads(config.thread_count())
                 .thread_name(THREAD_NAME)
-                .on_thread_start(move || scheduling::apply(scheduling))
+                .thread_stack_size(THREAD_STACK_BYTES)
+                .on_thread_start(init_thread)
                 .enable_all()
                 .build()?;
             return Ok(ServerRuntime {
@@ -115,8 +123,9 @@ impl ServerRuntime {
             Builder::new_current_thread().thread_name(THREAD_NAME).enable_all().build()?;
         let handle = runtime.handle().clone();
         let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
-        thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
-            scheduling::apply(scheduling);
+        let builder = thread::Builder::new().name(THREAD_NAME.into());
+        builder.stack_size(THREAD_STACK_BYTES).spawn(move || {
+            init_thread();
             if runtime.block_on(shutdown_rx).is_ok() {
                 unreachable!("the shutdown sender is only ever dropped");
             }

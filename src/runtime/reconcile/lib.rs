@@ -45,12 +45,13 @@ pub mod user_cache;
 pub mod version_fallback;
 pub mod wasm;
 
-/// Receives a module's response and the fuel that it consumed. Called on a sandbox worker thread.
+/// Receives a module's response and the fuel that it consumed. Called on a sandbox worker thread,
+/// or on the submitting thread before [`ModuleRunner::submit`] returns.
 pub type ModuleCallback = Box<dyn FnOnce(ModuleResponse, u64) + Send>;
 
 /// Executes requests to WebAssembly modules.
 pub trait ModuleRunner: Send + Sync + 'static {
-    /// Runs a request off the threads that serve clients. Responds immediately with
+    /// Runs a request, on another thread unless it is small. Responds immediately with
     /// [`ModuleResponse::Overloaded`] if the queue is full.
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback);
 
@@ -64,7 +65,7 @@ pub trait ModuleRunner: Send + Sync + 'static {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ModuleStats {
     /// The number of executed requests. Each merges siblings, applies an operation, renders a
-    /// state, or does several of these.
+    /// state, or does several of these. Cache hits are not counted.
     pub calls: u64,
     /// The number of requests in which the module failed or rejected a value.
     pub failures: u64,

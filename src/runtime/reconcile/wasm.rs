@@ -3,6 +3,7 @@
 //!
 //! - [`Sandbox`] compiles modules and runs each call in a fresh instance;
 //! - [`WorkerPool`] is the thread pool, with a bounded queue, to which the node submits requests;
+//! - [`allow_inline_calls`] lets a thread run the small requests that it submits;
 //! - [`SandboxLimits`] sets the resource limits of a call.
 //!
 //! Guarantees: a module sees only its arguments (no clock, randomness, files or network), keeps no
@@ -20,9 +21,11 @@ mod debug_output;
 mod engine;
 mod epochs;
 mod failure;
+mod inline;
 mod limits;
 mod module;
 mod output_limits;
+mod result_cache;
 mod sandbox;
 mod scheduler;
 #[cfg(test)]
@@ -34,6 +37,7 @@ pub use abi::{MergeOutcome, ModuleDescription};
 pub use debug_output::take_debug_output;
 pub(crate) use failure::PANIC_PREFIX;
 pub use failure::{CallError, InvalidModule, MAX_REASON_CHARS};
+pub use inline::{INLINE_STACK_BYTES, allow_inline_calls};
 pub use limits::{MAX_WORKERS, SandboxLimits};
 pub use module::{LoadedModule, MAX_MODULE_BYTES};
 pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};

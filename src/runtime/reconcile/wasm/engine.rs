@@ -2,7 +2,9 @@
 //!
 //! Guarantees: a module behaves identically under either [`MemoryStrategy`].
 
-use wasmtime::{Config, Engine, InstanceAllocationStrategy, OptLevel, PoolingAllocationConfig};
+use wasmtime::{
+    Config, Enabled, Engine, InstanceAllocationStrategy, OptLevel, PoolingAllocationConfig,
+};
 
 use super::limits::{MAX_WORKERS, SandboxLimits};
 use super::scheduler::MAX_SLOW_CALLS;
@@ -22,6 +24,15 @@ pub(super) const MAX_MEMORIES: u32 = 4;
 pub(super) const MAX_TABLES: u32 = 8;
 pub(super) const MAX_TABLE_ELEMENTS: usize = 20_000;
 
+/// Maximum native stack of a module call.
+pub(super) const MAX_WASM_STACK_BYTES: usize = 512 << 10;
+/// How many bytes of a memory's dirty pages are reset in place after a call. The rest is returned
+/// to the kernel, and costs the next call a page fault per page. This fits an operation on a set of
+/// 10,000 ids. More would slow down later small calls, because a resident page stays dirty.
+const RESIDENT_MEMORY_BYTES: usize = 1 << 20;
+/// How many bytes of a table are reset in place. This fits 8,192 functions.
+const RESIDENT_TABLE_BYTES: usize = 64 << 10;
+
 /// The size of a WebAssembly page.
 pub(super) const WASM_PAGE_BYTES: usize = 64 << 10;
 
@@ -36,8 +47,9 @@ pub(super) enum MemoryStrategy {
     OnDemand,
 }
 
-/// Maximum number of concurrent module calls in one sandbox.
-pub(super) const MAX_CONCURRENT_CALLS: usize = MAX_WORKERS + MAX_SLOW_CALLS + MAX_NON_WORKER_CALLS;
+/// Maximum number of concurrent module calls in one sandbox, including one inline call.
+pub(super) const MAX_CONCURRENT_CALLS: usize =
+    MAX_WORKERS + MAX_SLOW_CALLS + MAX_NON_WORKER_CALLS + 1;
 
 /// Creates an engine for `limits`. Falls back to on-demand allocation if address space is limited,
 /// by `ulimit -v` or a CPU with 39-bit addresses.
@@ -73,6 +85,7 @@ pub(super) fn engine_with_strategy(
         .cranelift_nan_canonicalization(true)
         .wasm_relaxed_simd(false)
         .wasm_memory64(false)
+        .max_wasm_stack(MAX_WASM_STACK_BYTES)
         .consume_fuel(true)
         .epoch_interruption(true)
         // Disable backtraces: they are unused, and capturing one would cost more than most merges.
@@ -96,6 +109,12 @@ fn pool_config(limits: &SandboxLimits) -> PoolingAllocationConfig {
         .max_memories_per_module(1)
         .max_tables_per_module(MAX_TABLES)
         .table_elements(MAX_TABLE_ELEMENTS)
+        .table_keep_resident(RESIDENT_TABLE_BYTES)
         .max_memory_size(limits.memory_bytes);
+    // Finding the dirty pages needs Linux 6.7. Without it, wasmtime would reset the start of the
+    // memory, which in a Rust module is a megabyte of mostly untouched stack.
+    if PoolingAllocationConfig::is_pagemap_scan_available() {
+        pool.pagemap_scan(Enabled::Auto).linear_memory_keep_resident(RESIDENT_MEMORY_BYTES);
+    }
     pool
 }

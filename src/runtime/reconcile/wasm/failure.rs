@@ -53,7 +53,7 @@ pub enum CallError {
     /// The module returned an error with this message.
     #[error("refused: {0}")]
     Rejected(String),
-    /// The sandbox currently has no capacity for another instance.
+    /// The sandbox currently has no capacity for another instance, or it aborted the call.
     #[error("too many concurrent module instances")]
     Busy,
 }

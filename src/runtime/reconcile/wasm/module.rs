@@ -4,7 +4,7 @@
 //! interface with the correct types or not at all, and imports only types. Errors name the
 //! offending import or export.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use kinfold_cluster::catalog::{Digest, ModuleInterfaces, ModuleKind};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
@@ -41,6 +41,8 @@ pub struct LoadedModule {
     pub(super) instance_pre: InstancePre<InstanceState>,
     pub(super) exports: ModuleExports,
     pub(super) counters: ModuleCallCounters,
+    /// The number of small requests that go to the workers before the next inline attempt.
+    pub(super) inline_backoff: AtomicU32,
     /// The recent failures and messages of calls that the worker pool ran.
     pub log: ModuleLog,
 }

@@ -3,12 +3,29 @@
 //! Concurrent operations that each fit the table's limit can merge into an item that exceeds it.
 //! Such an item accepts any operation that shrinks its view, so that clients can repair it.
 
+use bytes::Bytes;
 use kinfold_cluster::catalog::ModuleKind;
-use kinfold_protocol::effect::ModuleRequest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleTask, SyncCall};
 
 /// The number of bytes by which the state of an editable type may exceed the table's limit. The
 /// state also holds edit history, which clients can neither see nor remove.
 const EDIT_HISTORY_BYTES: u64 = 1 << 20;
+
+/// Returns the total size of the values that a request passes to its module.
+pub(super) fn input_bytes(request: &ModuleRequest) -> usize {
+    let task_bytes = match &request.task {
+        ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::CheckValue => 0,
+        ModuleTask::Validate(write) => write.old.iter().chain(&write.new).map(Bytes::len).sum(),
+        ModuleTask::Sync(SyncCall::Combine { operations }) => {
+            operations.iter().map(Bytes::len).sum()
+        }
+        ModuleTask::Sync(SyncCall::Summarize { view } | SyncCall::Inspect { view }) => view.len(),
+        ModuleTask::Sync(SyncCall::Diff { view, summary }) => view.len() + summary.len(),
+    };
+    let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
+    let body = request.operation.iter().map(|operation| &operation.body);
+    task_bytes + values.chain(body).map(Bytes::len).sum::<usize>()
+}
 
 /// The limits for one request, in bytes.
 pub(super) struct OutputLimits {
@@ -27,6 +44,12 @@ impl OutputLimits {
         let stored: u64 = values.map(|value| value.len() as u64).sum();
         let call = if request.operation.is_some() { state.max(2 * stored) } else { state };
         OutputLimits { call, state, view }
+    }
+
+    /// Returns whether an operation's result must be rendered to check its size, even if the
+    /// client wants no view. A view is assumed to be at most twice as large as its state.
+    pub fn needs_view(&self, state: &[u8]) -> bool {
+        state.len() as u64 > self.view / 2
     }
 
     /// Returns whether an operation's result is within the table's limit.

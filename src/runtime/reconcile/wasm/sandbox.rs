@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use super::engine::{
 };
 use super::epochs::{EPOCH_MS, EpochTicker};
 use super::failure::{CallError, CallLimits, InvalidModule, classify_call_error, to_single_line};
+use super::inline::{ALLOWANCE, Allowance};
 use super::limits::SandboxLimits;
 use super::module::{LoadedModule, ModuleCallCounters, compile, encode_component, link};
 use super::workers::on_time_slice_expired;
@@ -230,6 +231,7 @@ impl Sandbox {
             instance_pre,
             exports,
             counters: ModuleCallCounters::default(),
+            inline_backoff: AtomicU32::new(0),
             log: ModuleLog::default(),
         };
         let description = self.describe(&module).map_err(InvalidModule::DescribeFailed)?;
@@ -310,8 +312,15 @@ impl Sandbox {
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift + 'static,
     {
+        let allowance = ALLOWANCE.get();
+        let (fuel, memory_limit_bytes) = match allowance {
+            Some(inline) => {
+                (fuel.min(inline.fuel), self.limits.memory_bytes.min(inline.memory_bytes))
+            }
+            None => (fuel, self.limits.memory_bytes),
+        };
         let mut state = InstanceState {
-            memory_limit_bytes: self.limits.memory_bytes,
+            memory_limit_bytes,
             memory_used: 0,
             memory_denied: false,
             epochs_left: self.limits.deadline_ms.div_ceil(EPOCH_MS).max(1) + 1,
@@ -344,6 +353,14 @@ impl Sandbox {
         let memory_peak = store.data().memory_used as u64;
         counters.memory_peak.fetch_max(memory_peak, Ordering::Relaxed);
         FUEL_CONSUMED.set(FUEL_CONSUMED.get().wrapping_add(consumed_fuel));
+        if let Some(inline) = allowance {
+            ALLOWANCE.set(Some(Allowance { fuel: inline.fuel - consumed_fuel, ..inline }));
+            // Discard even a successful result: a module can handle a denied allocation, and can
+            // overrun its fuel after wasmtime's last check.
+            if remaining_fuel == 0 || store.data().memory_denied {
+                return Err(CallError::Busy);
+            }
+        }
         let output = std::mem::take(&mut store.data_mut().output);
         let result = result.map_err(|error| {
             if store.data().is_aborted {

@@ -20,6 +20,7 @@ use super::*;
 use crate::{ModuleRunner, cancellation, samples};
 
 mod accounts;
+mod fast_paths;
 mod sequences;
 mod slow_lane;
 mod strict;
@@ -95,7 +96,7 @@ fn response_reports_fuel_consumed() {
     };
     let short_value_fuel = fuel_consumed("a");
     assert!(short_value_fuel > 0);
-    assert_eq!(fuel_consumed("a"), short_value_fuel, "fuel does not depend on what ran before");
+    assert_eq!(fuel_consumed("b"), short_value_fuel, "fuel does not depend on what ran before");
     assert!(
         fuel_consumed("a longer value burns more, since its bytes are copied") > short_value_fuel
     );
@@ -212,8 +213,14 @@ fn epoch_ticker_parks_when_idle_and_resumes_on_call() {
 #[test]
 fn module_state_does_not_persist_between_calls() {
     let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
-    for _ in 0..20 {
-        assert_eq!(merge_with_misbehaving_module(&workers, "remember"), success_response("0"));
+    // Bypass the result cache. `hog` dirties more memory than is reset in place.
+    let merge = |value| {
+        let siblings = vec![sibling(Some(value), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
+        run_blocking(workers.sandbox(), &request(MISBEHAVING_MODULE, siblings))
+    };
+    for previous_value in ["remember", "trap", "hog", "fine"].repeat(5) {
+        merge(previous_value);
+        assert_eq!(merge("remember"), success_response("0"));
     }
 }
 
@@ -286,8 +293,11 @@ fn full_queue_rejects_immediately_and_close_completes_pending() {
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let workers = WorkerPool::start(sandbox).expect("threads");
-    let submit = |callback: crate::ModuleCallback| {
-        let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 1, 2, 1)];
+    let mut counter = 0;
+    let mut submit = |callback: crate::ModuleCallback| {
+        // Vary the dot, so that no result is cached.
+        counter += 1;
+        let siblings = vec![sibling(Some("a"), 1, 1, counter), sibling(Some("b"), 1, 2, 1)];
         workers.submit(request(MISBEHAVING_MODULE, siblings), callback);
     };
     // Block the only worker thread inside the first request's callback.

@@ -1,5 +1,5 @@
 //! The worker thread pool that executes module requests in a [`Sandbox`], with a fast lane and a
-//! slow lane.
+//! slow lane. A small request bypasses the threads if its result is cached or it can run inline.
 //!
 //! Guarantees: every request gets exactly one response, even on shutdown or if host code panics. A
 //! full queue rejects immediately. The configured number of threads always serves the fast lane,
@@ -18,8 +18,10 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Mod
 use super::abi::MergeOutcome;
 use super::debug_output::take_debug_output;
 use super::failure::CallError;
+use super::inline::InlineLane;
 use super::module::LoadedModule;
 use super::output_limits::OutputLimits;
+use super::result_cache::ResultCache;
 use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
 use crate::{ModuleCallback, ModuleRunner, cancellation, extra_validation, single_flight};
@@ -40,6 +42,8 @@ pub struct WorkerPool {
 struct PoolState {
     sandbox: Arc<Sandbox>,
     queue: Mutex<JobQueue>,
+    inline_lane: InlineLane,
+    results: ResultCache,
     work_available: Condvar,
     rejected_count: AtomicU64,
     clock: SystemClock,
@@ -57,6 +61,15 @@ struct Job {
     request: ModuleRequest,
     callback: ModuleCallback,
     enqueued_at_ms: u64,
+}
+
+/// The result of running a request once.
+#[derive(Clone)]
+pub(super) struct Execution {
+    pub reply: ModuleResponse,
+    pub fuel: u64,
+    /// Whether the module printed anything.
+    pub has_output: bool,
 }
 
 /// A worker thread's scheduling state for its current request.
@@ -81,8 +94,8 @@ thread_local! {
 /// be aborted.
 pub(super) fn on_time_slice_expired() -> bool {
     WORKER_STATE.with_borrow_mut(|worker| match worker {
-        // Outside the worker pool (merge property tests and dry runs), let the call continue unless
-        // it has been cancelled.
+        // Outside the worker pool (inline calls, merge property tests and dry runs), let the call
+        // continue unless it has been cancelled.
         None => !cancellation::is_cancelled(),
         Some(worker) => worker.on_time_slice_expired(),
     })
@@ -152,6 +165,36 @@ impl PoolState {
         }
     }
 
+    /// Runs a request on this thread, and updates the module's log and the cache.
+    fn execute(&self, key: JobKey, request: &ModuleRequest) -> Execution {
+        // Discard what other calls on this thread have printed, such as those of a dry run.
+        take_debug_output();
+        let fuel_before = thread_fuel_consumed();
+        let reply = run_blocking(&self.sandbox, request);
+        let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
+        let output = take_debug_output();
+        let has_output = !output.is_empty();
+        if (has_output || !matches!(reply, ModuleResponse::Done { .. }))
+            && let Some(module) = self.sandbox.get_module(request.digest)
+        {
+            module.log.record(self.clock.now().wall_us, request, &reply, &output);
+        }
+        let execution = Execution { reply, fuel, has_output };
+        self.results.insert(key, request, &execution);
+        execution
+    }
+
+    /// Serves a request from the cache or runs it inline. Returns `None` if it must be queued.
+    fn try_without_worker(&self, key: JobKey, request: &ModuleRequest) -> Option<Execution> {
+        if self.lock_queue().is_closed {
+            return None;
+        }
+        let module = self.sandbox.get_module(request.digest)?;
+        let run_inline =
+            || self.inline_lane.try_run(&module, request, || self.execute(key, request));
+        self.results.get(key, request).or_else(run_inline)
+    }
+
     fn reject(&self, callback: ModuleCallback) {
         self.rejected_count.fetch_add(1, Ordering::Relaxed);
         callback(ModuleResponse::Overloaded, 0);
@@ -213,15 +256,7 @@ fn run_job(pool_state: &Arc<PoolState>, job: Job, is_low_priority: bool) -> Work
         exceeded_time_slice: false,
         slow_lane_was_full: false,
     }));
-    let fuel_before = thread_fuel_consumed();
-    let reply = run_blocking(&pool_state.sandbox, &job.request);
-    let output = take_debug_output();
-    if (!output.is_empty() || !matches!(reply, ModuleResponse::Done { .. }))
-        && let Some(module) = pool_state.sandbox.get_module(job.request.digest)
-    {
-        module.log.record(pool_state.clock.now().wall_us, &job.request, &reply, &output);
-    }
-    let fuel_consumed = thread_fuel_consumed().wrapping_sub(fuel_before);
+    let Execution { reply, fuel, .. } = pool_state.execute(job.key, &job.request);
     let worker = WORKER_STATE.take().expect("worker state was set above");
     let mut job = Some(job);
     if worker.slow_lane_was_full && reply == ModuleResponse::Overloaded {
@@ -233,7 +268,7 @@ fn run_job(pool_state: &Arc<PoolState>, job: Job, is_low_priority: bool) -> Work
         };
     }
     if let Some(job) = job {
-        (job.callback)(reply, fuel_consumed);
+        (job.callback)(reply, fuel);
     }
     worker
 }
@@ -247,6 +282,8 @@ impl WorkerPool {
             pool_state: Arc::new(PoolState {
                 sandbox,
                 queue: Mutex::new(JobQueue { scheduler, is_closed: false }),
+                inline_lane: InlineLane::new(),
+                results: ResultCache::default(),
                 work_available: Condvar::new(),
                 rejected_count: AtomicU64::new(0),
                 clock: SystemClock::new(),
@@ -313,8 +350,11 @@ impl WorkerPool {
 
 impl ModuleRunner for WorkerPool {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        let mut queue = self.pool_state.lock_queue();
         let key = (request.digest, single_flight::hash_item(&request));
+        if let Some(execution) = self.pool_state.try_without_worker(key, &request) {
+            return callback(execution.reply, execution.fuel);
+        }
+        let mut queue = self.pool_state.lock_queue();
         let job = Job {
             key,
             request,
@@ -503,9 +543,11 @@ fn execute_request(
             Err(failure) => return Err(failure),
         }
     }
+    let needs_view =
+        |state| request.render || (request.operation.is_some() && limits.needs_view(state));
     // Only a data type's state is rendered; deleted items and plain values have no view.
     let view = match &state {
-        Some(state) if request.render && module.kind().takes_operations() => {
+        Some(state) if needs_view(state) && module.kind().takes_operations() => {
             Some(sandbox.render(module, state, limits.call)?)
         }
         _ => None,
@@ -524,5 +566,6 @@ fn execute_request(
             return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });
         }
     }
+    let view = view.filter(|_| request.render);
     Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
 }

@@ -8,6 +8,7 @@ struct Document {
     sandbox: Sandbox,
     module: &'static [u8],
     max_bytes: u64,
+    render: bool,
 }
 
 impl Document {
@@ -16,7 +17,7 @@ impl Document {
         let sandbox = Sandbox::new(limits, crate::user_cache::open()).expect("a sandbox");
         let module = built_in_module(name);
         sandbox.load(module).expect("it loads");
-        Document { sandbox, module, max_bytes }
+        Document { sandbox, module, max_bytes, render: true }
     }
 
     /// Saves `body` over the merge of `states`. Returns the new state or the reason for a 400.
@@ -29,12 +30,13 @@ impl Document {
         let edit_base = Some(EditBase { is_full_document: true, unseen_writes: Vec::new() });
         let request = ModuleRequest {
             operation: Some(Operation { edit_base, ..operation(body, counter) }),
-            render: true,
+            render: self.render,
             max_output_bytes: self.max_bytes,
             ..request(self.module, siblings.collect())
         };
         match run_blocking(&self.sandbox, &request) {
-            ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+            ModuleResponse::Done { value: Some(state), view: None } if !self.render => Ok(state),
+            ModuleResponse::Done { value: Some(state), view: Some(view) } if self.render => {
                 assert!(view.body == body.as_bytes(), "the view is the saved document");
                 Ok(state)
             }
@@ -47,6 +49,11 @@ impl Document {
 #[test]
 fn oversized_merged_text_can_shrink_but_not_grow() {
     let text = Document::new("text", 1_000);
+    assert_shrinks_but_does_not_grow(&text);
+    assert_shrinks_but_does_not_grow(&Document { render: false, ..text });
+}
+
+fn assert_shrinks_but_does_not_grow(text: &Document) {
     let words = |count| "tea ".repeat(count);
     let [one, other] = [1, 2].map(|counter| text.save(&[], &words(200), counter).expect("it fits"));
     let reason = text.save(&[&one, &other], &words(401), 3).expect_err("the text grows");

@@ -1,5 +1,6 @@
 //! Tests that modules stuck in infinite loops do not block other modules.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use super::*;
@@ -32,9 +33,16 @@ fn submit_infinite_loop(workers: &WorkerPool, module: &[u8]) -> mpsc::Receiver<M
     rx
 }
 
+/// Merges two values with a new dot, so that the result is not cached.
+fn merge_on_worker(workers: &WorkerPool, module: &[u8], [old, new]: [&str; 2]) -> ModuleResponse {
+    static COUNTER: AtomicU64 = AtomicU64::new(1);
+    let counter = COUNTER.fetch_add(1, Ordering::Relaxed);
+    let siblings = vec![sibling(Some(old), 1, 1, counter), sibling(Some(new), 2, 2, 1)];
+    submit_and_wait(workers, request(module, siblings))
+}
+
 fn run_lww_merge(workers: &WorkerPool) -> ModuleResponse {
-    let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 2, 2, 1)];
-    submit_and_wait(workers, request(built_in_module("lww"), siblings))
+    merge_on_worker(workers, built_in_module("lww"), ["a", "b"])
 }
 
 #[test]
@@ -91,7 +99,8 @@ fn recovered_module_returns_to_fast_lane() {
     let looping_call_rx = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
     // These requests queue behind the slow call. On a very busy host they may time out with
     // `Overloaded`.
-    let responses = [(); 3].map(|()| merge_with_misbehaving_module(&workers, "fine"));
+    let merge = || merge_on_worker(&workers, MISBEHAVING_MODULE, ["fine", "x"]);
+    let responses = [(); 3].map(|()| merge());
     let allowed_responses = [success_response("finex"), ModuleResponse::Overloaded];
     assert!(responses.iter().all(|reply| allowed_responses.contains(reply)), "{responses:?}");
     assert_eq!(
@@ -103,6 +112,6 @@ fn recovered_module_returns_to_fast_lane() {
     while workers.slow_call_count() > 0 {
         thread::yield_now();
     }
-    assert_eq!(merge_with_misbehaving_module(&workers, "fine"), success_response("finex"));
+    assert_eq!(merge(), success_response("finex"));
     assert_eq!(workers.queue_depth(), 0);
 }
