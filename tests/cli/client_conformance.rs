@@ -355,7 +355,8 @@ impl ConformanceRunner<'_> {
                 let call = table.operate(parse_key(args), args["operation"].to_string());
                 let call = self.configure(call, args);
                 if args["minimal"] == true {
-                    return call.minimal().await.map(|_| json!({"absent": true}));
+                    self.save_and_check_version(args, expected, &call.minimal().await?);
+                    return Ok(json!({"absent": true}));
                 }
                 let item = call.await?;
                 self.save_and_check_version(args, expected, item.context());

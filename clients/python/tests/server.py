@@ -29,6 +29,10 @@ class Server(ThreadingHTTPServer):
         """Number of upcoming writes to read and then disconnect without a response."""
         self.attempts: list[str | None] = []
         """The `Kinfold-Attempt` header of each write received."""
+        self.preferences: list[str | None] = []
+        """The `Prefer` header of each operation received."""
+        self.honours_minimal = True
+        """Whether `Prefer: return=minimal` omits an operation's result, which is always 3."""
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
@@ -64,6 +68,16 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
         else:
             self._respond("")
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["content-length"]))
+        self.server.preferences.append(self.headers["prefer"])
+        if self.server.honours_minimal and self.headers["prefer"] == "return=minimal":
+            self.send_response(204)
+            self.send_header("Kinfold-Context", "c")
+            self.end_headers()
+        else:
+            self._respond(3)
 
     def _respond(self, result: Any) -> None:
         body = json.dumps(result).encode()

@@ -171,8 +171,8 @@ impl Call<Item> {
         self.parameter("siblings", true).parse_with(Item::from_siblings_reply)
     }
 
-    /// Omits the new value from the response to an operation. For a text or list, the returned
-    /// context describes the caller's edited copy.
+    /// Omits the new value from the response to an operation, which saves rendering and sending it.
+    /// For a text or list, the returned context describes the caller's edited copy.
     pub fn minimal(self) -> Call<Context> {
         self.header(PREFER, "return=minimal").parse_with(parse_write_reply)
     }

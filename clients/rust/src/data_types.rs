@@ -1,7 +1,8 @@
 //! Typed wrappers for the built-in data types.
 //!
 //! Each mutating call is one operation that is deduplicated on retry and returns the item's new
-//! value. A missing item is treated as empty.
+//! value. A missing item is treated as empty. If you do not need the value, use
+//! [`Table::operate`] with [`Call::minimal`](crate::Call::minimal).
 
 use std::collections::BTreeMap;
 

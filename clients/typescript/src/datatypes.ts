@@ -30,7 +30,9 @@ class DataType<T> {
     operation: unknown,
     options?: ConditionalOperateOptions,
   ): Promise<T> {
-    return (await this.table.operate(key, operation, options)).value ?? this.#empty();
+    // Override an untyped caller's `minimal`, because an omitted value would look like an empty one.
+    const item = await this.table.operate(key, operation, { ...options, minimal: false });
+    return item.value ?? this.#empty();
   }
 }
 

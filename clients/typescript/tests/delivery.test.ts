@@ -495,6 +495,32 @@ test("conditional writes send precondition headers", async () => {
   assert.equal(sent.length, 3);
 });
 
+test("a minimal operation sends the preference and accepts either response", async () => {
+  const withValue = () => Response.json(3, { headers: { "kinfold-context": "seen" } });
+  for (const [respond, value] of [
+    [noContent, undefined],
+    [withValue, 3],
+  ] as const) {
+    const { client, table, sent } = mockClient(respond);
+    for (const conditions of [{}, { ifMatch: '"a"' }]) {
+      const item = await table.operate("k", { add: 1 }, { ...conditions, minimal: true });
+      assert.deepEqual([item.context, item.value], ["seen", value]);
+    }
+    await client.counter("t").add("k");
+    assert.deepEqual(
+      sent.map(({ headers }) => headers.get("prefer")),
+      ["return=minimal", "return=minimal", null],
+    );
+  }
+});
+
+test("a data type handle requests the value that it returns", async () => {
+  const { client, sent } = mockClient(noContent);
+  const sharedOptions = { timeoutMs: 1_000, minimal: true };
+  await client.counter("t").add("k", 1, sharedOptions);
+  assert.equal(sent[0]?.headers.get("prefer"), null);
+});
+
 test("an index warning is logged once and keeps the attempt headers", async (context) => {
   const warn = context.mock.method(console, "warn", () => {});
   const headers = { "kinfold-warning": "not_indexed: not JSON", "kinfold-context": "c" };

@@ -37,7 +37,9 @@ class DataType(Generic[View]):
         self.table.delete(key, **options)
 
     def _operate(self, key: Key, operation: object, **options: Unpack[OperateOptions]) -> View:
-        return self._view(self.table.operate(key, operation, **options).value)
+        # Override an untyped caller's `minimal`: an omitted value would look like an empty one.
+        with_value: dict[str, Any] = {**options, "minimal": False}
+        return self._view(self.table.operate(key, operation, **with_value).value)
 
     def _view(self, value: Any) -> View:
         view: View = value or type(self)._empty()

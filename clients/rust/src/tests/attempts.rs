@@ -103,6 +103,26 @@ async fn conditional_write_sends_headers_and_returns_etag_and_version() {
     assert_eq!(header_values(&PREFER), [prefer, None, prefer]);
 }
 
+#[tokio::test]
+async fn minimal_operation_sends_preference_and_accepts_either_response() {
+    for (status, body) in [(204, ""), (200, "3")] {
+        let headers = [(CONTEXT, "c"), (ETAG, "\"a\""), (VERSION, "7")];
+        let server = MockServer::new(move |_| mock_response(status, &headers, body));
+        let table = Client::new(&server.url).unwrap().table("t");
+        let add = || table.operate("k", r#"{"add":1}"#);
+        for call in [add().minimal(), add().if_absent().minimal(), add().minimal().if_absent()] {
+            let context = call.await.expect("applied");
+            assert_eq!(context.as_str(), "c");
+            assert_eq!((context.etag(), context.version()), ("\"a\"", Some(7)));
+        }
+        add().await.expect("applied");
+        let requests = server.requests();
+        let preferences: Vec<_> = requests.iter().map(|request| request.header(&PREFER)).collect();
+        let minimal = Some("return=minimal");
+        assert_eq!(preferences, [minimal, minimal, minimal, None]);
+    }
+}
+
 async fn failed_put(responses: Vec<fn() -> MockResponse>) -> (ErrorKind, Problem) {
     let server = scripted_server(responses);
     let client = Client::new(&server.url).unwrap();
