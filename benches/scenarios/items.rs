@@ -57,22 +57,6 @@ impl<C: ItemCluster> Fixture<C> {
         self.item_counter % ITEM_COUNT
     }
 
-    fn request(&self, number: u64, operation: ItemOperation) -> ItemRequest {
-        let name = format!("user:{number:08}");
-        ItemRequest {
-            table: TableId::from_name(TABLE, 1),
-            partition: RingPosition::from_key(TABLE, name.as_bytes()).partition(PARTITIONS),
-            key: ItemKey::new(TableId::from_name(TABLE, 1), name.as_bytes(), None),
-            operation,
-            r: 2,
-            w: 2,
-            strict_quorum: false,
-            timeout_ms: 5_000,
-            idempotency: None,
-            expires_at_us: None,
-        }
-    }
-
     /// Builds a put for the next item, with the context of its previous write.
     fn next_put(&mut self) -> (u64, ItemRequest) {
         let number = self.next_item();
@@ -82,7 +66,7 @@ impl<C: ItemCluster> Fixture<C> {
             content_type: Arc::from("application/json"),
             return_item: false,
         };
-        (number, self.request(number, operation))
+        (number, request(TABLE, number, operation))
     }
 
     fn put(&mut self, (number, request): (u64, ItemRequest)) {
@@ -95,13 +79,30 @@ impl<C: ItemCluster> Fixture<C> {
     /// Builds a get for the next item.
     pub fn next_get(&mut self) -> ItemRequest {
         let number = self.next_item();
-        self.request(number, ItemOperation::Get { raw: false })
+        request(TABLE, number, ItemOperation::Get { raw: false })
     }
 
     fn get(&mut self, request: ItemRequest) -> Response {
         let response = self.cluster.execute(request);
         assert!(matches!(response, Response::Value(_)), "{response:?}");
         response
+    }
+}
+
+/// Builds a request for a numbered item.
+pub fn request(table: &str, number: u64, operation: ItemOperation) -> ItemRequest {
+    let name = format!("user:{number:08}");
+    ItemRequest {
+        table: TableId::from_name(table, 1),
+        partition: RingPosition::from_key(table, name.as_bytes()).partition(PARTITIONS),
+        key: ItemKey::new(TableId::from_name(table, 1), name.as_bytes(), None),
+        operation,
+        r: 2,
+        w: 2,
+        strict_quorum: false,
+        timeout_ms: 5_000,
+        idempotency: None,
+        expires_at_us: None,
     }
 }
 

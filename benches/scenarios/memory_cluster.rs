@@ -54,7 +54,7 @@ pub fn new_machine(
         address: seeds[number].clone(),
         weight_milli: 1000,
         zone: format!("z{number}").into(),
-        wire_version: 3,
+        wire_version: kinfold_protocol::format::NEWEST,
         seeds: seeds.to_vec(),
         partitions: PARTITIONS,
         replicas: 3,

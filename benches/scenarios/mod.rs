@@ -14,8 +14,10 @@ pub mod frames;
 pub mod http;
 pub mod items;
 pub mod memory_cluster;
+pub mod modules;
 pub mod node;
 pub mod protocol;
+pub mod sandbox;
 pub mod storage;
 
 use std::hint::black_box;
@@ -83,7 +85,7 @@ impl Scenario {
 }
 
 /// Returns the scenarios whose instructions are counted, which cover every component of a put and a
-/// get.
+/// get, and requests that call a module.
 pub fn instruction_count_scenarios() -> Vec<Scenario> {
     let mut scenarios = http::scenarios();
     scenarios.extend(causality::scenarios());
@@ -92,6 +94,7 @@ pub fn instruction_count_scenarios() -> Vec<Scenario> {
     scenarios.extend(storage::instruction_count_scenarios());
     scenarios.extend(protocol::state_machine_scenarios());
     scenarios.extend(node::scenarios());
+    scenarios.extend(modules::scenarios());
     scenarios
 }
 

@@ -2,8 +2,8 @@
 //!
 //! One thread runs all nodes, so that counts barely depend on scheduling. Their clock is frozen
 //! during a measurement, so no background work runs apart from empty ticks, which are not counted.
-//! An operation's cost is the total over all three nodes. The client-facing HTTP layer, the kernel
-//! and modules are excluded.
+//! An operation's cost is the total over all three nodes. The client-facing HTTP layer and the
+//! kernel are excluded.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use tokio::time::timeout;
 use super::Scenario;
 use super::items::{self, ItemCluster, SharedFixture};
 use super::memory_cluster::{TABLE, new_machine};
+use super::sandbox::BuiltIns;
 
 /// Number of nodes. Each holds a replica of every item.
 const NODE_COUNT: usize = 3;
@@ -62,7 +63,7 @@ async fn listen(listener: TcpListener, transport: Arc<HttpTransport>) {
 }
 
 /// Three in-process nodes.
-struct Cluster {
+pub struct Cluster {
     runtime: Runtime,
     nodes: Vec<Arc<Node>>,
     stores: Vec<Arc<SqliteStore>>,
@@ -77,6 +78,21 @@ impl Drop for Cluster {
 
 impl ItemCluster for Cluster {
     fn start() -> Self {
+        Cluster::start_with_modules(None)
+    }
+
+    /// Executes a request on node 0 and returns at quorum. The third replica's response is
+    /// processed during the next request, so every iteration still pays for three responses.
+    fn execute(&mut self, request: ItemRequest) -> Response {
+        let result = async { timeout(RESPONSE_TIMEOUT, self.nodes[0].execute_item(request)).await };
+        let result = self.runtime.block_on(result);
+        result.expect("request timed out; lost messages are not retried while the clock is frozen")
+    }
+}
+
+impl Cluster {
+    /// Starts the nodes with the table [`TABLE`], and a table named after each module.
+    pub fn start_with_modules(built_ins: Option<Arc<BuiltIns>>) -> Self {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let dir = tempfile::tempdir().expect("a directory");
@@ -97,11 +113,24 @@ impl ItemCluster for Cluster {
                 .enumerate()
                 .map(|(number, listener)| {
                     let path = dir.path().join(number.to_string());
-                    start_node(number, listener, &addresses, path, clock.clone())
+                    start_node(
+                        number,
+                        listener,
+                        &addresses,
+                        path,
+                        clock.clone(),
+                        built_ins.as_ref(),
+                    )
                 })
                 .unzip::<_, _, Vec<_>, Vec<_>>()
         });
         let cluster = Cluster { runtime, nodes, stores, _dir: dir };
+        if let Some(built_ins) = &built_ins {
+            for node in &cluster.nodes {
+                let proposal = node.propose_built_ins(built_ins.modules.clone());
+                cluster.runtime.block_on(proposal).expect("the modules are added");
+            }
+        }
         cluster.advance_until(&clock, |node| {
             let view = node.cluster_view();
             let members_with_data = view.members.iter().filter(|member| member.partition_count > 0);
@@ -109,26 +138,22 @@ impl ItemCluster for Cluster {
                 && members_with_data.count() == NODE_COUNT
                 && view.read_layout_version == view.layout_version
         });
-        let definition = TableDefinition::default();
-        let table_creation = cluster.nodes[0].import_table(TABLE, &definition);
-        cluster.runtime.block_on(table_creation).expect("a table");
-        cluster.advance_until(&clock, |node| node.tables().contains_key(TABLE));
+        cluster.create_table(&clock, TABLE, None);
+        for (name, _) in built_ins.iter().flat_map(|built_ins| &built_ins.modules) {
+            cluster.create_table(&clock, name, Some(Arc::from(*name)));
+        }
         for _ in 0..STEPS_UNTIL_IDLE {
             cluster.step(&clock);
         }
         cluster
     }
 
-    /// Executes a request on node 0 and returns at quorum. The third replica's response is
-    /// processed during the next request, so every iteration still pays for three responses.
-    fn execute(&mut self, request: ItemRequest) -> Response {
-        let result = async { timeout(RESPONSE_TIMEOUT, self.nodes[0].execute_item(request)).await };
-        let result = self.runtime.block_on(result);
-        result.expect("request timed out; lost messages are not retried while the clock is frozen")
+    fn create_table(&self, clock: &ManualClock, name: &str, reconciler: Option<Arc<str>>) {
+        let definition = TableDefinition { reconciler, ..TableDefinition::default() };
+        self.runtime.block_on(self.nodes[0].import_table(name, &definition)).expect("a table");
+        self.advance_until(clock, |node| node.tables().contains_key(name));
     }
-}
 
-impl Cluster {
     /// Advances the clock until `condition` holds on every node.
     fn advance_until(&self, clock: &ManualClock, condition: impl Fn(&Node) -> bool) {
         for _ in 0..MAX_STARTUP_STEPS {
@@ -172,6 +197,7 @@ fn start_node(
     addresses: &[Arc<str>],
     path: std::path::PathBuf,
     clock: Arc<ManualClock>,
+    built_ins: Option<&Arc<BuiltIns>>,
 ) -> (Arc<Node>, Arc<SqliteStore>) {
     let name: Arc<str> = format!("n{number}").into();
     let options = StoreOptions {
@@ -182,13 +208,17 @@ fn start_node(
     let store = SqliteStore::open(options).expect("opens");
     let (machine, initial_effects) =
         new_machine(number, addresses, store.incarnation(), clock.now());
-    let services = NodeServices {
+    let mut services = NodeServices {
         clock,
         store: store.clone(),
         module_runner: Arc::new(NoModules),
         modules: Arc::new(NoModules),
         metrics: Arc::new(Metrics::new()),
     };
+    if let Some(built_ins) = built_ins {
+        services.module_runner = built_ins.start_runner(services.clock.clone());
+        services.modules = built_ins.clone();
+    }
     let node = Node::new(name.clone(), machine, services);
     let receiver = Arc::downgrade(&node);
     let deliver: DeliverFn = Arc::new(move |inputs: &mut Vec<Input>| match receiver.upgrade() {
