@@ -8,23 +8,32 @@
 //   scripts/compare.mjs strict target/release/kinfold
 //   scripts/compare.mjs schema target/release/kinfold
 //   scripts/compare.mjs streams target/release/kinfold
+//   scripts/compare.mjs merges target/release/kinfold --short counter
+//   scripts/compare.mjs typescript target/release/kinfold
 //
 // The binaries default to target/release/kinfold and the etcd on the PATH. An emulator is a command that takes its
 // port last. Values have about 900 bytes. `writes` includes etcd and Redis if they are on the PATH. `writes` and
 // `schema` spread requests over all nodes. The others send each item request to the leader of its (first) item.
+//
+// `merges` spreads requests over all nodes, has its own values, and includes Redis (7.2 or later) if it is on the PATH.
+// It takes about 15 minutes, or three with `--short`. Other arguments select the workloads whose names contain them.
+// `typescript` builds a module, for which it needs npm.
 //
 // Environment: AT_ONCE (concurrent requests, 32), ROUNDS (after one warm-up round, 5), ROUND_MS (per round, 4000),
 // LONG_RUN_MINUTES (the last phase of `writes`, 15; 0 skips it), TMPDIR (for the data; must be on a disk).
 
 import { basename } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import { parseArgs } from "node:util";
 
 import { eventually, freeAddresses, start } from "../tests/common/processes.mjs";
 import { DUMMY_CREDENTIALS, TABLE, item, requestId, signedSender } from "./compare/dynamodb.mjs";
 import { prepared, send, sender } from "./compare/http.mjs";
 import { VALUE, compare } from "./compare/measure.mjs";
+import { compareMerges } from "./compare/merges.mjs";
 import { compareStreams } from "./compare/streams.mjs";
 import { startEtcd, startKinfold } from "./compare/systems.mjs";
+import { compareTypeScript } from "./compare/typescript.mjs";
 import { compareWrites } from "./compare/writes.mjs";
 
 /**
@@ -161,7 +170,8 @@ async function compareSchema(program) {
   }
 }
 
-const [comparison, binary = "target/release/kinfold", ...others] = process.argv.slice(2);
+const { values: flags, positionals } = parseArgs({ options: { short: { type: "boolean" } }, allowPositionals: true });
+const [comparison, binary = "target/release/kinfold", ...others] = positionals;
 if (comparison === "writes") {
   await compareWrites(binary);
 } else if (comparison === "etcd") {
@@ -174,9 +184,14 @@ if (comparison === "writes") {
   await compareSchema(binary);
 } else if (comparison === "streams") {
   await compareStreams(binary);
+} else if (comparison === "merges") {
+  await compareMerges(binary, others, flags.short);
+} else if (comparison === "typescript") {
+  await compareTypeScript(binary);
 } else {
   console.error(
-    "usage: compare.mjs writes|strict|schema|streams [KINFOLD] | etcd [KINFOLD [ETCD]] | dynamodb [KINFOLD [EMULATOR...]]",
+    "usage: compare.mjs writes|strict|schema|streams|typescript [KINFOLD] | merges [--short] [KINFOLD [TEXT...]]",
+    "| etcd [KINFOLD [ETCD]] | dynamodb [KINFOLD [EMULATOR...]]",
   );
   process.exit(2);
 }

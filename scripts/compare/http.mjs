@@ -36,13 +36,20 @@ export function sender(method, url, body, headers = {}) {
         const fields = response.slice(0, start);
         if (start < 4 || response.length < start + Number(/content-length: (\d+)/i.exec(fields)?.[1] ?? 0)) return;
         /connection: close/i.test(fields) ? socket.end() : idle.get(host).push(socket);
-        response[9] === "2" ? resolve(response.slice(start)) : reject(new Error(`${url}: ${response}`));
+        if (response[9] === "2") resolve(response.slice(start));
+        else reject(Object.assign(new Error(`${url}: ${response}`), { status: Number(response.slice(9, 12)) }));
       };
       socket.write(lines ? `${head}${lines}\r\n${body}` : encoded);
     });
 }
 
 export const send = (...request) => sender(...request)();
+
+/** @type {(urls: string[]) => () => string} */
+export function roundRobin(urls) {
+  let count = 0;
+  return () => urls[count++ % urls.length];
+}
 
 /** Returns a request function that caches one sender per key. `lines` returns extra header lines. */
 export function prepared(prepare, lines = () => "") {

@@ -8,15 +8,22 @@ import { setTimeout as sleep } from "node:timers/promises";
  * @property {string} name
  * @property {{pid: number}[]} members The processes to measure.
  * @property {(key: string) => Promise<unknown>} request Sends one request. The key cycles through `KEYS`.
+ * @property {boolean} [stallsWhenLoadEnds] Whether throughput excludes the wait for a round's last responses.
  */
 
 export const KEYS = Array.from({ length: 3000 }, (_, number) => `k${number}`);
 export const VALUE = Buffer.alloc(900, "v");
+/** The result of a request that failed without ending the run. Its cost is charged to the successful requests. */
+export const FAILED = Symbol("failed");
 const CONCURRENCY = Number(process.env.AT_ONCE ?? 32);
 const ROUNDS = Number(process.env.ROUNDS ?? 5);
 const ROUND_MS = Number(process.env.ROUND_MS ?? 4000);
 // The unit of CPU times in /proc (USER_HZ is 100).
 const TICK_US = 10_000;
+/** Processes are idle if they use at most this much CPU time in one interval, which allows for their timers. */
+const IDLE = { intervalMs: 250, maxUs: 4 * TICK_US };
+/** Ends the wait for processes that never become idle, such as debug builds. */
+const MAX_DRAIN_INTERVALS = 40;
 
 /**
  * Returns the total CPU time and disk writes of the processes so far.
@@ -33,31 +40,63 @@ function usage(members) {
   return total;
 }
 
+/** Waits until the processes are idle. Module calls, for example, continue after their requests have timed out. */
+export async function drain(members) {
+  for (let interval = 0; interval < MAX_DRAIN_INTERVALS; interval++) {
+    const before = usage(members);
+    await sleep(IDLE.intervalMs);
+    if (usage(members).us - before.us <= IDLE.maxUs) return;
+  }
+  console.error("the servers are still busy, which inflates the CPU time of the next workload");
+}
+
 /**
  * Runs a workload for `durationMs`, and for at least `minRequests` requests. Returns the cost per request.
  * @param {Workload} workload
  */
-export async function measure(workload, { concurrency = CONCURRENCY, durationMs = ROUND_MS, minRequests = 0 }) {
+export async function measure(
+  workload,
+  { concurrency = CONCURRENCY, durationMs = ROUND_MS, minRequests = 0, settle = () => sleep(500) },
+) {
   const [before, startMs] = [usage(workload.members), performance.now()];
   const latenciesMs = [];
   let count = 0;
   const work = async () => {
     for (let sentMs; (sentMs = performance.now()) < startMs + durationMs || count < minRequests;) {
-      await workload.request(KEYS[count++ % KEYS.length]);
-      latenciesMs.push(performance.now() - sentMs);
+      const result = await workload.request(KEYS[count++ % KEYS.length]);
+      if (result !== FAILED) latenciesMs.push(performance.now() - sentMs);
     }
   };
   await Promise.all(Array.from({ length: concurrency }, work));
-  const perSecond = (count * 1000) / (performance.now() - startMs);
+  const succeeded = latenciesMs.length;
+  const endMs = workload.stallsWhenLoadEnds ? startMs + durationMs : performance.now();
+  const perSecond = (succeeded * 1000) / (endMs - startMs);
   // Include the cost of deferred work.
-  await sleep(500);
+  await settle(workload.members);
   const after = usage(workload.members);
-  const p99Ms = Float32Array.from(latenciesMs).sort()[Math.floor(count * 0.99)];
-  return { us: (after.us - before.us) / count, bytes: (after.bytes - before.bytes) / count, perSecond, p99Ms };
+  const p99Ms = Float32Array.from(latenciesMs).sort()[Math.floor(succeeded * 0.99)] ?? Infinity;
+  const [us, bytes] = [(after.us - before.us) / succeeded, (after.bytes - before.bytes) / succeeded];
+  return { us, bytes, perSecond, p99Ms, failed: count - succeeded };
 }
 
 /** @type {(numbers: number[]) => number} */
-const median = (numbers) => numbers.toSorted((one, other) => one - other)[numbers.length >> 1];
+export const median = (numbers) => numbers.toSorted((one, other) => one - other)[numbers.length >> 1];
+
+/**
+ * Runs workloads in interleaved rounds, after one that warms up. Returns each workload's measurements by round.
+ * @param {Workload[]} workloads
+ */
+export async function measureRounds(workloads, { rounds = ROUNDS, warmUpRequests = 0, ...options }) {
+  const samples = workloads.map(() => []);
+  for (let round = 0; round <= rounds; round++) {
+    console.error(`${workloads[0].name}: round ${round} of ${rounds}`);
+    for (const [index, workload] of workloads.entries()) {
+      const measured = await measure(workload, { ...options, minRequests: round === 0 ? warmUpRequests : 0 });
+      if (round > 0) samples[index].push(measured);
+    }
+  }
+  return samples;
+}
 
 /**
  * Runs workloads in interleaved rounds, and prints their medians. Ratios are medians of the ratios within each round:
@@ -69,15 +108,7 @@ export async function compare(
   workloads,
   { concurrency, diskBaseline = workloads[0], warmUpRequests = KEYS.length } = {},
 ) {
-  const rounds = workloads.map(() => []);
-  // The first round warms up.
-  for (let round = 0; round <= ROUNDS; round++) {
-    console.error(`${workloads[0].name}: round ${round} of ${ROUNDS}`);
-    for (const [index, workload] of workloads.entries()) {
-      const measured = await measure(workload, { concurrency, minRequests: round === 0 ? warmUpRequests : 0 });
-      if (round > 0) rounds[index].push(measured);
-    }
-  }
+  const rounds = await measureRounds(workloads, { concurrency, warmUpRequests });
   const diskRounds = rounds[workloads.indexOf(diskBaseline)];
   const row = (samples) => {
     const value = (metric) => median(samples.map((it) => it[metric]));

@@ -2,10 +2,10 @@
 
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync } from "node:fs";
+import { existsSync, mkdtempSync } from "node:fs";
 import http2 from "node:http2";
 import { connect } from "node:net";
-import { join } from "node:path";
+import { delimiter, join } from "node:path";
 
 import { Cluster, DEFAULT_PARTITIONS } from "../../tests/common/cluster.mjs";
 import { eventually, freeAddresses, start, tempDir } from "../../tests/common/processes.mjs";
@@ -13,6 +13,39 @@ import { send } from "./http.mjs";
 import { KEYS, VALUE } from "./measure.mjs";
 
 const NAMES = ["a", "b", "c"];
+
+/**
+ * Returns the path of a program, or undefined if it is not on the PATH.
+ * @param {string} name
+ */
+export function findProgram(name) {
+  const path = process.env.PATH.split(delimiter)
+    .map((directory) => join(directory, name))
+    .find(existsSync);
+  if (!path) console.error(`${name} is not on the PATH, so it is left out`);
+  return path;
+}
+
+const redisVersion = (program) => /v=(\S+)/.exec(execFileSync(program, ["--version"]))[1];
+
+/** Returns the path of Redis, or undefined if it is not on the PATH or cannot wait for a replica's fsync. */
+export function findRedis() {
+  const program = findProgram("redis-server");
+  if (!program || redisVersion(program).localeCompare("7.2", "en", { numeric: true }) >= 0) return program;
+  console.error(`${program} is left out, because WAITAOF needs Redis 7.2 or later`);
+}
+
+/**
+ * Starts nodes with the server's defaults, and waits until they are healthy.
+ * @param {{count?: number, config?: string}} options
+ */
+export async function startDefaultNodes(program, options) {
+  // Size the threads and database files for this machine, which test clusters do not.
+  const command = ["env", "-u", "KINFOLD_TEST_MIN_CORES", program];
+  const cluster = await Cluster.start({ ...options, partitions: DEFAULT_PARTITIONS, command });
+  await cluster.waitUntilHealthy();
+  return cluster;
+}
 
 /** Starts three nodes with the table `strict`. `withAuth` enforces authentication and creates an access key. */
 export async function startKinfold(program, withAuth = false) {
@@ -89,8 +122,13 @@ export async function startEtcd(etcdProgram) {
   return { name: `etcd ${leader.version}`, members, urls: urls.slice(0, 3), put, get };
 }
 
+function encodeRedisCommand(command) {
+  const bulkStrings = command.map(String).map((argument) => `$${argument.length}\r\n${argument}\r\n`);
+  return `*${command.length}\r\n${bulkStrings.join("")}`;
+}
+
 /**
- * Starts a Redis primary with two replicas. `put` waits until the primary and one replica have fsynced the value.
+ * Starts a Redis primary with two replicas. `write` and `put` wait for an fsync on the primary and one replica.
  * @param {string} program Redis 7.2 or later, for `WAITAOF`.
  */
 export async function startRedis(program) {
@@ -103,20 +141,30 @@ export async function startRedis(program) {
     ]),
   );
   const idleSockets = [];
-  /** @type {(key: string, replicas?: number) => Promise<boolean>} */
-  const put = async (key, replicas = 1) => {
+  /** Sends commands, each an array of ASCII arguments, and returns their replies. Rejects on an error reply. */
+  const pipeline = async (...commands) => {
     const socket = idleSockets.pop() ?? connect({ host: "127.0.0.1", port: ports[0], noDelay: true });
-    socket.write(`SET ${key} ${VALUE}\r\nWAITAOF 1 ${replicas} 5000\r\n`);
-    let reply = "";
-    // The replies take four lines. An error takes one, which starts with a minus sign.
-    while (reply.split("\r\n").length <= 4 && !/^-/m.test(reply)) reply += await once(socket, "data");
-    if (Number(/^\+OK\r\n\*2\r\n:1\r\n:(\d)/.exec(reply)?.[1] ?? 0) < replicas) {
-      throw new Error(`Redis did not fsync a write: ${reply}`);
+    // The reply to PING marks the end, which saves parsing the other replies.
+    socket.write(`${commands.map(encodeRedisCommand).join("")}PING\r\n`);
+    let replies = "";
+    while (!replies.endsWith("+PONG\r\n")) {
+      const part = socket.read();
+      if (part) replies += part;
+      else await once(socket, "readable");
+      if (replies.startsWith("-")) throw new Error(`Redis rejected ${commands[0][0]}: ${replies}`);
     }
     idleSockets.push(socket);
+    return replies;
+  };
+  /** @type {(command: unknown[], replicas?: number) => Promise<boolean>} */
+  const write = async (command, replicas = 1) => {
+    const replies = await pipeline(command, ["WAITAOF", 1, replicas, 5000]);
+    if (Number(/\*2\r\n:1\r\n:(\d)/.exec(replies)?.[1] ?? 0) < replicas) {
+      throw new Error(`Redis did not fsync a write: ${replies}`);
+    }
     return true;
   };
+  const put = (key, replicas) => write(["SET", key, VALUE], replicas);
   await eventually("the Redis replicas", () => put("ready", 2));
-  const version = /v=(\S+)/.exec(execFileSync(program, ["--version"]))[1];
-  return { name: `Redis ${version}`, members, put };
+  return { name: `Redis ${redisVersion(program)}`, members, read: pipeline, write, put };
 }

@@ -1,14 +1,11 @@
 // Compares the CPU time and disk writes of a put: eventual tables, strict tables, the DynamoDB API, etcd and Redis.
 // Requests are spread over all nodes, as SDKs and load balancers send them.
 
-import { existsSync } from "node:fs";
-import { delimiter, join } from "node:path";
-
 import { eventually } from "../../tests/common/processes.mjs";
 import { DUMMY_CREDENTIALS, TABLE, item, requestId, signedSender } from "./dynamodb.mjs";
-import { send } from "./http.mjs";
+import { roundRobin, send } from "./http.mjs";
 import { VALUE, compare, measure } from "./measure.mjs";
-import { startEtcd, startKinfold, startRedis } from "./systems.mjs";
+import { findProgram, findRedis, startEtcd, startKinfold, startRedis } from "./systems.mjs";
 
 /** The key count and skew of the Zipfian workload. The skew is YCSB's default. */
 const ZIPFIAN_KEYS = 100_000;
@@ -16,18 +13,6 @@ const ZIPFIAN_EXPONENT = 0.99;
 /** Deduplication records expire after ten minutes, so the last third of the default run includes their deletion. */
 const LONG_RUN_MINUTES = Number(process.env.LONG_RUN_MINUTES ?? 15);
 const LONG_RUN_INTERVALS = 6;
-
-/**
- * Returns the path of a program, or undefined if it is not on the PATH.
- * @param {string} name
- */
-function findProgram(name) {
-  const path = process.env.PATH.split(delimiter)
-    .map((directory) => join(directory, name))
-    .find(existsSync);
-  if (!path) console.error(`${name} is not on the PATH, so it is left out`);
-  return path;
-}
 
 /** Returns a function that draws keys from a Zipfian distribution, by binary search in its cumulative weights. */
 function zipfianKeys() {
@@ -47,12 +32,6 @@ function zipfianKeys() {
   };
 }
 
-/** @type {(urls: string[]) => () => string} */
-function roundRobin(urls) {
-  let count = 0;
-  return () => urls[count++ % urls.length];
-}
-
 /** @param {string} program The kinfold binary. */
 export async function compareWrites(program) {
   const { members, urls, first, api } = await startKinfold(program);
@@ -67,7 +46,7 @@ export async function compareWrites(program) {
     { name: "DynamoDB PutItem", members, put: putItem },
   ];
   for (const system of systems) await eventually(system.name, () => Promise.all(urls.map(() => system.put("ready"))));
-  const [etcdProgram, redisProgram] = ["etcd", "redis-server"].map(findProgram);
+  const [etcdProgram, redisProgram] = [findProgram("etcd"), findRedis()];
   if (redisProgram) systems.push(await startRedis(redisProgram));
   if (etcdProgram) {
     const etcd = await startEtcd(etcdProgram);

@@ -1,0 +1,183 @@
+// Compares merges and data types with plain puts and gets, and with the closest Redis commands. Writes carry an
+// idempotency key, as those of the client libraries do, and do not request the new value. Reads repeat, so caches apply.
+
+import { roundRobin, send } from "./http.mjs";
+import { FAILED, drain, measureRounds, median } from "./measure.mjs";
+import { findRedis, startDefaultNodes, startRedis } from "./systems.mjs";
+
+const CONFIG = `[tables]
+raw = {}
+lww = { reconciler = "lww" }
+baskets = { reconciler = "cart-union" }
+counts = { reconciler = "pn-counter" }
+carts = { reconciler = "or-cart" }
+sets = { reconciler = "or-set" }
+maps = { reconciler = "lww-map" }
+stock = { reconciler = "counter", consistency = "strict" }
+`;
+const SHORT_RUN = { rounds: 3, durationMs: 1000 };
+/** Enough items that concurrent requests rarely use the same one. */
+const MANY_ITEMS = 2000;
+/** Large items are slow to create, so there is only one per connection. */
+const FEW_ITEMS = 32;
+/** Overload and timeouts are counted. Any other error ends the run. */
+const OVERLOAD_STATUSES = [429, 503, 504];
+
+const range = (length) => Array.from({ length }, (_, number) => number);
+const element = (number) => `member-${String(number).padStart(10, "0")}`;
+const elements = (count) => range(count).map(element);
+const CART = Object.fromEntries(range(10).map((number) => [`product-${number}`, 1]));
+const CART_JSON = JSON.stringify(CART);
+const LARGE_JSON = JSON.stringify(elements(10_000));
+const FIELDS = range(1000).map((number) => [element(number), number]);
+
+/**
+ * A request to kinfold, and the closest Redis command if there is one.
+ * @typedef {{method: string, body?: string, redis?: unknown[]}} Request The Redis command omits its key.
+ */
+const get = (redis) => ({ method: "GET", redis });
+const put = (body, redis) => ({ method: "PUT", body, redis });
+const operate = (operation, redis) => ({ method: "POST", body: JSON.stringify(operation), redis });
+const PUT_CART = put(CART_JSON, ["SET", CART_JSON]);
+const INCREMENT = operate({ add: 1 }, ["INCR"]);
+
+/**
+ * A group of items, each created by the `setup` requests. If `count` is infinite, every request uses a new key.
+ * @typedef {{table: string, prefix: string, count: number, setup: Request[]}} Items
+ */
+const items = (table, prefix, count, ...setup) => ({ table, prefix, count, setup });
+const sets = (size) =>
+  items("sets", `s${size}-`, FEW_ITEMS, operate({ add_all: elements(size) }, ["SADD", ...elements(size)]));
+const NEW_ITEMS = items("raw", "new", Infinity);
+const COUNTERS = items("counts", "k", MANY_ITEMS, INCREMENT);
+const HOT_COUNTER = items("counts", "hot", 1, INCREMENT);
+const SIBLINGS = ["x", "y", "z"].map((product) => put(JSON.stringify({ ...CART, [product]: 1 })));
+const LARGE_SETS = sets(10_000);
+const MAPS = items("maps", "k", FEW_ITEMS, operate({ set: Object.fromEntries(FIELDS) }, ["HSET", ...FIELDS.flat()]));
+
+// Adding an existing element keeps a set's size constant, and is still a write in kinfold. Redis would skip the write
+// and its fsync, so it gets a new element, and its sets grow. The cost of SADD does not depend on the size.
+const addToSet = (id) => operate({ add: element(5) }, ["SADD", element(10_000 + id)]);
+
+/**
+ * Each workload has a name, its items, and a function from a unique number to a request. The first workload of a group
+ * is the baseline of the others.
+ * @type {[string, Items, (id: number) => Request][][]}
+ */
+const GROUPS = [
+  [
+    ["plain put", NEW_ITEMS, () => PUT_CART],
+    ["lww overwrite without a context", items("lww", "k", MANY_ITEMS, PUT_CART), () => put(CART_JSON)],
+    ["counter add", COUNTERS, () => INCREMENT],
+    ["or-cart add", items("carts", "k", MANY_ITEMS), () => operate({ add: "apple" }, ["HINCRBY", "apple", 1])],
+    ["hot counter add", HOT_COUNTER, () => INCREMENT],
+    ["hot strict counter add", items("stock", "hot", 1), () => operate({ add: 1 })],
+    ["hot lww overwrite", items("lww", "hot", 1), (id) => put(`"${id}"`, ["SET", id])],
+    ["add to a set of 10", sets(10), () => operate({ add: element(5) })],
+    ["add to a set of 1,000", sets(1000), addToSet],
+    ["set a field in a map of 1,000", MAPS, (id) => operate({ set: { [element(5)]: id } }, ["HSET", element(5), id])],
+  ],
+  [
+    ["plain get", items("raw", "k", MANY_ITEMS, PUT_CART), () => get(["GET"])],
+    ["get that merges three carts", items("baskets", "k", MANY_ITEMS, ...SIBLINGS), () => get()],
+    ["counter get", COUNTERS, () => get(["GET"])],
+    ["hot counter get", HOT_COUNTER, () => get()],
+    ["get a set of 10,000", LARGE_SETS, () => get(["SMEMBERS"])],
+  ],
+  [
+    ["plain put of 200 kB", NEW_ITEMS, () => put(LARGE_JSON)],
+    // This runs after the reads of the same sets, which it grows in Redis.
+    ["add to a set of 10,000", LARGE_SETS, addToSet],
+  ],
+];
+
+let lastId = 0;
+
+async function startKinfoldSystem(program) {
+  const { nodes, urls } = await startDefaultNodes(program, { config: CONFIG });
+  const nextUrl = roundRobin(urls);
+  const execute = (table, key, { method, body }, query = "") => {
+    const url = `${nextUrl()}/v1/tables/${table}/items/${key}${method === "POST" ? "/operations" : ""}${query}`;
+    if (method === "GET") return send(method, url);
+    const headers = { "content-type": "application/json", "idempotency-key": ++lastId, prefer: "return=minimal" };
+    return send(method, url, body, headers);
+  };
+  return { suffix: "", members: nodes, isRedis: false, execute, created: new Set() };
+}
+
+async function startRedisSystem(program) {
+  const { name, members, read, write } = await startRedis(program);
+  const execute = (table, key, { method, redis: [command, ...args] }) =>
+    (method === "GET" ? read : write)([command, `${table}:${key}`, ...args]);
+  return { suffix: `, ${name}`, members, isRedis: true, execute, created: new Set() };
+}
+
+/** Creates the items, unless an earlier workload has. */
+async function create(system, items) {
+  const { table, prefix, count, setup } = items;
+  if (setup.length === 0 || system.created.has(items)) return;
+  system.created.add(items);
+  const pending = range(count).values();
+  const work = async () => {
+    for (const number of pending) {
+      for (const request of setup) await system.execute(table, prefix + number, request, "?w=all&timeout_ms=60000");
+    }
+  };
+  await Promise.all(range(count === MANY_ITEMS ? 32 : 2).map(work));
+}
+
+/** @returns {import("./measure.mjs").Workload} */
+function workloadOf(system, name, { table, prefix, count }, nextRequest) {
+  const request = () => {
+    const id = ++lastId;
+    const key = prefix + (count === Infinity ? id : Math.floor(Math.random() * count));
+    return system.execute(table, key, nextRequest(id)).catch((error) => {
+      if (OVERLOAD_STATUSES.includes(error.status)) return FAILED;
+      throw error;
+    });
+  };
+  // Without further traffic, Redis can take up to a second to confirm the last writes of a round.
+  const stallsWhenLoadEnds = system.isRedis && nextRequest(0).method !== "GET";
+  return { name: name + system.suffix, members: system.members, request, stallsWhenLoadEnds };
+}
+
+/** Returns a table row of medians. Ratios are medians of the ratios within each round. */
+function row(samples, baseline) {
+  const value = (metric) => median(samples.map((it) => it[metric]));
+  const ratio = (metric) => median(samples.map((it, round) => it[metric] / baseline[round][metric]));
+  return {
+    "CPU time, µs": Math.round(value("us")),
+    "relative CPU time": Number(ratio("us").toPrecision(3)),
+    "requests/s": Math.round(value("perSecond")),
+    "relative throughput": Number(ratio("perSecond").toPrecision(3)),
+    "disk writes, kB": Number((value("bytes") / 1000).toFixed(1)),
+    "p99, ms": Number(value("p99Ms").toFixed(1)),
+    failed: samples.reduce((sum, it) => sum + it.failed, 0),
+  };
+}
+
+/**
+ * Prints one table per baseline.
+ * @param {string} program The kinfold binary.
+ * @param {string[]} filters If not empty, selects the workloads whose names contain one of these, and their baselines.
+ */
+export async function compareMerges(program, filters, isShort) {
+  const isSelected = ([name]) => filters.length === 0 || filters.some((text) => name.includes(text));
+  const groups = GROUPS.filter((group) => group.some(isSelected));
+  if (groups.length === 0) throw new Error(`no workload name contains ${filters.join(" or ")}`);
+  const redisProgram = findRedis();
+  const systems = [await startKinfoldSystem(program)];
+  if (redisProgram) systems.push(await startRedisSystem(redisProgram));
+
+  for (const [baseline, ...others] of groups) {
+    const workloads = [];
+    for (const [name, items, nextRequest] of [baseline, ...others.filter(isSelected)]) {
+      for (const system of systems.filter((it) => !it.isRedis || nextRequest(0).redis)) {
+        await create(system, items);
+        workloads.push(workloadOf(system, name, items, nextRequest));
+      }
+    }
+    const samples = await measureRounds(workloads, { settle: drain, ...(isShort && SHORT_RUN) });
+    console.table(Object.fromEntries(workloads.map(({ name }, index) => [name, row(samples[index], samples[0])])));
+  }
+}
