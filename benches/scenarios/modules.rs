@@ -71,7 +71,10 @@ impl Fixture {
 }
 
 fn apply(operation: Value) -> ItemOperation {
-    ItemOperation::ApplyOperation { operation: operation.to_string().into() }
+    ItemOperation::ApplyOperation {
+        operation: operation.to_string().into(),
+        minimal_response: true,
+    }
 }
 
 /// Returns a blind write of a cart that has one product besides the common ones.

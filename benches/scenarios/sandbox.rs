@@ -18,7 +18,7 @@ use kinfold_reconcile::quarantine::QuarantineRunner;
 use kinfold_reconcile::registry::{UploadCheck, ValidatedUpload, built_ins};
 use kinfold_reconcile::single_flight::SingleFlightRunner;
 use kinfold_reconcile::version_fallback::VersionFallbackRunner;
-use kinfold_reconcile::wasm::{Sandbox, SandboxLimits, WorkerPool};
+use kinfold_reconcile::wasm::{Sandbox, SandboxLimits, WorkerPool, allow_inline_calls};
 
 /// A fixed set of loaded modules, shared by all nodes because compilation is slow under Callgrind.
 pub struct BuiltIns {
@@ -49,6 +49,7 @@ impl BuiltIns {
 
     /// Starts one node's worker pool, with the same layers as in the server.
     pub fn start_runner(&self, clock: Arc<dyn Clock>) -> Arc<dyn ModuleRunner> {
+        allow_inline_calls();
         let workers = Arc::new(WorkerPool::start(self.sandbox.clone()).expect("worker threads"));
         let quarantine = Arc::new(QuarantineRunner::new(workers, clock.clone()));
         let fallback = Arc::new(VersionFallbackRunner::new(quarantine, clock.clone()));
